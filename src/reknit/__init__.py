@@ -15,9 +15,9 @@ if TYPE_CHECKING:
     from .worker.leases.api import lease
     from .worker.leases.file_cache.open_file import open as open  # noqa: A004
     from .worker.process.metrics import log
+    from .worker.ring.api import Ring, join
     from .worker.ring.gradients.accumulation import GradientNoise
-    from .worker.ring.training.ring_api import Ring, join
-    from .worker.ring.training.step_api import Step
+    from .worker.ring.step import Step
     from .worker.state.accumulation import accumulation_steps
     from .worker.state.api import State
 
@@ -38,14 +38,14 @@ __all__ = [
 _LAZY_IMPORTS = {
     "accumulation_steps": "reknit.worker.state.accumulation",
     "GradientNoise": "reknit.worker.ring.gradients.accumulation",
-    "join": "reknit.worker.ring.training.ring_api",
+    "join": "reknit.worker.ring.api",
     "lease": "reknit.worker.leases.api",
     "load": "reknit.checkpoint.export",
     "log": "reknit.worker.process.metrics",
     "open": "reknit.worker.leases.file_cache.open_file",
-    "Ring": "reknit.worker.ring.training.ring_api",
+    "Ring": "reknit.worker.ring.api",
     "State": "reknit.worker.state.api",
-    "Step": "reknit.worker.ring.training.step_api",
+    "Step": "reknit.worker.ring.step",
     "subscribe": "reknit.launcher.subscription",
 }
 

@@ -40,7 +40,7 @@ WITHOUT_OPTIMIZER = {
     PRELOAD_VARIABLE: WITH_TORCH["REKNIT_PRELOAD_MODULES"].replace("torch._dynamo,", "")
 }
 """Like `WITH_TORCH`, but without `torch._dynamo`, which optimizers and DDP import."""
-RING_MODULES = ["reknit", "reknit.worker.ring.training.ring_api"]
+RING_MODULES = ["reknit", "reknit.worker.ring.api"]
 """The modules that `reknit.join` needs."""
 SCRIPT_MODULES = Path(__file__).parent / "script_modules"
 """The part of the harness that training scripts can import."""

@@ -11,8 +11,8 @@ from __future__ import annotations
 import atexit
 import collections
 import contextlib
-import functools
 import datetime
+import functools
 import io
 import json
 import shutil
@@ -20,9 +20,9 @@ import socket
 import struct
 import sys
 import tempfile
-import types
 import time
 import traceback
+import types
 import zlib
 from collections.abc import Callable
 from pathlib import Path
@@ -43,7 +43,6 @@ with (
     if __name__ == "__main__"
     else contextlib.nullcontext()
 ):
-    from reknit.checkpoint.ring_format import Index
     from reknit.worker.ring.replica.tracked import Tracked
 
     from reknit._utils import msgpack_codec as codec

@@ -39,7 +39,7 @@ DEFAULT_MODULES = (
     "reknit.bus.bus_thread",
     "reknit.worker.state.loops.nested_loops",
     "reknit.worker.state.api",
-    "reknit.worker.ring.training.ring_api",
+    "reknit.worker.ring.api",
     "reknit.worker.ring.process",
 )
 

@@ -1,1 +1,15 @@
-"""Everything that only ring mode uses. See docs/architecture.md."""
+"""Ring mode: data-parallel training that continues in place when workers fail, join or leave.
+
+Start with `core`, which shows the whole protocol. `loop` connects it to the script's two loops, and
+`api` and `step` are what a script uses. docs/design/ring-protocol.md has the invariants.
+
+* A *slot* is the index of a micro-batch within its step. Its *owner* computes it.
+* A *generation* is a numbered list of *members*, which connect to form a ring.
+* The *chain* is the rolling hash of all committed sums, which identifies a run's history.
+* A member is *up to date* if its state is known to be that of the run.
+* In a *handshake*, the members all-gather their reports, and derive the same repair from them.
+* In an *audit*, two workers compute the same slot, to detect silent data corruption.
+
+With gradient accumulation, the script's step consists of several *rounds*. Only `loop` knows that:
+elsewhere, each round is a step.
+"""

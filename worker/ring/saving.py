@@ -234,7 +234,7 @@ class Saving:
         chain: int,
         generation: int,
         writers: Sequence[str],
-        check: Callable[[], None],
+        check: Callable[[], object],
     ) -> str | None:
         """Write this worker's share of the agreed final state, and return any error to report.
 
@@ -416,7 +416,7 @@ class Saving:
             ring=part.ring,
         )
 
-    def _write_final(self, pending: PendingCheckpoint, check: Callable[[], None]) -> str | None:
+    def _write_final(self, pending: PendingCheckpoint, check: Callable[[], object]) -> str | None:
         committer = self._committer
         directory = self._context.checkpoint_dir
         now = time.monotonic()

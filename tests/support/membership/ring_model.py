@@ -14,7 +14,6 @@ from collections.abc import Callable
 from typing import Any
 
 from msgspec.structs import replace
-from reknit.worker.ring.agreement import Position, Proposal
 
 from reknit.events import (
     CheckpointCommitted,
@@ -29,6 +28,7 @@ from reknit.events import (
 )
 from reknit.job.sampling.micro_batch_assignment import split
 from reknit.worker.ring import agreement
+from reknit.worker.ring.agreement import Position, Proposal
 from support.membership.fake_cluster import FakeCluster
 from support.membership.process_model import Copy, Process
 

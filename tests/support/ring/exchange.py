@@ -6,13 +6,14 @@ import types
 from collections.abc import Callable
 from typing import Any
 
-from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.worker.reduction.flat_layout import Section, Shape
 from reknit.worker.ring.collective.shared_buffers import SharedBuffers
-from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.tasks import Result
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.event_sink import EventSink
+
+from reknit.config.child_process_env import Endpoint, WorkerContext
+from reknit.worker.ring.protocol import events as ev
 
 SECRET = "secret"
 

@@ -13,17 +13,17 @@ import time
 from collections.abc import Callable, Sequence
 
 import numpy as np
-
-from reknit.events import Member, Range, WorldChanged
-from reknit.network.links.listener import Listener
-from reknit.worker.reduction import flat_layout
 from reknit.worker.reduction.flat_layout import Section, Shape
 from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
-from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.tasks import Apply, Begin, Copy, Load, Result, StateCopy
 from reknit.worker.ring.runtime.joining.catch_up_client import CatchUpClient
 from reknit.worker.ring.runtime.joining.catch_up_server import BacklogLimit, CatchUpServer
 from reknit.worker.ring.runtime.joining.state_transfer import StateServer
+
+from reknit.events import Member, Range, WorldChanged
+from reknit.network.links.listener import Listener
+from reknit.worker.reduction import flat_layout
+from reknit.worker.ring.protocol import events as ev
 from support.ring.exchange import SECRET, exchange, intercept
 from support.ring.rings import wait_until
 

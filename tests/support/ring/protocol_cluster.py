@@ -15,21 +15,22 @@ import random
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
-from reknit._utils.errors import ReknitError, StaleGeneration
-from reknit.events import Member, RingBroken, WorkerLeaving, WorldChanged
-from reknit.job.sampling.micro_batch_assignment import split
-from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.collective.all_reduce import route
 from reknit.worker.ring.collective.step_agreement import SlotPlan, merge
-from reknit.worker.ring.protocol import events as ev
-from reknit.worker.ring.protocol import instructions as op
-from reknit.worker.ring.protocol import tasks
 from reknit.worker.ring.protocol.audit_selection import DataQueries
 from reknit.worker.ring.protocol.config import Config
 from reknit.worker.ring.protocol.events import Observations
 from reknit.worker.ring.protocol.state_machine import RingProtocol
 from reknit.worker.ring.protocol.status import ProtocolStatus
+
+from reknit._utils.errors import ReknitError, StaleGeneration
+from reknit.events import Member, RingBroken, WorkerLeaving, WorldChanged
+from reknit.job.sampling.micro_batch_assignment import split
+from reknit.network.reduction.block_sum import SlotSum
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.protocol import instructions as op
+from reknit.worker.ring.protocol import tasks
 
 SLOTS, STEPS = 8, 10
 SHAPE = Shape(())

@@ -12,18 +12,11 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 import torch
-
-from harness.waiting import WaitFailed, until
-from reknit.events import Event, Member, StepsCommitted, WorldChanged
-from reknit.network.reduction.block_sum import SlotSum
-from reknit.worker.reduction import flat_layout
 from reknit.worker.reduction.flat_layout import Section, Shape
-from reknit.worker.ring.collective import group_transport
 from reknit.worker.ring.collective.group_transport import GroupTransport
 from reknit.worker.ring.collective.process_groups import GroupFactory
 from reknit.worker.ring.collective.shared_buffers import SharedBuffers
 from reknit.worker.ring.collective.sliced_transport import SlicedTransport
-from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.tasks import (
     Apply,
     Audit,
@@ -42,6 +35,13 @@ from reknit.worker.ring.protocol.tasks import (
 from reknit.worker.ring.runtime.buffer_pool import host_buffer
 from reknit.worker.ring.runtime.event_sink import EventSink
 from reknit.worker.ring.runtime.ring_thread import RingThread
+
+from harness.waiting import WaitFailed, until
+from reknit.events import Event, Member, StepsCommitted, WorldChanged
+from reknit.network.reduction.block_sum import SlotSum
+from reknit.worker.reduction import flat_layout
+from reknit.worker.ring.collective import group_transport
+from reknit.worker.ring.protocol import events as ev
 from support.ring.exchange import exchange
 
 FLOATS = 3000

@@ -8,13 +8,13 @@ import random
 import time
 
 import pytest
+from reknit.worker.ring.collective.step_agreement import SlotPlan
+from reknit.worker.ring.protocol.verification import Diverged
 
 from reknit._utils.errors import RefusedByJob
 from reknit.events import WorkerRefused
 from reknit.job.sampling.micro_batch_assignment import split
-from reknit.worker.ring.collective.step_agreement import SlotPlan
 from reknit.worker.ring.protocol import events as ev
-from reknit.worker.ring.protocol.verification import Diverged
 from support.ring.rings import FakeWorker, Rings, wait_until
 
 SLOTS, TOTAL = 8, 40

@@ -8,10 +8,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-
-from reknit.events import RingBroken, WorkerDiverged
 from reknit.worker.ring.collective.all_reduce import _ChunkExchange
 from reknit.worker.ring.protocol.verification import Diverged
+
+from reknit.events import RingBroken, WorkerDiverged
 from support.ring.healing import LONG, MOMENTS, SLOTS, TOTAL, baseline_digest, corrupt, go_slowly
 from support.ring.rings import FakeWorker, wait_until
 

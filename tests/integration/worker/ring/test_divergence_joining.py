@@ -10,10 +10,10 @@ import time
 
 import numpy as np
 import pytest
+from reknit.worker.ring.protocol.verification import Diverged
 
 from reknit.events import JobUnverified, WorkerDiverged
 from reknit.worker.ring.protocol import events as ev
-from reknit.worker.ring.protocol.verification import Diverged
 from support.ring.exchange import intercept
 from support.ring.healing import LONG, MOMENTS, SLOTS, baseline_digest, corrupt, go_slowly
 from support.ring.rings import FakeWorker, wait_until

@@ -18,15 +18,6 @@ from unittest import mock
 import pytest
 import torch
 from msgspec.structs import replace
-from reknit.worker.ring.agreement import (
-    Commit,
-    Position,
-    Proposal,
-    SaveActivity,
-    SaveStatus,
-    decide,
-)
-from reknit.worker.ring.ledger import Ledger
 
 import reknit
 from harness.waiting import until
@@ -41,6 +32,15 @@ from reknit.job.sampling.sample_order import schedule_of
 from reknit.worker.agent.snapshot_store import SnapshotStore
 from reknit.worker.process import agent_channel
 from reknit.worker.ring import restore, saving
+from reknit.worker.ring.agreement import (
+    Commit,
+    Position,
+    Proposal,
+    SaveActivity,
+    SaveStatus,
+    decide,
+)
+from reknit.worker.ring.ledger import Ledger
 from reknit.worker.ring.replica import Replica
 from reknit.worker.ring.tracked import Tracked
 from reknit.worker.state.checkpoints import claim

@@ -8,13 +8,13 @@ import types
 from typing import Any
 
 import pytest
+from reknit.worker.ring.training.ring_api import Ring
+from reknit.worker.ring.training.session import Session
+from reknit.worker.ring.training.step_loop import StepLoop
 
 from reknit._utils.errors import ControlPlaneUnreachable, RefusedByJob
 from reknit.events import WorkerFailed
 from reknit.worker.process.failure import Interrupted, is_script_error, one_line
-from reknit.worker.ring.training.ring_api import Ring
-from reknit.worker.ring.training.session import Session
-from reknit.worker.ring.training.step_loop import StepLoop
 
 
 class FakeLoop:

@@ -4,11 +4,11 @@ import contextlib
 from unittest.mock import Mock
 
 import pytest
-from reknit.worker.ring.api import Ring
 
 import reknit
 from reknit.worker.process import current_session
 from reknit.worker.ring import process
+from reknit.worker.ring.api import Ring
 
 
 @pytest.mark.parametrize(("code", "failed"), [(None, False), (0, False), (1, True), (["a"], True)])

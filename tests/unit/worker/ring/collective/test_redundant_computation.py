@@ -5,10 +5,6 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-
-from reknit.events import Range
-from reknit.job.sampling.micro_batch_assignment import split
-from reknit.worker.ring.collective import redundant_computation, step_agreement
 from reknit.worker.ring.collective.audit_messages import describe
 from reknit.worker.ring.collective.redundant_computation import (
     AUDIT_INTERVAL,
@@ -22,6 +18,10 @@ from reknit.worker.ring.collective.redundant_computation import (
     select_checks,
 )
 from reknit.worker.ring.collective.step_agreement import Committed, StepDecision, StepRequests
+
+from reknit.events import Range
+from reknit.job.sampling.micro_batch_assignment import split
+from reknit.worker.ring.collective import redundant_computation, step_agreement
 from support.ring.exchange import exchange
 
 ABC = ("a", "b", "c")

@@ -9,11 +9,6 @@ import random
 
 import msgspec
 import pytest
-
-from reknit._utils import msgpack_codec
-from reknit._utils.errors import WireError
-from reknit.events import Range
-from reknit.worker.ring.collective import step_agreement
 from reknit.worker.ring.collective.means import ordered_means
 from reknit.worker.ring.collective.step_agreement import (
     SaveStatus,
@@ -22,6 +17,11 @@ from reknit.worker.ring.collective.step_agreement import (
     StepDecision,
     StepRequests,
 )
+
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import WireError
+from reknit.events import Range
+from reknit.worker.ring.collective import step_agreement
 
 RING = ("w0", "w1", "w2")
 OWNERS = (

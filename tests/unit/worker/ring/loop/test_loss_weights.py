@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
-from reknit.worker.ring.step import _is_sum_reduction
 from torch import nn
 from torch.utils.data import Dataset, default_collate
 
@@ -20,6 +19,7 @@ from reknit._utils.errors import UsageError
 from reknit.worker.process import script_misuse
 from reknit.worker.ring.data.batches import Fetch
 from reknit.worker.ring.data.collated_size import size_of
+from reknit.worker.ring.step import _is_sum_reduction
 
 X = torch.randn(90, 4, generator=torch.Generator().manual_seed(1))
 Y = (X.sum(1) > 0).long()

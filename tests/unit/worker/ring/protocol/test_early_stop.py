@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-
-from reknit.job.sampling.micro_batch_assignment import covers, split
-from reknit.worker.ring.collective import step_agreement
 from reknit.worker.ring.collective.step_agreement import (
     NEVER,
     SaveStatus,
     StepDecision,
     StepRequests,
 )
+
+from reknit.job.sampling.micro_batch_assignment import covers, split
+from reknit.worker.ring.collective import step_agreement
 from reknit.worker.ring.protocol import early_exit
 
 RING = ["a", "b", "c"]

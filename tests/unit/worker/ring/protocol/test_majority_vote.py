@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
-
 from reknit.worker.ring.protocol.verification import (
     Ballot,
     Diverged,

@@ -10,6 +10,17 @@ from collections.abc import Callable
 
 import msgspec
 import pytest
+from reknit.job.run.ring_repair_without_broker import ConfirmedExit
+from reknit.worker.reduction.flat_layout import Shape
+from reknit.worker.ring.collective.redundant_computation import NO_GRADIENT
+from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
+from reknit.worker.ring.protocol.audit_selection import DataQueries
+from reknit.worker.ring.protocol.config import Config
+from reknit.worker.ring.protocol.recovery_plan import HandshakeReport
+from reknit.worker.ring.protocol.stages import RingStage
+from reknit.worker.ring.protocol.state_machine import RingProtocol
+from reknit.worker.ring.protocol.status import ProtocolStatus
+from reknit.worker.ring.protocol.verification import Mismatch
 
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.events import (
@@ -21,21 +32,10 @@ from reknit.events import (
     WorkerDiverged,
     WorldChanged,
 )
-from reknit.job.run.ring_repair_without_broker import ConfirmedExit
 from reknit.network.reduction.block_sum import SlotSum
-from reknit.worker.reduction.flat_layout import Shape
-from reknit.worker.ring.collective.redundant_computation import NO_GRADIENT
-from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol import instructions as op
 from reknit.worker.ring.protocol import tasks
-from reknit.worker.ring.protocol.audit_selection import DataQueries
-from reknit.worker.ring.protocol.config import Config
-from reknit.worker.ring.protocol.recovery_plan import HandshakeReport
-from reknit.worker.ring.protocol.stages import RingStage
-from reknit.worker.ring.protocol.state_machine import RingProtocol
-from reknit.worker.ring.protocol.status import ProtocolStatus
-from reknit.worker.ring.protocol.verification import Mismatch
 from support.ring.protocol_cluster import STEPS, Cluster, Tamper
 
 # --------------------------------------------------------------------------------- A single machine

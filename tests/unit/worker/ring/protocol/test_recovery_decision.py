@@ -7,15 +7,15 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from reknit.worker.ring.collective.step_agreement import SlotPlan
+from reknit.worker.ring.protocol.recovery_plan import HandshakeReport, plan_recovery
+from reknit.worker.ring.protocol.slot_reassignment import reassign_slots
+from reknit.worker.ring.protocol.verification import Diverged, Mismatch
 
 from reknit.events import Range
 from reknit.job.sampling import micro_batch_assignment
 from reknit.worker.ring.collective import step_agreement
-from reknit.worker.ring.collective.step_agreement import SlotPlan
 from reknit.worker.ring.protocol import recovery_plan
-from reknit.worker.ring.protocol.recovery_plan import HandshakeReport, plan_recovery
-from reknit.worker.ring.protocol.slot_reassignment import reassign_slots
-from reknit.worker.ring.protocol.verification import Diverged, Mismatch
 
 
 def ranges(text: str) -> tuple[Range, ...]:

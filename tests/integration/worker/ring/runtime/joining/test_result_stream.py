@@ -12,15 +12,15 @@ import weakref
 
 import pytest
 from reknit.network.links.peer_authentication import Hello
+from reknit.worker.ring.collective.step_agreement import Committed
+from reknit.worker.ring.protocol.tasks import Result
+from reknit.worker.ring.runtime.joining.catch_up_server import BacklogLimit
 
 from reknit._utils import msgpack_codec
 from reknit.events import Member
 from reknit.network.links import peer_connection
-from reknit.worker.ring.collective.step_agreement import Committed
 from reknit.worker.ring.protocol import events as ev
-from reknit.worker.ring.protocol.tasks import Result
 from reknit.worker.ring.runtime.joining import catch_up_server as feed_module
-from reknit.worker.ring.runtime.joining.catch_up_server import BacklogLimit
 from support.ring.feeds import SECRET, FakeRun, ReferenceRun
 from support.ring.rings import wait_until
 

@@ -7,10 +7,10 @@ import threading
 
 import pytest
 from reknit.network.links.peer_authentication import Hello
+from reknit.worker.ring.protocol.tasks import StateCopy
 
 from reknit.network.links import peer_connection
 from reknit.worker.ring.protocol import events as ev
-from reknit.worker.ring.protocol.tasks import StateCopy
 from support.ring.exchange import exchange
 from support.ring.feeds import SECRET, FakeRun
 from support.ring.rings import wait_until

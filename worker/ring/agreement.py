@@ -1,0 +1,480 @@
+"""The messages of the ring protocol, and the decisions that every member derives from them.
+
+Nothing here uses I/O or a clock. In an ordinary step, the members merge a `Proposal`, and `decide`
+turns it into a `Commit`. All other functions interpret the `Report` objects of a handshake.
+"""
+
+from __future__ import annotations
+
+import collections
+import enum
+import itertools
+import math
+from collections.abc import Collection, Iterable, Sequence
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from reknit._utils.errors import ReknitError
+from reknit.events import Member, Range
+from reknit.job.sampling.micro_batch_assignment import covers, split
+from reknit.job.sampling.stream_position import LaneNote
+
+Owners = tuple[Range, ...]
+"""The nonempty ranges of a step's slots, in ring order."""
+
+Sums = dict[str, tuple[float, float]]
+"""The sum and the weight of each metric."""
+
+Activity = Literal["start", "step", "evaluate", "end"]
+"""Where a script waits: for its first step, for a micro-batch, in an evaluation, or after its loop."""
+
+UPDATE_HINT = (
+    "the optimizer step and gradient clipping must give bitwise identical results on all "
+    "workers; if the weights differ repeatedly, use a single GPU or CPU model and call "
+    "torch.use_deterministic_algorithms(True)"
+)
+
+# The number of differing sketch bytes, out of eight, from which the script is blamed. A bit flip
+# changes at most one byte, whereas a different optimizer update changes nearly all of them.
+_SCRIPT_THRESHOLD = 5
+
+
+class Diverged(ReknitError):
+    """Raised when the workers' training states differ and no majority shows which is correct."""
+
+
+class Position(msgspec.Struct):
+    """The progress of the run, which is equal on all members of a settled ring."""
+
+    total: int  # The run ends with the state before this step. An early end lowers it.
+    step: int = 0
+    chain: int = 0
+    owners: Owners = ()
+    is_checkpointed: bool = False  # The state before `step` is being saved.
+    ended_by: tuple[str, ...] = ()  # The workers whose scripts have ended the run with `break`.
+    is_interrupted: bool = False  # The run ends only because its workers must leave.
+
+    audits_since: int = 0  # The step from which the intervals between audits count.
+    unverified_since: int = 0  # The step after the latest audit.
+    contested_slot: int | None = None  # All owners repeat this slot, to find the faulty worker.
+    has_passed_audit: bool = False  # A handshake has accepted the differences in this step.
+    is_deterministic: bool = True  # If the script is not, audits are meaningless.
+
+    @property
+    def is_at_end(self) -> bool:
+        """Whether no step remains."""
+        return self.step >= self.total
+
+    def slots_of(self, worker: str, used: int) -> range:
+        """Return a worker's slots among the first `used`, which are those that have samples."""
+        for owner in self.owners:
+            if owner.worker == worker:
+                return range(min(owner.first, used), min(owner.end, used))
+        return range(0)
+
+    def assign(self, owners: Owners, unproven: Collection[str] = ()) -> None:
+        """Change the assignment. The first gradient of a new owner is always audited."""
+        audited = {owner.worker for owner in self.owners}.difference(unproven)
+        if any(owner.worker not in audited for owner in owners):
+            self.audits_since = self.step
+        self.owners = owners
+        self.has_passed_audit = False
+
+    def advance(self, commit: Commit, *, is_data_exhausted: bool) -> None:
+        """Move to the step after a commit."""
+        self.step += 1
+        self.chain = commit.chain
+        self.is_checkpointed = commit.checkpoint
+        self.contested_slot = None
+        self.assign(commit.next_owners)
+        if commit.compared:
+            self.unverified_since = self.step
+        if is_data_exhausted:
+            self.total = self.step
+        elif commit.stops and not self.is_at_end:
+            self.total = self.step
+            self.is_interrupted = True
+
+
+# -------------------------------------------------------------------------------- An ordinary step
+
+
+class SaveActivity(enum.IntEnum):
+    """What a worker is doing for the checkpoints in progress. That of a ring is the maximum."""
+
+    IDLE = 0
+    COMMITTING = 1
+    WRITING = 2
+
+
+class SaveStatus(msgspec.Struct, frozen=True, array_like=True):
+    """What some workers know about the run's checkpoints, identified by their step counts."""
+
+    taken: int = 0  # The latest checkpoint that was started.
+    saved: int = 0  # The latest checkpoint that was committed.
+    awaited: int = 0  # A leaving worker waits for this many steps if too few nodes remain.
+    is_due: bool = False
+    activity: SaveActivity = SaveActivity.IDLE
+    delays_snapshot: bool = False  # All nodes pause for a snapshot together, when none delays it.
+
+    def merge(self, other: SaveStatus) -> SaveStatus:
+        """Combine two statuses. A worker that has missed a checkpoint cannot make the next due."""
+        taken, is_due = max((self.taken, self.is_due), (other.taken, other.is_due))
+        return SaveStatus(
+            taken,
+            max(self.saved, other.saved),
+            max(self.awaited, other.awaited),
+            is_due,
+            max(self.activity, other.activity),
+            self.delays_snapshot or other.delays_snapshot,
+        )
+
+
+class Digests(NamedTuple):
+    """The hashes of a member's state. One that was not computed is 0."""
+
+    weights: int = 0
+    sketch: int = 0  # One byte for each of eight regions, to show how widely weights differ.
+    optimizer: int = 0
+    layout: int = 0  # Of the buffer that is summed.
+
+
+class SlotNote(NamedTuple):
+    """The outputs of a micro-batch other than its gradient."""
+
+    samples: tuple[int, ...]
+    metrics: Sums
+    lane: LaneNote | None
+    accumulates: bool  # A further round follows before the optimizer steps.
+
+
+class Proposal(msgspec.Struct, array_like=True):
+    """The digests, requests and outputs of the members that this message has passed.
+
+    Its size does not depend on their number. The default value calls for a handshake.
+    """
+
+    digests: Digests | None = None  # None unless all members have the same.
+    sample_order: int = 0  # The digest of a custom sampler's epoch, or 0.
+    audit_checksum: int = 0  # The XOR of all attempts, in which equal pairs cancel.
+
+    plan: int = 0  # The digest of a new assignment that all members have received, or 0.
+    switches: bool = False  # All members have received a further generation.
+    negotiates: bool = False  # See `Transport.needs_negotiation`.
+    is_stopping: bool = False
+    leaving: tuple[str, ...] = ()
+    saving: SaveStatus = SaveStatus()
+    ledger_stored: int = -1
+
+    accumulates: bool = False
+    metrics: Sums = {}
+    nonfinite: list[tuple[int, tuple[int, ...]]] = []
+    lanes: list[tuple[int, LaneNote]] = []
+
+    @property
+    def is_agreed(self) -> bool:
+        """Whether the members may sum their gradients."""
+        return self.digests is not None and not self.audit_checksum
+
+    def merge(self, later: Proposal) -> Proposal:
+        """Add the next member's digests and requests to this proposal, and return it."""
+        orders = {self.sample_order, later.sample_order} - {0}
+        if later.digests != self.digests or len(orders) > 1:
+            self.digests = None
+        self.sample_order = max(orders, default=0)
+        self.audit_checksum ^= later.audit_checksum
+        if later.plan != self.plan:
+            self.plan = 0
+        self.switches &= later.switches
+        self.negotiates |= later.negotiates
+        self.is_stopping |= later.is_stopping
+        self.leaving += later.leaving
+        self.saving = self.saving.merge(later.saving)
+        self.ledger_stored = max(self.ledger_stored, later.ledger_stored)
+        return self
+
+    def add_slot(self, slot: int, note: SlotNote, *, is_finite: bool) -> None:
+        """Add the outputs of the next slot. In that order, no sum depends on the assignment."""
+        add_metrics(self.metrics, note.metrics)
+        self.accumulates |= note.accumulates
+        if note.lane is not None:
+            self.lanes.append((slot, note.lane))
+        if not is_finite:
+            self.nonfinite.append((slot, note.samples))
+
+
+class Commit(msgspec.Struct):
+    """The outcome of a step. Every member knows it before it votes."""
+
+    step: int
+    generation: int
+    owners: Owners
+    next_owners: Owners
+    proposal: Proposal
+    accumulates: bool = False
+    checkpoint: bool = False  # The owners save the state after this step.
+    stops: bool = False  # All members leave after this step.
+    released: tuple[str, ...] = ()  # The leaving members that the ring no longer needs.
+    chain: int = 0
+    compared: int = 0  # The number of audited slots.
+    computed_again: int = 0  # The number of slots that a recovery has reassigned.
+
+
+def decide(
+    proposal: Proposal,
+    position: Position,
+    plan: Owners,
+    members: Sequence[Member],
+    *,
+    generation: int,
+    min_nodes: int,
+) -> Commit:
+    """Assign the next step's slots, and grant or defer the members' requests."""
+    commit = Commit(position.step, generation, position.owners, position.owners, proposal)
+    slots = position.owners[-1].end
+    if proposal.plan and _is_applicable(plan, slots, members):
+        commit.next_owners = plan
+    if proposal.accumulates:  # The end of a stream's epoch also ends the accumulation.
+        commit.accumulates = sum(lane.ended for _, lane in proposal.lanes) < slots
+
+    saving = proposal.saving
+    is_due = saving.is_due
+    if proposal.leaving:
+        staying = [member for member in members if member.worker not in proposal.leaving]
+        will_pause = len({member.node for member in staying}) < min_nodes
+        if not staying:
+            # The next generation may bring a successor, which needs the state.
+            awaits_successor = proposal.switches and not proposal.is_stopping
+            commit.stops = not (commit.accumulates or awaits_successor)
+        elif will_pause and saving.awaited > saving.saved:
+            is_due |= saving.awaited > saving.taken
+        elif not proposal.is_stopping:
+            commit.released = proposal.leaving
+            busy = [owner.worker for owner in commit.next_owners]
+            successors = [worker for worker in busy if worker not in proposal.leaving]
+            if successors != busy:
+                successors = successors or [member.worker for member in staying]
+                commit.next_owners = nonempty(split(slots, successors))
+
+    # A run that stops saves its final state in any case.
+    is_postponed = commit.accumulates or commit.stops or proposal.is_stopping
+    commit.checkpoint = is_due and not is_postponed and saving.activity is SaveActivity.IDLE
+    return commit
+
+
+def _is_applicable(plan: Owners, slots: int, members: Sequence[Member]) -> bool:
+    busy = [owner.worker for owner in plan]
+    in_ring_order = [member.worker for member in members if member.worker in busy]
+    return busy == in_ring_order and covers(plan, slots)
+
+
+def nonempty(ranges: Iterable[Range]) -> Owners:
+    """Return the ranges that contain slots."""
+    return tuple(owner for owner in ranges if owner.first < owner.end)
+
+
+def add_metrics(totals: Sums, sums: Sums) -> None:
+    """Add the metrics of a micro-batch to `totals`."""
+    for name, (value, weight) in sums.items():
+        total, total_weight = totals.get(name, (0.0, 0.0))
+        totals[name] = total + value, total_weight + weight
+
+
+def ordered_means(batches: Iterable[Sums]) -> dict[str, float]:
+    """Add the metrics of micro-batches in order, and return their means, or NaN for no weight."""
+    totals: Sums = {}
+    for sums in batches:
+        add_metrics(totals, sums)
+    return {
+        name: total / weight if weight else math.nan
+        for name, (total, weight) in sorted(totals.items())
+    }
+
+
+# ------------------------------------------------------------------------------------- A handshake
+
+
+class Attempt(NamedTuple):
+    """The digests from one computation of an audited slot."""
+
+    slot: int
+    batch: int
+    gradient: int | None
+    error: str | None = None  # What the script has caught instead of producing a gradient.
+
+
+class Report(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """What a member states about itself in a handshake."""
+
+    worker: str
+    activity: Activity
+    position: Position
+    is_up_to_date: bool = False
+    is_leaving: bool = False
+    is_spare: bool = False
+    entry_step: int = 0  # The step since which its script has run every step.
+
+    voted_chain: int | None = None  # The chain after `position.step`, if it holds that sum.
+    has_computed: bool = False
+    steps_in_memory: int = 0
+    restorable_steps: int = -1
+    saved_steps: int = 0
+    initial_digest: int = 0  # Of its untrained state, until its script starts a step.
+
+    digests: Digests | None = None  # Set after a proposal, and at the end.
+    is_verified: bool = True  # False if its weights are a copy that was not compared since.
+    is_proven: bool = True  # False if it has joined, and has not passed an audit since.
+    is_exact: bool = True  # It expects the gradients of all workers to be bitwise identical.
+    sample_order: int = 0
+    attempts: list[Attempt] = []
+
+    evaluation: str | None = None
+    scores: dict[int, Sums] = {}  # The micro-batches of that evaluation that it knows.
+    results: dict[str, dict[str, float]] = {}  # Of its evaluations since the latest commit.
+
+    @property
+    def has_left_loop(self) -> bool:
+        """Whether its script has left the training loop although steps remain."""
+        return self.activity == "end" and not self.position.is_at_end
+
+
+def restorer(reports: Sequence[Report]) -> Report:
+    """Return the member that provides the state if none is up to date. Memory is preferred."""
+
+    def progress(report: Report) -> tuple[int, int]:
+        return max(report.steps_in_memory, report.restorable_steps), report.steps_in_memory
+
+    return max(reports, key=progress)
+
+
+def leader(reports: Sequence[Report]) -> Report:
+    """Return the up-to-date member that is furthest, and that knows of any early end."""
+    candidates = (report for report in reports if report.is_up_to_date)
+    return max(candidates, key=lambda report: (report.position.step, -report.position.total))
+
+
+def missed_commit(reports: Sequence[Report]) -> list[str]:
+    """Return the members that have voted for a step without learning that it was committed."""
+    chain = leader(reports).position.chain
+    return [report.worker for report in reports if report.voted_chain == chain]
+
+
+def holders(reports: Sequence[Report]) -> list[Report]:
+    """Return the members that have the leader's state, and thus need no transfer."""
+    first = leader(reports)
+
+    def has_state(report: Report) -> bool:
+        if report.is_up_to_date:
+            return report.position.chain == first.position.chain
+        return report.initial_digest == first.initial_digest != 0
+
+    return list(filter(has_state, reports))
+
+
+def enders(reports: Sequence[Report]) -> list[Report]:
+    """Return the holders whose `break` ends the run. If there is none, the others continue.
+
+    A script that has started later has different untracked variables, such as a counter for early
+    stopping. It can therefore neither end the run, nor continue it without the oldest script.
+    """
+    left = [report for report in reports if report.has_left_loop]
+    # A request to leave may have caused a `break`, which then says nothing about the run.
+    staying = [report for report in reports if not report.is_leaving]
+    if not staying:
+        return left
+    oldest = min(staying, key=lambda report: (report.entry_step, not report.has_left_loop))
+    return left if oldest.has_left_loop else []
+
+
+class Mismatch(NamedTuple):
+    """How a member's state differs from that of the majority."""
+
+    quantity: Literal["weights", "state"]
+    digest: int
+    expected: int
+    attribution: Literal["majority", "script"] = "majority"
+
+
+def outvoted(reports: Sequence[Report]) -> dict[str, Mismatch]:
+    """Return the holders whose state differs from the majority's, once all have hashed theirs.
+
+    Raises:
+        Diverged: If the states differ, and there is no majority.
+    """
+    digests = {report.worker: report.digests for report in reports if report.digests is not None}
+    if len(digests) < len(reports):
+        return {}
+
+    mismatches = {}
+    weights = _majority("weights", {name: own.weights for name, own in digests.items()}, reports)
+    sketch = next(own.sketch for own in digests.values() if own.weights == weights)
+    for worker, own in digests.items():
+        if own.weights != weights:
+            regions = sum(map(bool, (own.sketch ^ sketch).to_bytes(8)))
+            by_script = regions >= _SCRIPT_THRESHOLD
+            mismatches[worker] = Mismatch(
+                "weights", own.weights, weights, "script" if by_script else "majority"
+            )
+
+    states = {name: own.optimizer for name, own in digests.items() if name not in mismatches}
+    try:
+        expected = _majority("states", states, reports)
+    except Diverged:
+        if reports[0].activity == "end":
+            return mismatches  # The final weights are valid even so.
+        raise
+    for worker, state in states.items():
+        if state != expected:
+            mismatches[worker] = Mismatch("state", state, expected)
+    return mismatches
+
+
+def _majority(subject: str, digests: dict[str, int], reports: Sequence[Report]) -> int:
+    # An unverified copy is no independent voter. A digest that only copies have gets one vote.
+    verified = {report.worker for report in reports if report.is_verified}
+    votes = collections.Counter(digest for name, digest in digests.items() if name in verified)
+    votes |= collections.Counter(set(digests.values()))
+    winner, count = votes.most_common(1)[0]
+    if 2 * count > votes.total():
+        return winner
+    listing = ", ".join(f"{worker} {digest:016x}" for worker, digest in digests.items())
+    raise Diverged(
+        f"the workers have different {subject} in step {reports[0].position.step}, and there is "
+        f"no majority ({listing})",
+        hint="the step was not committed, and the run resumes from its latest checkpoint; "
+        + UPDATE_HINT,
+    )
+
+
+def reassign(previous: Owners, reports: Sequence[Report], slots: int) -> Owners:
+    """Assign the slots of lost owners, so that the survivors keep what they have computed.
+
+    Each gap goes to the idle members inside it, or else to the owners on both of its sides.
+    """
+    ring = [report.worker for report in reports]
+    willing = [report.worker for report in reports if not (report.is_spare or report.is_leaving)]
+    survivors = [owner for owner in previous if owner.worker in ring]
+    ranks = [ring.index(owner.worker) for owner in survivors]
+    if not survivors or ranks != sorted(ranks):
+        return nonempty(split(slots, willing or ring))
+
+    counts = collections.Counter({owner.worker: owner.end - owner.first for owner in survivors})
+    for left, right in itertools.pairwise([None, *survivors, None]):
+        first, start = (0, 0) if left is None else (left.end, ring.index(left.worker) + 1)
+        end, stop = (slots, None) if right is None else (right.first, ring.index(right.worker))
+        idle = [worker for worker in ring[start:stop] if worker in willing]
+        neighbors = [owner.worker for owner in (left, right) if owner is not None]
+        for share in split(end - first, idle or neighbors):
+            counts[share.worker] += share.end - share.first
+
+    ends = itertools.accumulate(counts[worker] for worker in ring)
+    return nonempty(
+        Range(worker=worker, first=end - counts[worker], end=end)
+        for worker, end in zip(ring, ends, strict=True)
+    )
+
+
+def owner_of_each_slot(owners: Owners) -> list[str]:
+    """Expand an assignment to one name per slot."""
+    return [owner.worker for owner in owners for _ in range(owner.first, owner.end)]

@@ -1,0 +1,706 @@
+"""The entry point of ring mode: ``reknit.join()`` returns a ``Ring``."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager
+from pathlib import Path
+from types import TracebackType
+from typing import IO, Any, Self, cast
+
+import torch
+
+from reknit import telemetry
+from reknit._compat import stdlib_internals, torch_features
+from reknit._utils.atomic_file import DurableFile
+from reknit._utils.errors import NotFinite, StateError, UnsupportedInRingMode, UsageError
+from reknit.bus.bus_thread import BusThread
+from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT
+from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, from_env
+from reknit.worker.process import current_session, sigterm
+from reknit.worker.process.failure import (
+    Interrupted,
+    Left,
+    failure,
+    is_script_error,
+    is_successful_exit,
+)
+from reknit.worker.process.lease_loops import LeaseLoops
+from reknit.worker.state.api import State, enter_ring_mode
+
+from .agreement import Diverged
+from .data.batches import Collate
+from .data.inputs import batches_of, resolve_eval_inputs
+from .evaluation import Evaluator
+from .gradients.accumulation import Accumulation, GradientNoise, LrRule
+from .gradients.buffers import MergeRules
+from .job import Job
+from .loop import StepLoop
+from .process import once
+from .step import Step
+from .tracked import Tracked
+
+_FLUSH_TIMEOUT = 5.0
+_ONE_TRAINING_PER_RUN = (
+    "a run can train only once, because a replacement worker would start with the first training "
+    "loop. Use one job for each fold or stage, and pass it as an argument: reknit run --ring --job "
+    "fold$fold train.py $fold"
+)
+
+
+def join(state: State | None = None) -> Ring:
+    """Join the job of ``reknit run --ring``. Without a launcher, train as a single worker.
+
+    Args:
+        state: The training state. The gradients of all its module parameters that require one are
+            reduced. Objects that are created after joining can be assigned to it until
+            :meth:`Ring.steps` is called. A script that does not train may omit it.
+
+    Raises:
+        StateError: If this process has already joined.
+        UsageError: If ``reknit run`` has no ``--ring`` flag.
+            Also raised in a child process of ``multiprocessing`` that is importing the script.
+        UnsupportedInRingMode: If the script has already finished a training. A run has only one.
+        ControlPlaneUnreachable: If the broker does not respond within ten minutes.
+
+    Example::
+
+        state = reknit.State(model=model, optimizer=optimizer)
+        with reknit.join(state) as ring:
+            for step in ring.steps(dataset, micro_batch=32):
+                for x, y in step:
+                    step.backward(F.cross_entropy(model(x), y))
+                optimizer.step()
+    """
+    # The child would register under the name of its parent.
+    if stdlib_internals.is_importing_parents_script():
+        raise UsageError(
+            "a child process, such as a DataLoader worker, called reknit.join() while it "
+            "imported the script",
+            hint='put the training code under `if __name__ == "__main__":`',
+        )
+    if isinstance(current_session.current(), Session):
+        raise StateError(
+            "this process has already called reknit.join()",
+            hint="call reknit.join() only once in a process",
+        )
+    current_session.require_ring_mode("reknit.join()")
+
+    context = from_env(WORKER, WorkerContext) if os.environ.get(WORKER) else None
+    may_train_again = context is None and _is_interactive()
+    if current_session.has_trained() and not may_train_again:
+        raise UnsupportedInRingMode(
+            "reknit.join was called again after training had finished", hint=_ONE_TRAINING_PER_RUN
+        )
+
+    sigterm.reinstall_handler()
+    if current_session.was_asked_to_leave():
+        raise SystemExit(128 + signal.SIGTERM)
+    torch_features.RING_MODE.require()
+    session = Session(context, state)
+    current_session.set_current(session)
+    return Ring(session)
+
+
+class Ring:
+    """A worker's handle on an elastic training run.
+
+    Create it with :func:`join`, and use it as a context manager.
+    """
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._pid = os.getpid()
+        self._merge_rules = MergeRules()
+        self._evaluator: Evaluator | None = None
+
+    def __enter__(self) -> Self:
+        """Enter the ``with`` block and return this ``Ring``."""
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        """Leave the ring: gracefully after a normal exit, and immediately after an exception."""
+        if os.getpid() != self._pid:
+            return  # This is a fork of the worker. It has none of the session's threads.
+
+        graceful = is_successful_exit(error) or isinstance(error, Interrupted)
+        if error is not None and is_script_error(error):
+            # Report the error before the connections close, so that the other workers learn the
+            # cause.
+            self._session.handle_failure(error)
+        try:
+            if graceful:
+                self._session.leave_loop()
+        except BaseException:
+            graceful = False
+            raise
+        finally:
+            self._session.close(failed=not graceful)
+
+    def merge(
+        self,
+        name: str,
+        how: str | Callable[[torch.Tensor | None, list[torch.Tensor]], torch.Tensor],
+    ) -> None:
+        """Declare how to combine the values that a step's micro-batches leave in a module buffer.
+
+        Each micro-batch starts from the value that the buffer had before the step. A buffer of a
+        custom module that has several elements and changes in the forward pass must be declared.
+        See docs/how-to/ring-recipes.md.
+
+        Args:
+            name: The buffer's name, starting with the name of its module in the ``State``, such as
+                ``model.bank.seen``. Shell patterns such as ``*.seen`` are allowed.
+            how: ``"mean"`` (for each element, over the micro-batches that wrote it), ``"sum"`` (of
+                the increments), ``"min"``, ``"max"``, ``"first"``, ``"last"``, or a function. The
+                function receives the value before the step and the list of the micro-batches'
+                values in slot order, and returns a tensor of the buffer's shape.
+
+        Raises:
+            UsageError: If no buffer matches, if ``how`` is unknown, or if :meth:`steps` was already
+                called.
+
+        Example::
+
+            ring.merge("model.router.tokens_per_expert", "sum")
+        """
+        if self._session.loop is not None:
+            raise UsageError(
+                "ring.merge must be called before ring.steps",
+                hint="call it before the training loop",
+            )
+        self._session.tracked.refresh()
+        self._merge_rules.declare(self._session.tracked, name, how)
+
+    def steps(
+        self,
+        dataset: Any,
+        *,
+        micro_batch: int | None = None,
+        slots: int = 8,
+        block_size: int = 1,
+        epochs: int = 1,
+        seed: int = 0,
+        collate: Collate | None = None,
+        steps: int | None = None,
+        done: int = 0,
+        accumulate: int | Mapping[int, int] | GradientNoise = 1,
+        lr_rule: LrRule | None = None,
+    ) -> Iterator[Step]:
+        """Start training, and return an iterator over the steps of the run.
+
+        The global batch of a step consists of ``slots`` micro-batches, for any number of workers. A
+        worker that joins or resumes a run receives the tracked state, and its iterator starts at
+        the run's current step.
+
+        Args:
+            dataset: A map-style dataset, an iterable dataset, or a ``DataLoader``, whose sampler,
+                batch size and worker processes are used. It must be equal on all workers. With
+                None, each slot yields a seed and generators, from which the script creates its own
+                batch.
+            micro_batch: The number of samples per slot. Omit it for a ``DataLoader``.
+            slots: The number of micro-batches per step. ``reknit run --slots`` overrides it.
+            block_size: The number of consecutive micro-batches whose gradients are added first. A
+                worker needs one gradient buffer per block, so ``slots`` divided by the usual number
+                of workers uses the least memory. The value affects rounding.
+                ``reknit run --block-size`` overrides it.
+            epochs: The number of passes over the dataset. The last step of an epoch can be smaller
+                than the others.
+            seed: The seed of the sample order and of each slot's random numbers.
+            collate: Converts a list of samples to a batch. It defaults to torch's
+                ``default_collate``.
+            steps: The length of the whole run in steps, instead of ``epochs``.
+            done: The number of completed steps in a state that the script has loaded itself. A
+                later checkpoint or the state of a running job takes precedence.
+            accumulate: The number of rounds of ``slots`` micro-batches per optimizer step. Pass a
+                number, a schedule such as ``{0: 1, 1000: 4}`` (four rounds from round 1000 on), or
+                a :class:`GradientNoise`.
+            lr_rule: Multiplies the learning rate by the number of rounds (``"linear"``) or by its
+                square root (``"sqrt"``).
+
+        Raises:
+            UsageError: If an argument is invalid, the dataset is empty, the ``State`` has no
+                module, or this is a second call.
+            RefusedByJob: During the iteration, if this worker's configuration or state differs from
+                the job's.
+
+        Example::
+
+            for step in ring.steps(dataset, micro_batch=32, slots=8, epochs=10):
+                for x, y in step:
+                    step.backward(F.cross_entropy(model(x), y))
+                optimizer.step()
+        """
+        session = self._session
+        slots = session.context.slots or slots
+        block_size = session.context.block_size or block_size
+        batches = batches_of(
+            dataset,
+            micro_batch=micro_batch,
+            slots=slots,
+            epochs=epochs,
+            seed=seed,
+            collate=collate,
+            steps=steps,
+        )
+        accumulation = Accumulation(slots, accumulate, lr_rule)
+        if not 0 <= done <= batches.schedule.steps:
+            raise UsageError(
+                f"done must be between 0 and the run's total of {batches.schedule.steps} steps, "
+                f"got done={done}",
+                hint="set done to the number of completed steps, or increase epochs",
+            )
+        if type(block_size) is not int or block_size < 1:
+            raise UsageError(
+                f"block_size must be a positive integer, got {block_size!r}",
+                hint="pass the number of micro-batches that each worker usually computes in a "
+                "step, or omit block_size",
+            )
+        if session.loop is not None:
+            raise UnsupportedInRingMode(
+                "ring.steps was called a second time", hint=_ONE_TRAINING_PER_RUN
+            )
+        if session.state is None:
+            raise UsageError(
+                "ring.steps needs the training state, but reknit.join was called without it",
+                hint="write `state = reknit.State(model=model, optimizer=optimizer)` and "
+                "`reknit.join(state)`",
+            )
+        session.tracked.refresh()
+        if not session.tracked.modules:
+            raise UsageError(
+                "the State has no module to train",
+                hint="assign it before ring.steps: state.model = model",
+            )
+
+        loop = StepLoop(
+            session.job,
+            session.tracked,
+            batches,
+            accumulation,
+            merge_rules=self._merge_rules,
+            block_size=block_size,
+            done=done,
+        )
+        self._evaluator = Evaluator(loop)
+        session.loop = loop
+        session.tracked.start_training()
+        current_session.mark_training_started()
+        loop.register(self._evaluator.on_event)
+        if session.leave_reason is not None:  # The request has preceded the loop.
+            loop.core.request_leave(session.leave_reason)
+        return loop.steps()
+
+    def clip_grad_norm_(
+        self,
+        max_norm: float,
+        norm_type: float = 2.0,
+        *,
+        parameters: torch.Tensor | Iterable[torch.Tensor] | None = None,
+        error_if_nonfinite: bool = False,
+    ) -> float:
+        """Clip the step's gradients in place, like :func:`torch.nn.utils.clip_grad_norm_`.
+
+        Call this after the micro-batch loop and before ``optimizer.step()``.
+
+        Args:
+            max_norm: The maximum total norm.
+            norm_type: The order of the norm: any positive number, or infinity.
+            parameters: The parameters whose gradients to clip. It defaults to all trained
+                parameters.
+            error_if_nonfinite: Whether to raise an error if the total norm is NaN or Inf.
+
+        Returns:
+            The total norm before clipping, which is identical on all workers.
+
+        Raises:
+            UsageError: If the step's gradient is not in place.
+            NotFinite: If ``error_if_nonfinite`` is set and the norm is not finite.
+
+        Example::
+
+            norm = ring.clip_grad_norm_(1.0)
+            optimizer.step()
+        """
+        loop = self._session.loop
+        if loop is None:
+            raise UsageError(
+                "there is no gradient to clip",
+                hint="call ring.clip_grad_norm_ in the loop over the steps",
+            )
+        if loop.current is None or not loop.current.complete:
+            raise UsageError(
+                "the gradient of the step is not available yet",
+                hint="clip after the loop over the micro-batches, before optimizer.step()",
+            )
+        if parameters is None:
+            parameters = loop.core.gradients.parameters
+        # Iterating over a tensor would yield its rows.
+        parameters = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
+        gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
+        norm = torch.nn.utils.get_total_norm(gradients, norm_type)
+        if error_if_nonfinite and not norm.isfinite():
+            raise NotFinite(
+                f"cannot clip the gradients: their norm of order {norm_type:g} is {norm}",
+                hint="step.nonfinite lists the micro-batches that produced NaN or Inf",
+            )
+        torch.nn.utils.clip_grads_with_norm_(parameters, max_norm, norm)
+        return float(norm)
+
+    def evaluate(
+        self,
+        dataset: Any,
+        measure: Callable[[Any], Mapping[str, Any]],
+        *,
+        micro_batch: int | None = None,
+        name: str = "",
+        collate: Collate | None = None,
+    ) -> dict[str, float]:
+        """Evaluate a dataset on all workers together.
+
+        The result is bitwise identical for any number of workers.
+
+        Every worker must call this at the same point, between two steps or after the last one. The
+        workers share the micro-batches, and take over those of a worker that fails. The buffers of
+        tracked modules and the global random generators are restored afterwards. Call
+        ``model.eval()`` and ``model.train()`` yourself.
+
+        Args:
+            dataset: A map-style dataset, or a ``DataLoader`` over one. It must be equal on all
+                workers.
+            measure: Returns the metrics of a batch by name. Each is either the mean over the batch,
+                as a number or a tensor with one element, or a ``(sum, count)`` pair. It runs under
+                ``torch.no_grad()``, with a seed that is specific to the micro-batch.
+            micro_batch: The number of samples per micro-batch. It defaults to the batch size of a
+                ``DataLoader``.
+            name: Identifies the evaluation in events.
+            collate: Converts a list of samples to a batch.
+
+        Returns:
+            The mean of each metric, over the micro-batches that returned it.
+
+        Raises:
+            UsageError: If called before the first step or inside the micro-batch loop, if an
+                argument is invalid, or if a metric is not a number.
+
+        Example::
+
+            def measure(batch):
+                x, y = batch
+                return {"accuracy": (model(x).argmax(1) == y).float().mean()}
+
+
+            accuracy = ring.evaluate(validation, measure, micro_batch=256)["accuracy"]
+        """
+        evaluator = self._evaluator
+        self._session.finish_if_loop_was_left()
+        if evaluator is None:
+            raise UsageError(
+                "ring.evaluate was called before ring.steps",
+                hint="call it in the loop over the steps",
+            )
+        dataset, size, collate = resolve_eval_inputs(dataset, micro_batch, collate)
+        return evaluator.evaluate(dataset, measure, micro_batch=size, name=name, collate=collate)
+
+    def save(self, value: Any, path: str | os.PathLike[str]) -> bool:
+        """Write a file atomically with :func:`torch.save` on the main process.
+
+        Other workers do nothing.
+
+        If the process dies while it writes, the previous file remains, and no other worker repeats
+        the write. Use checkpoints for state that must survive failures.
+
+        Args:
+            value: The object to save.
+            path: The file to write. Missing directories are created.
+
+        Returns:
+            Whether this worker wrote the file.
+
+        Raises:
+            UsageError: If called before the first step, when no main process has been chosen.
+            OSError: If the file cannot be written.
+
+        Example::
+
+            ring.save(model.state_dict(), "output/model.pt")
+        """
+        self._started_loop(
+            "ring.save cannot be called", hint="call it in the loop over the steps, or after it"
+        )
+        if not self.is_main_process:
+            return False
+        # A missing directory would otherwise crash each worker in turn as the main process.
+        Path(path).parent.mkdir(parents=True, exist_ok=True)
+        with DurableFile(Path(path)) as file:
+            torch.save(value, cast(IO[bytes], _FileAdapter(file)))
+        return True
+
+    def once(self, name: str) -> AbstractContextManager[bool]:
+        """Run a block on one worker per machine, for example to download a dataset.
+
+        The machine's other workers wait until the block has completed.
+
+        If that worker raises or dies inside the block, the next worker runs it. Once the block has
+        completed, all workers of this run on the machine skip it, including those that start later.
+
+        Args:
+            name: Distinguishes several such blocks.
+
+        Returns:
+            A context manager whose value is whether this worker must do the work.
+
+        Raises:
+            UsageError: If the directory for temporary files is not writable.
+
+        Example::
+
+            with ring.once("tokens") as is_my_turn:
+                if is_my_turn:
+                    tokenize_corpus("tokens.pt")
+        """
+        if self._session.bus is None:
+            return contextlib.nullcontext(True)
+        return once(name, f"{self._session.context.job}/{self._session.context.run}")
+
+    @property
+    def job(self) -> str:
+        """The name of the job, or ``"solo"`` without a launcher."""
+        return self._session.context.job
+
+    @property
+    def run(self) -> str:
+        """The name of the run, which is derived from its start time.
+
+        Use it to name directories and loggers.
+
+        It is available before the first step, and it is the same on all workers and after a resume.
+        """
+        return self._session.run_name
+
+    @property
+    def id(self) -> str:
+        """The ID of this worker, or ``"solo"`` without a launcher."""
+        return self._session.context.worker
+
+    @property
+    def device(self) -> torch.device:
+        """The device that this worker should train on, or the CPU if there is no accelerator.
+
+        Each worker of a node gets a different device, as long as there are enough. Without a
+        launcher, it is the first device.
+
+        Example::
+
+            model.to(ring.device)
+        """
+        accelerator = torch.accelerator.current_accelerator(check_available=True)
+        if accelerator is None:
+            return torch.device("cpu")
+        index = self._session.context.device % torch.accelerator.device_count()
+        return torch.device(accelerator.type, index)
+
+    @property
+    def size(self) -> int:
+        """The current number of workers in the ring. It changes with the membership.
+
+        Raises:
+            UsageError: If accessed before the first step.
+        """
+        loop = self._started_loop(
+            "ring.size is not available",
+            hint="the global batch size is slots × micro_batch for any number of workers, so do "
+            "not scale the learning rate by ring.size",
+        )
+        return len(loop.core.membership.members)
+
+    @property
+    def generation(self) -> int:
+        """The number of the current membership, which grows with each change.
+
+        It is 0 before the first step.
+        """
+        return self._session.job.generation
+
+    @property
+    def is_main_process(self) -> bool:
+        """Whether this worker should write logs and files, like ``rank == 0`` in DDP.
+
+        It is true on exactly one worker at a time. The main process can change when the membership
+        changes, so do not cache this value. After training it reflects the final membership.
+
+        After a ``break`` in the training loop, the first access blocks until the workers have
+        agreed whether the run ends, because only a worker that has ended it can be the main
+        process.
+
+        Raises:
+            UsageError: If accessed before the first step, when no main process has been chosen.
+        """
+        loop = self._started_loop(
+            "ring.is_main_process is not available",
+            hint="load weights on every worker and create directories with exist_ok=True; to "
+            "prepare something on one worker while the rest wait, use `with ring.once(name) as "
+            "mine:`",
+        )
+        self._session.finish_if_loop_was_left()
+        return loop.is_main_process
+
+    def _started_loop(self, problem: str, hint: str) -> StepLoop:
+        loop = self._session.loop
+        if loop is None or not self.generation:
+            raise UsageError(f"{problem} before the first training step", hint=hint)
+        return loop
+
+
+class Session:
+    """The process from ``reknit.join()`` to the end of its ``with`` block.
+
+    Signal handlers, leases and the exit of the process reach it through `current_session`.
+    """
+
+    def __init__(self, context: WorkerContext | None, state: State | None = None) -> None:
+        self.context = context or _standalone_context()
+        if state is not None and self.context.checkpoint_fault:
+            raise UsageError(self.context.checkpoint_fault, hint=CHECKPOINT_DIR_HINT)
+        self.state = state
+        self.tracked = Tracked() if state is None else Tracked(enter_ring_mode(state))
+        self.loop: StepLoop | None = None
+        self.leave_reason: str | None = None
+        self.leases = LeaseLoops()
+        self._reported_error: BaseException | None = None
+
+        self.run_name = time.strftime("%Y%m%d-%H%M%S")
+        self.bus = None if context is None else BusThread(context.endpoint, context.worker)
+        self.job = Job(self.context, self.bus)
+        if context is not None and self.bus is not None:
+            self.run_name = context.first_run or context.run
+            now = time.time_ns()
+            telemetry.setup(
+                "reknit-worker",
+                instance=context.worker,
+                job=context.job,
+                run=context.run,
+                node=context.node,
+                worker=context.worker,
+            )
+            telemetry.add(context.trace, "worker.start", context.asked_at or now, now)
+            self.bus.start(timeout=current_session.BROKER_TIMEOUT)
+
+    def handle_failure(self, error: BaseException) -> None:
+        """Publish the script's exception once, and discard the state if it has diverged."""
+        if self._reported_error is error:
+            return
+        self._reported_error = error
+        job = self.job
+        slot, samples = (None, ()) if self.loop is None else self.loop.failure_context
+        if self.loop is not None and isinstance(error, Diverged):
+            # Unlike checkpoints, snapshots were not compared in full.
+            self.loop.core.saving.delete_snapshots()
+        step = job.step if job.is_up_to_date else None
+        job.post(
+            failure(
+                error,
+                worker=job.worker,
+                incarnation=job.incarnation,
+                step=step,
+                slot=slot,
+                samples=samples,
+            )
+        )
+
+    def drain(self, reason: str) -> None:
+        """Make this worker leave the job after the current step or shard.
+
+        This can be called from a signal handler.
+
+        Raises:
+            Left: If the script is neither training nor processing a shard.
+        """
+        self.leave_reason = reason or "the worker was drained"
+        if self.loop is not None:
+            # The interrupted code may hold the locks that the request needs.
+            request = self.loop.core.request_leave
+            threading.Thread(
+                target=request, args=(self.leave_reason,), name="drain", daemon=True
+            ).start()
+        elif not self.leases.is_running:
+            raise Left(self.leave_reason)
+
+    def leave_loop(self) -> None:
+        """End this worker's part in the run gracefully."""
+        if self.loop is not None:
+            if self.leave_reason is not None:  # The thread of `drain` may not have run yet.
+                self.loop.core.request_leave(self.leave_reason)
+            self.loop.leave()
+
+    def finish_if_loop_was_left(self) -> None:
+        """After a ``break`` in the training loop, agree with the peers whether the run ends."""
+        if self.loop is not None and self.loop.was_left and sys.exception() is None:
+            self.leave_loop()
+
+    def close(self, *, failed: bool) -> None:
+        """End the session.
+
+        After a failure, the session stays current and its bus stays open, because the script may
+        still raise a different exception outside the ``with`` block. ``process`` reports the
+        exception that ends the script through this session, and then closes the bus.
+        """
+        if self.loop is not None:
+            self.loop.close()
+            self.tracked.end_training()
+            is_leaving = self.leave_reason is not None or self.loop.core.membership.is_stopping
+            if is_leaving and not failed:
+                current_session.mark_left()
+
+        self.leases.release_shards()
+        if failed and self.bus is not None:
+            return
+        current_session.set_current(None)
+        if self.bus is not None:
+            self.bus.close(_FLUSH_TIMEOUT)
+            telemetry.flush()
+
+
+def _standalone_context() -> WorkerContext:
+    """Return the configuration of a single worker that runs without a launcher."""
+    verify = os.environ.get("REKNIT_VERIFY_WEIGHTS", "").strip().lower()
+    return WorkerContext(
+        endpoint=Endpoint(url=""),
+        job="solo",
+        run="solo",
+        node="solo",
+        worker="solo",
+        incarnation=1,
+        verify_weights=verify not in {"0", "false", "no", "off"},
+        transport=os.environ.get("REKNIT_TRANSPORT", "").strip() or "tcp",
+    )
+
+
+def _is_interactive() -> bool:
+    """Return whether this process is an interactive interpreter, a notebook or pytest."""
+    return hasattr(sys, "ps1") or "ipykernel" in sys.modules or "PYTEST_CURRENT_TEST" in os.environ
+
+
+class _FileAdapter:
+    """Gives a ``DurableFile`` the interface that ``torch.save`` expects."""
+
+    def __init__(self, file: DurableFile) -> None:
+        self._file = file
+
+    def write(self, data: bytes | memoryview) -> int:
+        self._file.write(data)
+        return len(data)
+
+    def flush(self) -> None:
+        """Do nothing, because this adapter does not buffer writes."""

@@ -1,0 +1,252 @@
+"""Detects silent data corruption and untracked state, by computing some slots on two workers.
+
+In an audited step, each owner also computes one slot of another owner. If the two attempts differ,
+the slot is *contested*: all owners repeat it, and `judge` determines the cause. The step is not
+committed before that. Nothing here uses I/O or a clock.
+"""
+
+from __future__ import annotations
+
+import collections
+import enum
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import NamedTuple
+
+import xxhash
+
+from .agreement import Attempt, Position, Report
+
+AUDIT_INTERVAL = 150  # This adds less than 1% of computation, even with one slot per worker.
+_REPETITIONS = 3  # Of a contested slot. Two random results can be equal by chance.
+_MAX_SAMPLES_SHOWN = 8
+
+_ORDER_HINT = (
+    "Check whether it depends on the time, a process ID, hash(), the order of a set, or untracked "
+    "state."
+)
+_DATA_HINT = (
+    "Check for different files or file order, an unseeded split (see --seed), and values from "
+    "hash() or a set"
+)
+_GRADIENT_HINT = (
+    "Check whether the script depends on untracked state (declare it in State), a file, the time, "
+    "an environment variable or ring.id. If it does not, test the CPU and memory of that machine"
+)
+_KERNELS_HINT = (
+    "This is expected with nondeterministic kernels or different hardware. Training continues, "
+    "but faulty gradients cannot be detected. For bitwise reproducible results, call "
+    "torch.use_deterministic_algorithms(True) and set torch.backends.cudnn.benchmark = False "
+    "before the training loop, and do not use --numerics relaxed"
+)
+_GENERATOR_HINT = (
+    "The script uses its own random generator or keeps its own state. Create the generator for "
+    "each sample or micro-batch from the slot's seed: "
+    "numpy.random.default_rng(torch.initial_seed())"
+)
+
+
+class Audit:
+    """One worker's attempts in the step in progress.
+
+    Attributes:
+        required: How often this worker must compute each slot.
+        compared: The number of slots that two workers compute.
+    """
+
+    def __init__(self) -> None:
+        self.attempts: list[Attempt] = []
+        self.required: dict[int, int] = {}
+        self.compared = 0
+        # The errors that all workers have caught, and which the data therefore causes.
+        self.accepted_errors: set[str | None] = {None}
+
+    def select(self, position: Position, worker: str, used: int, *, is_due: bool) -> None:
+        """Choose the slots to compare. Each owner checks a peer, and the pairs rotate."""
+        self.required = {}
+        self.compared = 0
+        if is_due:
+            owners = [owner.worker for owner in position.owners if owner.first < used]
+            self.compared = len(owners) if len(owners) > 1 else 0
+            # The quotient varies the choice between regular audits, whose remainder is 0.
+            turn = sum(divmod(position.step, AUDIT_INTERVAL))
+            if worker in owners:
+                distance = 1 + turn % max(1, len(owners) - 1)
+                peer = owners[(owners.index(worker) + distance) % len(owners)]
+                ranges = [position.slots_of(owner, used) for owner in (worker, peer)]
+                self.required = collections.Counter(slots[turn % len(slots)] for slots in ranges)
+        if position.contested_slot is not None and position.slots_of(worker, used):
+            self.required[position.contested_slot] = _REPETITIONS
+
+    def missing_slots(self) -> list[int]:
+        """Return a slot for each attempt that this worker still has to make."""
+        done = [attempt.slot for attempt in self.attempts]
+        return [
+            slot for slot, times in self.required.items() for _ in range(times - done.count(slot))
+        ]
+
+    def checksum(self, position: Position) -> int | None:
+        """Return the XOR of the attempts, or None if they are not pairs and need a handshake."""
+        if position.has_passed_audit:
+            return 0
+        if position.contested_slot is not None or len(self.attempts) > sum(self.required.values()):
+            return None
+        checksum = 0
+        for attempt in self.attempts:
+            checksum ^= xxhash.xxh3_64_intdigest(repr(attempt).encode())
+        return checksum
+
+
+def is_due(position: Position) -> bool:
+    """Return whether the step is audited.
+
+    After a start or a join, the interval doubles, because a difference in a script's untracked
+    state can take many steps to appear.
+    """
+    elapsed = position.step - position.audits_since
+    is_scheduled = elapsed.bit_count() <= 1 or position.step % AUDIT_INTERVAL == 0
+    return is_scheduled and position.is_deterministic
+
+
+class Cause(enum.Enum):
+    """Why attempts differ. Only the first three allow the commit."""
+
+    NO_DIFFERENCE = enum.auto()
+    KERNELS = enum.auto()  # The kernels do not guarantee identical gradients.
+    NONDETERMINISTIC = enum.auto()  # The attempts of a single worker differ.
+    CONTESTED = enum.auto()  # More attempts are needed.
+    SKIPPED = enum.auto()  # A script has caught an error that its peers do not get.
+    DATA = enum.auto()
+    GRADIENT = enum.auto()
+    NO_MAJORITY = enum.auto()
+
+
+class Verdict(NamedTuple):
+    """The outcome of an audit."""
+
+    cause: Cause
+    reason: str = ""
+    faulty: Collection[str] = ()
+    contested_slot: int | None = None
+
+
+def judge(owners: Sequence[Report], samples: Callable[[int], Sequence[int]]) -> Verdict:
+    """Compare the attempts of the members that have computed slots."""
+    step = owners[0].position.step
+
+    def describe(slot: int) -> str:
+        ids = [str(sample) for sample in samples(slot)]
+        if len(ids) > _MAX_SAMPLES_SHOWN:
+            ids[_MAX_SAMPLES_SHOWN:] = ["…"]
+        return f"slot {slot} of step {step} (samples {', '.join(ids)})"
+
+    # A different order explains any other difference.
+    if faulty := _with_other_data({owner.worker: owner.sample_order for owner in owners}, owners):
+        wrong, correct = _names(faulty, owners)
+        reason = (
+            f"the sampler of {wrong} yields the samples of this epoch (step {step}) in a "
+            f"different order than the sampler of {correct}. {_ORDER_HINT}"
+        )
+        return Verdict(Cause.DATA, reason, faulty)
+
+    verdict = Verdict(Cause.NO_DIFFERENCE)
+    is_exact = all(owner.is_exact for owner in owners)
+    by_slot: dict[int, dict[str, list[Attempt]]] = collections.defaultdict(dict)
+    for owner in owners:
+        for attempt in owner.attempts:
+            by_slot[attempt.slot].setdefault(owner.worker, []).append(attempt)
+
+    for slot, by_worker in sorted(by_slot.items()):
+        if not is_exact:
+            if len({each.gradient for own in by_worker.values() for each in own}) > 1:
+                reason = f"the same weights and data gave different gradients in {describe(slot)}"
+                verdict = Verdict(Cause.KERNELS, f"{reason}. {_KERNELS_HINT}")
+            # The value of a gradient is then no evidence against a worker, but its absence is.
+            for own in by_worker.values():
+                own[:] = [each._replace(gradient=each.gradient and 1) for each in own]
+
+        attempts = [each for own in by_worker.values() for each in own]
+        has_untested_error = len(by_worker) < len(owners) and any(each.error for each in attempts)
+        if has_untested_error or len({(each.batch, each.gradient) for each in attempts}) > 1:
+            if any(len(by_worker.get(owner.worker, ())) < _REPETITIONS for owner in owners):
+                return Verdict(Cause.CONTESTED, contested_slot=slot)
+            return _diagnose(by_worker, owners, describe(slot))
+    return verdict
+
+
+def _diagnose(
+    attempts: Mapping[str, list[Attempt]], owners: Sequence[Report], slot: str
+) -> Verdict:
+    """Determine why the attempts of a slot differ, after all owners have repeated it."""
+    errors = {name: each.error for name, own in attempts.items() for each in own if each.error}
+    if 0 < len(errors) < len(owners):
+        wrong, correct = _names(errors, owners)
+        reason = (
+            f"{wrong} skipped a micro-batch that {correct} computed, {slot}, because its script "
+            f"caught an exception: {min(errors.values())}"
+        )
+        return Verdict(Cause.SKIPPED, reason, list(errors))
+
+    varies = f"are not reproducible: {slot} differs each time it is computed. {_GENERATOR_HINT}"
+    if any(each.batch != own[0].batch for own in attempts.values() for each in own):
+        return Verdict(Cause.NONDETERMINISTIC, f"micro-batches {varies}")
+
+    if faulty := _with_other_data({name: own[0].batch for name, own in attempts.items()}, owners):
+        wrong, correct = _names(faulty, owners)
+        reason = f"the data or labels of {wrong} differ from those of {correct} in {slot}"
+        return Verdict(Cause.DATA, f"{reason}. {_DATA_HINT}{_unverified(faulty, owners)}", faulty)
+
+    stable = {
+        name: own[0].gradient
+        for name, own in attempts.items()
+        if all(each.gradient == own[0].gradient for each in own)
+    }
+    trusted = _majority(stable, owners)
+    if not trusted and len(stable) < len(owners):
+        kernels = "If the script does neither, one of its operations has a nondeterministic kernel"
+        return Verdict(Cause.NONDETERMINISTIC, f"gradients {varies}. {kernels}")
+
+    trusted = trusted or [owner.worker for owner in owners if owner.is_proven]
+    faulty = [worker for worker in attempts if worker not in trusted]
+    inputs = f"from the same weights and data in {slot}"
+    if not trusted or not faulty:
+        reason = f"{', '.join(attempts)} compute different gradients {inputs}"
+        return Verdict(Cause.NO_MAJORITY, f"{reason}, and no majority shows which is correct")
+    wrong, correct = _names(faulty, owners)
+    reason = f"{wrong} computes a different gradient than {correct} {inputs}. {_GRADIENT_HINT}"
+    return Verdict(Cause.GRADIENT, reason + _unverified(faulty, owners), faulty)
+
+
+def _majority(digests: Mapping[str, int | None], owners: Sequence[Report]) -> list[str]:
+    """Return the workers that agree, if they are more than half of the owners."""
+    proven = {owner.worker for owner in owners if owner.is_proven and owner.worker in digests}
+    for winner, count in collections.Counter(digests.values()).most_common(1):
+        workers = [worker for worker, digest in digests.items() if digest == winner]
+        # Joiners alone cannot outvote the others, because all may lack the same untracked state.
+        if 2 * count > len(owners) and (not proven or proven.intersection(workers)):
+            return workers
+    return []
+
+
+def _with_other_data(digests: Mapping[str, int], owners: Sequence[Report]) -> list[str]:
+    """Return the workers whose data differs. Any data is acceptable if all workers use it."""
+    first_proven = max(owners, key=lambda owner: owner.is_proven)
+    reference, *_ = _majority(digests, owners) or [first_proven.worker]
+    return [worker for worker, digest in digests.items() if digest != digests[reference]]
+
+
+def _names(faulty: Collection[str], owners: Sequence[Report]) -> tuple[str, str]:
+    """Return the faulty workers and a correct one, for a message."""
+    return ", ".join(faulty), next(owner.worker for owner in owners if owner.worker not in faulty)
+
+
+def _unverified(faulty: Collection[str], owners: Sequence[Report]) -> str:
+    """Return a sentence about the committed steps that have suspect gradients, if any."""
+    position = owners[0].position
+    is_any_proven = any(owner.is_proven for owner in owners if owner.worker in faulty)
+    first = position.unverified_since if is_any_proven else position.audits_since
+    if first >= position.step:
+        return ""
+    return (
+        f". The gradients that {', '.join(faulty)} computed in steps {first} to "
+        f"{position.step - 1} were not verified"
+    )

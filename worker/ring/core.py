@@ -1,0 +1,709 @@
+"""The ring protocol, which the training thread runs: recover, compute, sum, vote and commit.
+
+A member votes only when it has the whole sum. If any member has committed a step, all members
+therefore hold its result, and a recovery resends nothing.
+
+The script waits for its peers in `start`, `run_step`, `evaluate` and `finish`. Each of them begins
+its exchange by passing a proposal around the ring. Unless all members propose the same step with
+the same digests, a handshake follows, wherever each of them is. It repairs one kind of difference,
+and is repeated until none is left, when the ring is *settled*.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+from collections.abc import Callable, Generator, Iterator, Sequence
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import RefusedByJob, ReknitError, StateError, UsageError
+from reknit.events import CheckpointRestored, JobInexact, WorkerDiverged, WorkerRefused
+from reknit.network.links.ring_links import LinkBroken, RingLinks
+from reknit.worker.process.failure import Left
+from reknit.worker.process.script_misuse import print_notice
+
+from . import agreement, audits
+from .agreement import (
+    Activity,
+    Commit,
+    Digests,
+    Diverged,
+    Position,
+    Proposal,
+    Report,
+    SlotNote,
+    Sums,
+)
+from .audits import Audit, Cause
+
+if TYPE_CHECKING:
+    from .data.batches import Batches
+    from .gradients.layout import Sum
+    from .gradients.step_gradients import StepGradients
+    from .job import Job
+    from .ledger import Ledger
+    from .membership import Membership
+    from .replica import Replica
+    from .saving import Saving
+    from .transports import Transport
+
+Compute = Callable[[int, bool], Generator[Any]]
+"""Lets the script compute a slot. The flag is set if the gradient only serves an audit."""
+
+_REMOVAL_TIMEOUT = 5.0
+_MAX_DIFFERENCES_SHOWN = 3
+_DIVERGENCE_HINT = (
+    "code after the loop over the micro-batches may depend only on values that all workers share "
+    "(step.loss, step.metrics and tracked state), not on untracked variables, the time, a file, "
+    "ring.id or a local loss; " + agreement.UPDATE_HINT
+)
+
+
+@dataclasses.dataclass
+class RingCore:
+    """One worker's part in the protocol.
+
+    Attributes:
+        is_exact: Whether healthy workers compute bitwise identical gradients.
+        notes, audit: The caller's `Compute` function adds to these and to `gradients`.
+        reassigned: The slots of this step that a recovery has given to new owners.
+        save_error: Why the final state is not saved, once the run has finished.
+    """
+
+    job: Job
+    membership: Membership
+    transport: Transport
+    gradients: StepGradients
+    replica: Replica
+    batches: Batches
+    saving: Saving
+    ledger: Ledger
+    is_exact: bool
+
+    def __post_init__(self) -> None:
+        self.position = Position(total=self.batches.schedule.steps)
+        self.notes: dict[int, SlotNote] = {}
+        self.audit = Audit()
+        self.reassigned: set[int] = set()
+        self.save_error: str | None = None
+
+        self._is_settled = False
+        self._negotiates = True
+        self._voted: tuple[Commit, Sum] | None = None
+        self._used_slots = 0
+        self._results: dict[str, dict[str, float]] = {}
+
+        # What this worker knows about its own state. `Report` describes these fields.
+        self._is_intact = True  # The state belongs to `position`, even if that is outdated.
+        self._is_verified = True
+        self._is_proven = True
+        self._entry_step = 0
+        self._initial_digest = self.replica.state_digest()
+        self._restorable_steps = self.saving.restorable_step()
+        self._loaded_digest: int | None = None
+        self._has_script_diverged = False
+        self._has_reported_kernels = False
+
+    # --------------------------------------------------------------- Where the script waits for peers
+
+    def start(self) -> None:
+        """Wait until this worker has the state of the run."""
+        while not self.job.is_up_to_date:
+            with self._surviving_failures():
+                self._recover("start")
+        self._initial_digest = 0
+
+    def begin_step(self) -> None:
+        """Prepare for the first micro-batch of `position.step`."""
+        self._used_slots = self.batches.schedule.used_slots(self.position.step)
+        self.gradients.begin_step(self.position.step, self._used_slots)
+        self.audit.attempts.clear()
+        self.reassigned.clear()
+        # The peer has sent its state after the script's lines before the micro-batch loop, and this
+        # worker has run them again. If they change the state, it needs a second transfer.
+        if self._loaded_digest is not None and self._loaded_digest != self.replica.state_digest():
+            self._discard_state()
+        self._loaded_digest = None
+
+    def run_step(self, compute: Compute) -> Generator[Any, None, tuple[Commit, Sum] | None]:
+        """Yield from `compute` until the step is committed. Return None if the run ends first."""
+        while not self.position.is_at_end:
+            if self._is_settled:
+                yield from self._compute_missing_slots(compute)
+            with self._surviving_failures():
+                if not self._is_settled:
+                    reports = self._recover("step")
+                    if self.job.worker in agreement.missed_commit(reports):
+                        return self._commit()
+                elif commit := self._propose():
+                    self._sum_and_vote(commit)
+                    return self._commit()
+        return None
+
+    def evaluate(self, key: str, count: int, score: Callable[[int], Sums]) -> dict[str, float]:
+        """Share `count` micro-batches among the members that run this evaluation.
+
+        A member that misses the last exchange takes the result from a peer's next report.
+        """
+        scores: dict[int, Sums] = {}
+        while key not in self._results:
+            share: list[int] = []
+            with self._surviving_failures():
+                if self._connect("evaluate"):
+                    reports = self._recover("evaluate", evaluation=key, scores=scores)
+                else:  # Without a ring, this worker evaluates the rest alone.
+                    reports = [self._report("evaluate", evaluation=key, scores=scores)]
+                peers = [report for report in reports if report.evaluation == key]
+                scores = {number: sums for peer in peers for number, sums in peer.scores.items()}
+                missing = [number for number in range(count) if number not in scores]
+                if known := [report.results[key] for report in reports if key in report.results]:
+                    self._results[key] = known[0]
+                elif not missing:
+                    self._results[key] = agreement.ordered_means(scores[n] for n in range(count))
+                elif not agreement.missed_commit(reports):  # Otherwise more members will come.
+                    place = [peer.worker for peer in peers].index(self.job.worker)
+                    share = missing[place :: len(peers)]
+            scores |= {number: score(number) for number in share}
+        return dict(self._results[key])
+
+    def finish(self, *, can_continue: bool) -> None:
+        """Agree on the final state and save it, which sets `membership.has_finished`.
+
+        With `can_continue`, this also returns if a rollback has left further steps to run.
+
+        Raises:
+            Left: If the script has left its loop early, and the run continues without this worker.
+        """
+        self._voted = None  # The script would not step its optimizer.
+        while not self.membership.has_finished and (self.position.is_at_end or not can_continue):
+            with self._surviving_failures():
+                self.gradients.begin_step(self.position.step, 0)
+                digests, _ = self._hash_state(with_optimizer=True)
+                reports = self._recover("end", digests=digests)
+                if self._is_settled:
+                    self._save_final_state(reports)
+                    self.membership.has_finished = True
+
+    def request_leave(self, reason: str) -> None:
+        """Leave gracefully, so that a later call raises `Left`. Any thread may call this."""
+        if self.membership.leave_reason is None:
+            self.saving.request_leave(self.position.step)
+            self.membership.request_leave(reason, is_unsaved=self._has_unsaved_steps())
+
+    def _has_unsaved_steps(self) -> bool:
+        return self._is_intact and self.saving.waits_for_ring(self.position.step)
+
+    @contextlib.contextmanager
+    def _surviving_failures(self) -> Iterator[None]:
+        """Skip the rest of the block if the ring breaks. The computed slots and the vote remain."""
+        membership = self.membership
+        try:
+            yield
+        except LinkBroken as error:
+            self._is_settled = False
+            membership.disconnect(error)
+        except (ReknitError, Left) as error:
+            membership.error = error  # Catching it does not make the script a member again.
+            raise
+        except BaseException:
+            # A signal handler of the script may have raised in the middle of a message.
+            if membership.links is not None and membership.links.size > 1:
+                membership.abort()
+            raise
+
+    # ---------------------------------------------------------------------------- An ordinary step
+
+    def _compute_missing_slots(self, compute: Compute) -> Generator[Any]:
+        position = self.position
+        context = self.job.context
+        links = self.membership.links
+        assert links is not None
+        own = position.slots_of(self.job.worker, self._used_slots)
+        self.job.slots = len(own)
+        is_audited = context.verify_weights and not context.alone and audits.is_due(position)
+        is_audited = is_audited and self.batches.auditable(position.step)
+        self.audit.select(position, self.job.worker, self._used_slots, is_due=is_audited)
+
+        # If the links are aborted, the peers are waiting for the recovery.
+        for slot in own:
+            if slot not in self.gradients.computed and not links.is_aborted:
+                yield from compute(slot, False)
+        for slot in self.audit.missing_slots():
+            if not links.is_aborted:
+                yield from compute(slot, True)
+
+    def _hash_state(self, *, with_optimizer: bool) -> tuple[Digests, list[int]]:
+        """Wait for the device, and return the digests and the slots that are not finite."""
+        verifies = self.job.context.verify_weights
+        if verifies:
+            self.replica.start_digest()
+        nonfinite = self.gradients.finish()
+        weights, sketch = self.replica.weights_digest() if verifies else (0, 0)
+        optimizer = self.replica.optimizer_digest() if verifies and with_optimizer else 0
+        return Digests(weights, sketch, optimizer, self.gradients.shape.digest), nonfinite
+
+    def _propose(self) -> Commit | None:
+        """Compare the members' digests, and decide their requests. Return None if they differ."""
+        position = self.position
+        membership = self.membership
+        links = membership.check()
+        world = links.world
+        slots = sorted(self.gradients.computed)
+        # Hashing after the last slot also detects weights that have changed between two slots.
+        digests, nonfinite = self._hash_state(with_optimizer=position.is_checkpointed)
+        self.job.on_computed()
+
+        order = self.batches.epoch_order(position.step)
+        sample_order = order.digest if order is not None and slots else 0
+        checksum = self.audit.checksum(position)
+        plan = membership.plan
+        is_new_plan = plan.generation == world.generation and plan.owners != position.owners
+        own = Proposal(
+            digests=None if checksum is None else digests,
+            sample_order=sample_order,
+            audit_checksum=checksum or 0,
+            plan=plan.digest if is_new_plan else 0,
+            switches=membership.is_outdated,
+            negotiates=self._negotiates or self.transport.needs_negotiation,
+            is_stopping=membership.is_stopping,
+            leaving=(self.job.worker,) if membership.leave_reason else (),
+            saving=self.saving.status(position.step),
+            ledger_stored=self.ledger.last_stored_step,
+        )
+
+        def add_own(earlier: Proposal | None) -> Proposal:
+            merged = own if earlier is None else earlier.merge(own)
+            for slot in slots:
+                merged.add_slot(slot, self.notes[slot], is_finite=slot not in nonfinite)
+            return merged
+
+        proposal = links.fold(Proposal, add_own)
+        if not proposal.is_agreed:
+            self._handshake("step", digests=digests, sample_order=sample_order)
+            return None
+
+        self._is_verified = True
+        commit = agreement.decide(
+            proposal,
+            position,
+            plan.owners,
+            world.members,
+            generation=world.generation,
+            min_nodes=self.job.context.min_nodes,
+        )
+        commit.compared = self.audit.compared
+        commit.computed_again = len(self.reassigned)
+        return commit
+
+    def _sum_and_vote(self, commit: Commit) -> None:
+        links = self.membership.check()
+        ranges = [
+            self.position.slots_of(member.worker, self._used_slots)
+            for member in links.world.members
+        ]
+        work = self.gradients.prepare_sum(self.position.chain, ranges)
+        chain = self.transport.ordered_sum(links, work, negotiate=commit.proposal.negotiates)
+        self._negotiates = False
+
+        commit.chain = chain
+        self._voted = commit, work
+        if not links.fold(int, lambda earlier: chain if earlier in (None, chain) else 0):
+            reason = f"diverged: the workers have different results of step {commit.step}"
+            raise LinkBroken("previous", reason, diverged=True)
+        if commit.proposal.switches and not commit.stops:
+            self._is_settled = False
+            self.membership.disconnect()
+
+    def _commit(self) -> tuple[Commit, Sum]:
+        assert self._voted is not None
+        commit, work = self._voted
+        self._voted = None
+        self._results.clear()
+        if commit.compared and self.audit.attempts:
+            self._is_proven = True
+        self.saving.commit(commit)
+        self.batches.advance_after_commit(commit.step, commit.proposal.lanes)
+        self.position.advance(commit, is_data_exhausted=self.batches.is_exhausted())
+        self.job.on_committed(commit)
+        if self.job.worker in commit.released:
+            self.membership.release(self.membership.leave_reason or "")
+        return commit, work
+
+    # ------------------------------------------------------------------------------------ Recovery
+
+    def _connect(self, activity: Activity) -> bool:
+        """Connect to the next ring if necessary. Only an evaluation continues without one."""
+        membership = self.membership
+        while not membership.is_connected:
+            if membership.has_finished:
+                return False
+            if membership.enter_next_generation(
+                is_at_end=self.position.is_at_end, has_unsaved=self._has_unsaved_steps
+            ):
+                self._negotiates = True
+                self.ledger.mark_unsent()  # Their publisher may have failed.
+                self.job.on_waiting()
+                membership.check().connect()
+                self.job.on_connected()
+            elif activity == "evaluate":
+                return False  # The state cannot be replaced here, so this worker rejoins later.
+            else:
+                # The run may have continued differently without this worker.
+                self.job.is_up_to_date = False
+                self._voted = None
+                membership.rejoin(self.position.step - 1 if self._is_intact else -1)
+        return True
+
+    def _recover(self, activity: Activity, **details: Any) -> list[Report]:
+        """Call all members to a handshake, and return their reports."""
+        self._connect(activity)
+        self.job.on_waiting()
+        self.membership.check().fold(Proposal, lambda _: Proposal())
+        return self._handshake(activity, **details)
+
+    def _report(self, activity: Activity, **details: Any) -> Report:
+        links = self.membership.links
+        assert links is not None
+        return Report(
+            worker=self.job.worker,
+            activity=activity,
+            position=self.position,
+            is_up_to_date=self.job.is_up_to_date,
+            is_leaving=self.membership.leave_reason is not None,
+            is_spare=links.world.members[links.rank].role == "spare",
+            entry_step=self._entry_step,
+            voted_chain=None if self._voted is None else self._voted[0].chain,
+            has_computed=bool(self.gradients.computed),
+            steps_in_memory=self.position.step if self._is_intact else 0,
+            restorable_steps=self._restorable_steps,
+            saved_steps=self.saving.saved_steps,
+            initial_digest=self._initial_digest,
+            is_verified=self._is_verified,
+            is_proven=self._is_proven,
+            is_exact=self.is_exact,
+            attempts=self.audit.attempts,
+            results=self._results,
+            **details,
+        )
+
+    def _handshake(self, activity: Activity, **details: Any) -> list[Report]:
+        """Exchange reports, repair the first difference that they show, and return them."""
+        membership = self.membership
+        links = membership.check()
+        self._is_settled = False
+        if activity == "step":
+            self.gradients.restore_buffers()  # A forward pass changes them on this worker only.
+
+        reports = links.all_gather(Report, self._report(activity, **details))
+        membership.is_established = True
+        if not any(report.is_up_to_date for report in reports):
+            if agreement.restorer(reports).worker == self.job.worker:
+                self._restore(links, activity)
+            reports = links.all_gather(Report, self._report(activity))
+        membership.up_to_date = tuple(
+            member
+            for member, report in zip(links.world.members, reports, strict=True)
+            if report.is_up_to_date
+        )
+
+        # Such members return to their scripts, and the others wait for their next call.
+        if agreement.missed_commit(reports) or any(report.evaluation for report in reports):
+            return reports
+        self._voted = None
+        try:
+            self._repair(links, reports)
+        except Diverged:
+            # A peer that has not received the reports would continue without this worker.
+            with contextlib.suppress(LinkBroken):
+                links.all_gather(bool, True)
+            raise
+        return reports
+
+    def _repair(self, links: RingLinks, reports: list[Report]) -> None:
+        own = reports[links.rank]
+        position = agreement.leader(reports).position
+        holders = {report.worker: report for report in agreement.holders(reports)}
+        self.job.is_up_to_date = own.worker in holders
+        if own.worker in holders:
+            self.position = position
+        if not position.is_at_end and any(report.has_left_loop for report in reports):
+            self._end_or_leave(own, position, agreement.enders(list(holders.values())))
+            return
+
+        mismatches = agreement.outvoted(list(holders.values()))
+        sources = [worker for worker in holders if worker not in mismatches]
+        if own.worker in mismatches:
+            self._discard_state()
+        elif own.worker == sources[0]:
+            for worker, (quantity, digest, expected, attribution) in mismatches.items():
+                self._report_diverged(
+                    links, worker, quantity, digest, expected, attribution=attribution
+                )
+        self.membership.up_to_date = links.world.members
+        if len(sources) < len(reports):
+            by_script = own.worker in mismatches and mismatches[own.worker].attribution == "script"
+            self._transfer_state(links, reports, sources, by_script=by_script)
+            return
+
+        expected_activity = "end" if position.is_at_end else "step"
+        if any(report.activity != expected_activity for report in reports):
+            return
+        have_all_hashed = all(report.digests is not None for report in reports)
+        if position.is_at_end:
+            self._is_settled = have_all_hashed
+        elif have_all_hashed:
+            self._agree_on_layout(links, reports)
+            self._is_settled = self._judge_audit(links, reports)
+        else:
+            self._reassign_slots(reports)
+            self._is_settled = True
+        self.job.on_settled(position, len(self.reassigned))
+
+    def _reassign_slots(self, reports: Sequence[Report]) -> None:
+        position = self.position
+        before = agreement.owner_of_each_slot(position.owners)
+        owners = agreement.reassign(position.owners, reports, self.batches.schedule.slots)
+        after = agreement.owner_of_each_slot(owners)
+        self.reassigned |= {slot for slot, worker in enumerate(before) if worker != after[slot]}
+        position.assign(owners, [report.worker for report in reports if not report.is_proven])
+        self.gradients.keep(position.slots_of(self.job.worker, self._used_slots))
+
+    def _agree_on_layout(self, links: RingLinks, reports: Sequence[Report]) -> None:
+        """Adopt the first owner's layout. Only a micro-batch shows which parameters are trained."""
+        if len({report.digests.layout for report in reports if report.digests}) > 1:
+            own = self.gradients.shape.schema if self.gradients.computed else b""
+            try:
+                self.gradients.adopt_layout(links.fold(bytes, lambda earlier: earlier or own))
+            except StateError as error:
+                self._refuse(f"result of step {self.position.step}: {error}", error.hint)
+
+    # --------------------------------------------------------------------------- Obtaining the state
+
+    def _restore(self, links: RingLinks, activity: Activity) -> None:
+        """Provide the state for a ring in which no member is up to date."""
+        step = self.position.step
+        # While this worker was evicted, its peers may have saved further steps.
+        if self._is_intact and step > 0 and step >= self.saving.restorable_step():
+            restored = CheckpointRestored(
+                run=links.world.run,
+                checkpoint="",
+                step=step,
+                worker=self.job.worker,
+                generation=links.world.generation,
+                chain=self.position.chain,
+                memory=True,
+            )
+            self.job.post(restored)
+        else:
+            step, chain = self.saving.restore(
+                links.world,
+                has_initial_weights=self._is_intact and step == 0,
+                inside_step=step if activity == "step" else None,
+            )
+            total = step if self.batches.is_exhausted() else self.batches.schedule.steps
+            self._adopt(Position(total, step, chain, unverified_since=step), activity)
+            if step > 0:
+                self._initial_digest = 0
+        self.ledger.rewind(step)
+        self.job.is_up_to_date = True
+
+    def _transfer_state(
+        self, links: RingLinks, reports: list[Report], sources: list[str], *, by_script: bool
+    ) -> None:
+        """Pass the state to each member that lacks it, from its predecessor in the ring."""
+        own = reports[links.rank]
+        sending = {report.activity for report in reports if report.worker in sources}
+        receiving = {report.activity for report in reports if report.worker not in sources}
+        if "start" in sending and "step" in receiving:
+            return  # The state still lacks the script's changes before its micro-batch loop.
+        forwards = reports[(links.rank + 1) % links.size].worker not in sources
+
+        def send(piece: bytes | memoryview) -> None:
+            links.send(piece)
+            links.flush()
+
+        def receive() -> bytes:
+            self.job.set_phase("sync")
+            piece = links.receive()
+            if forwards:
+                send(piece)
+            self.job.set_phase("user")  # A `load_state_dict` that hangs must not block the ring.
+            return piece
+
+        if own.worker in sources:
+            if forwards:
+                send(msgpack_codec.pack([self.ledger.export(), self.batches.export()]))
+                self.replica.send_state(send)
+            return
+
+        position = agreement.leader(reports).position
+        records, data_position = msgpack_codec.unpack(receive())
+        self._discard_state()
+        try:
+            differences = self.replica.load_state(receive, compare=by_script)
+        except StateError as error:
+            subject = f"the run's state before step {position.step}"
+            self._refuse(f"this worker cannot load {subject}: {error}", error.hint)
+        if by_script:
+            self._blame_script(differences)
+
+        self.ledger.merge(records)
+        self.batches.restore(data_position, position.step)
+        self._adopt(position, own.activity)
+        self._is_verified = False
+        self._is_proven = sending == {"start"}  # After a restore, all scripts start together.
+        if own.activity != "step" and "step" in sending:
+            self._loaded_digest = self.replica.state_digest()
+
+    def _discard_state(self) -> None:
+        self.saving.discard()
+        self.job.is_up_to_date = False
+        self._is_intact = False
+        self._initial_digest = 0
+        self._results = {}
+
+    def _adopt(self, position: Position, activity: Activity) -> None:
+        """Continue from a state that was restored or received."""
+        if position.step != self.position.step:
+            self._entry_step = position.step
+        self.position = position
+        self._is_intact = True
+        self.job.on_state_loaded(position.step)
+        if activity == "step" and not position.is_at_end:
+            self.begin_step()
+
+    # ---------------------------------------------------------------------------------- Divergence
+
+    def _judge_audit(self, links: RingLinks, reports: Sequence[Report]) -> bool:
+        """Act on the attempts of all owners, and return whether all members remain."""
+        position = self.position
+        job = self.job
+        owners = [report for report in reports if report.has_computed]
+        verdict = audits.judge(owners, functools.partial(self.batches.samples, position.step))
+        cause, reason, faulty, position.contested_slot = verdict
+        correct = [owner.worker for owner in owners if owner.worker not in faulty]
+        is_reporter = job.worker == correct[0]
+
+        if cause is Cause.NO_MAJORITY:
+            raise Diverged(
+                reason,
+                hint="use at least three workers so that a majority can identify the faulty one; "
+                "the run resumes from its latest checkpoint",
+            )
+        if job.worker in faulty and cause is Cause.SKIPPED:
+            raise UsageError(
+                reason,
+                hint="do not catch the exception; reknit then replaces this worker and recomputes "
+                "the micro-batch on a different one",
+            )
+        if job.worker in faulty:
+            quantity = "data" if cause is Cause.DATA else "gradient"
+            self._report_diverged(links, job.worker, quantity, observer=correct[0])
+            self._refuse(reason)
+        if faulty or cause is Cause.CONTESTED:
+            return not faulty
+
+        position.has_passed_audit = True
+        position.is_deterministic &= cause is not Cause.NONDETERMINISTIC
+        self.audit.accepted_errors.update(attempt.error for attempt in self.audit.attempts)
+        is_repeated = cause is Cause.KERNELS and self._has_reported_kernels
+        if reason and is_reporter and not is_repeated:
+            self._has_reported_kernels = True
+            context = job.context
+            # The finding concerns the whole run, so it names no worker.
+            job.announce(
+                JobInexact, worker="", run=context.run, node=context.node, difference=reason
+            )
+        return True
+
+    def _report_diverged(
+        self,
+        links: RingLinks,
+        worker: str,
+        quantity: str,
+        digest: int = 0,
+        expected: int = 0,
+        *,
+        attribution: str = "majority",
+        observer: str | None = None,
+    ) -> None:
+        member = next(member for member in links.world.members if member.worker == worker)
+        self.job.announce(
+            WorkerDiverged,
+            worker=worker,
+            incarnation=member.incarnation,
+            node=member.node,
+            generation=links.world.generation,
+            step=self.position.step,
+            quantity=quantity,
+            digest=digest,
+            expected_digest=expected,
+            attribution=attribution,
+            observer=observer or self.job.worker,
+        )
+
+    def _blame_script(self, differences: list[str]) -> None:
+        """Warn when this worker's script first updates the weights differently, and then evict."""
+        summary = (
+            f"the script on {self.job.worker} updated the weights differently than the other "
+            f"workers in step {self.position.step - 1}"
+        )
+        reason = "; ".join([summary, *differences[:_MAX_DIFFERENCES_SHOWN]])
+        if self._has_script_diverged:
+            self._refuse(f"{reason}, and this has happened before", _DIVERGENCE_HINT)
+        self._has_script_diverged = True
+        print_notice(f"{reason}. If this happens again, the worker is evicted; {_DIVERGENCE_HINT}")
+
+    def _refuse(self, reason: str, hint: str = "") -> NoReturn:
+        self.job.announce(WorkerRefused, reason=f"{reason} ({hint})" if hint else reason)
+        raise RefusedByJob(reason, hint=hint)
+
+    # --------------------------------------------------------------------------- The end of the run
+
+    def _end_or_leave(self, own: Report, position: Position, enders: Sequence[Report]) -> None:
+        """End the run after a `break`, or let it continue without the scripts that have left."""
+        if enders:
+            position.total = position.step
+            position.ended_by = tuple(report.worker for report in enders)
+            position.is_interrupted = all(report.is_leaving for report in enders)
+        elif own.has_left_loop:
+            reason = self.membership.leave_reason
+            if reason is None:
+                reason = (
+                    f"the script left its training loop after step {own.position.step - 1} on this "
+                    "worker, but continues on other workers"
+                )
+                print_notice(reason)
+            self.membership.release(reason)
+            self.membership.wait_until_removed(_REMOVAL_TIMEOUT)
+            raise Left(reason)
+
+    def _save_final_state(self, reports: Sequence[Report]) -> None:
+        """Write the final checkpoint together. If a writer fails, the next ring starts again."""
+        position = self.position
+        membership = self.membership
+        links = membership.check()
+        self.job.set_phase("finish")
+        if links.rank == 0:
+            self.ledger.flush()
+
+        error = None
+        if all(report.saved_steps < position.step for report in reports):
+            ring = [report.worker for report in reports]
+            # The other scripts have started a further step, and may have changed their values.
+            writers = [worker for worker in ring if worker in position.ended_by] or ring
+            error = self.saving.save_final(
+                position.step,
+                position.chain,
+                links.world.generation,
+                writers,
+                membership.check,
+            )
+        if links.rank == 0:
+            self.ledger.wait_until_stored(membership)
+
+        outcomes = links.all_gather(tuple[int, str | None], (self.saving.saved_steps, error))
+        if all(saved < position.step for saved, _ in outcomes):
+            self.save_error = next((error for _, error in outcomes if error), None)

@@ -1,0 +1,583 @@
+"""Connects the script's two loops to the ring protocol.
+
+::
+
+    for step in ring.steps(dataset):  # StepLoop.steps
+        for batch in step:  # StepLoop.micro_batches
+            step.backward(loss(batch))
+        optimizer.step()
+
+`RingCore` decides which slots this worker computes, and when a step is committed. This module
+yields their micro-batches, and writes the mean gradient to ``.grad``.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable, Generator, Iterator
+from typing import Any
+
+from reknit._utils.errors import UsageError
+from reknit.events import Event, OrderDrawn, WorkerFinished, WorldChanged
+from reknit.network.links.listener import Listener
+from reknit.network.links.ring_links import RingLinks
+from reknit.worker.leases.file_cache.peer_files import FileServer
+from reknit.worker.process import metrics, sigterm
+from reknit.worker.process.accelerator import Downloads
+from reknit.worker.process.failure import Interrupted, Left
+from reknit.worker.process.script_misuse import print_notice
+from reknit.worker.state.tensors import content_digest
+
+from .agreement import Attempt, Commit, SlotNote, ordered_means
+from .core import RingCore
+from .data.batches import Batches
+from .data.random_generators import find_declared
+from .fault_injection import FaultInjector
+from .gradients.accumulation import SQUARED_NORM, Accumulation
+from .gradients.buffers import MergeRules
+from .gradients.layout import Sum
+from .gradients.step_gradients import StepGradients
+from .job import Job
+from .ledger import Ledger
+from .membership import Membership
+from .numerics import describe_run, has_deterministic_kernels
+from .replica import Replica
+from .saving import Saving
+from .script_checks import ScriptChecks
+from .step import SlotRecorder, Step
+from .timeline import StepTimeline
+from .tracked import Tracked
+from .transports import Transport
+
+
+class StepLoop:
+    """Runs the steps of one training.
+
+    Attributes:
+        current: The step that the script has received last, or None outside the loop.
+        recorder: That of the micro-batch that the script is computing, if any.
+        was_left: Whether the script has left the loop with ``break`` or an exception.
+        failure_context: The slot and the samples to which an exception is attributed.
+    """
+
+    def __init__(
+        self,
+        job: Job,
+        tracked: Tracked,
+        batches: Batches,
+        accumulation: Accumulation,
+        *,
+        merge_rules: MergeRules,
+        block_size: int,
+        done: int,
+    ) -> None:
+        context = job.context
+        schedule = batches.schedule
+        self.tracked = tracked
+        self.current: Step | None = None
+        self.recorder: SlotRecorder | None = None
+        self.was_left = False
+        self.failure_context: tuple[int | None, tuple[int, ...]] = None, ()
+        self._job = job
+        self._batches = batches
+        self._accumulation = accumulation
+        self._block_size = block_size
+        self._downloads = Downloads()
+        self._thread = threading.current_thread()
+        self._has_entered_step = False
+        self._recorded_order: tuple[int, int] | None = None
+        self._listener: Listener | None = None
+        self._file_server: FileServer | None = None
+
+        tracked.prepare(accumulation)
+        batches.seeder.declare(
+            find_declared(tracked.generators, tracked.submodules(), tracked.non_modules)
+        )
+        transport = Transport(context, [parameter for _, parameter in tracked.trained()], job.bus)
+        self._gradients = StepGradients(
+            tracked,
+            self._downloads,
+            slots=schedule.slots,
+            micro_batch=schedule.micro_batch,
+            block_size=block_size,
+            gradient_dtype=context.gradient_dtype,
+            allocate=transport.allocate,
+            on_device=transport.on_device,
+            merge_rules=merge_rules,
+        )
+        replica = Replica(tracked, self._gradients, self._downloads, self._notify)
+        ledger = Ledger(job, schedule.slots)
+        is_deterministic = has_deterministic_kernels(p for _, p in tracked.parameters())
+        self.core = RingCore(
+            job,
+            Membership(
+                job, lambda world: RingLinks(context, self._listener, world, job.incarnation)
+            ),
+            transport,
+            self._gradients,
+            replica,
+            batches,
+            Saving(job, replica, batches, ledger, done),
+            ledger,
+            is_exact=is_deterministic and context.numerics == "strict",
+        )
+        batches.set_expected_slots(
+            lambda step: self.core.position.slots_of(job.worker, schedule.used_slots(step))
+        )
+        self.checks = ScriptChecks(tracked, self._gradients, self._notify)
+        self.timeline = StepTimeline(context.run, tracked.optimizers().values())
+        self._faults = FaultInjector(context, tracked)
+
+    def register(self, on_event: Callable[[Event], None]) -> None:
+        """Finish the setup, and only then request admission, for which the ring pauses."""
+        context = self._job.context
+        terms = describe_run(
+            context,
+            self.tracked,
+            self._batches,
+            accumulate=self._accumulation.encode_schedule(),
+            block_size=self._block_size,
+            has_peers=self._job.bus is not None,
+        )
+        address = ""
+        if not context.alone:
+            self._listener = Listener(context)
+            address = self._listener.address
+            if context.data_dir:
+                self._file_server = FileServer(context, self._listener)
+        self._job.start(terms, address, [self._on_event, on_event])
+
+    def _on_event(self, event: Event) -> None:
+        self.core.membership.on_event(event)
+        self.core.saving.on_event(event)
+        self._faults.on_event(event)
+        match event:
+            case WorldChanged(status="running", run=self._job.context.run) if self._file_server:
+                self._file_server.publish_members(event.members)
+
+    def close(self) -> None:
+        """Stop all threads, close all sockets and remove all hooks."""
+        core = self.core
+        core.transport.close()
+        core.membership.close()
+        for server in (self._file_server, self._listener):
+            if server is not None:
+                server.close()
+        self._batches.close()
+        self.checks.close()
+        self._accumulation.lr_scaler.close()
+        self.timeline.close()
+        core.saving.close()
+        core.ledger.close()
+
+    @property
+    def is_main_process(self) -> bool:
+        """Whether this is the first worker. After a ``break``, only those that ran it qualify."""
+        members = self.core.membership.members
+        enders = [member for member in members if member.worker in self.core.position.ended_by]
+        return self._job.is_among((enders or members)[:1])
+
+    def _notify(self, text: str) -> None:
+        if self.is_main_process:
+            print_notice(text)
+
+    # ------------------------------------------------------------------------------ The outer loop
+
+    def steps(self) -> Iterator[Step]:
+        """Yield the steps of the run, and then finish it."""
+        core = self.core
+        core.start()
+        while not core.membership.has_finished:
+            self._job.step = core.position.step
+            if core.position.is_at_end:
+                self.current = None
+                self._finish(can_continue=True)
+            else:
+                yield from self._yield_step()
+
+        position = core.position
+        was_asked_to_leave = position.is_interrupted and not position.ended_by
+        is_early = position.total < self._batches.schedule.steps
+        if is_early and (core.membership.is_stopping or was_asked_to_leave):
+            _interrupt_script()
+
+    def _yield_step(self) -> Iterator[Step]:
+        index = self.core.position.step
+        self._job.set_phase("user")
+        sigterm.reinstall_handler()
+        self.checks.before_step(index)
+        self.core.saving.begin_step(index)
+        # A joining worker can start after some rounds of an accumulated step.
+        step = Step(self, index - self._accumulation.rounds_done)
+        self._batches.start(step.index)
+        self._record_sample_order(index)
+        self.current = step
+        self._has_entered_step = False
+        try:
+            yield step
+        except GeneratorExit:  # Whether this was a `break` or an exception is only known later.
+            self.was_left = True
+            raise
+        step.check_finished()
+        self._accumulation.lr_scaler.check_and_reset()
+        self.failure_context = None, ()
+        self.checks.after_step(step.index)
+
+    def _record_sample_order(self, index: int) -> None:
+        drawn = self._batches.epoch_order(index)
+        if drawn is None:
+            return
+        epoch = self._batches.epoch_of(index)
+        if (epoch, drawn.digest) != self._recorded_order:
+            self._recorded_order = epoch, drawn.digest
+            self.core.ledger.order = OrderDrawn(
+                run=self._job.context.run,
+                epoch=epoch,
+                worker=self._job.worker,
+                digest=drawn.digest,
+                batches=len(drawn.batches),
+                samples=drawn.samples,
+                distinct=drawn.distinct,
+            )
+
+    def evaluation_stage(self) -> str:
+        """Return whether the script is "before" or "after" a micro-batch loop, or at the "end"."""
+        if self.core.membership.has_finished:
+            return "end"
+        if self.current is None:
+            raise UsageError(
+                "ring.evaluate was called before the first step",
+                hint="call it in or after the loop over the steps; before the loop, a joining "
+                "worker does not have the current weights",
+            )
+        if self.recorder is not None:
+            raise UsageError(
+                "ring.evaluate was called inside the loop over the micro-batches of step "
+                f"{self.current.index}",
+                hint="call it between two steps or after the last one, because workers have "
+                "different numbers of micro-batches",
+            )
+        return "after" if self.current.complete else "before"
+
+    # ------------------------------------------------------------------------------ The inner loop
+
+    def micro_batches(self, step: Step) -> Generator[Any]:
+        """Yield this worker's micro-batches until the step's gradient is in ``.grad``."""
+        core = self.core
+        self._check_thread()
+        if step is not self.current:
+            raise UsageError(
+                f"cannot iterate over the micro-batches of step {step.index}, because that step "
+                "has ended",
+                hint="iterate over them before requesting the next step",
+            )
+        if step.complete:
+            yield from self._further_pass(step)
+            return
+
+        self.checks.before_micro_batches(core.position.step)
+        self.timeline.mark("step.script")
+        while not step.complete:
+            if not self._has_entered_step:  # Otherwise the script has abandoned a micro-batch.
+                self._has_entered_step = True
+                core.begin_step()
+            result = yield from core.run_step(functools.partial(self._compute, step))
+            if result is None:
+                raise self._finish_with_peers()
+            self._apply(step, *result)
+
+    def _compute(self, step: Step, slot: int, is_redundant: bool) -> Generator[Any]:
+        """Yield a micro-batch, and add its gradient to this worker's sums or only audit it."""
+        core = self.core
+        gradients = self._gradients
+        started = time.monotonic()
+        index = step.index = core.position.step
+        self._job.on_slot()
+        batch, recorder = self._fetch(index, slot)
+        # The script may modify the batch.
+        batch_digest = content_digest.digest(batch) if slot in core.audit.required else None
+
+        self.timeline.on_fetched(slot)
+        self.checks.before_slot(index)
+        if self._job.context.chaos:
+            self._faults.before_slot(index)
+        if recorder.size:  # Collation may have dropped all samples.
+            yield batch
+        self._check_thread()
+        self.checks.after_slot()
+        if not self._end_slot(recorder):
+            raise _unprocessed_slot_error(index)
+        self.timeline.on_computed()
+
+        # The peers must confirm that they cannot compute a skipped micro-batch either.
+        is_accepted = is_redundant or recorder.error in core.audit.accepted_errors
+        error = None if is_accepted or self._job.context.alone else recorder.error
+        if error is not None and batch_digest is None:
+            batch_digest = content_digest.digest(self._batches.fetch(index, slot))
+        if batch_digest is not None:
+            digest = gradients.slot_digest(recorder.scale) if gradients.has_gradients() else None
+            core.audit.attempts.append(Attempt(slot, batch_digest, digest, error))
+
+        if is_redundant:
+            gradients.drop_gradients()
+        else:
+            self._add_slot(index, slot, recorder, measures_noise=self._accumulation.measures_noise)
+            if slot in core.reassigned:
+                self._job.add_span("step.recompute", started, step=index, slot=slot)
+        self.failure_context = None, ()
+
+    def _fetch(self, index: int, slot: int) -> tuple[Any, SlotRecorder]:
+        """Reset the gradients and buffers, seed the generators, and load a micro-batch."""
+        batches = self._batches
+        self._gradients.begin_slot()
+        self.failure_context = slot, batches.samples(index, slot)
+        seeks = batches.needs_long_seek(index, slot)
+        if seeks:  # A worker in this phase is not considered hung.
+            self._job.set_phase("sync")
+        batch = batches.fetch(index, slot)
+        if seeks:
+            self._job.on_slot()
+        # The samples of a stream are known only now.
+        self.failure_context = slot, batches.samples(index, slot)
+        self.recorder = SlotRecorder(batches.size, batches.schedule.micro_batch, self._downloads)
+        return batch, self.recorder
+
+    def _end_slot(self, recorder: SlotRecorder) -> bool:
+        """Take control back, and return whether the script has computed or skipped the slot."""
+        self.recorder = None
+        if recorder.is_skipped:
+            # The layout still lacks a parameter that the script has unfrozen in this slot.
+            for _, parameter in self.tracked.trained_or_frozen():
+                parameter.grad = None
+        self._gradients.end_slot()
+        return recorder.is_processed or self._gradients.has_gradients()
+
+    def _has_contributed(self, recorder: SlotRecorder) -> bool:
+        return recorder.weight > 0 and (recorder.has_loss or self._gradients.has_gradients())
+
+    def _add_slot(
+        self, index: int, slot: int, recorder: SlotRecorder, *, measures_noise: bool = False
+    ) -> None:
+        """Move a slot's gradients into the sums, without waiting for the device."""
+        batches = self._batches
+        _, samples = self.failure_context
+        accumulates = (
+            self._accumulation.continues_after(index)
+            and index + 1 < self.core.position.total
+            and not batches.ends_epoch(index)
+        )
+        note = SlotNote(samples, {}, batches.lane_note(index, slot), accumulates)
+        if measures_noise and self._has_contributed(recorder):
+            # The scaled gradient is that of the mean loss, multiplied by `weight / micro_batch`.
+            norm = self._gradients.slot_squared_norm(recorder.scale)
+            factor = batches.schedule.micro_batch / recorder.weight
+            note.metrics[SQUARED_NORM] = norm * factor**2, 1.0
+        self.core.notes[slot] = note
+        self._gradients.add(
+            slot,
+            scale=recorder.scale,
+            samples=len(samples),
+            weight=recorder.weight,
+            loss=recorder.mean_loss,
+        )
+        self._downloads.then(lambda: note.metrics.update(recorder.metrics()))
+
+    def _apply(self, step: Step, commit: Commit, work: Sum) -> None:
+        """Write a committed sum to ``.grad``. The last round also completes the step."""
+        job = self._job
+        accumulation = self._accumulation
+        index = step.index = commit.step
+        job.set_phase("user")
+        # Exactly one worker must record the root span of the step's trace.
+        is_last_owner = commit.owners[-1].worker == job.worker
+        self.timeline.finish_step(index, commit.generation, records_root=is_last_owner)
+        if job.context.chaos:
+            self._faults.before_apply(index, work)
+
+        samples = self._batches.count(index)
+        accumulation.gradients.start_round(is_last=not commit.accumulates)
+        earlier_rounds = accumulation.gradients if accumulation.is_enabled else None
+        summary = self._gradients.apply(samples, earlier_rounds)
+        accumulation.add(commit.proposal.metrics, commit.proposal.nonfinite, samples)
+        self._batches.seed_after_micro_batches(index)
+        metrics.recorder.poll()
+        job.on_applied(samples, summary.loss)
+        self.core.ledger.add(commit, summary.loss)
+
+        if commit.accumulates:
+            job.step = index + 1
+            self.core.saving.begin_step(index + 1)
+            self._has_entered_step = False
+            return
+        total = accumulation.end()
+        step.summary = summary
+        step.metrics = total.metrics
+        step.nonfinite = total.nonfinite
+        step.rounds = total.rounds
+        step.batch = total.samples
+        step.noise = total.noise_samples
+        step.generation = commit.generation
+        step.complete = True
+        self.checks.after_micro_batches(
+            index, summary, has_metrics=bool(step.metrics), is_finite=not step.nonfinite
+        )
+
+    def _further_pass(self, step: Step) -> Generator[Any]:
+        """Yield a complete step's micro-batches again, as L-BFGS and SAM require.
+
+        Only the script knows how many passes follow, and no worker can join between them. Each
+        worker therefore computes all slots itself. A pass that only inspects the micro-batches
+        leaves the step's gradient in place.
+        """
+        if step.rounds > 1:
+            raise UsageError(
+                f"cannot iterate over step {step.index} again, because it accumulated "
+                f"{step.rounds} rounds",
+                hint="do not use accumulate with optimizers that evaluate a step several times, "
+                "such as L-BFGS or SAM",
+            )
+        gradients = self._gradients
+        notes = self.core.notes
+        slots = range(self._batches.schedule.used_slots(step.index))
+        previous = [(parameter, parameter.grad) for parameter in gradients.parameters]
+        has_contributed = False
+        are_all_processed = True
+
+        def restore_gradients() -> None:
+            gradients.drop_gradients()
+            for parameter, gradient in previous:
+                parameter.grad = gradient
+
+        step.broken = False
+        gradients.begin_step(step.index, len(slots))
+        try:
+            for slot in slots:
+                self._job.set_phase("evaluate")
+                batch, recorder = self._fetch(step.index, slot)
+                if recorder.size:
+                    yield batch
+                self._check_thread()
+                are_all_processed &= self._end_slot(recorder)
+                has_contributed |= self._has_contributed(recorder)
+                if has_contributed and not are_all_processed:
+                    raise _unprocessed_slot_error(step.index)
+                self._add_slot(step.index, slot, recorder)
+        except BaseException:
+            # An exception of the script arrives as `GeneratorExit`, so `failure_context` remains.
+            step.broken = has_contributed or gradients.has_gradients()
+            self.recorder = None
+            restore_gradients()
+            raise
+
+        nonfinite = gradients.finish()
+        summary = gradients.apply_locally(self._batches.count(step.index))
+        step.metrics = ordered_means(notes[slot].metrics for slot in slots)
+        if has_contributed:
+            step.summary = summary
+            step.nonfinite = tuple((slot, notes[slot].samples) for slot in nonfinite)
+        else:
+            restore_gradients()
+        self.failure_context = None, ()
+        self._job.set_phase("user")
+        step.passes += 1
+        self._batches.seed_after_micro_batches(step.index, step.passes)
+
+    def _check_thread(self) -> None:
+        thread = threading.current_thread()
+        if thread is not self._thread:
+            raise UsageError(
+                f"a micro-batch was requested on the thread {thread.name}, but ring.steps was "
+                f"called on {self._thread.name}",
+                hint="ring mode cannot read ahead, so iterate over the step on the thread that "
+                "called ring.steps; to load data in the background, pass a DataLoader with "
+                "num_workers to ring.steps",
+            )
+
+    # -------------------------------------------------------------------------- The end of the run
+
+    def leave(self) -> None:
+        """After a ``break``, agree with the peers whether the run ends or continues without it."""
+        membership = self.core.membership
+        if membership.has_finished or isinstance(membership.error, Left):
+            return
+        if not self._job.is_up_to_date:
+            self.core.request_leave("its script did not start a step")
+            return
+        if self.current is not None and self._has_entered_step and not self.current.complete:
+            self._gradients.restore_buffers()
+        self.recorder = None
+        self._job.step = self.core.position.step
+        with contextlib.suppress(Left):
+            self._finish(can_continue=False)
+
+    def _finish_with_peers(self) -> Left | Interrupted:
+        """Finish a run that has ended before the script's step, and return what to raise."""
+        self._finish(can_continue=False)
+        position = self.core.position
+        if self.core.membership.is_stopping:
+            return Interrupted("the run was stopped")
+        if position.ended_by:
+            workers = ", ".join(sorted(position.ended_by))
+            detail = f"because the script left its training loop on {workers}"
+        elif position.is_interrupted:
+            return Interrupted("all workers were asked to leave")
+        else:  # This worker was evicted, and has then received the final state.
+            detail = "before this worker completed its current step"
+        reason = (
+            f"the run ended after step {position.total - 1}, {detail}. This worker exits without "
+            "running the code after the loop"
+        )
+        print_notice(reason)
+        return Left(reason)
+
+    def _finish(self, *, can_continue: bool) -> None:
+        core = self.core
+        membership = core.membership
+        core.finish(can_continue=can_continue)
+        position = core.position
+        if not membership.has_finished:
+            return
+        if position.is_interrupted and not (membership.leave_reason or membership.is_stopping):
+            print_notice(
+                f"the other workers left after step {position.total - 1}, before this worker "
+                "could take over; it restarts to resume the run"
+            )
+            raise SystemExit(os.EX_TEMPFAIL)
+        self._job.announce(
+            WorkerFinished,
+            generation=self._job.generation,
+            step=position.total,
+            state_hash=f"{core.replica.state_digest(only_trained=True):016x}",
+            nan_parameter=self.tracked.find_nan_parameter(),
+            interrupted=position.is_interrupted,
+            save_error=core.save_error,
+        )
+
+
+def _unprocessed_slot_error(step: int) -> UsageError:
+    # A script that reads ahead looks like one that leaves out a micro-batch. The message itself
+    # names `step.skip`, because alerts and the run's outcome do not include the hint.
+    return UsageError(
+        f"the script requested the next micro-batch of step {step}, but an earlier one has no "
+        "gradient; call step.skip() to leave out a micro-batch",
+        hint="if you did not intend to leave one out, check that the model is tracked, and remove "
+        "any code that reads ahead, such as list(step) or a prefetcher; to load data in the "
+        "background, pass a DataLoader with num_workers to ring.steps",
+    )
+
+
+def _interrupt_script() -> None:
+    """Emulate Ctrl-C: call the script's SIGINT handler, or raise `Interrupted` if it has none."""
+    handler = signal.getsignal(signal.SIGINT)
+    if not callable(handler):
+        raise Interrupted("the run was stopped")
+    try:
+        handler(signal.SIGINT, inspect.currentframe())
+    except KeyboardInterrupt as error:
+        raise Interrupted("the run was stopped") from error

@@ -1,0 +1,249 @@
+"""Passes the job's generations from the bus thread to the training thread.
+
+The bus thread only stores events, and aborts the links of a ring that cannot continue.
+"""
+
+from __future__ import annotations
+
+import socket
+import threading
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING, NamedTuple
+
+import xxhash
+
+from reknit._utils.errors import RefusedByJob
+from reknit.config.address import split
+from reknit.events import (
+    Event,
+    JobFinished,
+    JobStopRequested,
+    Member,
+    RingBroken,
+    ShardsPlanned,
+    WorkerFinished,
+    WorkerLeaving,
+    WorkerRefused,
+    WorldChanged,
+)
+from reknit.network.links.ring_links import CONNECT_TIMEOUT, LinkBroken, RingLinks
+from reknit.worker.process.failure import Left
+
+from .agreement import Owners, nonempty
+
+if TYPE_CHECKING:
+    from .job import Job
+
+_POLL_INTERVAL = 0.5  # A leaving worker checks its grace period this often.
+
+
+class Plan(NamedTuple):
+    """An assignment from the shards service."""
+
+    generation: int = 0
+    owners: Owners = ()
+    digest: int = 0
+
+
+class Membership:
+    """One worker's view of the members, and its links in the current generation.
+
+    Attributes:
+        links: Those of the latest generation that this worker has entered.
+        is_connected: Whether they are in use. Broken links stay open until the next generation, so
+            that only the ends of the faulty link report it.
+        is_established: Whether all members are known to have connected.
+        up_to_date: The members that had the state in the latest handshake.
+        error: Raised by the training thread's next call.
+    """
+
+    def __init__(self, job: Job, create_links: Callable[[WorldChanged], RingLinks]) -> None:
+        self.links: RingLinks | None = None
+        self.is_connected = False
+        self.is_established = False
+        self.up_to_date: tuple[Member, ...] = ()
+        self.plan = Plan()
+        self.error: BaseException | None = None
+        self.leave_reason: str | None = None
+        self.is_stopping = False
+        self.has_finished = False
+        self._job = job
+        self._create_links = create_links
+        self._latest = WorldChanged(generation=0, run=job.context.run, status="paused")
+        self._was_admitted = False
+        self._is_partitioned = False
+        self._is_released = False
+        self._changed = threading.Condition()
+
+    # ------------------------------------------------------------------------------ The bus thread
+
+    def on_event(self, event: Event) -> None:
+        """Store an event of the job."""
+        job = self._job
+        match event:
+            case WorldChanged(mode="ring", run=job.context.run) if not self.has_finished:
+                self._on_world(event)
+            case ShardsPlanned():
+                owners = nonempty(event.ranges)
+                digest = xxhash.xxh3_64_intdigest(repr(owners).encode())
+                self.plan = Plan(event.generation, owners, digest)
+            case JobStopRequested():
+                self.is_stopping = True
+            case WorkerRefused(worker=job.worker, incarnation=job.incarnation):
+                self.fail(RefusedByJob(event.reason))
+            case WorkerFinished(interrupted=False) if not job.is_up_to_date:
+                self.fail(Left("the run has ended"))  # No peer is left to send the state.
+            case JobFinished(run=job.context.run, outcome="failed") if self.has_finished:
+                pass  # A run can fail after its last step, and the script may still evaluate.
+            case JobFinished(run=job.context.run) if event.outcome != "completed":
+                self.fail(Left(f"the run has ended: {event.outcome}"))
+
+    def _on_world(self, world: WorldChanged) -> None:
+        with self._changed:
+            if world.generation <= self._latest.generation:
+                return
+            self._latest = world
+            self._was_admitted |= self._job.is_among(world.members)
+            self._is_partitioned |= self._job.worker in world.partitioned
+            # A ring that is still connecting cannot reach a step boundary, because some members
+            # may skip its generation.
+            if not (world.planned and self.is_established):
+                self.abort()
+            self._changed.notify_all()
+
+    def abort(self) -> None:
+        """Make the training thread's use of the links raise `LinkBroken`."""
+        if self.links is not None:
+            self.links.abort()
+
+    def fail(self, error: BaseException) -> None:
+        """Make the training thread raise an exception, even if it waits for its peers."""
+        with self._changed:
+            self.error = self.error or error
+            self.abort()
+            self._changed.notify_all()
+
+    def request_leave(self, reason: str, *, is_unsaved: bool) -> None:
+        """Announce that this worker is leaving. It trains until the ring releases it."""
+        self._job.announce(
+            WorkerLeaving, reason=reason, grace=self._job.context.grace, unsaved=is_unsaved
+        )
+        with self._changed:
+            self.leave_reason = reason
+            if self.links is None:  # It has nothing to hand over.
+                self.fail(Left(reason))
+            self._changed.notify_all()
+
+    # ------------------------------------------------------------------------- The training thread
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether a generation has arrived after that of the links."""
+        return self._latest.generation > self._job.generation
+
+    @property
+    def members(self) -> tuple[Member, ...]:
+        """The workers that run the script's current step, in ring order."""
+        world = self._latest
+        if world.planned or world.status != "running" or not self.up_to_date:
+            return self.up_to_date
+        known = {(member.worker, member.incarnation) for member in self.up_to_date}
+        alive = (member for member in world.members if (member.worker, member.incarnation) in known)
+        return tuple(alive) or world.members
+
+    def check(self) -> RingLinks:
+        """Return the links, or raise the reason why they cannot be used."""
+        if self.error is not None:
+            raise self.error
+        assert self.links is not None
+        if self.links.is_aborted:
+            raise LinkBroken("next", "the links were aborted")
+        return self.links
+
+    def enter_next_generation(self, *, is_at_end: bool, has_unsaved: Callable[[], bool]) -> bool:
+        """Wait for a generation with this worker, and create its links. Return False if evicted.
+
+        Args:
+            is_at_end: Whether only the final save remains, which a paused job may still do.
+            has_unsaved: Returns whether a leaving worker should wait for a ring that can save.
+        """
+        with self._changed:
+            while self.error is None:
+                world = self._latest
+                is_member = self._job.is_among(world.members)
+                can_run = world.status == "running" or is_at_end
+                is_needed = is_member and (can_run or has_unsaved())
+                if world.status == "finished" or (self.leave_reason and not is_needed):
+                    self.error = Left(world.reason or "the run has ended")
+                elif is_member and can_run and self.is_outdated:
+                    self.close()
+                    self.links = self._create_links(world)
+                    self.is_connected = True
+                    self._job.on_connecting(world)
+                    return True
+                elif self._was_admitted and not is_member:
+                    return False
+                else:
+                    self._job.set_phase("wait")
+                    self._changed.wait(_POLL_INTERVAL)
+            raise self.error
+
+    def rejoin(self, last_step: int) -> None:
+        """Register again after an eviction. A script that hangs never gets here."""
+        with self._changed:
+            self.close()
+            self._was_admitted = False
+            self._job.incarnation += 1
+        # Each admission of a worker that is still cut off would stall the ring.
+        while self._is_partitioned and (world := self._latest).status == "running":
+            if self.error or self.leave_reason:
+                return
+            self._job.set_phase("wait")
+            try:
+                socket.create_connection(split(world.members[0].address), CONNECT_TIMEOUT).close()
+                break
+            except OSError:
+                time.sleep(_POLL_INTERVAL)
+        self._is_partitioned = False
+        self._job.register(last_step)
+
+    def disconnect(self, error: LinkBroken | None = None) -> None:
+        """Stop using the links. Report a break, unless the job already knows its cause."""
+        assert self.links is not None
+        self.is_connected = False
+        self.is_established = False
+        self._job.on_stalled()
+        if self.has_finished:
+            self.close()  # No generation follows, so the break must propagate around the ring.
+        elif error is not None and self.error is None and not self.is_outdated:
+            links = self.links
+            offset = -1 if error.side == "previous" else 1
+            self._job.announce(
+                RingBroken,
+                generation=links.world.generation,
+                step=self._job.committed,
+                peer=links.world.members[(links.rank + offset) % links.size].worker,
+                side=error.side,
+                error=error.reason,
+                unmade=error.unmade,
+                diverged=error.diverged,
+            )
+
+    def release(self, reason: str) -> None:
+        """Publish, only once, that the next generation can omit this worker."""
+        if not self._is_released:
+            self._is_released = True
+            self._job.announce(WorkerLeaving, reason=reason, idle=True)
+
+    def wait_until_removed(self, timeout: float) -> None:
+        """Leave the ring after the peers can know why, so that they report no broken link."""
+        with self._changed:
+            self._changed.wait_for(lambda: not self._job.is_among(self._latest.members), timeout)
+        self.up_to_date = self._latest.members
+        self.close()
+
+    def close(self) -> None:
+        """Close the links."""
+        if self.links is not None:
+            self.links.close()

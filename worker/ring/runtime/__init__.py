@@ -1,1 +1,0 @@
-"""Runs the ring protocol: ``driver`` wraps it in a lock, and ``ring_thread`` performs its I/O."""
