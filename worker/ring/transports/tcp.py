@@ -28,6 +28,8 @@ from reknit.worker.ring.gradients.layout import Section, Shape, Sum
 
 # A chunk amortizes the system calls, and stays in the CPU cache while it is added and hashed.
 CHUNK_BYTES = 512 << 10
+# A larger buffer fills the pipeline for most of the time, and its halves would not stay cached.
+_MAX_HALVED_BYTES = 16 << 20
 
 
 @functools.lru_cache(maxsize=8)
@@ -53,6 +55,10 @@ def adder(dtype: Dtype, total: Buffer, block: Buffer) -> Callable[[Buffer, Buffe
 @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are added like others.
 def ordered_sum(links: RingLinks, work: Sum, digest: xxhash.xxh3_64, start: int = 0) -> int:
     """Fill the total from the offset `start` on, and return `digest` extended with those bytes."""
+    is_small_pair = links.size == 2 and not start and work.shape.nbytes <= _MAX_HALVED_BYTES
+    if is_small_pair and all(len(work.blocks.split(slots)) == 1 for slots in work.ranges):
+        return _sum_halves(links, work, digest)
+
     owners = [rank for rank, slots in enumerate(work.ranges) if slots]
     first, last = owners[0], owners[-1]
     received = start
@@ -71,13 +77,7 @@ def ordered_sum(links: RingLinks, work: Sum, digest: xxhash.xxh3_64, start: int 
                 links.write(view)
             digest.update(view)
             received += len(view)
-        theirs = links.receive()
-        if theirs != digest.digest():
-            reason = (
-                f"diverged: the result of step {work.step} has rolling hash {digest.hexdigest()} "
-                f"on this worker, but {theirs.hex()} on the last active worker"
-            )
-            raise LinkBroken("previous", reason, diverged=True)
+        _verify_total(links, work, digest)
     if forwards:
         links.send(digest.digest())
     links.flush()
@@ -132,9 +132,65 @@ def _add_terms(
                     links.write(values.data)
                 outgoing.update(values.data)
 
-    if slots_before and links.receive() != incoming.digest():
-        reason = f"diverged: the partial sums of step {work.step} were corrupted in transit"
-        raise LinkBroken("previous", reason, diverged=True)
+    if slots_before:
+        _verify_partial_sums(links, work, incoming)
     if not is_last:
         links.send(outgoing.digest())
     return offset
+
+
+def _sum_halves(links: RingLinks, work: Sum, digest: xxhash.xxh3_64) -> int:
+    """Let each of two workers add half of their two terms, so that neither waits for the other."""
+    total = work.total.buffer
+    halves: tuple[list[Section], ...] = [], []
+    for chunk in chunks(work.shape, CHUNK_BYTES):
+        halves[2 * chunk.start // work.shape.nbytes].append(chunk)
+    incoming, outgoing = xxhash.xxh3_64(), xxhash.xxh3_64()
+
+    def own_term(chunk: Section) -> Buffer:
+        # After a recovery, the term can consist of several sums.
+        terms = [(term.slots, term.buffer[chunk.start : chunk.end]) for term in work.terms]
+        return work.blocks.sum(
+            terms, lambda left, right, _: add(chunk.dtype, left, right, np.empty_like(left))
+        )
+
+    for chunk in halves[1 - links.rank]:
+        view = own_term(chunk).data
+        outgoing.update(view)
+        links.write(view)
+    links.send(outgoing.digest())
+
+    for chunk in halves[links.rank]:
+        out = total[chunk.start : chunk.end]
+        links.read(out.data)
+        incoming.update(out.data)
+        left, right = (out, own_term(chunk)) if links.rank else (own_term(chunk), out)
+        links.write(add(chunk.dtype, left, right, out).data)
+    _verify_partial_sums(links, work, incoming)
+
+    for rank, half in enumerate(halves):
+        for chunk in half:
+            view = total.data[chunk.start : chunk.end]
+            if rank != links.rank:
+                links.read(view)
+            digest.update(view)
+    links.send(digest.digest())
+    _verify_total(links, work, digest)
+    links.flush()
+    return digest.intdigest()
+
+
+def _verify_partial_sums(links: RingLinks, work: Sum, digest: xxhash.xxh3_64) -> None:
+    if links.receive() != digest.digest():
+        reason = f"diverged: the partial sums of step {work.step} were corrupted in transit"
+        raise LinkBroken("previous", reason, diverged=True)
+
+
+def _verify_total(links: RingLinks, work: Sum, digest: xxhash.xxh3_64) -> None:
+    theirs = links.receive()
+    if theirs != digest.digest():
+        reason = (
+            f"diverged: the result of step {work.step} has rolling hash {digest.hexdigest()} "
+            f"on this worker, but {theirs.hex()} on the previous worker"
+        )
+        raise LinkBroken("previous", reason, diverged=True)

@@ -35,7 +35,15 @@ def transports_of(shares: Sequence[bool]) -> list[Transport]:
 class Step:
     """A sum in which each rank owns the given number of slots."""
 
-    def __init__(self, transports: list[Transport], owned: Sequence[int], block: int, nbytes: int):
+    def __init__(
+        self,
+        transports: list[Transport],
+        owned: Sequence[int],
+        block: int,
+        nbytes: int,
+        *,
+        merged: bool = True,
+    ):
         bounds = itertools.pairwise([0, nbytes, nbytes + 8, nbytes + 16, nbytes + 24])
         self.shape = Shape(
             [
@@ -51,9 +59,9 @@ class Step:
         ranges = [range(*pair) for pair in itertools.pairwise(itertools.accumulate([0, *owned]))]
         self.work = []
         for transport, own in zip(transports, ranges, strict=True):
+            parts = blocks.split(own) if merged else [range(slot, slot + 1) for slot in own]
             total, *terms = (
-                SlotSum(part, transport.allocate(self.shape.nbytes))
-                for part in (slots, *blocks.split(own))
+                SlotSum(part, transport.allocate(self.shape.nbytes)) for part in (slots, *parts)
             )
             for term in terms:
                 term.buffer[:] = self._reference(term.slots)
@@ -98,13 +106,24 @@ def test_total_is_the_canonical_sum_for_any_assignment(shared, owned, block, nby
         assert ring.run(functools.partial(step.run, negotiate=False)) == [True] * len(owned)
 
 
-@pytest.mark.parametrize("owned", [(3, 1), (0, 3, 0, 2, 1, 0), (0, 1, 0)])
+@pytest.mark.parametrize("owned", [(2, 2), (3, 1), (0, 3, 0, 2, 1, 0), (0, 1, 0)])
 def test_sum_is_exact_when_the_sockets_are_full(owned):
     step = Step(transports_of([False] * len(owned)), owned, 2, 4 << 20)
     with LocalRing(len(owned)) as ring:
         for links in ring.connect():
             links._next.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 16)
         assert ring.run(step.run) == [True] * len(owned)
+
+
+@pytest.mark.parametrize("merged", [False, True])
+def test_total_of_two_workers_is_canonical_however_their_slots_are_stored(merged):
+    transports = transports_of([False] * 2)
+    with LocalRing(2) as ring:
+        ring.connect()
+        for *owned, block in itertools.product(range(1, 7), range(1, 4), range(1, 4)):
+            assert (
+                ring.run(Step(transports, owned, block, 600_000, merged=merged).run) == [True] * 2
+            )
 
 
 @pytest.mark.parametrize("shares", [(True, True, True), (True, False, True)])
@@ -118,11 +137,13 @@ def test_gradients_bypass_the_links_only_if_all_members_share_memory(shares):
 
 @pytest.mark.parametrize("fault", ["flip_at", "cut_at"])
 @pytest.mark.parametrize("shared", [False, True])
-@pytest.mark.parametrize("to", range(3))
-def test_damage_at_any_byte_is_detected_and_the_sum_can_be_repeated(fault, shared, to):
-    step = Step(transports_of([shared] * 3), (3, 2, 1), 2, 8)
+@pytest.mark.parametrize(
+    ("owned", "to"), [(owned, to) for owned in ((3, 2, 1), (2, 2)) for to in range(len(owned))]
+)
+def test_damage_at_any_byte_is_detected_and_the_sum_can_be_repeated(fault, shared, owned, to):
+    step = Step(transports_of([shared] * len(owned)), owned, 2, 8)
     again = functools.partial(step.run, negotiate=False)
-    with LocalRing(3) as ring:
+    with LocalRing(len(owned)) as ring:
         proxy = ring.connect_through_proxy(to)
         ring.run(step.run)
         proxy.passed = 0
@@ -134,12 +155,12 @@ def test_damage_at_any_byte_is_detected_and_the_sum_can_be_repeated(fault, share
             assert isinstance(results[to], LinkBroken), position
             assert False not in results, position
         ring.connect()
-        assert ring.run(step.run) == [True] * 3
+        assert ring.run(step.run) == [True] * len(owned)
 
 
 @pytest.mark.parametrize(("to", "reason"), [(1, "the partial sums"), (0, "the result")])
 def test_corrupted_chunk_is_reported_as_divergence(to, reason):
-    step = Step(transports_of([False] * 2), (1, 1), 1, 2 << 20)
+    step = Step(transports_of([False] * 2), (1, 2), 1, 2 << 20)
     with LocalRing(2) as ring:
         ring.connect_through_proxy(to).flip_at = 1 << 20
         error = ring.run(step.run)[to]
