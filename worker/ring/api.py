@@ -155,17 +155,19 @@ class Ring:
     ) -> None:
         """Declare how to combine the values that a step's micro-batches leave in a module buffer.
 
-        Each micro-batch starts from the value that the buffer had before the step. A buffer of a
-        custom module that has several elements and changes in the forward pass must be declared.
-        See docs/how-to/ring-recipes.md.
+        Each micro-batch starts from the value that the buffer had before the step. Every buffer
+        that changes in the forward pass must be declared, except those that PyTorch creates for
+        normalization and quantization. See docs/how-to/ring-recipes.md.
 
         Args:
             name: The buffer's name, starting with the name of its module in the ``State``, such as
                 ``model.bank.seen``. Shell patterns such as ``*.seen`` are allowed.
-            how: ``"mean"`` (for each element, over the micro-batches that wrote it), ``"sum"`` (of
-                the increments), ``"min"``, ``"max"``, ``"first"``, ``"last"``, or a function. The
-                function receives the value before the step and the list of the micro-batches'
-                values in slot order, and returns a tensor of the buffer's shape.
+            how: ``"mean"`` (for each element, over the micro-batches that changed it, which suits
+                memory banks), ``"mean_of_all"`` (over all micro-batches), ``"sum"`` (of the
+                increments), ``"min"``, ``"max"``, ``"first"``, ``"last"``, or a function. The means
+                are weighted by samples. The function receives the value before the step and the
+                list of the micro-batches' values in slot order, and returns a tensor of the
+                buffer's shape.
 
         Raises:
             UsageError: If no buffer matches, if ``how`` is unknown, or if :meth:`steps` was already

@@ -30,9 +30,9 @@ import numpy as np
 
 from reknit._utils.large_buffers import Buffer as Buffer  # noqa: PLC0414 - It is part of this interface.
 
-# bfloat16, float32, float64, or bytes that are copied and not added.
-Dtype = Literal["bf16", "f4", "f8", "raw"]
-ITEM_SIZES: dict[Dtype, int] = {"bf16": 2, "f4": 4, "f8": 8, "raw": 1}
+# bfloat16, float32 or float64.
+Dtype = Literal["bf16", "f4", "f8"]
+ITEM_SIZES: dict[Dtype, int] = {"bf16": 2, "f4": 4, "f8": 8}
 
 # The partial sum that an addition updates.
 Target = Literal["total", "open"]
@@ -137,13 +137,11 @@ class Blocks:
 
 
 def add(dtype: Dtype, left: Buffer, right: Buffer, out: Buffer) -> Buffer:
-    """Write the sum to `out`, rounded as by `torch.add`. The sum of ``raw`` bytes is `left`."""
+    """Write the sum to `out`, rounded as by `torch.add`."""
     if dtype == "bf16":
         _add_bfloat16(left, right, out)
-    elif dtype != "raw":
+    else:
         np.add(left.view(dtype), right.view(dtype), out=out.view(dtype))
-    elif out is not left:
-        out[:] = left
     return out
 
 

@@ -22,7 +22,7 @@ from reknit.worker.ring.transports import Transport
 from support.ring.links import LocalRing, context_of
 
 CHAIN = 7
-DTYPES = {"f4": torch.float32, "bf16": torch.bfloat16, "f8": torch.float64, "raw": torch.float64}
+DTYPES = {"f4": torch.float32, "bf16": torch.bfloat16, "f8": torch.float64}
 
 
 def transports_of(shares: Sequence[bool]) -> list[Transport]:
@@ -48,7 +48,7 @@ class Step:
         self.shape = Shape(
             [
                 Section(dtype, start, end, dtype in ("f4", "bf16"))
-                for dtype, (start, end) in zip(DTYPES, bounds, strict=True)
+                for dtype, (start, end) in zip([*DTYPES, "f8"], bounds, strict=True)
             ]
         )
         self.transports, self.block = transports, block
@@ -80,7 +80,7 @@ class Step:
                 functools.reduce(torch.add, values[first : first + self.block])
                 for first in range(0, len(values), self.block)
             ]
-            sums.append(values[0] if name == "raw" else functools.reduce(torch.add, blocks))
+            sums.append(functools.reduce(torch.add, blocks))
         return np.concatenate([values.view(torch.uint8).numpy() for values in sums])
 
     def run(self, links: RingLinks, *, negotiate: bool = True) -> bool:
