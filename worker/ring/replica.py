@@ -8,7 +8,7 @@ and the restore can read tied tensors repeatedly.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -253,6 +253,11 @@ class ReceivedState:
         if stored.size:
             values = torch.frombuffer(self._bytes_of(stored), dtype=parse_dtype(stored.dtype))
             upload(target.detach(), values.view(stored.shape))
+
+    def read_all(self, targets: Iterable[tuple[StoredTensor, torch.Tensor]]) -> None:
+        """Copy several received tensors."""
+        for stored, target in targets:
+            self.read_into(stored, target)
 
 
 def _allocate(size: int) -> Buffer:
