@@ -60,9 +60,8 @@ with (
     from reknit.security import authority, key_file
     from reknit.services.monitor.dashboard import actions
     from reknit.worker.leases import value_bytes
-    from reknit.worker.reduction import flat_layout
-    from reknit.worker.ring.collective import recovery_collectives, step_agreement
-    from reknit.worker.ring.protocol import recovery_plan
+    from reknit.worker.ring import agreement, ledger
+    from reknit.worker.ring.gradients import layout
     from reknit.worker.ring.replica import Replica
     from reknit.worker.ring.tracked import Tracked
     from support.samples import SAMPLES
@@ -184,7 +183,6 @@ TLS = mutual_tls.MutualTls(str(KEY), "j")
 OFFER = mutual_tls._Session(OWN_CREDENTIALS, server=False).step(b"")
 IDENTITY = listener.Identity("j", "b", "s")
 HELLO = peer_connection.Hello("j", "ring", 1, "a", 1, "b")
-SHAPE = flat_layout.Shape((flat_layout.Section("f4", 0, 8, gradients=True),), b"a").encode()
 
 
 def records(data: bytes) -> None:
@@ -240,26 +238,17 @@ add(
     + b"a",
 )
 add("side message", lambda data: peer_connection.receive(peer(data)), codec.pack({"at_least": 1}))
-add("shape", flat_layout.Shape.decode, SHAPE)
 add(
     "contents",
-    lambda data: flat_layout.unpack_schema(zlib.compress(data)),
+    lambda data: layout.unpack_schema(zlib.compress(data)),
     codec.pack([["w", "float32", [2], "gradient"]]),
 )
+for name, kind in {"proposal": agreement.Proposal, "report": agreement.Report}.items():
+    add(name, functools.partial(ring_links._decode, kind=kind), codec.pack(example(kind)))
 add(
-    "agreement",
-    step_agreement.decode,
-    *(head + codec.pack(example(kind)) for kind, head in step_agreement._HEADS.items()),
-)
-add(
-    "roll call",
-    lambda data: codec.decode(data, recovery_plan.HandshakeReport),
-    codec.pack(example(recovery_plan.HandshakeReport)),
-)
-add(
-    "result",
-    lambda data: recovery_collectives._decode_result_header(1, data),
-    codec.pack([codec.pack(example(recovery_collectives.Committed)), SHAPE]),
+    "ledger",
+    lambda data: ledger.Ledger.merge(SimpleNamespace(rewind=lambda _: None), data),
+    codec.pack(example(tuple[int, list[ledger._Record]])),
 )
 add("gossip", gossip, codec.pack(example(Packet)))
 add("page", actions.read, json.dumps(example(actions.ActionRequest)).encode())

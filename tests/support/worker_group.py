@@ -307,14 +307,16 @@ class WorkerGroup:
         self.publish(world)
 
     def join(self, name: str, *others: str, **more: Any) -> None:
-        """Start a worker, wait until it has synced, and publish a generation of `others` followed
-        by that worker.
+        """Start a worker, admit it after `others`, and wait until it has the state.
+
+        A member notices the new generation only after its micro-batch, so this releases those that
+        are held at their gates. Hold one to keep the run from ending while the worker starts.
         """
         self.start(name, **more)
-        process = self.processes[name]
-        self.until(lambda: self.caught_up(name) or not process.is_alive())
-        assert self.caught_up(name), f"{name} exited before it had caught up\n{self.diagnostics()}"
         self.world(*others, name, planned=True)
+        self.go(*(other for other in others if (self.directory / f"gate.{other}.held").exists()))
+        self.until(lambda: self.caught_up(name) or not self.processes[name].is_alive())
+        assert self.caught_up(name), f"{name} exited before it had caught up\n{self.diagnostics()}"
 
     def caught_up(self, name: str) -> bool:
         """Return whether the worker's current incarnation has reported that it has caught up."""
