@@ -43,8 +43,6 @@ with (
     if __name__ == "__main__"
     else contextlib.nullcontext()
 ):
-    from reknit.worker.ring.replica.tracked import Tracked
-
     from reknit._utils import msgpack_codec as codec
     from reknit._utils.errors import MALFORMED, ReknitError
     from reknit.bus import jetstream
