@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+import torch
 from msgspec.structs import replace
 
 from reknit._utils import log, msgpack_codec
@@ -347,7 +348,8 @@ class Saving:
         interval = _MIN_SNAPSHOT_INTERVAL
         if self._snapshots.try_to_lock():
             started = self._start_timer()
-            with suppress(StateError):  # `ScriptChecks` reports a state that cannot be serialized.
+            # `ScriptChecks` reports an unserializable state. Checksums need device memory.
+            with suppress(StateError, torch.OutOfMemoryError):
                 contents, _ = self._capture(after.step + 1, after.chain, after.generation)
                 started += self._snapshots.write(contents)
             interval = max(interval, snapshot_interval(time.thread_time() - started))
