@@ -95,7 +95,8 @@ class StepLoop:
         self._listener: Listener | None = None
         self._file_server: FileServer | None = None
 
-        tracked.prepare(accumulation)
+        accumulation.lr_scaler.register_hooks(tracked.optimizers().values())
+        tracked.prepare(accumulation if accumulation.is_enabled else None)
         batches.seeder.declare(
             find_declared(tracked.generators, tracked.submodules(), tracked.non_modules)
         )

@@ -6,7 +6,7 @@ import itertools
 import operator
 import weakref
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import nn
@@ -16,9 +16,6 @@ from reknit._utils.errors import StateError, UsageError
 from reknit.checkpoint.codec import Encoder, check_tensor, dtype_name, leaves
 from reknit.worker.state.items import optimizers
 from reknit.worker.state.items.items import Items, has_state_dict, is_rng, needs_object
-
-if TYPE_CHECKING:
-    from .gradients.accumulation import Accumulation
 
 ACCUMULATION_KEY = "reknit_rounds"  # The item that holds the schedule of gradient accumulation.
 
@@ -82,10 +79,9 @@ class Tracked:
         """Forbid the script to add or replace objects in its ``State``."""
         self.items.is_frozen = True
 
-    def prepare(self, accumulation: Accumulation) -> None:
-        """Complete the objects before the first step."""
-        accumulation.lr_scaler.register_hooks(list(self.optimizers().values()))
-        if accumulation.is_enabled:
+    def prepare(self, accumulation: object | None) -> None:
+        """Complete the objects before the first step, and save any accumulation with them."""
+        if accumulation is not None:
             self.items.replace(ACCUMULATION_KEY, accumulation)
             self.refresh()
         # A scaler initializes itself in `scale`, which a worker without slots never calls.
