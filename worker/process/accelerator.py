@@ -20,25 +20,6 @@ def common_device(tensors: Iterable[torch.Tensor]) -> torch.device:
     return devices.pop() if len(devices) == 1 else HOST
 
 
-def side_streams(tensors: Iterable[torch.Tensor]) -> list[torch.Stream]:
-    """Return a side stream for each accelerator that holds one of the tensors.
-
-    Each stream is ordered after this thread's queued kernels. A background thread that selects
-    these streams can read the tensors without delaying the kernels of the training.
-    """
-    streams = []
-    for device in {tensor.device for tensor in tensors} - {HOST}:
-        stream = _side_stream(device)
-        stream.wait_stream(torch.accelerator.current_stream(device))
-        streams.append(stream)
-    return streams
-
-
-@functools.cache  # The allocator caches memory per stream.
-def _side_stream(device: torch.device) -> torch.Stream:
-    return torch.Stream(device)
-
-
 class Downloads:
     """Asynchronous copies from accelerators to the host, which all share one synchronization.
 

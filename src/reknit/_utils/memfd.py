@@ -14,12 +14,10 @@ import os
 SEAL_SEAL = 0x1
 SEAL_SHRINK = 0x2
 SEAL_GROW = 0x4
-SEAL_FUTURE_WRITE = 0x10
 
 _MFD_CLOEXEC = 0x1
 _MFD_ALLOW_SEALING = 0x2
 _F_ADD_SEALS = 1033
-_F_GET_SEALS = 1034
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -50,11 +48,6 @@ def add_seals(descriptor: int, seals: int) -> None:
     May raise `OSError`.
     """
     fcntl.fcntl(descriptor, _F_ADD_SEALS, seals)
-
-
-def get_seals(descriptor: int) -> int:
-    """Return the bit mask of a file's seals. Raise `OSError` if the file does not support seals."""
-    return fcntl.fcntl(descriptor, _F_GET_SEALS)
 
 
 def write_all(descriptor: int, data: bytes | memoryview, offset: int) -> None:

@@ -238,9 +238,9 @@ class AgentState:
     linger_until: float | None = None
     stop_signal: int = signal.SIGTERM
     saving: Saving = Saving()
+    has_loop_ended: bool = False
 
     # These fields limit how long a ring waits for the broker. See `shutdown.leave_if_stalled`.
-    has_loop_ended: bool = False
     ring_step: int = 0
     stalled_since: float | None = None
 

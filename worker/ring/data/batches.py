@@ -276,16 +276,6 @@ class Batches(abc.ABC):
         """
         return None
 
-    def order_of(self, step: int) -> tuple[int, int] | None:
-        """Return the step's epoch and the digest of its sample order, if a sampler has produced it.
-
-        Thread-safe.
-        """
-        order = self.epoch_order(step)
-        if order is None:
-            return None
-        return self.schedule.epoch_of(step), order.digest
-
     @property
     def size(self) -> int:
         """The number of samples in the most recently fetched batch."""
