@@ -20,12 +20,10 @@ SAMPLES, MICRO = 50, 4
 DATA = TensorDataset(torch.arange(float(SAMPLES)).unsqueeze(1))
 
 
-def train(
-    ring: Any, gate: Any, lies: str = "", slow: float = 0.0, stop: bool = False, **_: Any
-) -> dict[str, Any]:
+def train(ring: Any, gate: Any, slow: float = 0.0, stop: bool = False, **_: Any) -> dict[str, Any]:
     """Train briefly, and return the exact results of each evaluation.
 
-    The worker named by `lies` reports a wrong metric.
+    Each evaluated micro-batch appends this worker's name to the file `scored`.
     """
     torch.manual_seed(0)
     model = nn.Sequential(nn.BatchNorm1d(1), nn.Linear(1, 8), nn.Dropout(0.5), nn.Linear(8, 1))
@@ -35,6 +33,8 @@ def train(
 
     def measure(batch: Any) -> dict[str, Any]:
         (x,) = batch
+        with (gate.directory / "scored").open("a") as file:
+            file.write(f"{ring.id}\n")
         time.sleep(slow)
         # The model is in training mode, so dropout and batch norm are active.
         loss = F.mse_loss(model(x), x)
@@ -47,10 +47,9 @@ def train(
         calls = itertools.count(1)
 
         def held(batch: Any) -> dict[str, Any]:
-            if next(calls) == at:
-                # A fast worker would otherwise take over all batches of a worker that must block.
-                gate.hold_or_wait(point)
-            return measure(batch) | ({"lie": 1.0 if ring.id == lies else 0.0} if lies else {})
+            if next(calls) == at and gate.wanted(point):
+                gate.hold(point)
+            return measure(batch)
 
         return held
 

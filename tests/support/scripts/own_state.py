@@ -22,7 +22,7 @@ def train(ring: Any, gate: Any, pace: float = 0.0, **_: Any) -> list[Any]:
         ring, model=model, optimizer=optimizer, begun=0, scale=1.0, losses=[], weights=torch.ones(2)
     )
     for step in ring.steps(ROWS, micro_batch=8, slots=4, steps=STEPS, seed=3):
-        values.begun += 1  # A joining worker executes this line before it has received the state.
+        values.begun += 1  # The state that a joining worker receives already includes this.
         for number, (x, y) in enumerate(step):
             gate.hold_if_requested(step.index, number)
             time.sleep(pace)

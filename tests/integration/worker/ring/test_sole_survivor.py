@@ -27,9 +27,11 @@ def test_run_resumes_from_latest_checkpoint(
         group.world("w0")  # w1 is frozen and evicted.
         group.held("w0")
         group.until(lambda: group.of(CheckpointCommitted))
-        if syncing:  # w0 is inside a micro-batch, so it cannot copy its state.
+        if syncing:  # w0 is inside a micro-batch, so it cannot send its state.
             group.go("w1")
-            group.until(lambda: group.heartbeats["w1"].phase == "sync")
+            group.until(lambda: group.registered("w1").incarnation == 2)
+            group.world("w0", "w1", planned=True)
+            group.until(lambda: "w1" in group.heartbeats and group.heartbeats["w1"].phase == "sync")
             group.kill("w0")
         else:
             group.kill("w0")

@@ -222,7 +222,6 @@ def test_noise_based_batch_size_is_unaffected_by_deaths_and_joins(
         group.world("w0", "w2")
         group.held("w2")
         group.start("w3")
-        group.until(lambda: group.caught_up("w3"))
         group.kill("w2")
         group.world("w0", "w3")
         results = group.finish("w0", "w3")

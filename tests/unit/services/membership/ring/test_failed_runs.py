@@ -155,8 +155,7 @@ def test_repeated_divergence_fails_run_with_advice() -> None:
         for name in ("a-0", "b-0"):
             cluster.failed(
                 name,
-                "reknit.worker.ring.protocol.verification.Diverged: the workers hold different "
-                "weights",
+                "reknit.worker.ring.agreement.Diverged: the workers hold different weights",
                 attempt,
             )
         cluster.run(0.5)

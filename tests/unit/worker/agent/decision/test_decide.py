@@ -223,6 +223,24 @@ def test_failure_after_last_step_is_reported() -> None:
     assert node.last(WorkerExited).expected
 
 
+@pytest.mark.parametrize(
+    ("interrupted", "code", "expected"), [(False, 0, True), (False, 1, False), (True, 0, False)]
+)
+def test_member_may_exit_once_a_peer_has_completed_its_loop(
+    interrupted: bool, code: int, expected: bool
+) -> None:
+    node = Node(1).train()
+    node.receive(
+        WorkerFinished(worker="w1-0", incarnation=1, generation=1, step=9, interrupted=interrupted)
+    )
+    forks = len(node.all(Fork))
+    node.exit(0, code)
+    node.tick(5)
+    assert node.last(WorkerExited).expected == expected
+    if expected:
+        assert len(node.all(Fork)) == forks
+
+
 def test_non_members_are_asked_to_exit_when_run_completes() -> None:
     node = Node(3)
     node.fork()

@@ -98,3 +98,16 @@ def test_training_continues_after_frozen_worker_is_evicted(
         os.kill(pid, signal.SIGCONT)
     group.go("w2")
     check(group.finish("w0", "w2"), baseline["many"], ("w0", "w2"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("survivors", [("w0", "w2"), ("w2", "w0")])
+def test_spare_takes_over_in_any_ring_order(
+    baseline: dict[str, Any], group: WorkerGroup, survivors: tuple[str, ...]
+) -> None:
+    group.start("w0", "w1", "w2", hold={"w1": (3, 1)})
+    group.world("w0", "w1", "w2", w2="spare")
+    group.held("w1")
+    group.kill("w1")
+    group.world(*survivors)
+    check(group.finish(*survivors), baseline["many"], survivors)

@@ -59,7 +59,7 @@ def test_single_worker_matches_plain_torch(
 
 
 def death_then_join(group: WorkerGroup) -> list[str]:
-    """Kill w1 in the second micro-batch of a step, and later let w3 sync and replay results."""
+    """Kill w1 in the second micro-batch of a step, and later let w3 join."""
     group.start("w0", "w1", "w2", hold={"w1": (1, 1), "w2": (3, 0)})
     group.world("w0", "w1", "w2")
     group.held("w1")
@@ -118,18 +118,15 @@ def test_result_matches_single_worker_after_membership_changes(
 
 
 @pytest.mark.slow
-def test_joining_worker_replays_metrics_averages_and_scales(
+def test_joining_worker_continues_metrics_averages_and_scales(
     endpoint: Endpoint, tmp_path: Path
 ) -> None:
-    """The worker catches up outside the ring by running the user's loop for each result, and is
-    then admitted.
-    """
     expected = alone(SCRIPT, tmp_path, case="many", epochs=8)
     with WorkerGroup(endpoint, tmp_path, SCRIPT, case="many", epochs=8, pace=0.01) as group:
-        group.start("w0", "w1", hold={"w0": (30, 0)})
+        group.start("w0", "w1", hold={"w0": (5, 0)})
         group.world("w0", "w1")
+        group.held("w0")
         group.join("w2", "w0", "w1", pace=0.0)
-        group.go("w0")
         results = group.finish("w0", "w1", "w2")
     for worker, result in results.items():
         assert first_difference(result, expected) == "", worker

@@ -102,6 +102,4 @@ def test_skipped_micro_batch_fails_the_worker_when_the_run_is_marked(start: Star
 
 def test_different_optimizer_step_is_detected_when_the_run_is_marked(start: Start) -> None:
     group = start(2, noise="always", fault="optimizer")
-    group.until(lambda: any(event.diverged for event in group.of(RingBroken)))
-    group.world("w0", "w1")  # The workers vote in the recovery handshake.
     assert "different weights" in first_event(group, WorkerFailed).error

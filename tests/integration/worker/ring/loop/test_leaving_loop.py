@@ -10,7 +10,7 @@ import torch
 
 from reknit.config.child_process_env import Endpoint
 from reknit.deploy.embedded_broker import Broker
-from reknit.events import RingLinked, WorkerFinished, WorkerLeaving
+from reknit.events import WorkerFinished, WorkerLeaving
 from support.scripts.leavers import train
 from support.worker_group import Gate, WorkerGroup
 
@@ -52,14 +52,14 @@ def test_all_workers_break_at_same_step(endpoint: Endpoint, tmp_path: Path, size
 
 
 def add_third_worker(group: WorkerGroup, *ring: str) -> None:
-    """Start w0 and w1, and then let w2 join. Until it has joined, w0 does not pass step 10."""
+    """Start w0 and w1, and then let w2 join. Until its admission, w0 does not pass step 10."""
     group.start("w0", "w1", hold={"w0": (10, 0)})
     group.world("w0", "w1")
     group.held("w0")
     group.start("w2")
     group.world(*ring)
-    group.until(lambda: any(event.worker == "w2" for event in group.of(RingLinked)))
     group.go("w0")
+    group.until(lambda: group.caught_up("w2"))
 
 
 @pytest.mark.slow

@@ -21,9 +21,7 @@ from reknit.config.child_process_env import Endpoint
 from reknit.deploy.embedded_broker import Broker
 from reknit.events import (
     CheckpointRestored,
-    EvaluationDiffers,
     EvaluationFinished,
-    EvaluationPart,
     WorkerFailed,
     WorkerFinished,
 )
@@ -41,15 +39,10 @@ def reference(tmp_path_factory: pytest.TempPathFactory) -> Any:
     return alone(SCRIPT, tmp_path_factory.mktemp("alone"))
 
 
-def measured(group: WorkerGroup, worker: str | None = None) -> list[int]:
-    """Return the indices of the evaluated micro-batches, in event log order."""
-    return [
-        number
-        for part in group.of(EvaluationPart)
-        if worker in (None, part.worker)
-        for scores in part.scores
-        for number in scores.numbers
-    ]
+def scorers(group: WorkerGroup) -> list[str]:
+    """Return the worker of each micro-batch that has been evaluated."""
+    file = group.directory / "scored"
+    return file.read_text().split() if file.exists() else []
 
 
 def has_caught_up(group: WorkerGroup, worker: str) -> bool:
@@ -211,12 +204,12 @@ def test_result_is_identical_for_any_number_of_workers(
         expected_names = {"", "middle", "tiny\nüß/", "end"}
         group.until(lambda: {t.name for t in group.of(EvaluationFinished)} == expected_names)
         finished = group.of(EvaluationFinished)
-        assert set(measured(group)) == set(range(BATCHES))
+        assert len(scorers(group)) == 4 * BATCHES + 1
+        assert set(scorers(group)) == set(names)
     assert all(result == reference for result in results.values())
     assert len(finished) == len({t.evaluation for t in finished}), (
         "each evaluation must be published once"
     )
-    assert not group.of(EvaluationDiffers)
 
 
 def test_result_is_identical_when_worker_is_killed_mid_evaluation(
@@ -233,26 +226,39 @@ def test_result_is_identical_when_worker_is_killed_mid_evaluation(
     assert all(result == reference for result in results.values())
 
 
-def test_evaluation_does_not_wait_for_hanging_worker(
+def test_worker_that_hangs_in_an_evaluation_is_evicted_and_rejoins(
     reference: Any, endpoint: Endpoint, tmp_path: Path
 ) -> None:
-    """The other workers evaluate the hanging worker's micro-batches, and only wait for it in the
-    next step.
-    """
     with WorkerGroup(endpoint, tmp_path, SCRIPT) as group:
-        group.start("w0", "w1")
+        group.start("w0", "w1", "w2", hold={"w2": (5, 0)})
         group.want("w1", point="middle")
-        group.world("w0", "w1")
+        group.world("w0", "w1", "w2")
         group.held("w1", point="middle")
+        # The membership service identifies the cause of the stall by these phases.
+        phases = {"w0": ("reduce", 3), "w1": ("evaluate", 3), "w2": ("reduce", 3)}
         group.until(
-            lambda: (group.heartbeats["w0"].phase, group.heartbeats["w0"].step) == ("reduce", 4)
+            lambda: {h.worker: (h.phase, h.step) for h in [*group.heartbeats.values()]} == phases
         )
-        group.until(
-            lambda: (group.heartbeats["w1"].phase, group.heartbeats["w1"].step) == ("evaluate", 3)
-        )
+        group.world("w0", "w2")
+        group.held("w2")
         group.go("w1", point="middle")
-        results = group.finish("w0", "w1")
-    assert all(result == reference for result in results.values())
+        group.until(lambda: group.registered("w1").incarnation == 2)
+        group.kill("w2")
+        group.world("w0", "w1")
+        assert group.finish("w0", "w1") == {"w0": reference, "w1": reference}
+
+
+def test_joining_worker_receives_the_result_of_an_evaluation_in_its_first_step(
+    reference: Any, endpoint: Endpoint, tmp_path: Path
+) -> None:
+    with WorkerGroup(endpoint, tmp_path, SCRIPT) as group:
+        group.start("w0", "w1", "w2", hold={"w1": (2, 0)})
+        group.world("w0", "w1")
+        group.held("w1")
+        group.kill("w1")
+        group.world("w0", "w2")
+        assert group.finish("w0", "w2") == {"w0": reference, "w2": reference}
+    assert len(scorers(group)) == 4 * BATCHES + 1
 
 
 def test_evaluation_survives_broker_outage(reference: Any, tmp_path: Path) -> None:
@@ -274,24 +280,28 @@ def test_evaluation_survives_broker_outage(reference: Any, tmp_path: Path) -> No
     assert all(result == reference for result in results.values())
 
 
-def test_first_evaluation_can_start_during_broker_outage(reference: Any, tmp_path: Path) -> None:
+def test_workers_share_evaluations_without_the_broker(reference: Any, tmp_path: Path) -> None:
     broker = Broker(tmp_path / "store")
     endpoint = broker.start()
     try:
         with WorkerGroup(endpoint, tmp_path, SCRIPT) as group:
-            group.start("w0", hold={"w0": (0, 0)})
-            group.world("w0")
+            group.start("w0", "w1", hold={"w0": (0, 0)})
+            group.want("w0", "w1", point="after middle")
+            group.world("w0", "w1")
             group.held("w0")
             broker.kill()
             group.go("w0")
-            group.until(lambda: not group.bus.connected)
+            group.held("w0", "w1", point="after middle")
+            assert len(scorers(group)) == 2 * BATCHES
             broker.start()
-            assert group.finish("w0")["w0"] == reference
+            group.go("w0", "w1", point="after middle")
+            assert group.finish("w0", "w1") == {"w0": reference, "w1": reference}
+            group.until(lambda: len(group.of(EvaluationFinished)) == len(reference))
     finally:
         broker.stop()
 
 
-def test_joining_worker_reuses_published_results(
+def test_worker_can_join_between_two_evaluations(
     reference: Any, endpoint: Endpoint, tmp_path: Path
 ) -> None:
     with WorkerGroup(endpoint, tmp_path, SCRIPT) as group:
@@ -299,17 +309,14 @@ def test_joining_worker_reuses_published_results(
         group.want("w0", point="after middle")
         group.world("w0")
         group.held("w0", point="after middle")
-        group.start("w1", hold={"w1": (99, 0)})
-        before = len(group.of(EvaluationPart))
-        assert before
+        group.start("w1")
         group.world("w0", "w1")
         group.go("w0", point="after middle")
         results = group.finish("w0", "w1")
-        first = group.of(EvaluationPart)[:before]
     assert results["w0"] == reference
     found = results["w1"]
     assert found == {k: v for k, v in reference.items() if k in found}
-    assert {part.worker for part in first} == {"w0"}
+    assert "end" in found
 
 
 def test_spare_takes_part_in_evaluation(reference: Any, endpoint: Endpoint, tmp_path: Path) -> None:
@@ -317,7 +324,7 @@ def test_spare_takes_part_in_evaluation(reference: Any, endpoint: Endpoint, tmp_
         group.start("w0", "w1")
         group.world("w0", "w1", w1="spare")
         results = group.finish("w0", "w1")
-        assert set(measured(group, "w1")), "the spare must evaluate some micro-batches"
+        assert "w1" in scorers(group), "the spare must evaluate some micro-batches"
     assert all(result == reference for result in results.values())
 
 
@@ -326,11 +333,11 @@ def test_worker_hanging_after_last_step_exits_when_others_finish(
 ) -> None:
     """The ring no longer waits for the worker, so without a timeout the run would never finish."""
     with WorkerGroup(endpoint, tmp_path, SCRIPT, stuck_after=1.0) as group:
-        group.start("w0", "w1")
+        group.start("w0", "w1", "w2")
         group.want("w1", point="end")
-        group.world("w0", "w1")
+        group.world("w0", "w1", "w2")
         group.held("w1", point="end")
-        assert group.finish("w0") == {"w0": reference}
+        assert group.finish("w0", "w2") == {"w0": reference, "w2": reference}
         group.until(lambda: group.processes["w1"].exitcode is not None)
         assert group.processes["w1"].exitcode == 1
         group.until(lambda: group.of(WorkerFailed))
@@ -351,24 +358,20 @@ def test_evaluation_works_after_early_stop(endpoint: Endpoint, tmp_path: Path) -
     assert all(result == expected for result in results.values())
 
 
-def test_differing_duplicate_result_is_reported_and_ignored(
-    endpoint: Endpoint, tmp_path: Path
+@pytest.mark.parametrize("victim", ["w0", "w2"])
+def test_evaluation_after_last_step_survives_a_death_without_a_new_generation(
+    victim: str, reference: Any, endpoint: Endpoint, tmp_path: Path
 ) -> None:
-    with WorkerGroup(endpoint, tmp_path, SCRIPT, lies="w1") as group:
-        group.start("w0", "w1")
-        # Make w0 evaluate a micro-batch first, before w1 evaluates it incorrectly.
-        group.want("w1", point="middle")
-        group.world("w0", "w1")
-        group.held("w1", point="middle")
-        group.until(
-            lambda: (group.heartbeats["w0"].phase, group.heartbeats["w0"].step) == ("reduce", 4)
-        )
-        group.go("w1", point="middle")
-        group.until(lambda: group.of(EvaluationDiffers))
-        reported = group.of(EvaluationDiffers)[0]
-    assert (reported.worker, reported.first) == ("w1", "w0")
-    assert reported.detail == "lie is 0.0 / 4.0 in the first result, but 4.0 / 4.0 in the second"
-    assert reported.evaluation.startswith("after/4/middle/0/")
+    names = ["w0", "w1", "w2", "w3"]
+    with WorkerGroup(endpoint, tmp_path, SCRIPT, stuck_after=math.inf) as group:
+        group.start(*names)
+        group.want(victim, point="end")
+        group.world(*names)
+        group.held(victim, point="end")
+        group.kill(victim)
+        names.remove(victim)
+        assert group.finish(*names) == dict.fromkeys(names, reference)
+        group.until(lambda: "end" in {event.name for event in group.of(EvaluationFinished)})
 
 
 def test_results_of_abandoned_lineage_are_not_reused(
@@ -384,14 +387,13 @@ def test_results_of_abandoned_lineage_are_not_reused(
         group.held("w0", point="after middle")
         group.kill("w0")
         group.pause()
-        before = measured(group)
+        before = len(scorers(group))
         (tmp_path / group.job / "after middle.w0.wanted").unlink()
         group.start("w0")
         group.world("w0")
         assert group.finish("w0")["w0"] == reference
         assert group.of(CheckpointRestored)
-        again = measured(group)[len(before) :]
-    assert set(before) <= set(again)
+    assert len(scorers(group)) == before + 4 * BATCHES + 1
 
 
 @pytest.mark.slow
@@ -409,11 +411,9 @@ def test_evaluation_survives_random_kills_joins_and_outages(
             group.start(*here)
             group.world(*here)
             for number in range(3):
-                parts = len(group.of(EvaluationPart)) + rng.randrange(8)
+                parts = len(scorers(group)) + rng.randrange(8)
                 group.until(
-                    lambda parts=parts: (
-                        len(group.of(EvaluationPart)) > parts or group.of(WorkerFinished)
-                    )
+                    lambda parts=parts: len(scorers(group)) > parts or group.of(WorkerFinished)
                 )
                 event = rng.choice(["kill", "join", "outage"])
                 if group.of(WorkerFinished):

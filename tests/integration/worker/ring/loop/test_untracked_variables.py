@@ -17,7 +17,7 @@ import reknit
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import Endpoint
 from reknit.deploy.embedded_broker import Broker
-from reknit.events import RingBroken, WorkerDiverged, WorkerRefused
+from reknit.events import WorkerDiverged, WorkerRefused
 from reknit.worker.process import script_misuse
 from reknit.worker.ring.tracked import Tracked
 from support.scripts.own_state import STEPS, train
@@ -46,14 +46,13 @@ def test_joining_worker_receives_tracked_values(endpoint: Endpoint, tmp_path: Pa
     expected = alone(SCRIPT, tmp_path)
     assert expected[0] == STEPS
     with WorkerGroup(endpoint, tmp_path, SCRIPT, pace=0.01) as group:
-        group.start("w0", "w1", "w2", hold={"w1": (13, 0)})
+        group.start("w0", "w1", "w2", hold={"w1": (13, 0), "w2": (15, 0)})
         group.world("w0", "w1", "w2")
         group.held("w1")
         group.kill("w1")
-        group.start("w3")
         group.world("w0", "w2")
-        group.until(lambda: group.caught_up("w3"))
-        group.world("w0", "w2", "w3", planned=True)
+        group.held("w2")
+        group.join("w3", "w0", "w2")
         assert group.finish("w0", "w2", "w3") == dict.fromkeys(("w0", "w2", "w3"), expected)
 
 
@@ -65,7 +64,6 @@ def test_joining_worker_that_lacks_a_changed_module_attribute_is_evicted(
         group.start("w0", "w1", hold={"w1": (5, 0)})
         group.world("w0", "w1")
         group.held("w1")
-        group.go("w1")
         group.join("w2", "w0", "w1")
         # Without the shards service, a joining worker gets micro-batches only after a failure.
         group.kill("w1")
@@ -82,23 +80,8 @@ def test_worker_that_keeps_diverging_is_evicted(endpoint: Endpoint, tmp_path: Pa
         group.start("w0", "w1", hold={"w1": (5, 0)})
         group.world("w0", "w1")
         group.held("w1")
-        group.go("w1")
-        group.start("w2")
-        # The worker also compares its weights while it catches up, so it may be evicted before it
-        # is admitted.
-        group.until(lambda: group.caught_up("w2") or group.of(WorkerRefused))
-        group.world("w0", "w1", "w2", planned=True)
-        generation = 2
-
-        def evicted() -> list[WorkerRefused]:
-            """Rebuild the ring after each break, as the membership service does."""
-            nonlocal generation
-            if any(event.generation == generation for event in group.of(RingBroken)):
-                generation += 1
-                group.world("w0", "w1", "w2")
-            return group.of(WorkerRefused)
-
-        group.until(evicted)
+        group.join("w2", "w0", "w1")
+        group.until(lambda: group.of(WorkerRefused) and group.of(WorkerDiverged))
         assert {event.worker for event in group.of(WorkerDiverged)} == {"w2"}
         assert group.of(WorkerRefused)[0].worker == "w2"
         assert "untracked variables" in group.of(WorkerRefused)[0].reason

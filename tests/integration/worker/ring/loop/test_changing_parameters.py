@@ -52,21 +52,23 @@ def test_result_matches_single_worker_after_death_and_join(
     expected = alone(SCRIPT, tmp_path, case=case)
     with WorkerGroup(endpoint, tmp_path, SCRIPT, case=case, pace=0.005) as group:
         group.verifies = case in {"settings", "counter", "teacher", "masked"}
-        group.start("w0", "w1", "w2", hold={"w1": (CHANGES + 1, 0)})
+        group.start("w0", "w1", "w2", hold={"w1": (CHANGES + 1, 0), "w2": (CHANGES + 2, 0)})
         group.world("w0", "w1", "w2")
         group.held("w1")
         group.kill("w1")
-        group.start("w3")
         group.world("w0", "w2")
+        group.held("w2")
+        group.start("w3")
+        group.world("w0", "w2", "w3", planned=True)
+        group.go("w2")
         if case in REFUSED:
             group.until(lambda: group.of(WorkerRefused))
             (refused,) = group.of(WorkerRefused)
             assert refused.worker == "w3"
             assert re.search(REFUSED[case], refused.reason)
+            group.world("w0", "w2")
             assert group.finish("w0", "w2") == {"w0": expected, "w2": expected}
             return
-        group.until(lambda: group.caught_up("w3"))
-        group.world("w0", "w2", "w3", planned=True)
         assert group.finish("w0", "w2", "w3") == dict.fromkeys(("w0", "w2", "w3"), expected)
 
 
@@ -79,18 +81,18 @@ def test_worker_fails_if_it_joins_in_step_that_adds_parameter_group_too_early(
     """
     expected = alone(SCRIPT, tmp_path, case="unfrozen too early")
     with WorkerGroup(endpoint, tmp_path, SCRIPT, case="unfrozen too early", pace=0.005) as group:
-        # In shared memory, w0's training thread would wait for w1, and could not copy its state.
-        group.shared_memory = False
         group.start("w0", "w1", hold={"w1": (2 * CHANGES, 0)})
         group.world("w0", "w1")
         group.held("w1")
         group.start("w2")
+        group.kill("w1")
+        group.world("w0", "w2")
         group.until(lambda: group.of(WorkerFailed))
         (failed,) = group.of(WorkerFailed)
         assert failed.worker == "w2"
         assert "more than one parameter group" in failed.error
-        group.go("w1")
-        assert group.finish("w0", "w1") == {"w0": expected, "w1": expected}
+        group.world("w0")
+        assert group.finish("w0") == {"w0": expected}
 
 
 # Single worker

@@ -109,15 +109,10 @@ def test_failure_names_slot_when_script_raises_in_further_pass() -> None:
     with reknit.join(state) as ring:
         for step in ring.steps(ROWS, micro_batch=24, slots=4, epochs=2):
             loop = ring._session.loop
-            assert (
-                loop.slots.lifecycle.tracker.failed_slot,
-                loop.slots.lifecycle.tracker.samples,
-            ) == (None, ())
+            assert loop.failure_context == (None, ())
             for batch in step:
                 backward(step, model, batch)
             with pytest.raises(ValueError, match="bad sample"):
                 fail_in_third_slot(step)
-            assert (
-                loop.slots.lifecycle.tracker.failed_slot,
-                len(loop.slots.lifecycle.tracker.samples),
-            ) == (2, 24)
+            slot, samples = loop.failure_context
+            assert (slot, len(samples)) == (2, 24)
