@@ -76,14 +76,6 @@ class Gate:
         while not (self.directory / f"{name}.{self._worker}.go").exists():
             time.sleep(0.002)
 
-    def hold_or_wait(self, name: str) -> None:
-        """Block at the named point if requested, and wait until all such workers are there."""
-        if self.wanted(name):
-            self.hold(name)
-        for request in self.directory.glob(f"{name}.*.wanted"):
-            while not request.with_suffix(".held").exists():
-                time.sleep(0.002)
-
     def wanted(self, name: str) -> bool:
         """Return whether the test has requested that this worker block at the named point."""
         return (self.directory / f"{name}.{self._worker}.wanted").exists()

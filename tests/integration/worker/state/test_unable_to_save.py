@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
-from reknit.worker.ring.training.session import Session
 
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, to_env
+from reknit.worker.ring.api import Session
 from reknit.worker.state.api import State, TrainerHandle
 
 

@@ -8,30 +8,22 @@ import types
 from typing import Any
 
 import pytest
-from reknit.worker.ring.training.ring_api import Ring
-from reknit.worker.ring.training.session import Session
-from reknit.worker.ring.training.step_loop import StepLoop
 
 from reknit._utils.errors import ControlPlaneUnreachable, RefusedByJob
 from reknit.events import WorkerFailed
 from reknit.worker.process.failure import Interrupted, is_script_error, one_line
+from reknit.worker.ring.api import Ring, Session
 
 
 class FakeLoop:
     """A fake step loop that records when it is left and closed."""
 
-    describe_failure = StepLoop.describe_failure
-
     def __init__(self, calls: list[Any]) -> None:
-        self.driver = types.SimpleNamespace(
-            worker="w", state=types.SimpleNamespace(incarnation=77, stopping=False)
-        )
-        self.round_index = 4
-        tracker = types.SimpleNamespace(failed_slot=1, samples=(8, 9))
-        self._lifecycle = types.SimpleNamespace(tracker=tracker)
+        self.core = types.SimpleNamespace(membership=types.SimpleNamespace(is_stopping=False))
+        self.failure_context = 1, (8, 9)
         self._calls = calls
 
-    def leave_loop(self, _reason: str) -> None:
+    def leave(self) -> None:
         self._calls.append("left loop")
 
     def close(self) -> None:
@@ -46,7 +38,9 @@ def calls() -> list[Any]:
 @pytest.fixture
 def session(calls: list[Any]) -> Session:
     session = Session(None)
-    session._sink = types.SimpleNamespace(post=calls.append, close=lambda: None)
+    session.job.post = calls.append
+    session.job.incarnation = 77
+    session.job.on_state_loaded(4)
     session.loop = FakeLoop(calls)
     return session
 

@@ -8,7 +8,7 @@ from unittest import mock
 import pytest
 
 from reknit.bus.bus_thread import BusThread
-from reknit.events import WorkerHeartbeat
+from reknit.events import WorkerHeartbeat, heartbeats
 from reknit.worker.ring.job import Job, throughput
 from support.ring.links import context_of
 
@@ -22,7 +22,8 @@ def job() -> Job:
 
 def next_heartbeat(job: Job) -> WorkerHeartbeat:
     _, tick = job.bus.every.call_args.args
-    tick()
+    for _ in range(heartbeats.heartbeat_stride(0)):
+        tick()
     return job.bus.send_heartbeat.call_args.args[1]
 
 
