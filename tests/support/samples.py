@@ -124,9 +124,6 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
     events.HistoryChangeRefused(
         "r1", events.HistoryRequest(id="b", rollback_to=9), "there is no such checkpoint"
     ),
-    events.JobUnverified(
-        run="r1", step=17, worker="n2-0", reason="diverged: step 17 was computed with other weights"
-    ),
     events.ChaosRequested(worker="n1-0", fault="flip-bit", target="moments", at_step=12, bit=77),
     events.JobFinished(
         run="r1",
@@ -171,7 +168,7 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         quantity="weights",
         digest=_BIG,
         expected_digest=_BIG - 1,
-        attribution="own",
+        attribution="script",
         observer="n1-0",
     ),
     events.WorkerDying(worker="n3-0", incarnation=1, node="n3", pid=73, expected=True),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import traceback
 
-from reknit._utils.errors import ControlPlaneUnreachable, RefusedByJob, StaleGeneration, UsageError
+from reknit._utils.errors import ControlPlaneUnreachable, RefusedByJob, UsageError
 from reknit._utils.formatting import without_cuda_advice
 from reknit.events import WorkerFailed
 
@@ -33,7 +33,7 @@ class Interrupted(KeyboardInterrupt):
 
 
 # Errors that are caused by the job or the network rather than by the user's script.
-_INFRASTRUCTURE_ERRORS = (RefusedByJob, ControlPlaneUnreachable, StaleGeneration)
+_INFRASTRUCTURE_ERRORS = (RefusedByJob, ControlPlaneUnreachable)
 
 
 def is_successful_exit(error: BaseException | None) -> bool:

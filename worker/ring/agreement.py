@@ -388,9 +388,9 @@ def enders(reports: Sequence[Report]) -> list[Report]:
 
 
 class Mismatch(NamedTuple):
-    """How a member's state differs from that of the majority."""
+    """How a member differs from the majority."""
 
-    quantity: Literal["weights", "state"]
+    quantity: Literal["weights", "state", "data", "gradient"]
     digest: int
     expected: int
     attribution: Literal["majority", "script"] = "majority"

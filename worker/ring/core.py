@@ -30,6 +30,7 @@ from .agreement import (
     Commit,
     Digests,
     Diverged,
+    Mismatch,
     Position,
     Proposal,
     Report,
@@ -312,9 +313,6 @@ class RingCore:
         if not links.fold(int, lambda earlier: chain if earlier in (None, chain) else 0):
             reason = f"diverged: the workers have different results of step {commit.step}"
             raise LinkBroken("previous", reason, diverged=True)
-        if commit.proposal.switches and not commit.stops:
-            self._is_settled = False
-            self.membership.disconnect()
 
     def _commit(self) -> tuple[Commit, Sum]:
         assert self._voted is not None
@@ -327,6 +325,10 @@ class RingCore:
         self.batches.advance_after_commit(commit.step, commit.proposal.lanes)
         self.position.advance(commit, is_data_exhausted=self.batches.is_exhausted())
         self.job.on_committed(commit)
+        # A member that has missed the commit is already in a later ring.
+        if commit.proposal.switches and self._is_settled and not commit.stops:
+            self._is_settled = False
+            self.membership.disconnect()
         if self.job.worker in commit.released:
             self.membership.release(self.membership.leave_reason or "")
         return commit, work
@@ -435,12 +437,8 @@ class RingCore:
         mismatches = agreement.outvoted(list(holders.values()))
         sources = [worker for worker in holders if worker not in mismatches]
         if own.worker in mismatches:
+            self._report_diverged(mismatches[own.worker], observer=sources[0])
             self._discard_state()
-        elif own.worker == sources[0]:
-            for worker, (quantity, digest, expected, attribution) in mismatches.items():
-                self._report_diverged(
-                    links, worker, quantity, digest, expected, attribution=attribution
-                )
         self.membership.up_to_date = links.world.members
         if len(sources) < len(reports):
             by_script = own.worker in mismatches and mismatches[own.worker].attribution == "script"
@@ -455,7 +453,7 @@ class RingCore:
             self._is_settled = have_all_hashed
         elif have_all_hashed:
             self._agree_on_layout(links, reports)
-            self._is_settled = self._judge_audit(links, reports)
+            self._is_settled = self._judge_audit(reports)
         else:
             self._reassign_slots(reports)
             self._is_settled = True
@@ -559,7 +557,7 @@ class RingCore:
 
     def _discard_state(self) -> None:
         self.saving.discard()
-        self.job.is_up_to_date = False
+        self.job.on_state_discarded()
         self._is_intact = False
         self._initial_digest = 0
         self._results = {}
@@ -576,7 +574,7 @@ class RingCore:
 
     # ---------------------------------------------------------------------------------- Divergence
 
-    def _judge_audit(self, links: RingLinks, reports: Sequence[Report]) -> bool:
+    def _judge_audit(self, reports: Sequence[Report]) -> bool:
         """Act on the attempts of all owners, and return whether all members remain."""
         position = self.position
         job = self.job
@@ -599,8 +597,8 @@ class RingCore:
                 "the micro-batch on a different one",
             )
         if job.worker in faulty:
-            quantity = "data" if cause is Cause.DATA else "gradient"
-            self._report_diverged(links, job.worker, quantity, observer=correct[0])
+            mismatch = Mismatch("data" if cause is Cause.DATA else "gradient", 0, 0)
+            self._report_diverged(mismatch, observer=correct[0])
             self._refuse(reason)
         if faulty or cause is Cause.CONTESTED:
             return not faulty
@@ -618,30 +616,18 @@ class RingCore:
             )
         return True
 
-    def _report_diverged(
-        self,
-        links: RingLinks,
-        worker: str,
-        quantity: str,
-        digest: int = 0,
-        expected: int = 0,
-        *,
-        attribution: str = "majority",
-        observer: str | None = None,
-    ) -> None:
-        member = next(member for member in links.world.members if member.worker == worker)
+    def _report_diverged(self, mismatch: Mismatch, *, observer: str) -> None:
+        """Publish this worker's own mismatch, so that the event precedes its `WorkerCaughtUp`."""
         self.job.announce(
             WorkerDiverged,
-            worker=worker,
-            incarnation=member.incarnation,
-            node=member.node,
-            generation=links.world.generation,
+            node=self.job.context.node,
+            generation=self.job.generation,
             step=self.position.step,
-            quantity=quantity,
-            digest=digest,
-            expected_digest=expected,
-            attribution=attribution,
-            observer=observer or self.job.worker,
+            quantity=mismatch.quantity,
+            digest=mismatch.digest,
+            expected_digest=mismatch.expected,
+            attribution=mismatch.attribution,
+            observer=observer,
         )
 
     def _blame_script(self, differences: list[str]) -> None:

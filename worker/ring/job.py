@@ -257,6 +257,11 @@ class Job:
         else:
             self.set_phase("reduce")
 
+    def on_state_discarded(self) -> None:
+        """Record that this worker needs the state, which can also happen within a generation."""
+        self.is_up_to_date = False
+        self._started.setdefault("worker.sync", time.monotonic())
+
     def on_state_loaded(self, step: int) -> None:
         """Record that this worker has restored or received the state before `step`."""
         self.step = step
@@ -264,14 +269,14 @@ class Job:
         self.is_up_to_date = True
 
     def on_settled(self, position: Position, reassigned: int) -> None:
-        """Publish that a new ring is ready to train."""
-        started = self._started.pop("ring.link", None)
-        if started is None:
-            return
+        """Publish that this worker has received the state, or that a new ring is ready."""
         step = position.step
         if (seconds := self._end_span("worker.sync", self._join_trace, step=step)) is not None:
             self.announce(WorkerCaughtUp, generation=self.generation, step=step, seconds=seconds)
 
+        started = self._started.pop("ring.link", None)
+        if started is None:
+            return
         decision = (
             f"step {step} continues with {len(position.owners)} of {self._size} workers computing"
         )

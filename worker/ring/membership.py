@@ -131,7 +131,7 @@ class Membership:
         )
         with self._changed:
             self.leave_reason = reason
-            if self.links is None:  # It has nothing to hand over.
+            if not self.up_to_date:  # Before its first handshake, it has nothing to hand over.
                 self.fail(Left(reason))
             self._changed.notify_all()
 

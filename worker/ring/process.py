@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from reknit._utils.atomic_file import own_directory
-from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, StaleGeneration, UsageError
+from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, UsageError
 from reknit.config.child_process_env import AGENT, ENDPOINT, WORKER, WorkerContext, from_env
 from reknit.worker.process import (
     cpu_priority,
@@ -155,7 +155,7 @@ def _report(error: BaseException | None, context: WorkerContext) -> int:
         return _TERMINATED  # The code 0 would indicate that the script has run to its end.
 
     code = script_runner.report(error)
-    if isinstance(error, ControlPlaneUnreachable | StaleGeneration):
+    if isinstance(error, ControlPlaneUnreachable):
         return error.exit_code  # Only the code shows the agent that the script is not at fault.
     if is_script_error(error):
         try:

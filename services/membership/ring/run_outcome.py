@@ -40,7 +40,6 @@ _SECONDARY_ERRORS = {
     "ControlPlaneUnreachable",
     "RingBroken",
     "RunFailed",
-    "StaleGeneration",
     "StaleWorld",
 }
 

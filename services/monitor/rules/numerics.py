@@ -50,12 +50,10 @@ _MIXED_WORKERS_HINT = (
     "hardware and settings"
 )
 _DETECTED_BY = {
-    "own": "the worker detected the corruption itself",
     "majority": "it differs from the majority",
     "script": "the difference is so large that the script must have caused it",
 }
 _DIFFERENCES = {
-    "result": "a different all-reduce result in",
     "weights": "different weights in",
     "state": "a different state after",
 }

@@ -97,7 +97,7 @@ class LogReplaced(ControlPlaneUnreachable):
 EXTERNAL_EXIT_CODES = frozenset({ControlPlaneUnreachable.exit_code, 128 + signal.SIGTERM})
 """The exit codes of a ring worker whose script is not at fault, so that a restart may succeed.
 
-* 75: the worker has raised `ControlPlaneUnreachable` or `StaleGeneration`.
+* 75: the worker has raised `ControlPlaneUnreachable`.
 * 143: the worker has received SIGTERM before registering.
 """
 
@@ -120,12 +120,6 @@ class Unauthorized(ControlPlaneUnreachable):
 
 class WireError(ReknitError):
     """A message or file could not be decoded."""
-
-
-class StaleGeneration(ReknitError):
-    """A ring worker must restart, because it has stopped training while its peers continued."""
-
-    exit_code = 75
 
 
 class StaleWorld(ReknitError):

@@ -78,7 +78,6 @@ from .job import (
     JobScaled,
     JobStopRequested,
     JobSubmitted,
-    JobUnverified,
     LastStepReported,
     Milestone,
     MilestoneReached,

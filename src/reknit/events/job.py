@@ -374,18 +374,6 @@ class LastStepReported(Event, frozen=True, tag="job.last_step"):
     saving_after: float = 0.0  # Seconds for which saving blocked the rank after its last step.
 
 
-class JobUnverified(Event, frozen=True, tag="job.unverified"):
-    """A step that a single worker has committed may be corrupt and cannot be verified.
-
-    Workers that have applied the step discard their training state.
-    """
-
-    run: str
-    step: int  # The first unverified step.
-    worker: str  # The worker that holds different weights for that step.
-    reason: str = ""
-
-
 class ChaosRequested(Event, frozen=True, tag="job.chaos"):
     """A request to inject a fault into a worker.
 

@@ -265,21 +265,19 @@ class WorkerDiverged(Event, frozen=True, tag="worker.diverged"):
     generation: int
     step: int
     # The kind of value in which this worker differs from the other workers.
-    # * `result`: the step's all-reduce result, according to its rolling hash.
     # * `weights`: the weights with which the step was computed.
-    # * `state`: the state after the last step.
+    # * `state`: the optimizers' state, at a checkpoint or after the last step.
     # * `data`: the samples at the same dataset indices.
     # * `gradient`: the gradient for the same samples and weights.
-    quantity: Literal["result", "weights", "state", "data", "gradient"] = msgspec.field(name="what")
+    quantity: Literal["weights", "state", "data", "gradient"] = msgspec.field(name="what")
     digest: int
     # The digest that the other workers have.
     expected_digest: int = msgspec.field(name="right")
     # How the divergence was attributed to this worker.
     # * `majority`: more than half of the other workers agree with each other.
-    # * `own`: a result changed while it was in this worker's memory.
     # * `script`: the other workers agree, and so many weights differ that the script must be the
     #   cause.
-    attribution: Literal["majority", "own", "script"] = msgspec.field(default="majority", name="by")
+    attribution: Literal["majority", "script"] = msgspec.field(default="majority", name="by")
     # The worker that reported the divergence.
     observer: str = ""
 

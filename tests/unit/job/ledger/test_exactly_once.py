@@ -171,10 +171,6 @@ def test_step_may_be_recomputed_after_its_workers_are_lost() -> None:
     assert proof.computed_again == 4
     # Two different records for one step in the same generation are a conflict.
     assert not verify([*events[:10], msgspec.structs.replace(again, generation=1), *events[10:]]).ok
-    # They do not conflict if the ring bypassed a failed worker in between.
-    assert verify(
-        [*events[:10], msgspec.structs.replace(again, generation=1, dead=1), *events[10:]]
-    ).ok
 
 
 def test_restore_discards_steps_after_checkpoint() -> None:

@@ -323,10 +323,10 @@ def test_repeated_divergence_on_one_node_is_raised_until_run_ends() -> None:
         WorkerCaughtUp(worker=w, incarnation=1, generation=2, step=46)
         for w in ("w1-0", "w2-0", "w3-0")
     ]
-    job.publish(diverged("w2-0", "n2", 41, attribution="own"), back[1])
+    job.publish(diverged("w2-0", "n2", 41), back[1])
     job.publish(diverged("w1-0", "n1", 44), back[0])
     assert not job.alert_log("critical"), "each node has diverged only once"
-    job.publish(diverged("w3-0", "n2", 90, quantity="result"))
+    job.publish(diverged("w3-0", "n2", 90, quantity="state"))
     alert = job.alert("worker-diverged")
     assert (alert.subject, alert.severity) == ("n2", "critical")
     assert "2 times in this run (steps 41, 90); faulty memory is likely" in alert.reason
