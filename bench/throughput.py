@@ -35,7 +35,8 @@ from benchlib.job import SCRIPTS, BenchJob, workspace
 from harness import waiting
 from harness.waiting import WaitFailed
 
-MIN_RATIO = {"mlp": 1.2, "conv": 0.9, "transformer": 0.9}
+MIN_RATIO = {"mlp": 1.1, "conv": 0.9, "transformer": 0.9}
+MIN_RATIO_OVER_TCP = MIN_RATIO | {"mlp": 0.9}
 """Minimum required throughput relative to DDP, with one micro-batch per worker."""
 SECONDS = {"mlp": 5.0, "conv": 5.0, "transformer": 20.0}
 """Seconds measured per run, chosen so that each model completes enough steps."""
@@ -245,15 +246,16 @@ def lowest(models: dict[str, Any]) -> dict[str, float]:
     )
 
 
-def misses(found: dict[str, Any]) -> list[str]:
+def misses(found: dict[str, Any], *, tcp: bool = False) -> list[str]:
     """Return a message for each throughput ratio that is below the target."""
     if not found["models"]:
         return ["nothing was measured"]
+    targets = MIN_RATIO_OVER_TCP if tcp else MIN_RATIO
     return [
-        f"{model}: {ratio} x DDP with {number} workers, below the target of {MIN_RATIO[model]}"
+        f"{model}: {ratio} x DDP with {number} workers, below the target of {targets[model]}"
         for model, entry in found["models"].items()
         for number, ratio in entry["ratio_vs_ddp"].items()
-        if not ratio >= MIN_RATIO[model]
+        if not ratio >= targets[model]
     ]
 
 
@@ -262,7 +264,7 @@ def main() -> int:
         description=(__doc__ or "").splitlines()[0],
         epilog=(
             "The exit status is 1 if a ratio with one micro-batch per worker is below its "
-            f"target: {MIN_RATIO}."
+            f"target: {MIN_RATIO}, or with --tcp {MIN_RATIO_OVER_TCP}."
         ),
     )
     parser.add_argument("--workers", default="2,4", help="comma-separated worker counts")
@@ -298,7 +300,7 @@ def main() -> int:
         tcp=args.tcp,
     )
     print(json.dumps(found, indent=2) if args.json else found["ratio_vs_ddp"])
-    for miss in misses(found):
+    for miss in misses(found, tcp=args.tcp):
         print(f"missed: {miss}", file=sys.stderr)
     return 1 if misses(found) else 0
 

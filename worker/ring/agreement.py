@@ -27,7 +27,7 @@ Sums = dict[str, tuple[float, float]]
 """The sum and the weight of each metric."""
 
 Activity = Literal["start", "step", "evaluate", "end"]
-"""Where a script waits: for its first step, for a micro-batch, in an evaluation, or after its loop."""
+"""Where a script waits: for its first step or a micro-batch, in an evaluation, or at the end."""
 
 UPDATE_HINT = (
     "the optimizer step and gradient clipping must give bitwise identical results on all "

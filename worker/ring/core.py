@@ -107,7 +107,7 @@ class RingCore:
         self._has_script_diverged = False
         self._has_reported_kernels = False
 
-    # --------------------------------------------------------------- Where the script waits for peers
+    # ------------------------------------------------------------- Where the script waits for peers
 
     def start(self) -> None:
         """Wait until this worker has the state of the run."""
@@ -477,7 +477,7 @@ class RingCore:
             except StateError as error:
                 self._refuse(f"result of step {self.position.step}: {error}", error.hint)
 
-    # --------------------------------------------------------------------------- Obtaining the state
+    # -------------------------------------------------------------------------- Obtaining the state
 
     def _restore(self, links: RingLinks, activity: Activity) -> None:
         """Provide the state for a ring in which no member is up to date."""
@@ -677,9 +677,9 @@ class RingCore:
 
         error = None
         if all(report.saved_steps < position.step for report in reports):
-            ring = [report.worker for report in reports]
             # The other scripts have started a further step, and may have changed their values.
-            writers = [worker for worker in ring if worker in position.ended_by] or ring
+            ended = [report for report in reports if report.worker in position.ended_by] or reports
+            writers = [report.worker for report in ended if report.digests == ended[0].digests]
             error = self.saving.save_final(
                 position.step,
                 position.chain,

@@ -252,6 +252,8 @@ class Saving:
         try:
             pending = self._copy_share(contents, common_size, writers)
         except StateError as error:
+            if context.worker != writers[0]:
+                raise  # The others would wait for this share. They start again without this worker.
             return f"{context.worker}: {error}"
         if pending is None:
             return None
