@@ -12,10 +12,9 @@ import math
 from collections.abc import Iterator
 
 from reknit.bus.service_runner.reducer_types import Publication
-from reknit.events import Grant, LeaseGranted, RunEndRequested, Spans
+from reknit.events import FailedShard, Grant, LeaseGranted, RunEndRequested, Spans
 from reknit.job.leases import ranges
-from reknit.job.leases.lease import LeaseState, list_failed_shards
-from reknit.job.leases.state import Leases
+from reknit.job.leases.state import Leases, LeaseState
 
 # The run fails after this many failed work items, if none has succeeded or is still in progress.
 MAX_INITIAL_FAILURES = 4
@@ -58,7 +57,8 @@ def _grants(name: str, lease: LeaseState) -> Iterator[Grant]:
         if holder in lease.refusal_reasons:
             yield Grant(name, *holder, refused=lease.refusal_reasons[holder])
         elif lease.is_finished:
-            failed = list_failed_shards(lease, _MAX_NAMES)
+            listed = itertools.islice(ranges.numbers(lease.failed_shards), _MAX_NAMES)
+            failed = tuple(FailedShard(number, lease.failures[number][-1]) for number in listed)
             yield Grant(name, *holder, failed=failed, failed_count=ranges.size(lease.failed_shards))
         elif remaining := sum(map(ranges.size, free)):
             limit = math.ceil(remaining / (_GRANTS_PER_SHARE * workers))

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from .checkpoint.export import load
     from .launcher.subscription import subscribe
     from .worker.leases.api import lease
-    from .worker.leases.file_cache.open_file import open as open  # noqa: A004
+    from .worker.leases.file_cache import open as open  # noqa: A004
     from .worker.process.metrics import log
     from .worker.ring.api import Ring, join
     from .worker.ring.gradients.accumulation import GradientNoise
@@ -42,7 +42,7 @@ _LAZY_IMPORTS = {
     "lease": "reknit.worker.leases.api",
     "load": "reknit.checkpoint.export",
     "log": "reknit.worker.process.metrics",
-    "open": "reknit.worker.leases.file_cache.open_file",
+    "open": "reknit.worker.leases.file_cache",
     "Ring": "reknit.worker.ring.api",
     "State": "reknit.worker.state.api",
     "Step": "reknit.worker.ring.step",

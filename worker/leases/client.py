@@ -1,12 +1,14 @@
-"""The communication between ``reknit.lease`` and the shards service."""
+"""The queues from which ``reknit.lease`` takes shards: the shards service, or a local one."""
 
 from __future__ import annotations
 
 import contextlib
+import itertools
+import signal
 import threading
 import time
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Sequence
+from pathlib import Path
 
 import msgspec
 
@@ -17,6 +19,7 @@ from reknit.bus.bus_thread import BusThread
 from reknit.bus.follow import LogSubscription
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import (
+    FailedShard,
     Grant,
     LeaseGranted,
     LeaseLoopChanged,
@@ -24,9 +27,12 @@ from reknit.events import (
     ShardResult,
     ShardsReported,
 )
+from reknit.job.leases.state import RESULT_AREAS, results_of
+from reknit.worker.process import current_session, script_snapshot, sigterm
 from reknit.worker.process.current_session import BROKER_TIMEOUT, ActiveSession
 from reknit.worker.process.failure import Left, failure
 from reknit.worker.process.lease_loops import LeaseLoops
+from reknit.worker.process.preloading import recorder
 
 from .shard_queue import REPORT_INTERVAL, ShardProgress, ShardQueue
 
@@ -37,7 +43,11 @@ _RESULT_BATCH_BYTES = 1024 * 1024
 # Seconds after `close` in which a failure of the script still counts against its shard.
 _RELEASE_DELAY = REPORT_INTERVAL
 _FLUSH_TIMEOUT = 10.0
+_RESULTS_TIMEOUT = 600.0
 _MAX_LISTED_SHARDS = 5
+
+# The job, run and name of each lease that this process has finished.
+_finished_leases: set[tuple[str, str, str]] = set()
 
 
 class LeaseClient:
@@ -51,37 +61,37 @@ class LeaseClient:
     the service must receive the failure report while this worker still holds shard 7, to count the
     failure against that shard. :meth:`release_shards` therefore runs after a short delay, or when
     the script opens its next lease or closes its session.
-
-    Args:
-        session: The session, which has the connection to the broker.
-        context: This worker's identity.
-        open_event: The event that describes the lease.
     """
 
-    def __init__(
-        self, session: ActiveSession, context: WorkerContext, open_event: LeaseLoopChanged
-    ) -> None:
-        assert session.bus is not None
-        self._session = session
-        self._bus = session.bus
-        self._context = context
-        self._open_event = open_event
+    def __init__(self, context: WorkerContext, opened: LeaseLoopChanged) -> None:
+        self._session, self._bus = _connect(context)
+        self._key = (context.job, context.run, opened.lease)
+        if self._key in _finished_leases:
+            raise _repeated_pass_error(opened.lease)
+        if context.sources:  # Workers that start later must run the same sources.
+            script_snapshot.save_loaded(Path(context.sources))
+        # The script has finished its imports, so the agent can now prepare standby processes.
+        recorder.finish()
+
+        self._job = context.job
+        self._opened = opened
+        self._sender = (context.run, opened.lease, context.worker, context.incarnation)
         self._condition = threading.Condition()
         self._queue = ShardQueue()
         self._results: list[ShardResult] = []
         self._final_grant: Grant | None = None  # The grant without shards that ends the lease.
         self._closed_at: float | None = None
         self._has_released_shards = False
-        # The previous lease loop may still hold shards, because it releases them with a delay.
-        session.leases.release_shards()
 
-        session.leases.open()
+        loops = self._session.leases
+        loops.release_shards()  # The previous loop releases its shards with a delay.
+        loops.open()
         try:
             self._subscription = self._subscribe()
         except BaseException:
-            session.leases.close()
+            loops.close()
             raise
-        self._bus.post(context.job, open_event)
+        self._bus.post(self._job, opened)
         self._stop_timer = self._bus.every(REPORT_INTERVAL, self._tick)
 
     def _subscribe(self) -> LogSubscription:
@@ -90,7 +100,7 @@ class LeaseClient:
         while True:
             try:
                 return self._bus.follow(
-                    self._on_event, job=self._context.job, areas=("lease",), from_seq=FollowFrom.NEW
+                    self._on_event, job=self._job, areas=("lease",), from_seq=FollowFrom.NEW
                 )
             except ControlPlaneUnreachable:
                 if self._session.leave_reason is not None:
@@ -100,13 +110,7 @@ class LeaseClient:
                 time.sleep(_POLL_SECONDS)
 
     def take(self) -> int | None:
-        """Wait for the next shard and return its number, or None when all shards are finished.
-
-        Raises:
-            UsageError: If another worker opened a lease with this name and a different source.
-            ShardsFailed: If all shards are finished, and some have failed too often.
-            Left: If this worker was asked to leave.
-        """
+        """Wait for the next shard and return its number, or None when all shards are finished."""
         requested_at = time.monotonic()
         with self._condition:
             while self._session.leave_reason is None:
@@ -115,22 +119,18 @@ class LeaseClient:
                     return number
                 if self._final_grant is not None:
                     _check_final_grant(self._final_grant)
+                    _finished_leases.add(self._key)
                     return None
                 self._publish(self._queue.report(time.monotonic(), idle=True))
                 self._condition.wait(_POLL_SECONDS)
                 if time.monotonic() - requested_at > _REQUEST_TIMEOUT:
                     requested_at = time.monotonic()
-                    self._queue.request_again()
-                    self._bus.post(self._context.job, self._open_event)
+                    self._queue.is_request_pending = False
+                    self._bus.post(self._job, self._opened)
         raise Left(self._session.leave_reason)
 
     def finish(self, value: bytes | None, error: str) -> None:
-        """Finish the current shard.
-
-        Args:
-            value: Its serialized result, if it has one.
-            error: The reason for its failure, or an empty string if it has succeeded.
-        """
+        """Finish the current shard with its serialized result, if any, or with an error."""
         with self._condition:
             token, number = self._queue.finish(time.monotonic(), error)
             if value is not None:
@@ -149,9 +149,7 @@ class LeaseClient:
             # After the final grant, a failure of the script concerns no shard. Before it, the loop
             # may be closing because of an exception, which must count against the current shard.
             if self._final_grant is not None:
-                self._bus.post(
-                    self._context.job, msgspec.structs.replace(self._open_event, has_ended=True)
-                )
+                self._bus.post(self._job, msgspec.structs.replace(self._opened, has_ended=True))
             self._publish(self._queue.report(time.monotonic(), flush=True))
 
         # Other workers repeat the shards whose reports are not stored in time.
@@ -175,21 +173,12 @@ class LeaseClient:
         if report is None:
             return
 
-        context = self._context
-        lease = self._open_event.lease
-        sender: dict[str, Any] = {
-            "run": context.run,
-            "lease": lease,
-            "worker": context.worker,
-            "incarnation": context.incarnation,
-        }
         results = tuple(self._results)
         self._results = []
         if results:
-            self._bus.post(context.job, ResultsPublished(results=results, **sender))
-        progress = msgspec.structs.asdict(report)
-        event = ShardsReported(results=len(results), left=left, **sender, **progress)
-        self._bus.post(context.job, event)
+            self._bus.post(self._job, ResultsPublished(*self._sender, results))
+        event = ShardsReported(*self._sender, results=len(results), left=left, **report._asdict())
+        self._bus.post(self._job, event)
 
     def _tick(self) -> None:
         """Report progress periodically, and release unfinished shards shortly after `close`."""
@@ -201,13 +190,10 @@ class LeaseClient:
 
     def _on_event(self, received: Received) -> None:
         event = received.event
-        context = self._context
-        if not isinstance(event, LeaseGranted) or event.run != context.run:
+        if not isinstance(event, LeaseGranted):
             return
-
-        recipient = (self._open_event.lease, context.worker, context.incarnation)
         for grant in event.grants:
-            if (grant.lease, grant.worker, grant.incarnation) == recipient:
+            if (event.run, grant.lease, grant.worker, grant.incarnation) == self._sender:
                 with self._condition:
                     if grant.shards:
                         self._queue.add(event.token, grant.shards)
@@ -226,35 +212,98 @@ def _check_final_grant(grant: Grant) -> None:
                 "vary, such as directory listings"
             ),
         )
-    reasons = {shard.number: shard.reason for shard in grant.failed}
-    raise_if_failed(grant.lease, reasons, grant.failed_count)
+    if grant.failed_count:
+        hint = (
+            "run the same command with the same --job to retry only the failed shards; `reknit "
+            "shards show` lists them"
+        )
+        raise _failed_error(grant.lease, grant.failed, grant.failed_count, hint)
 
 
-_RETRY_HINT = (
-    "run the same command with the same --job to retry only the failed shards; `reknit shards "
-    "show` lists them"
-)
-
-
-def raise_if_failed(
-    lease: str, failed: Mapping[int, str], count: int, hint: str = _RETRY_HINT
-) -> None:
-    """Raise ``ShardsFailed`` if ``count`` is not 0.
-
-    ``failed`` has the reasons for some of those shards.
-    """
-    if count == 0:
-        return
-
-    reasons = [f"shard {number}: {reason}" for number, reason in failed.items()]
-    listed = reasons[:_MAX_LISTED_SHARDS]
+def _failed_error(name: str, failed: Sequence[FailedShard], count: int, hint: str) -> ShardsFailed:
+    listed = [f"shard {shard.number}: {shard.reason}" for shard in failed[:_MAX_LISTED_SHARDS]]
     if count > len(listed):
         listed.append("…")
-    raise ShardsFailed(
-        f"{format_count(count, 'shard')} of lease {lease!r} exceeded the retry limit; all "
+    return ShardsFailed(
+        f"{format_count(count, 'shard')} of lease {name!r} exceeded the retry limit; all "
         f"other shards are done: {'; '.join(listed)}",
         hint=hint,
     )
+
+
+def _repeated_pass_error(name: str) -> UsageError:
+    return UsageError(
+        f"this process has already iterated over reknit.lease({name!r}), "
+        "and a name can be used only once per run",
+        hint=f"use a different name for each pass: reknit.lease(f'{name}-{{epoch}}', …)",
+    )
+
+
+class LocalQueue:
+    """Replaces `LeaseClient` in a process without a launcher, which processes all shards."""
+
+    def __init__(self, name: str, shards: int, tries: int) -> None:
+        self.results: dict[int, bytes] = {}
+        self.finished = 0
+        self._name = name
+        self._failed: list[FailedShard] = []
+        # Pairs of a shard and its remaining tries. The iterator also sees later retries.
+        self._retries: list[tuple[int, int]] = []
+        self._waiting = itertools.chain(
+            ((number, tries) for number in range(shards)), self._retries
+        )
+        self._current = next(self._waiting, None)
+        self._has_ended = False
+
+    def take(self) -> int | None:
+        """Return the first unfinished shard, if any."""
+        if self._current:
+            return self._current[0]
+        if self._failed:
+            hint = "catch ShardsFailed to continue without the failed shards"
+            raise _failed_error(self._name, self._failed, len(self._failed), hint)
+        if self._has_ended:
+            raise _repeated_pass_error(self._name)
+        self._has_ended = True
+        return None
+
+    def finish(self, value: bytes | None, error: str) -> None:
+        """Finish the shard that `take` has returned."""
+        assert self._current is not None
+        number, tries = self._current
+        if error and tries > 1:
+            self._retries.append((number, tries - 1))
+        else:
+            self.finished += 1
+            if error:
+                self._failed.append(FailedShard(number, error))
+            elif value is not None:
+                self.results[number] = value
+        self._current = next(self._waiting, None)
+
+
+def read_results(context: WorkerContext, name: str) -> tuple[dict[int, bytes], int]:
+    """Read a lease's results by shard number, and its number of finished shards."""
+    _, thread = _connect(context)
+    log = thread.call(
+        lambda bus: bus.backlog(job=context.job, areas=RESULT_AREAS, timeout=_RESULTS_TIMEOUT),
+        _RESULTS_TIMEOUT,
+    )
+    return results_of(log, name)
+
+
+def _connect(context: WorkerContext) -> tuple[ActiveSession, BusThread]:
+    """Return this process's session and its connection, and start them if necessary."""
+    current = current_session.current()
+    if current is not None and current.bus is not None:
+        return current, current.bus
+    # The script may have replaced the SIGTERM handler through which the agent drains this worker.
+    sigterm.reinstall_handler()
+    if current_session.was_asked_to_leave():
+        raise SystemExit(128 + signal.SIGTERM)
+    session = LeaseSession(context)
+    current_session.set_current(session)
+    return session, session.bus
 
 
 class LeaseSession:

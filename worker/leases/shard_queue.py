@@ -9,10 +9,9 @@ other workers.
 from __future__ import annotations
 
 import collections
+import math
 from collections.abc import Iterable
 from typing import NamedTuple
-
-import msgspec
 
 from reknit.events import FailedShard, Spans, Taken
 from reknit.job.leases import ranges
@@ -31,7 +30,7 @@ class LeasedShard(NamedTuple):
     number: int
 
 
-class ShardProgress(msgspec.Struct, frozen=True):
+class ShardProgress(NamedTuple):
     """The shards that a worker has finished, failed or released, and how many more it wants."""
 
     done: tuple[Taken, ...] = ()
@@ -55,19 +54,15 @@ class ShardQueue:
         self._done: list[LeasedShard] = []
         self._failed: list[FailedShard] = []
         self._started_at = 0.0
-        self._unreported_since = 0.0
+        self._report_at = math.inf
         # The smoothed duration of a shard, or 0 before the first one has finished.
         self._mean_seconds = 0.0
-        self._request_pending = False
+        self.is_request_pending = False
 
     def add(self, token: int, shards: Spans) -> None:
         """Queue the shards that were leased to this worker under a fencing token."""
         self._waiting.extend(LeasedShard(token, number) for number in ranges.numbers(shards))
-        self._request_pending = False
-
-    def request_again(self) -> None:
-        """Allow a new request for shards, because the previous request may have been lost."""
-        self._request_pending = False
+        self.is_request_pending = False
 
     def start(self, now: float) -> int | None:
         """Start the next shard and return its number, or None if the queue is empty."""
@@ -92,17 +87,12 @@ class ShardQueue:
         else:
             self._mean_seconds = duration
 
-        if not self._has_unreported:
-            self._unreported_since = now
+        self._report_at = min(self._report_at, now + REPORT_INTERVAL)
         if failure:
             self._failed.append(FailedShard(number=shard.number, reason=failure, token=shard.token))
         else:
             self._done.append(shard)
         return shard
-
-    @property
-    def _has_unreported(self) -> bool:
-        return bool(self._done or self._failed)
 
     def report(
         self, now: float, *, idle: bool = False, flush: bool = False
@@ -115,7 +105,7 @@ class ShardQueue:
             flush: Whether to report all progress immediately, without requesting more shards.
         """
         want = 0
-        if not (self._request_pending or flush):
+        if not (self.is_request_pending or flush):
             want = self._request_size(idle=idle)
 
         returned: tuple[Taken, ...] = ()
@@ -123,17 +113,16 @@ class ShardQueue:
             returned = _by_token(self._waiting)
             self._waiting.clear()
 
-        is_due = False
-        if self._has_unreported:
-            is_due = idle or flush or now - self._unreported_since >= REPORT_INTERVAL
+        is_due = (self._done or self._failed) and (idle or flush or now >= self._report_at)
         if not (want or returned or is_due):
             return None
 
         report = ShardProgress(_by_token(self._done), tuple(self._failed), returned, want)
         self._done.clear()
         self._failed.clear()
+        self._report_at = math.inf
         if want:
-            self._request_pending = True
+            self.is_request_pending = True
         return report
 
     def _request_size(self, *, idle: bool) -> int:

@@ -27,7 +27,7 @@ from reknit._utils.errors import UsageError
 from reknit.events import Event, OrderDrawn, WorkerFinished, WorldChanged
 from reknit.network.links.listener import Listener
 from reknit.network.links.ring_links import RingLinks
-from reknit.worker.leases.file_cache.peer_files import FileServer
+from reknit.worker.leases.file_cache import FileServer
 from reknit.worker.process import metrics, sigterm
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import Interrupted, Left

@@ -26,7 +26,8 @@ from reknit.events import (
     WorkerFinished,
     WorkerRefused,
 )
-from reknit.job.ledger.report import Proof
+from reknit.job.ledger.exactly_once import Proof, prove
+from reknit.job.ledger.history import LEDGER_AREAS, read_history
 from reknit.job.run import lifecycle
 from reknit.job.status.exit_status import exit_line, failure_line
 from reknit.job.status.status import Status
@@ -310,14 +311,10 @@ async def verify_ledger(bus: Bus, job: str, notify: Notify) -> Proof | None:
 
     Returns None if the event log is unreadable or the check times out.
     """
-    # Imported here because NumPy would slow down startup.
-    from reknit.job.ledger import exactly_once, run_histories
-
     try:
         async with asyncio.timeout(_LEDGER_TIMEOUT):
-            log = functools.partial(bus.read, job=job, areas=run_histories.LEDGER_AREAS)
-            ledger = await run_histories.read(log)
-            return await asyncio.to_thread(exactly_once.prove, ledger.history())
+            log = functools.partial(bus.read, job=job, areas=LEDGER_AREAS)
+            return await asyncio.to_thread(prove, await read_history(log))
     except TimeoutError:
         notify(
             "skipped verifying the sample ledger because the event log is long; run `reknit "

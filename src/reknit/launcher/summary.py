@@ -11,7 +11,7 @@ from reknit._utils.output import Color
 from reknit.checkpoint.manifest import run_of
 from reknit.events import HistoryRequest, StepRanges
 from reknit.job.leases.progress import progress_of, summary_lines
-from reknit.job.ledger.report import Proof
+from reknit.job.ledger.exactly_once import Proof
 from reknit.job.report.summary import summarize
 from reknit.job.report.text import describe_goodput, upper_bound_caveat
 from reknit.job.report.timeline import Timeline

@@ -7,9 +7,8 @@ from collections.abc import Callable
 
 from reknit.bus.bus import Received
 from reknit.events import Event, JobFinished, JobSubmitted, Logged, RunConfiguration, StepsCommitted
-from reknit.job.ledger.exactly_once import prove
-from reknit.job.ledger.report import Proof
-from reknit.job.ledger.run_histories import read
+from reknit.job.ledger.exactly_once import Proof, prove
+from reknit.job.ledger.history import read_history
 from reknit.job.sampling.micro_batch_assignment import split
 from support.services.history import chain_of, member, registered, world
 
@@ -52,4 +51,4 @@ def read_with(recent: int, events: list[Event]) -> tuple[Proof, int]:
         for seq, event in enumerate(events, start=1):
             sink(Received(event, "j", seq, "", "", 0.0, ""))
 
-    return prove(asyncio.run(read(log, recent)).history()), times
+    return prove(asyncio.run(read_history(log, recent))), times

@@ -12,8 +12,8 @@ from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings
 from reknit.deploy.job_reader import JobReader, read_job
-from reknit.job.ledger import exactly_once, run_histories
-from reknit.job.ledger.committed_steps import StepHistory
+from reknit.job.ledger import exactly_once
+from reknit.job.ledger.history import LEDGER_AREAS, StepHistory, read_history
 
 group = typer.Typer(
     no_args_is_help=True, help="Verify which samples were used in each step.", rich_markup_mode=None
@@ -45,11 +45,8 @@ def _read_ledger(settings: Settings) -> StepHistory | None:
 
     async def read(reader: JobReader) -> StepHistory | None:
         # Reading a long event log takes minutes, so the timeout allows for reconnects.
-        log = functools.partial(
-            reader.bus.read, job=reader.job, areas=run_histories.LEDGER_AREAS, timeout=600.0
-        )
-        ledger = await run_histories.read(log)
-        return ledger.history()
+        log = functools.partial(reader.bus.read, job=reader.job, areas=LEDGER_AREAS, timeout=600.0)
+        return await read_history(log)
 
     history = read_job(settings, read)
     if history is not None and history.is_restart_mode:

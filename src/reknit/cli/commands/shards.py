@@ -16,9 +16,8 @@ from reknit.config.settings import Settings
 from reknit.deploy.job_reader import JobReader, open_active_job, read_job
 from reknit.events import ShardsRequeued
 from reknit.job.leases import ranges
-from reknit.job.leases.lease import LeaseState
 from reknit.job.leases.progress import progress_of
-from reknit.job.leases.state import LEASE_AREAS, Leases, apply_event
+from reknit.job.leases.state import LEASE_AREAS, Leases, LeaseState, apply_event
 
 group = typer.Typer(
     no_args_is_help=True,

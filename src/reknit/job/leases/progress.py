@@ -17,10 +17,7 @@ def progress_of(leases: Leases) -> list[dict[str, Any]]:
             "shards": lease.total_shards,
             "done": ranges.size(lease.completed_shards),
             "held": sum(ranges.size(assignment.shards) for assignment in lease.assignments),
-            "free": sum(
-                ranges.size(part)
-                for part in (lease.returned_shards, lease.new_shards, lease.shards_to_retry)
-            ),
+            "free": ranges.size(lease.returned_shards + lease.new_shards + lease.shards_to_retry),
             "failed_shards": ranges.size(lease.failed_shards),
             "workers": len(
                 {assignment.holder for assignment in lease.assignments} | lease.requests.keys()

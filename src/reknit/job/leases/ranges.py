@@ -55,39 +55,18 @@ def union(*sets: Spans) -> Spans:
 
 
 def intersection(spans: Spans, other: Spans) -> Spans:
-    """Return the intersection of two sets of integer ranges."""
-    common = []
-    i = 0
-    j = 0
-    while i < len(spans) and j < len(other):
-        first = max(spans[i][0], other[j][0])
-        end = min(spans[i][1], other[j][1])
-        if first < end:
-            common.append((first, end))
-        if spans[i][1] <= other[j][1]:
-            i += 1
-        else:
-            j += 1
-    return tuple(common)
+    """Return the numbers that are in both sets."""
+    return subtract(spans, _complement(other))
 
 
 def subtract(spans: Spans, other: Spans) -> Spans:
-    """Return the ranges of integers that are in `spans` but not in `other`."""
-    remaining = []
-    j = 0
-    for start, end in spans:
-        first = start
-        while j < len(other) and other[j][1] <= first:
-            j += 1
-        k = j
-        while k < len(other) and other[k][0] < end:
-            if first < other[k][0]:
-                remaining.append((first, other[k][0]))
-            first = other[k][1]
-            k += 1
-        if first < end:
-            remaining.append((first, end))
-    return tuple(remaining)
+    """Return the numbers that are in `spans` but not in `other`."""
+    return _complement(union(_complement(spans), other))
+
+
+def _complement(spans: Spans) -> Spans:
+    neighbors = itertools.pairwise([(0, 0), *spans, (sys.maxsize, sys.maxsize)])
+    return tuple((end, first) for (_, end), (first, _) in neighbors if end < first)
 
 
 def take_lowest(spans: Spans, count: int) -> Spans:

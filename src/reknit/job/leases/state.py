@@ -1,29 +1,25 @@
-"""Derives the state of a job's leases from the event log. All functions are pure.
+"""Derives the state of a job's leases from the event log.
 
-A *lease* is the work queue behind one `reknit.lease` loop, and a *shard* is a group of its items.
-The module `lease` has the transitions of a single lease. This module applies them when workers
-request or report shards, when workers fail, and when a new run starts.
+A *lease* is the work queue behind one `reknit.lease` loop. It divides the loop's items into
+numbered *shards*, and grants them to workers.
 
-Assignments have no timeout, because agents report the failures of their workers. The shards of a
-worker that has exited are requeued immediately. If the worker may still be alive, for example
-because its node is unreachable, its shards become available to other workers, but its results are
-accepted until the shards are reassigned.
+Each grant has a *fencing token*, which the worker repeats in its reports. Suppose that worker A
+receives shard 3 with token 7, and then freezes. Its assignment becomes *reassignable*, and worker B
+receives shard 3 with token 8. If A later reports shard 3 as completed, the report is ignored. If A
+reports before the grant to B, A keeps the shard. Assignments have no timeout, because agents report
+the failures of their workers.
 
-A shard can be released before the cause is known. For example, a script raises on shard 3:
-
-1. The worker leaves its loop, and publishes `ShardsReported` with `left` set. Shard 3 is requeued,
-   and is remembered in `Leases.interrupted_shards`.
-2. `WorkerFailed` reports the exception, which counts as one failed try of shard 3. After an exit
-   with an external cause, such as a preemption, the shard would keep all its tries.
+Readers compare a state with its predecessor, so `apply_event` changes only copies.
 """
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Callable, Mapping
-from typing import NamedTuple
+import copy
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import NamedTuple, TypeVar
 
-from reknit._utils.errors import EXTERNAL_EXIT_CODES
+from reknit._utils.errors import EXTERNAL_EXIT_CODES, StateError
 from reknit.events import (
     AgentJoined,
     AgentLeft,
@@ -32,9 +28,13 @@ from reknit.events import (
     JobSubmitted,
     LeaseGranted,
     LeaseLoopChanged,
+    Logged,
     ProcessStateChanged,
+    ResultsPublished,
+    ShardResult,
     ShardsReported,
     ShardsRequeued,
+    Spans,
     WorkerDying,
     WorkerExited,
     WorkerFailed,
@@ -43,267 +43,363 @@ from reknit.events import (
 )
 from reknit.job.run import lifecycle
 
-from .lease import (
-    Holder,
-    LeaseState,
-    apply_grant,
-    apply_report,
-    count_failure,
-    describe_mismatch,
-    new_lease,
-    release_holders,
-    requeue_failed,
-    set_reassignable,
-)
+from .ranges import contains, from_numbers, intersection, numbers, size, subtract, union
 
 LEASE_AREAS = ("job", "node", "worker", "world", "lease", "work")
-"""The event categories that `apply_event` needs."""
-_CRASH_EXIT_CODES = frozenset({-4, -6, -7, -8, -11})
-"""Exit codes of processes that crashed with SIGILL, SIGABRT, SIGBUS, SIGFPE or SIGSEGV."""
+RESULT_AREAS = (*LEASE_AREAS, "results")
+_CRASH_SIGNALS = {4, 6, 7, 8, 11}  # SIGILL, SIGABRT, SIGBUS, SIGFPE and SIGSEGV.
+
+Holder = tuple[str, int]
+"""A worker process, identified by its ID and its initial incarnation."""
+_Selector = Callable[[str, int], bool]
+_State = TypeVar("_State")
 
 
-class InterruptedShard(NamedTuple):
-    """The shard that a worker was processing when it stopped."""
+class Assignment(NamedTuple):
+    """Granted shards that their worker has not yet completed or returned."""
 
-    lease: str
-    number: int
+    holder: Holder
+    token: int
+    shards: Spans
+    is_reassignable: bool = False
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass
+class LeaseState:
+    """One lease. Each shard is either in an assignment or in one of the five sets of shards."""
+
+    opened: LeaseLoopChanged  # The event of the run's first worker.
+    new_shards: Spans
+    returned_shards: Spans = ()
+    shards_to_retry: Spans = ()
+    completed_shards: Spans = ()
+    failed_shards: Spans = ()  # They have no tries left.
+    assignments: tuple[Assignment, ...] = ()
+    # The number of shards that each waiting worker wants, in request order.
+    requests: dict[Holder, int] = field(default_factory=dict)
+    # These workers accept returned shards without a request.
+    prefetching_workers: set[Holder] = field(default_factory=set)
+    refusal_reasons: dict[Holder, str] = field(default_factory=dict)
+    failures: dict[int, tuple[str, ...]] = field(default_factory=dict)  # Of unfinished shards.
+    ignored_completions: int = 0  # They were late or duplicate.
+    # Until a shard has succeeded, repeated failures suggest a broken script and fail the run.
+    has_succeeded: bool = False
+
+    @property
+    def total_shards(self) -> int:
+        """The number of shards in all epochs."""
+        return self.opened.shards * self.opened.epochs
+
+    @property
+    def grantable_shards(self) -> tuple[Spans, ...]:
+        """The sets of shards that can be granted now, in order of priority."""
+        lapsed = (held.shards for held in self.assignments if held.is_reassignable)
+        return self.returned_shards, self.new_shards, *lapsed, self.shards_to_retry
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether every shard has been completed or has failed permanently."""
+        return size(self.completed_shards + self.failed_shards) == self.total_shards
+
+    def grant(self, holder: Holder, token: int, shards: Spans) -> None:
+        """Assign those shards that are still grantable, if the worker is waiting or prefetching."""
+        is_wanted = self.requests.pop(holder, 0) or holder in self.prefetching_workers
+        shards = intersection(shards, union(*self.grantable_shards))
+        if is_wanted and shards:
+            self._unassign(shards, lambda held: held.is_reassignable)
+            self.returned_shards = subtract(self.returned_shards, shards)
+            self.new_shards = subtract(self.new_shards, shards)
+            self.shards_to_retry = subtract(self.shards_to_retry, shards)
+            self.assignments += (Assignment(holder, token, shards),)
+
+    def report(self, event: ShardsReported) -> None:
+        """Apply a report to the shards that the worker still holds under the reported tokens."""
+        holder = event.worker, event.incarnation
+
+        def accept(token: int, shards: Spans) -> Spans:
+            return self._unassign(shards, lambda held: (held.holder, held.token) == (holder, token))
+
+        self.set_reassignable(lambda *other: other == holder, to=False)  # The worker is alive.
+        for part in event.done:
+            accepted = accept(part.token, part.shards)
+            self.completed_shards = union(self.completed_shards, accepted)
+            self._forget_failures(accepted)
+            self.ignored_completions += size(part.shards) - size(accepted)
+            self.has_succeeded |= bool(accepted)
+        for part in event.returned:
+            self._requeue(accept(part.token, part.shards))
+        for failed in event.failed:
+            if accepted := accept(failed.token, from_numbers([failed.number])):
+                self._requeue(accepted)
+                self.count_failure(failed.number, failed.reason)
+
+        if event.want:  # Otherwise, any earlier request remains pending.
+            self.requests.pop(holder, None)
+            self.requests[holder] = event.want
+        if event.want > 1:  # A worker processes one shard at a time.
+            self.prefetching_workers.add(holder)
+        elif event.want or event.returned:
+            self.prefetching_workers.discard(holder)
+
+    def count_failure(self, number: int, reason: str) -> None:
+        """Use up a try of a shard. If another worker already holds it, that worker keeps it."""
+        if not contains(self.completed_shards, number):
+            self.failures[number] = (*self.failures.get(number, ()), reason)
+            self._requeue(())
+
+    def retry_failed(self, selected: Iterable[int] = ()) -> None:
+        """Restore the tries of permanently failed shards, by default of all."""
+        shards = intersection(self.failed_shards, from_numbers(selected or self.failures))
+        self.failed_shards = subtract(self.failed_shards, shards)
+        self._forget_failures(shards)
+        self._requeue(shards)
+
+    def set_reassignable(self, selects: _Selector, *, to: bool) -> None:
+        """Offer the shards of unresponsive workers to others, or revert that."""
+        self.assignments = tuple(
+            held._replace(is_reassignable=to) if selects(*held.holder) else held
+            for held in self.assignments
+        )
+        if to:  # A worker repeats its request after reconnecting.
+            for holder in self.prefetching_workers.union(self.requests):
+                if selects(*holder):
+                    self.requests.pop(holder, None)
+                    self.prefetching_workers.discard(holder)
+
+    def release(self, selects: _Selector) -> list[Spans]:
+        """Forget workers, and requeue their shards. Return those in the order of their grants."""
+        self.set_reassignable(selects, to=True)
+        self.refusal_reasons = {
+            holder: text for holder, text in self.refusal_reasons.items() if not selects(*holder)
+        }
+        released = [held.shards for held in self.assignments if selects(*held.holder)]
+        self.assignments = tuple(held for held in self.assignments if not selects(*held.holder))
+        self._requeue(union(*released))
+        return released
+
+    def _unassign(self, shards: Spans, matches: Callable[[Assignment], bool]) -> Spans:
+        """Remove shards from the matching assignments, and return those that they had."""
+        assigned = union(*(held.shards for held in self.assignments if matches(held)))
+        remaining = (
+            held._replace(shards=subtract(held.shards, shards)) if matches(held) else held
+            for held in self.assignments
+        )
+        self.assignments = tuple(held for held in remaining if held.shards)
+        return intersection(assigned, shards)
+
+    def _requeue(self, shards: Spans) -> None:
+        """Release shards, and set aside all released ones that have failures."""
+        returned = union(self.returned_shards, shards)
+        tried = intersection(from_numbers(self.failures), union(returned, self.shards_to_retry))
+        exhausted = from_numbers(
+            number for number in numbers(tried) if len(self.failures[number]) >= self.opened.tries
+        )
+        self.returned_shards = subtract(returned, tried)
+        self.shards_to_retry = subtract(union(self.shards_to_retry, tried), exhausted)
+        self.failed_shards = union(self.failed_shards, exhausted)
+
+    def _forget_failures(self, shards: Spans) -> None:
+        for number in list(self.failures):
+            if contains(shards, number):
+                del self.failures[number]
+
+
+@dataclass
 class Leases:
     """All leases of a job's latest run, including those carried over from earlier runs."""
 
     run: str = ""
-    # The run's outcome; empty until the run ends.
-    outcome: str = ""
-    leases: Mapping[str, LeaseState] = dataclasses.field(default_factory=dict)
-    # Fencing token of the job's latest grant.
+    outcome: str = ""  # Empty until the run ends.
     latest_token: int = 0
-    # The node of each worker that uses leases.
-    nodes: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    # Highest dead incarnation of each worker.
-    dead_incarnations: Mapping[str, int] = dataclasses.field(default_factory=dict)
-    # The interrupted shard of each worker, kept until the cause is known.
-    interrupted_shards: Mapping[str, InterruptedShard] = dataclasses.field(default_factory=dict)
+    leases: dict[str, LeaseState] = field(default_factory=dict)
+    nodes: dict[str, str] = field(default_factory=dict)  # Of the workers that use leases.
+    dead_incarnations: dict[str, int] = field(default_factory=dict)  # The highest of each worker.
+    # The lease and the shard on which each worker has stopped. The shard is requeued at once, but
+    # only a later event shows whether it has failed, or whether the worker was preempted.
+    interrupted_shards: dict[str, tuple[str, int]] = field(default_factory=dict)
 
     @property
     def current_leases(self) -> dict[str, LeaseState]:
-        """The leases that workers have opened in the latest run, by name."""
+        """The leases that workers have opened in the latest run."""
         return {name: lease for name, lease in self.leases.items() if lease.opened.run == self.run}
 
-    def is_dead(self, worker: str, incarnation: int) -> bool:
-        """Return whether a worker process is known to have died."""
-        return incarnation <= self.dead_incarnations.get(worker, 0)
+    def apply(self, event: Event) -> None:
+        """Apply an event in place. A lease is replaced with a copy before it changes."""
+        is_over = bool(self.outcome)
+        match event:
+            case JobSubmitted() if lifecycle.is_run_start(event, self.run, over=is_over):
+                self._start_run(event)
+            case JobFinished() if lifecycle.is_run_end(event, self.run, over=is_over):
+                self.outcome = event.outcome
+            # After the loss of the event log, no run is known, so the event's run is adopted.
+            case LeaseLoopChanged(has_ended=False) if self.run in ("", event.run):
+                self._open(event)
+            case LeaseGranted():  # A grant from an earlier run also consumes its token.
+                self.latest_token = max(self.latest_token, event.token)
+                for grant in event.grants:
+                    holder = grant.worker, grant.incarnation
+                    if self._accepts(event.run, grant.lease, *holder):
+                        self._edit(grant.lease).grant(holder, event.token, grant.shards)
+            case ShardsReported():
+                if self._accepts(event.run, event.lease, event.worker, event.incarnation):
+                    self.interrupted_shards.pop(event.worker, None)  # It runs a loop again.
+                    self._edit(event.lease).report(event)
+                    if event.left:
+                        self._release(event.worker, event.incarnation, [event.lease])
+            case ShardsRequeued() if event.lease in self.leases:
+                self._edit(event.lease).retry_failed(event.shards)
+            case _:
+                self._apply_liveness(event)
+
+    def _apply_liveness(self, event: Event) -> None:
+        match event:
+            case WorkerFailed():  # The process may still be running, so it is not marked as dead.
+                self._release(event.worker, event.incarnation, self.leases)
+                self._resolve_interruption(event.worker, event.error)
+            case WorkerDying():
+                self._mark_dead(event.worker, event.incarnation)
+            case WorkerExited():
+                self._mark_dead(event.worker, event.incarnation)
+                self._resolve_interruption(event.worker, _describe_failure(event))
+            case WorkerStarted():  # A new incarnation proves that all earlier ones have exited.
+                self._mark_dead(event.worker, event.incarnation - 1)
+            # A worker keeps its shards in uninterruptible sleep, such as a slow disk read.
+            case ProcessStateChanged() if event.is_stopped or not event.is_stuck:
+                self._set_reassignable(lambda name, _: name == event.worker, to=event.is_stopped)
+            case AgentLeft() | AgentJoined(is_reregistration=False):
+                self._set_reassignable(lambda name, _: self.nodes.get(name) == event.node, to=True)
+            case WorldChanged(mode="ring") if event.removed:
+                self._set_reassignable(lambda name, _: name in event.removed, to=True)
+
+    def _edit(self, name: str) -> LeaseState:
+        lease = self.leases[name] = _copy(self.leases[name])
+        return lease
+
+    def _accepts(self, run: str, lease: str, worker: str, incarnation: int) -> bool:
+        is_alive = incarnation > self.dead_incarnations.get(worker, 0)
+        return is_alive and run == self.run and lease in self.leases
+
+    def _start_run(self, event: JobSubmitted) -> None:
+        """A resumed run keeps the completed shards, and retries the failed ones."""
+        if event.fresh or (self.outcome == "completed" and not event.resume):
+            self.leases = {}
+        self.run = event.run
+        self.outcome = ""
+        self.nodes = {}
+        self.dead_incarnations = {}
+        self.interrupted_shards = {}
+        for lease in map(self._edit, self.leases):
+            # If an earlier run completed 95 shards and failed on 5 corrupt ones, even a correct
+            # script can only fail now, so the new run inherits the success.
+            lease.has_succeeded = bool(lease.completed_shards and lease.failures)
+            lease.release(lambda *_: True)
+            lease.retry_failed()
+            lease.failures = {}
+
+    def _open(self, event: LeaseLoopChanged) -> None:
+        """Different items reset the lease of an earlier run, but are refused within a run."""
+        self.run = event.run
+        self.nodes[event.worker] = event.node
+        self.interrupted_shards.pop(event.worker, None)  # It runs a loop again.
+        fresh = LeaseState(event, union(((0, event.shards * event.epochs),)))
+        opened = self.leases.setdefault(event.lease, fresh).opened
+        mismatch = _describe_mismatch(opened, event)
+        if mismatch and opened.run == event.run:
+            self._edit(event.lease).refusal_reasons[event.worker, event.incarnation] = mismatch
+        elif mismatch:
+            self.leases[event.lease] = fresh
+        elif opened.run != event.run:
+            self._edit(event.lease).opened = event
+
+    def _mark_dead(self, worker: str, incarnation: int) -> None:
+        if worker in self.nodes and incarnation > self.dead_incarnations.get(worker, 0):
+            self.dead_incarnations[worker] = incarnation
+            self._release(worker, incarnation, self.leases)
+
+    def _release(self, worker: str, incarnation: int, names: Iterable[str]) -> None:
+        for name in names:
+            lease = self._edit(name)
+            if held := lease.release(lambda other, its: other == worker and its <= incarnation):
+                current, _ = held[0][0]  # Workers process shards in the order of their grants.
+                self.interrupted_shards[worker] = name, current
+
+    def _resolve_interruption(self, worker: str, failure: str) -> None:
+        if worker in self.interrupted_shards:
+            name, number = self.interrupted_shards.pop(worker)
+            if failure:
+                self._edit(name).count_failure(number, failure)
+
+    def _set_reassignable(self, selects: _Selector, *, to: bool) -> None:
+        for name in self.leases:
+            self._edit(name).set_reassignable(selects, to=to)
 
 
 def apply_event(state: Leases, event: Event) -> Leases:
-    """Return a job's leases after one event, or the same object if the event has no effect."""
-    match event:
-        case JobSubmitted() if lifecycle.is_run_start(event, state.run, over=bool(state.outcome)):
-            state = _reset_for_new_run(state, event)
-        case JobFinished() if lifecycle.is_run_end(event, state.run, over=bool(state.outcome)):
-            state = dataclasses.replace(state, outcome=event.outcome)
-        # After the loss of the event log, no run is known, so the event's run is adopted.
-        case LeaseLoopChanged() if event.run == state.run or not state.run:
-            if not event.has_ended:  # `ShardsReported.left` handles the end of a loop.
-                state = _on_opened(dataclasses.replace(state, run=event.run), event)
-        case LeaseGranted():  # A grant from an earlier run also consumes its token.
-            state = _on_granted(state, event)
-        case ShardsReported() if event.run == state.run and event.lease in state.leases:
-            state = _on_reported(state, event)
-        case ShardsRequeued() if event.lease in state.leases:
-            numbers = event.shards or None  # An event without shards requeues all failed ones.
-            lease = requeue_failed(state.leases[event.lease], numbers)
-            state = _with_lease(state, event.lease, lease)
-        case _ if state.leases:
-            state = _apply_liveness_event(state, event)
+    """Return a job's leases after one event, or the same object if the job does not use any."""
+    if state.leases or isinstance(
+        event, (JobSubmitted, JobFinished, LeaseLoopChanged, LeaseGranted)
+    ):
+        state = _copy(state)
+        state.apply(event)
     return state
 
 
-def _apply_liveness_event(state: Leases, event: Event) -> Leases:
-    """Requeue the shards of failed workers, and make those of unresponsive ones reassignable."""
-    match event:
-        case WorkerFailed():  # The process may still be running, so it is not marked as dead.
-            state = _requeue_worker_shards(state, event.worker, event.incarnation)
-            state = _resolve_interrupted_shard(state, event.worker, event.error)
-        case WorkerDying():
-            state = _release_dead_worker(state, event.worker, event.incarnation)
-        case WorkerExited():
-            state = _release_dead_worker(state, event.worker, event.incarnation)
-            state = _resolve_interrupted_shard(state, event.worker, _describe_worker_failure(event))
-        case WorkerStarted():
-            # A new incarnation proves that all earlier ones have exited.
-            state = _release_dead_worker(state, event.worker, event.incarnation - 1)
-        case ProcessStateChanged() if event.is_stopped or not event.is_stuck:
-            # The process is stopped (SIGSTOP), which makes its shards reassignable, or runs again,
-            # which reverts that. The guard excludes the third state, uninterruptible sleep: a
-            # worker keeps its shards during a slow disk read.
-            is_stopped = event.is_stopped
-            state = _set_reassignable_in_all_leases(
-                state, lambda holder: holder.worker == event.worker, is_reassignable=is_stopped
-            )
-        case AgentLeft() | AgentJoined(is_reregistration=False):
-            state = _set_reassignable_in_all_leases(
-                state,
-                lambda holder: state.nodes.get(holder.worker) == event.node,
-                is_reassignable=True,
-            )
-        case WorldChanged(mode="ring") if event.removed:
-            state = _set_reassignable_in_all_leases(
-                state, lambda holder: holder.worker in event.removed, is_reassignable=True
-            )
-    return state
+def _copy(state: _State) -> _State:
+    """Copy a dataclass and the containers in its fields, but not their items."""
+    return type(state)(*map(copy.copy, vars(state).values()))
 
 
-def _with_lease(state: Leases, name: str, lease: LeaseState) -> Leases:
-    return dataclasses.replace(state, leases={**state.leases, name: lease})
+def _describe_mismatch(opened: LeaseLoopChanged, other: LeaseLoopChanged) -> str:
+    for name in ("items", "size", "epochs", "shards"):
+        ours, theirs = getattr(opened, name), getattr(other, name)
+        if ours != theirs:
+            unit = "items per shard" if name == "size" else name
+            return f"the lease has {ours} {unit}, but this worker has {theirs}"
+    if opened.source and other.source and opened.source != other.source:
+        return "this worker has different items or a different item order"
+    return ""
 
 
-def _reset_for_new_run(state: Leases, event: JobSubmitted) -> Leases:
-    """Reset the leases for a new run.
-
-    A resumed run keeps the completed shards and retries the failed ones.
-    """
-    has_work_to_resume = state.outcome != "completed" or event.resume
-    if event.fresh or not has_work_to_resume:
-        return Leases(event.run, latest_token=state.latest_token)
-
-    kept = {}
-    for name, lease in state.leases.items():
-        # The end of the earlier run does not count as a failure of the interrupted shards.
-        released, _ = release_holders(lease, lambda _holder: True)
-        # Repeated failures without `has_succeeded` fail the run as a broken script. If an earlier
-        # run completed 95 shards and failed on 5 corrupt ones, even a correct script can only fail
-        # now. The new run therefore inherits the success if there are failures to retry.
-        has_succeeded = bool(lease.completed_shards and lease.failures)
-        kept[name] = dataclasses.replace(
-            requeue_failed(released), failures={}, has_succeeded=has_succeeded
-        )
-    return Leases(event.run, leases=kept, latest_token=state.latest_token)
-
-
-def _on_opened(state: Leases, event: LeaseLoopChanged) -> Leases:
-    """Register a worker with a lease, which the first worker creates.
-
-    If the worker's items differ from those of an earlier run, the lease starts from scratch. If
-    they differ from those of the current run, the worker is refused.
-    """
-    lease = state.leases.get(event.lease)
-    holder = Holder(event.worker, event.incarnation)
-    state = dataclasses.replace(state, nodes={**state.nodes, event.worker: event.node})
-    state = _without_interrupted_shard(state, event.worker)  # The worker runs a loop again.
-    if lease is None:
-        return _with_lease(state, event.lease, new_lease(event))
-
-    mismatch = describe_mismatch(lease.opened, event)
-    if lease.opened.run != event.run:
-        lease = new_lease(event) if mismatch else dataclasses.replace(lease, opened=event)
-    elif mismatch:
-        lease = dataclasses.replace(
-            lease, refusal_reasons={**lease.refusal_reasons, holder: mismatch}
-        )
-    return _with_lease(state, event.lease, lease)
-
-
-def _on_granted(state: Leases, event: LeaseGranted) -> Leases:
-    """Apply the grants to live workers of the current run, and advance the fencing token."""
-    leases = dict(state.leases)
-    grants = event.grants if event.run == state.run else ()
-    for grant in grants:
-        if grant.lease in leases and not state.is_dead(grant.worker, grant.incarnation):
-            leases[grant.lease] = apply_grant(leases[grant.lease], grant, event.token)
-    return dataclasses.replace(
-        state, leases=leases, latest_token=max(state.latest_token, event.token)
-    )
-
-
-def _on_reported(state: Leases, event: ShardsReported) -> Leases:
-    """Apply a worker's report, and release its shards if it has left the loop.
-
-    Its current shard is remembered, because a later event may show that the worker has failed on
-    it.
-    """
-    if state.is_dead(event.worker, event.incarnation):
-        return state  # The worker is dead, and its shards have been released.
-    holder = Holder(event.worker, event.incarnation)
-    state = _without_interrupted_shard(state, event.worker)  # The worker runs a loop again.
-    lease = apply_report(state.leases[event.lease], event)
-    state = _with_lease(state, event.lease, lease)
-    if event.left:
-        state = _requeue_shards(state, event.lease, event.worker, lambda other: other == holder)
-    return state
-
-
-def _requeue_shards(
-    state: Leases, name: str, worker: str, matches: Callable[[Holder], bool]
-) -> Leases:
-    """Release a worker's shards in one lease, and remember the one that it was processing.
-
-    `matches` selects the incarnations of `worker`.
-    """
-    lease, shard_by_holder = release_holders(state.leases[name], matches)
-    state = _with_lease(state, name, lease)
-    if not shard_by_holder:
-        return state
-    shard = InterruptedShard(name, next(iter(shard_by_holder.values())))
-    return dataclasses.replace(
-        state, interrupted_shards={**state.interrupted_shards, worker: shard}
-    )
-
-
-def _without_interrupted_shard(state: Leases, worker: str) -> Leases:
-    shards = {other: shard for other, shard in state.interrupted_shards.items() if other != worker}
-    return dataclasses.replace(state, interrupted_shards=shards)
-
-
-def _release_dead_worker(state: Leases, worker: str, incarnation: int) -> Leases:
-    """Requeue a dead worker's shards, and ignore any further reports from that process."""
-    if worker not in state.nodes or state.is_dead(worker, incarnation):
-        return state
-    return dataclasses.replace(
-        _requeue_worker_shards(state, worker, incarnation),
-        dead_incarnations={**state.dead_incarnations, worker: incarnation},
-    )
-
-
-def _requeue_worker_shards(state: Leases, worker: str, incarnation: int) -> Leases:
-    """Release the shards of a worker's processes up to `incarnation` in all leases."""
-
-    def matches(holder: Holder) -> bool:
-        return holder.worker == worker and holder.incarnation <= incarnation
-
-    for name in state.leases:
-        state = _requeue_shards(state, name, worker, matches)
-    return state
-
-
-def _resolve_interrupted_shard(state: Leases, worker: str, reason: str | None) -> Leases:
-    """Forget the shard that a worker was processing. With a `reason`, count it as a failure."""
-    if worker not in state.interrupted_shards:
-        return state
-    name, shard = state.interrupted_shards[worker]
-    state = _without_interrupted_shard(state, worker)
-    if not reason:
-        return state
-    return _with_lease(state, name, count_failure(state.leases[name], shard, reason))
-
-
-def _describe_worker_failure(event: WorkerExited) -> str | None:
-    """Describe why a worker process failed; None if it succeeded or the cause was external."""
+def _describe_failure(event: WorkerExited) -> str:
+    """Return why a worker has failed, or "" if it has succeeded or the cause was external."""
     if event.expected or event.code in EXTERNAL_EXIT_CODES:
-        return None
+        return ""
     if event.out_of_memory:
         return "out of memory"
-    if event.code in _CRASH_EXIT_CODES:
+    if -event.code in _CRASH_SIGNALS:
         return event.signal or f"signal {-event.code}"
-    return f"exit code {event.code}" if event.code > 0 else None
+    return f"exit code {event.code}" if event.code > 0 else ""
 
 
-def _set_reassignable_in_all_leases(
-    state: Leases, matches: Callable[[Holder], bool], *, is_reassignable: bool
-) -> Leases:
-    leases = {
-        name: set_reassignable(lease, matches, is_reassignable=is_reassignable)
-        for name, lease in state.leases.items()
-    }
-    return dataclasses.replace(state, leases=leases)
+def results_of(log: Iterable[Logged], name: str) -> tuple[dict[int, bytes], int]:
+    """Return a lease's results by shard number, and its number of completed or failed shards.
+
+    A worker first publishes a result and then reports the shard as completed. The result is ignored
+    if the shard has been reassigned by then.
+    """
+    state = Leases()
+    lease = None
+    completed: Spans = ()
+    # A dead worker's entry is never used, because even a later run does not repeat an incarnation.
+    unreported: dict[Holder, list[ShardResult]] = {}
+    results: dict[int, bytes] = {}
+    for logged in log:
+        event = logged.event
+        state.apply(event)
+        lease = state.leases.get(name)
+        before = completed
+        completed = lease.completed_shards if lease else ()
+        if not completed:  # The lease may have been reset.
+            results.clear()
+        if isinstance(event, ResultsPublished) and event.lease == name:
+            unreported.setdefault((event.worker, event.incarnation), []).extend(event.results)
+        elif isinstance(event, ShardsReported) and event.lease == name:
+            received = unreported.pop((event.worker, event.incarnation), [])
+            accepted = subtract(completed, before)
+            if accepted and len(received) != event.results:
+                raise StateError(
+                    f"cannot collect the results of reknit.lease({name!r}): {event.worker} "
+                    f"published {event.results} results, but some are missing from the event log"
+                )
+            results |= {one.number: one.value for one in received if contains(accepted, one.number)}
+    return results, size(completed + lease.failed_shards) if lease else 0

@@ -24,9 +24,8 @@ from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.events import Member
 from reknit.network.links.listener import Listener
-from reknit.worker.leases.file_cache.disk_cache import ANY_RUN, DiskCache, cache_key
-from reknit.worker.leases.file_cache.open_file import Files, _version_key
-from reknit.worker.leases.file_cache.peer_files import FileServer, rank_nodes
+from reknit.worker.leases.disk_cache import ANY_RUN, DiskCache, cache_key
+from reknit.worker.leases.file_cache import Files, FileServer, _version_key, rank_nodes
 from support.servers.file_source import Source
 
 FILES = 15
@@ -48,15 +47,12 @@ class Node:
             secret="s",
             data_dir=str(self.directory),
         )
-        self.server = FileServer(self.context)
-        self.listener = Listener("j", f"{name}-0", "s", "127.0.0.1", self._arrived)
+        self.listener = Listener(self.context)
+        self.server = FileServer(self.context, self.listener)
         self.member = Member(
             worker=f"{name}-0", incarnation=1, node=name, pid=1, address=self.listener.address
         )
         self.files = Files(self.context)
-
-    def _arrived(self) -> None:
-        self.server.arrived(self.listener)
 
     def read(self, address: str) -> bytes:
         with self.files.open(*fsspec.core.url_to_fs(address)) as file:

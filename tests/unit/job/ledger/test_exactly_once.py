@@ -22,8 +22,7 @@ from reknit.events import (
     StepsCommitted,
 )
 from reknit.events.common import Order
-from reknit.job.ledger.exactly_once import verify
-from reknit.job.ledger.report import Proof
+from reknit.job.ledger.exactly_once import Proof, verify
 from reknit.job.sampling.micro_batch_assignment import split
 from reknit.job.sampling.sample_order import ENDLESS, IndexedSchedule
 from support.services.history import chain_of, member, registered, world
@@ -71,10 +70,8 @@ def test_unfinished_run_is_verified_up_to_last_commit() -> None:
     assert proof.missing == "steps 7..9 are not committed yet"
 
 
-def test_empty_log_and_unknown_run_are_reported() -> None:
+def test_empty_log_is_reported() -> None:
     assert verify([]).text() == "the event log has no runs"
-    with pytest.raises(UsageError, match="no run 'other'"):
-        verify(baseline_events(), run="other")
 
 
 def test_missing_steps_are_reported() -> None:
@@ -247,7 +244,6 @@ def test_resumed_run_continues_history_of_earlier_run(more_epochs: int) -> None:
     assert read_with(1, events) == (proof, 2), (
         "the rolling hash before the checkpoint was evicted, so the event log must be read twice"
     )
-    assert verify(events, run="r1").steps == 8
     # The first steps cannot be verified without the records of the earlier run.
     assert verify([e for e in events if getattr(e, "run", "r2") == "r2"]).unverified == "steps 0..4"
 
@@ -321,8 +317,8 @@ def test_problem_list_is_truncated() -> None:
     events = [e for e in baseline_events() if not isinstance(e, StepsCommitted)]
     bad = [msgspec.structs.replace(baseline_events()[4], ranges=()) for _ in range(100)]
     proof = verify([*events[:-1], *bad])
-    assert len(proof.problems) == 21
-    assert proof.problems[-1] == "and 80 more"
+    assert proof.text().count("PROBLEM") == 21
+    assert proof.text().endswith("and 80 more")
     assert "VERIFICATION FAILED, 100 problems" in proof.text()
 
 
@@ -348,7 +344,7 @@ def test_verification_scales_to_100000_steps() -> None:
     assert proof.ok
     assert proof.steps == 100_000
     assert "epochs 1..100: 100 verified, 4000 samples each" in proof.text()
-    assert {e.method for e in verify(events, max_counted=0).epochs} == {"order"}
+    assert {e.method for e in proof.epochs} == {"order"}
 
 
 @pytest.mark.parametrize(
@@ -403,6 +399,11 @@ def test_run_resumed_with_different_batch_size_is_verified(
     assert proof.ok, proof.text()
     assert [(e.samples, e.is_exactly_once) for e in proof.epochs] == [(50, True), (50, True)]
     assert read_with(1, events)[0] == proof
+
+    # After a change of the batch size, only the last inherited hash belongs to a step boundary.
+    for step, has_hash in ((resume_step, True), (1, resume_step == 3)):
+        wrong = msgspec.structs.replace(restored, step=step, generation=3, chain=1)
+        assert ("rolling hash" in verify([*events[:-1], wrong]).text()) == has_hash
 
 
 def verify_run(

@@ -14,7 +14,7 @@ from reknit.events import (
     StepsCommitted,
 )
 from reknit.job.ledger.exactly_once import prove
-from reknit.job.ledger.run_histories import read
+from reknit.job.ledger.history import read_history
 from reknit.job.sampling.micro_batch_assignment import split
 from support.services.history import registered
 
@@ -58,7 +58,7 @@ def test_memory_is_bounded_for_ten_million_steps() -> None:
 
     Path("/proc/self/clear_refs").write_text("5")  # Reset the peak resident set size.
     before = memory("VmRSS")
-    line = asyncio.run(read(log)).history()
+    line = asyncio.run(read_history(log))
     proof = prove(line)
     peak = memory("VmHWM") - before
     assert proof.ok, proof.text()

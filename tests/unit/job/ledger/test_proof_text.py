@@ -2,12 +2,7 @@
 
 from __future__ import annotations
 
-from reknit.job.ledger.report import EpochProof, Proof
-
-
-def test_complete_epoch_that_failed_verification_is_not_described_as_verified() -> None:
-    epoch = EpochProof(epoch=0, steps=2, total_steps=2, samples=8, is_exactly_once=False)
-    assert "8 samples, the order repeats a sample" in Proof(run="r", epochs=(epoch,)).text()
+from reknit.job.ledger.exactly_once import EpochProof, Proof
 
 
 def test_counts_of_one_are_singular() -> None:

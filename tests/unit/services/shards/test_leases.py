@@ -32,8 +32,7 @@ from reknit.events import (
     WorkerStarted,
 )
 from reknit.job.leases import ranges
-from reknit.job.leases.lease import LeaseState
-from reknit.job.leases.results import results_of
+from reknit.job.leases.state import LeaseState, results_of
 from reknit.services.shards.decide import ShardsState
 from support.services.reducer_harness import ReducerHarness
 

@@ -19,6 +19,7 @@ import fcntl
 import hashlib
 import io
 import itertools
+import math
 import os
 import re
 import shutil
@@ -59,10 +60,6 @@ class CachedFile(NamedTuple):
 
     file: BinaryIO
     digest: str
-
-
-class CorruptedFileError(ValueError):
-    """Raised if the content of a received file does not match its expected hash."""
 
 
 class CacheFullError(OSError):
@@ -134,12 +131,10 @@ class DiskCache:
 
         for key in keys:
             path = self._link_path(key)
-            staging = self._directory / "new" / f"{key}-{os.getpid()}-{time.time_ns()}"
             with contextlib.suppress(OSError):
                 path.parent.mkdir(parents=True, exist_ok=True)
-                staging.parent.mkdir(exist_ok=True)
-                staging.symlink_to(f"../../../data/{digest[:2]}/{digest}")
-                staging.replace(path)
+                _remove(path)  # A concurrent reader at worst fetches the file again.
+                path.symlink_to(f"../../../data/{digest[:2]}/{digest}")
                 self._delete_old_links(key[:_RUN_DIGITS])
         return True
 
@@ -149,7 +144,7 @@ class DiskCache:
         """Call ``write`` to fill a new file, cache it under ``keys``, and open it for reading.
 
         Raises:
-            CorruptedFileError: If ``digest`` is given and the content does not match it.
+            ValueError: If ``digest`` is given and the content does not match it.
             CacheFullError: If the cache directory is not writable or its disk is full.
         """
         try:
@@ -164,7 +159,7 @@ class DiskCache:
             file, actual = write_and_hash(descriptor, write)
             if digest and actual != digest:
                 file.close()
-                raise CorruptedFileError(f"the file has digest {actual}, expected {digest}")
+                raise ValueError(f"the file has digest {actual}, expected {digest}")
             # If the directory is being deleted, the open file is still readable.
             with contextlib.suppress(OSError):
                 destination = self._content_path(actual)
@@ -189,22 +184,15 @@ class DiskCache:
         body runs without the lock. Both cases can only cause a duplicate download, because
         :meth:`add` is atomic.
         """
-        try:
-            self._directory.mkdir(parents=True, exist_ok=True)
-            file = (self._directory / "lock").open("ab")
-        except OSError:
-            yield
-            return
-
-        with file:
-            # Each key locks one byte of the lock file. An offset of 15 digits fits into `off_t`.
-            _lock(file, start=int(key[:15], 16), length=1)
+        with contextlib.ExitStack() as stack:
+            with contextlib.suppress(OSError):
+                self._directory.mkdir(parents=True, exist_ok=True)
+                file = stack.enter_context((self._directory / "lock").open("ab"))
+                _lock(file, int(key[:15], 16))  # An offset of 15 digits fits into `off_t`.
             yield
 
     def _link_path(self, key: str) -> Path:
-        _validate_key(key)
-        run = key[:_RUN_DIGITS]
-        address = key[_RUN_DIGITS:]
+        run, address = _validate_key(key)[:_RUN_DIGITS], key[_RUN_DIGITS:]
         return self._directory / "names" / run / address[:2] / key
 
     def _content_path(self, digest: str) -> Path:
@@ -216,11 +204,7 @@ class DiskCache:
         Deleting a whole run would stall the caller, so the work is spread over many calls.
         """
         protected = {current_run_hash, digest_of_text(ANY_RUN)[:_RUN_DIGITS]}
-        earlier_runs = [
-            Path(entry)
-            for entry in os.scandir(self._directory / "names")
-            if entry.name not in protected
-        ]
+        earlier_runs = [run for run in self._directory.glob("names/*") if run.name not in protected]
         if len(earlier_runs) <= _MAX_EARLIER_RUNS:
             return
 
@@ -240,11 +224,11 @@ class DiskCache:
     def _add_size_and_evict(self, size: int) -> None:
         """Add ``size`` bytes to the recorded cache size, and evict files if it is too large."""
         with (self._directory / "size").open("a+b") as file:
-            _lock(file)
+            _lock(file, 0)
             file.seek(0)
             recorded = file.read()
             # If the record is missing or damaged, a sweep without a target measures the cache.
-            total = int(recorded) + size if recorded.isdigit() else self._sweep(target_bytes=None)
+            total = int(recorded) + size if recorded.isdigit() else self._sweep(math.inf)
 
             max_bytes = self._max_bytes
             if not max_bytes:
@@ -255,12 +239,10 @@ class DiskCache:
             file.truncate(0)
             file.write(b"%d" % total)
 
-    def _sweep(self, target_bytes: int | None) -> int:
+    def _sweep(self, target_bytes: float) -> int:
         """Evict files until at most ``target_bytes`` remain, and return the cache size.
 
         This also deletes dangling links and abandoned files.
-
-        A ``target_bytes`` of ``None`` evicts nothing.
         """
         files = []
         for path in self._directory.glob("data/*/*"):
@@ -270,7 +252,7 @@ class DiskCache:
 
         total = sum(size for _, size, _ in files)
         for _, size, path in sorted(files):
-            if target_bytes is None or total <= target_bytes:
+            if total <= target_bytes:
                 break
             _remove(path)
             total -= size
@@ -294,15 +276,15 @@ def write_and_hash(descriptor: int, write: Callable[[BinaryIO], object]) -> Cach
         return CachedFile(Path(f"/proc/self/fd/{file.fileno()}").open("rb"), digest)
 
 
-def _lock(file: BinaryIO, start: int = 0, length: int = 0) -> None:
-    """Lock a byte range of a file.
+def _lock(file: BinaryIO, offset: int) -> None:
+    """Lock one byte of a file.
 
     Continue without the lock after a timeout, because its holder may be suspended.
     """
     deadline = time.monotonic() + _LOCK_TIMEOUT
     while time.monotonic() < deadline:
         try:
-            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, length, start)
+            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, offset)
         except BlockingIOError:
             time.sleep(0.01)
         except OSError:  # The file system has no locks, so a file may be fetched twice.
