@@ -250,17 +250,27 @@ def decide(
         elif will_pause and saving.awaited > saving.saved:
             is_due |= saving.awaited > saving.taken
         elif not proposal.is_stopping:
-            commit.released = proposal.leaving
-            busy = [owner.worker for owner in commit.next_owners]
-            successors = [worker for worker in busy if worker not in proposal.leaving]
-            if successors != busy:
-                successors = successors or [member.worker for member in staying]
-                commit.next_owners = nonempty(split(slots, successors))
+            _hand_over(commit, [member.worker for member in members], slots)
 
     # A run that stops saves its final state in any case.
     is_postponed = commit.accumulates or commit.stops or proposal.is_stopping
     commit.checkpoint = is_due and not is_postponed and saving.activity is SaveActivity.IDLE
     return commit
+
+
+def _hand_over(commit: Commit, ring: Sequence[str], slots: int) -> None:
+    """Give the slots of the leaving members to the others, and release them."""
+    leaving = commit.proposal.leaving
+    busy = [owner.worker for owner in commit.next_owners]
+    successors = [worker for worker in busy if worker not in leaving]
+    successors = successors or [worker for worker in ring if worker not in leaving]
+    if slots > 1 and all(owner.worker in leaving for owner in commit.owners):
+        # One owner stays for a further step, or nobody could audit its successors.
+        successors = sorted([commit.owners[0].worker, *successors[: slots - 1]], key=ring.index)
+    else:
+        commit.released = leaving
+    if successors != busy:
+        commit.next_owners = nonempty(split(slots, successors))
 
 
 def _is_applicable(plan: Owners, slots: int, members: Sequence[Member]) -> bool:

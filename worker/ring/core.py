@@ -685,7 +685,7 @@ class RingCore:
                 position.chain,
                 links.world.generation,
                 writers,
-                membership.check,
+                links.check,  # No generation aborts the links if a planned one is already known.
             )
         if links.rank == 0:
             self.ledger.wait_until_stored(membership)
