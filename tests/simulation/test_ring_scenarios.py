@@ -1,0 +1,254 @@
+"""How a ring responds to specific events. `Run.play` also checks that all results are exact."""
+
+from __future__ import annotations
+
+import pytest
+
+from reknit.events import CheckpointRestored, RingBroken, WorkerDiverged, WorkerFinished
+from reknit.worker.ring.agreement import Proposal
+from support.ring.simulation.run import Action, Run, join, stop
+from support.ring.simulation.worker import Worker
+
+FINISHED = "finished"
+
+
+@pytest.fixture(params=[0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 10))])
+def seed(request: pytest.FixtureRequest) -> int:
+    return int(request.param)
+
+
+def transfers(run: Run) -> list[int]:
+    return [worker.transfers for worker in run.workers]
+
+
+def owners(run: Run, step: int) -> str:
+    """Return one letter for each slot."""
+    return "".join(each.worker * (each.end - each.first) for each in run.commits[step].owners)
+
+
+def diverged(run: Run) -> list[tuple[str, str, int]]:
+    return [(each.worker, each.quantity, each.step) for each in run.events(WorkerDiverged)]
+
+
+def wait_for_generation(worker: Worker) -> None:
+    worker.wait(lambda: worker.membership.is_outdated)
+
+
+def make_faulty(worker: Worker) -> None:
+    worker.is_faulty = True
+
+
+def join_faulty(worker: Worker) -> None:
+    make_faulty(worker.run.start())
+
+
+# ----------------------------------------------------------------------------------- Without faults
+
+
+@pytest.mark.parametrize("size", [1, 2, 4, 7])
+def test_any_number_of_workers_share_the_work_without_a_transfer(size: int) -> None:
+    run = Run(0, size, steps=3, evaluations={("before", 0), ("after", 2), ("end", 3)}).play()
+    assert run.outcomes == [FINISHED] * size
+    assert not (run.recomputed or any(transfers(run)) or run.events(RingBroken))
+
+
+def test_bytes_per_link_do_not_grow_with_the_ring() -> None:
+    small, large = (Run(0, size, steps=4).play().folded_bytes for size in (4, 16))
+    assert 0 < max(large[int]) <= max(small[int])
+    assert 0 < max(large[Proposal]) <= max(small[Proposal])
+
+
+def test_different_initial_weights_are_replaced(seed: int) -> None:
+    run = Run(seed, steps=2)
+    for worker in run.workers[1:]:
+        worker.reinitialize()
+    assert transfers(run.play()) == [0, 1, 1]
+
+
+# ---------------------------------------------------------------------------------- Planned changes
+
+
+def test_join_and_departure_interrupt_no_work(seed: int) -> None:
+    run = Run(seed, steps=10).after(1, "a", join).after(5, "b", Worker.drain).play()
+    assert run.outcomes == [FINISHED, "left", FINISHED, FINISHED]
+    assert transfers(run) == [0, 0, 0, 1]
+    assert owners(run, 9) == "aaccdd"
+    assert not (run.recomputed or run.events(RingBroken))
+
+
+@pytest.mark.parametrize("steps", [2, 3, 4])
+@pytest.mark.parametrize("change", [join, Worker.drain])
+def test_planned_change_near_the_end(seed: int, change: Action, steps: int) -> None:
+    run = Run(seed, steps=4).after(steps, "c", change).play()
+    assert (run.outcomes[:2], run.recomputed) == ([FINISHED] * 2, [])
+
+
+def test_joiner_does_not_repeat_a_change_before_the_micro_batch_loop(seed: int) -> None:
+    run = Run(seed, counts_steps=True).after(1, "a", join).play()
+    assert transfers(run) == [0, 0, 0, 2]
+
+
+def drain_when_successor_is_admitted(worker: Worker) -> None:
+    wait_for_generation(worker)
+    worker.drain()
+
+
+def test_last_worker_hands_its_state_to_a_joiner(seed: int) -> None:
+    run = Run(seed, size=1).after(1, "a", join).after(1, "a", drain_when_successor_is_admitted)
+    run.play()
+    assert run.workers[1].outcome == FINISHED
+    assert (run.restored, run.recomputed) == ([0], [])
+
+
+def test_workers_that_all_leave_save_the_step_for_their_successor(seed: int) -> None:
+    run = Run(seed).after(4, "abc", Worker.drain).play()
+    assert run.outcomes == ["interrupted"] * 3 + [FINISHED]
+    assert (run.restored, run.recomputed) == ([0, 5], [])
+
+
+def test_departure_that_pauses_the_run_waits_for_a_checkpoint(seed: int) -> None:
+    run = Run(seed, min_nodes=3).after(1, "b", Worker.drain).play()
+    released = min(step for step, commit in run.commits.items() if commit.released)
+    assert min(run.checkpoints) == 2 < released
+
+
+def test_stop_does_not_continue_on_a_spare(seed: int) -> None:
+    run = Run(seed, max_active=2).after(4, "a", stop).play()
+    assert run.outcomes == ["interrupted"] * 3
+    assert {event.step for event in run.events(WorkerFinished)} == {max(run.commits) + 1}
+
+
+def test_break_ends_the_run_also_for_a_joiner_that_would_continue(seed: int) -> None:
+    run = Run(seed, breaks_at=5)
+    run.after(1, "a", lambda _: setattr(run.start(), "breaks_at", None)).play()
+    assert [event.step for event in run.events(WorkerFinished)] == [5] * 4
+
+
+def test_break_of_a_joiner_does_not_end_the_run(seed: int) -> None:
+    run = Run(seed)
+    run.after(1, "a", lambda _: setattr(run.start(), "breaks_at", 5)).play()
+    assert run.outcomes == [FINISHED] * 3 + ["left"]
+    assert max(run.checkpoints) == 8
+
+
+# ------------------------------------------------------------------------------------------ Failures
+
+
+@pytest.mark.parametrize("victims", ["a", "c", "ab", "bd", "abc"])
+def test_survivors_keep_their_state_and_their_work(seed: int, victims: str) -> None:
+    run = Run(seed, size=4, steps=4).after(2, victims, Worker.kill).play()
+    assert run.outcomes == ["killed" if name in victims else FINISHED for name in "abcd"]
+    assert all(set(names[:-1]) <= set(victims) for names in run.recomputed)
+    assert not any(transfers(run))
+
+
+def test_spare_takes_over_when_all_owners_die(seed: int) -> None:
+    run = Run(seed, max_active=2).after(2, "ab", Worker.kill).play()
+    assert (owners(run, 0), owners(run, 2)) == ("aaabbb", "cccccc")
+    assert not any(transfers(run))
+
+
+@pytest.mark.parametrize("fault", [Worker.reset_link, Worker.corrupt_link])
+def test_broken_link_is_reported_and_costs_no_work(seed: int, fault: Action) -> None:
+    run = Run(seed).after(2, "a", fault).play()
+    assert {run.events(RingBroken)[0].worker, run.events(RingBroken)[0].peer} == {"a", "b"}
+    assert (run.outcomes, run.recomputed) == ([FINISHED] * 3, [])
+
+
+def test_evicted_worker_rejoins(seed: int) -> None:
+    run = Run(seed, min_nodes=3).after(2, "b", Worker.freeze).play()
+    assert (run.outcomes, transfers(run)) == ([FINISHED] * 3, [0, 1, 0])
+
+
+def test_evicted_worker_resumes_from_its_memory_if_no_peer_remains(seed: int) -> None:
+    run = Run(seed, size=1).after(5, "a", Worker.freeze)
+    run.after(5, "a", wait_for_generation).play()
+    assert [(event.step, event.memory) for event in run.events(CheckpointRestored)] == [(5, True)]
+    assert (run.restored, run.recomputed) == ([0], [])
+
+
+def test_run_resumes_from_its_checkpoint_when_all_workers_die(seed: int) -> None:
+    assert Run(seed).after(5, "abc", Worker.kill).play().restored == [0, 3]
+
+
+@pytest.mark.parametrize("fault", [Worker.reset_link, Worker.kill])
+def test_fault_near_the_final_save_while_a_planned_generation_is_pending(fault: Action) -> None:
+    def create() -> Run:
+        return Run(0, steps=1).after(1, "a", join)
+
+    last = create().play().moments
+    for moment in range(last - 35, last):
+        run = create()
+        run.faults[moment] = fault
+        run.play()
+
+
+# ---------------------------------------------------------------------------- Silent data corruption
+
+
+@pytest.mark.parametrize(("max_active", "steps"), [(3, 3), (3, 5), (1, 3)])
+@pytest.mark.parametrize("name", "ac")
+def test_majority_repairs_a_flipped_bit(seed: int, name: str, max_active: int, steps: int) -> None:
+    run = Run(seed, steps=5, max_active=max_active).after(steps, name, Worker.flip_bit).play()
+    assert diverged(run) == [(name, "weights", steps)]
+    assert transfers(run) == [name == each for each in "abc"]
+
+
+def test_several_flips_are_repaired(seed: int) -> None:
+    run = Run(seed, size=5).after(2, "ab", Worker.flip_bit).after(4, "b", Worker.flip_bit).play()
+    assert (run.outcomes, transfers(run)) == ([FINISHED] * 5, [1, 2, 0, 0, 0])
+
+
+def test_flip_in_the_optimizer_does_not_reach_a_checkpoint(seed: int) -> None:
+    run = Run(seed).after(3, "a", lambda worker: worker.flip_bit(row=1)).play()
+    assert diverged(run) == [("a", "state", 3)]
+
+
+def test_two_workers_that_differ_resume_from_the_checkpoint(seed: int) -> None:
+    run = Run(seed, size=2).after(5, "b", Worker.flip_bit).play()
+    assert (run.outcomes, run.restored) == (["Diverged", "Diverged", FINISHED], [0, 3])
+
+
+def test_copies_of_a_corrupted_state_do_not_outvote_the_others(seed: int) -> None:
+    run = Run(seed, size=4, min_nodes=4).after(2, "c", Worker.flip_bit)
+    run.after(2, "d", lambda worker: (worker.kill(), run.start(), run.start())).play()
+    assert run.outcomes.count(FINISHED) == 5
+    assert run.restored == [0]
+
+
+def test_script_that_diverges_twice_is_evicted(seed: int) -> None:
+    def change_all_weights(worker: Worker) -> None:
+        worker.state[0] *= 1.1
+
+    run = Run(seed).after(2, "b", change_all_weights).after(4, "b", change_all_weights).play()
+    assert run.outcomes == [FINISHED, "RefusedByJob", FINISHED]
+    assert [event.attribution for event in run.events(WorkerDiverged)] == ["script"] * 2
+
+
+def test_flip_is_not_noticed_without_verification() -> None:
+    with pytest.raises(AssertionError, match="wrong sum"):
+        Run(0, verify_weights=False).after(2, "b", Worker.flip_bit).play()
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_faulty_joiner_is_evicted_before_its_gradient_counts(seed: int, size: int) -> None:
+    run = Run(seed, size).after(1, "a", join_faulty)
+    run.after(1, "a", wait_for_generation).play()
+    assert run.outcomes == [FINISHED] * size + ["RefusedByJob"]
+
+
+def test_faulty_successor_of_the_last_worker_is_evicted(seed: int) -> None:
+    run = Run(seed, size=1).after(1, "a", join_faulty)
+    run.after(1, "a", drain_when_successor_is_admitted).play()
+    assert run.workers[1].outcome == "RefusedByJob"
+
+
+def test_audit_evicts_a_member_that_has_become_faulty(seed: int) -> None:
+    run = Run(seed).after(4, "a", make_faulty).play()
+    assert diverged(run) == [("a", "gradient", 4)]
+    assert run.outcomes == ["RefusedByJob", FINISHED, FINISHED]
+
+
+def test_audit_of_two_workers_blames_neither(seed: int) -> None:
+    run = Run(seed, size=2).after(2, "a", make_faulty).play()
+    assert (run.outcomes, diverged(run)) == (["Diverged", "Diverged", FINISHED], [])

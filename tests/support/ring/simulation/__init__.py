@@ -1,0 +1,1 @@
+"""Runs the real ring protocol in an order that a seed determines. Start with `run`."""

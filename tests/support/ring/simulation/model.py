@@ -1,0 +1,208 @@
+"""Stand-ins for the model, its data and its checkpoints, and the reference to compare with."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import numpy.typing as npt
+from xxhash import xxh3_64_intdigest as digest
+
+from reknit._utils.errors import StateError
+from reknit.events import WorldChanged
+from reknit.network.reduction.block_sum import Blocks
+from reknit.worker.ring.agreement import Commit, SaveActivity, SaveStatus
+from reknit.worker.ring.gradients.layout import Section, Shape, SlotSum, Sum
+
+if TYPE_CHECKING:
+    from .worker import Worker
+
+Array = npt.NDArray[np.float32]
+
+SLOTS = 6
+EVALUATION_BATCHES = 5
+CHECKPOINT_INTERVAL = 3
+_SIZE = 16
+# The magnitudes differ, so that any other order of additions is rounded differently.
+_DATA = np.random.default_rng(0).lognormal(0, 2, (64, SLOTS, _SIZE)).astype(np.float32)
+
+
+def gradient(state: Array, step: int, slot: int) -> Array:
+    result: Array = np.cos(state[0]) * _DATA[step, slot]
+    return result
+
+
+def update(state: Array, total: Array) -> Array:
+    """Apply SGD to a state, whose rows are the weights and their momentum."""
+    momentum = state[1] / 2 + total
+    return np.array([state[0] - momentum, momentum])
+
+
+def score(state: Array, batch: int) -> float:
+    return float(state[0, batch]) / 7**batch
+
+
+def mean_score(state: Array, count: int) -> float:
+    return functools.reduce(float.__add__, (score(state, batch) for batch in range(count))) / count
+
+
+@functools.cache
+def reference(steps: int) -> Array:
+    """Return the state of a plain loop."""
+    state = np.ones((2, _SIZE), np.float32)
+    for step in range(steps):
+        gradients = [gradient(state, step, slot) for slot in range(SLOTS)]
+        state = update(state, functools.reduce(np.add, gradients))
+    return state
+
+
+def batches(steps: int) -> SimpleNamespace:
+    return SimpleNamespace(
+        schedule=SimpleNamespace(steps=steps, slots=SLOTS, used_slots=lambda step: SLOTS),
+        auditable=lambda step: True,
+        samples=lambda step, slot: (step * SLOTS + slot,),
+        epoch_order=lambda step: None,
+        advance_after_commit=lambda step, lanes: None,
+        is_exhausted=lambda: False,
+        export=lambda: None,
+        restore=lambda position, step: None,
+    )
+
+
+class Gradients:
+    shape = Shape([Section("f4", 0, 4 * _SIZE, gradients=True)])
+
+    def __init__(self) -> None:
+        self.computed: dict[int, Array] = {}
+        self._total = SlotSum(range(SLOTS), np.zeros(self.shape.nbytes, np.uint8))
+
+    def begin_step(self, step: int, used_slots: int) -> None:
+        self._step = step
+        self._total.buffer.fill(0)  # The real buffer is also reused.
+        self.computed = {}
+
+    def add(self, slot: int, values: Array) -> None:
+        self._total.buffer.fill(0)
+        self.computed[slot] = values
+
+    def keep(self, slots: range) -> None:
+        self.computed = {slot: values for slot, values in self.computed.items() if slot in slots}
+
+    def finish(self) -> list[int]:
+        return []
+
+    def restore_buffers(self) -> None:
+        pass
+
+    def prepare_sum(self, chain: int, ranges: Sequence[range]) -> Sum:
+        self._total.buffer.fill(0)
+        terms = [
+            SlotSum(range(slot, slot + 1), self.computed[slot].view(np.uint8))
+            for slot in sorted(self.computed)
+        ]
+        return Sum(self._step, chain, self.shape, Blocks(1, SLOTS), ranges, terms, self._total)
+
+
+class Replica:
+    def __init__(self, worker: Worker) -> None:
+        self._worker = worker
+
+    def start_digest(self) -> None:
+        pass
+
+    def weights_digest(self) -> tuple[int, int]:
+        weights = self._worker.state[0].tobytes()
+        return digest(weights), int.from_bytes(weights[::8])
+
+    def optimizer_digest(self) -> int:
+        return digest(self._worker.state[1].tobytes())
+
+    def state_digest(self) -> int:
+        return digest(self._worker.state.tobytes(), self._worker.counter)
+
+    def send_state(self, send: Callable[[bytes], None]) -> None:
+        for row in self._worker.state:
+            send(row.tobytes())
+        send(self._worker.counter.to_bytes())
+
+    def load_state(self, receive: Callable[[], bytes], *, compare: bool) -> list[str]:
+        self._worker.on_state_replaced()
+        for row in self._worker.state:  # A failure leaves a mixture of two states.
+            row[:] = np.frombuffer(receive(), np.float32)
+        self._worker.counter = int.from_bytes(receive())
+        self._worker.transfers += 1
+        return []
+
+
+class Saving:
+    """Saves to `Run.checkpoints`. The final checkpoint needs the shares of all its writers."""
+
+    def __init__(self, worker: Worker) -> None:
+        self.saved_steps = 0
+        self._worker = worker
+        self._checkpoints = worker.run.checkpoints
+        self._awaited = 0
+        self._previous: Commit | None = None
+
+    def restorable_step(self) -> int:
+        return max(self._checkpoints, default=-1)
+
+    def restore(
+        self, world: WorldChanged, *, has_initial_weights: bool, inside_step: int | None
+    ) -> tuple[int, int]:
+        self._worker.on_state_replaced()
+        self.discard()
+        chain = 0
+        if self._checkpoints and inside_step is None:
+            self.saved_steps = self.restorable_step()
+            self._worker.state[:], chain = self._checkpoints[self.saved_steps]
+            self._worker.counter = self._worker.run.counts_steps * self.saved_steps
+        elif self._checkpoints or not has_initial_weights:
+            raise StateError("this worker must restart to restore the state")
+        self._worker.run.restored.append(self.saved_steps)
+        return self.saved_steps, chain
+
+    def status(self, step: int) -> SaveStatus:
+        return SaveStatus(
+            taken=self.saved_steps,
+            saved=self.saved_steps,
+            awaited=self._awaited,
+            is_due=(step + 1) % CHECKPOINT_INTERVAL == 0,
+            activity=SaveActivity.WRITING if self._previous else SaveActivity.IDLE,
+        )
+
+    def commit(self, commit: Commit) -> None:
+        self.saved_steps = max(self.saved_steps, commit.proposal.saving.saved)
+        if self._previous:  # This step has compared the state.
+            self._save(commit.step, self._previous.chain)
+        is_writer = commit.checkpoint and commit.owners[0].worker == self._worker.name
+        self._previous = commit if is_writer else None
+
+    def discard(self) -> None:
+        self._previous = None
+
+    def request_leave(self, step: int) -> None:
+        self._awaited = step
+
+    def waits_for_ring(self, step: int) -> bool:
+        return self.saved_steps < step
+
+    def save_final(
+        self, step: int, chain: int, generation: int, writers: list[str], check: Callable[[], Any]
+    ) -> None:
+        worker = self._worker
+        shares = worker.run.shares[generation]
+        worker.reach_moment()
+        shares.add(worker.name)
+        if worker.name == writers[0]:
+            worker.poll(lambda: shares.issuperset(writers), check)
+            self._save(step, chain)
+
+    def _save(self, step: int, chain: int) -> None:
+        state = self._worker.state
+        assert np.array_equal(state, reference(step)), "a wrong state was saved"
+        self._checkpoints[step] = state.copy(), chain
+        self.saved_steps = step

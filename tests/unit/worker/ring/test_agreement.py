@@ -1,0 +1,140 @@
+"""The decisions that each member derives from a proposal or from the reports of a handshake."""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+import pytest
+
+from reknit.events import Member, Range
+from reknit.worker.ring import agreement
+from reknit.worker.ring.agreement import (
+    Commit,
+    Digests,
+    Diverged,
+    Owners,
+    Position,
+    Proposal,
+    Report,
+    SaveStatus,
+    SlotNote,
+)
+
+
+def report(worker: str, **fields: Any) -> Report:
+    fields.setdefault("activity", "step")
+    return Report(worker=worker, position=Position(total=9, step=7), **fields)
+
+
+def owners(slots: str) -> Owners:
+    """Parse an assignment that has one letter for each slot."""
+    return tuple(
+        Range(worker=name, first=slots.index(name), end=slots.rindex(name) + 1)
+        for name in dict.fromkeys(slots)
+    )
+
+
+def decide(proposal: Proposal, plan: str = "") -> Commit:
+    members = [Member(worker=name, incarnation=1, node=name, pid=0, address="") for name in "abc"]
+    position = Position(total=9, owners=owners("aabbcc"))
+    return agreement.decide(proposal, position, owners(plan), members, generation=1, min_nodes=1)
+
+
+@pytest.mark.parametrize(
+    ("before", "ring", "after"),
+    [
+        ("aabbcc", "ac", "aaaccc"),
+        ("aabbcc", "bc", "bbbbcc"),
+        ("aabbcc", "adc", "aaddcc"),
+        ("aabbcc", "abcd", "aabbcc"),
+        ("aabbcc", "cba", "ccbbaa"),
+        ("aabbcc", "aSLc", "aaaccc"),
+        ("aabbcc", "S", "SSSSSS"),
+        ("", "aLbS", "aaabbb"),
+        ("", "abcdefg", "abcdef"),
+    ],
+)
+def test_slots_of_lost_owners_are_reassigned(before: str, ring: str, after: str) -> None:
+    reports = [report(name, is_spare=name == "S", is_leaving=name == "L") for name in ring]
+    assert agreement.reassign(owners(before), reports, 6) == owners(after)
+
+
+@pytest.mark.parametrize("size", range(1, 6))
+def test_survivors_keep_their_slots(size: int) -> None:
+    before = "aaabddef"
+    for ring in itertools.combinations("abcdef", size):
+        assigned = agreement.reassign(owners(before), list(map(report, ring)), len(before))
+        for old, new in zip(before, agreement.owner_of_each_slot(assigned), strict=True):
+            assert new == old if old in ring else new in ring
+
+
+@pytest.mark.parametrize("size", range(1, 6))
+def test_only_a_strict_majority_outvotes_the_others(size: int) -> None:
+    for digests in itertools.product([1, 2, 3], repeat=size):
+        reports = [report(str(n), digests=Digests(own)) for n, own in enumerate(digests)]
+        minority = [str(n) for n, own in enumerate(digests) if 2 * digests.count(own) <= size]
+        if len(minority) < size:
+            assert list(agreement.outvoted(reports)) == minority
+        else:
+            with pytest.raises(Diverged, match=rf"step 7.* no majority \(0 {digests[0]:016x}, 1"):
+                agreement.outvoted(reports)
+
+
+def test_optimizer_states_need_no_majority_after_the_last_step() -> None:
+    def reports(activity: str) -> list[Report]:
+        return [report(str(n), activity=activity, digests=Digests(1, optimizer=n)) for n in (1, 2)]
+
+    assert not agreement.outvoted(reports("end"))
+    with pytest.raises(Diverged, match="different states"):
+        agreement.outvoted(reports("step"))
+
+
+def test_cold_start_prefers_progress_then_memory_then_the_first() -> None:
+    reports = [report("a"), report("b"), report("c", restorable_steps=5)]
+    reports += [report("d", steps_in_memory=5), report("e", restorable_steps=6)]
+    assert [agreement.restorer(reports[:end]).worker for end in range(2, 6)] == list("acde")
+
+
+def test_break_of_a_leaving_worker_ends_the_run_only_if_nobody_stays() -> None:
+    leaver = report("a", activity="end", is_leaving=True)
+    assert agreement.enders([leaver, report("b", entry_step=3)]) == []
+    assert agreement.enders([leaver, report("b", is_leaving=True)]) == [leaver]
+
+
+@pytest.mark.parametrize("plan", ["aabbc", "aaccbb", "aabbdd"])
+def test_invalid_plan_is_ignored(plan: str) -> None:
+    assert decide(Proposal(plan=1), plan).next_owners == owners("aabbcc")
+
+
+def test_plan_gives_no_slots_to_a_leaving_worker() -> None:
+    assert decide(Proposal(plan=1), "abbbbc").next_owners == owners("abbbbc")
+    assert decide(Proposal(plan=1, leaving=("b",)), "abbbbc").next_owners == owners("aaaccc")
+
+
+def test_plan_and_generation_apply_only_once_all_members_know_them() -> None:
+    for knows in itertools.product([False, True], repeat=2):
+        first, second = (Proposal(plan=int(each), switches=each) for each in knows)
+        merged = first.merge(second)
+        assert merged.plan == merged.switches == all(knows)
+
+
+@pytest.mark.parametrize("accumulates", [False, True])
+def test_accumulation_postpones_checkpoints_and_stops(accumulates: bool) -> None:
+    due = SaveStatus(is_due=True)
+    assert decide(Proposal(accumulates=accumulates, saving=due)).checkpoint != accumulates
+    assert decide(Proposal(accumulates=accumulates, leaving=tuple("abc"))).stops != accumulates
+
+
+@pytest.mark.parametrize("is_stopping", [False, True])
+def test_last_workers_wait_for_a_successor_unless_the_job_stops(is_stopping: bool) -> None:
+    proposal = Proposal(leaving=tuple("abc"), switches=True, is_stopping=is_stopping)
+    assert decide(proposal).stops == is_stopping
+
+
+def test_proposal_collects_metrics_and_nonfinite_slots() -> None:
+    proposal = Proposal()
+    for slot, metrics in enumerate([{"x": (1.0, 1.0)}, {}, {"x": (8.0, 2.0)}]):
+        proposal.add_slot(slot, SlotNote((10 + slot,), metrics, None, False), is_finite=slot != 1)
+    assert agreement.ordered_means([proposal.metrics]) == {"x": 3.0}
+    assert proposal.nonfinite == [(1, (11,))]

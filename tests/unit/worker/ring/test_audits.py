@@ -1,0 +1,121 @@
+"""Which slots an audit compares, and whom it blames."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+from reknit.job.sampling.micro_batch_assignment import split
+from reknit.worker.ring.agreement import Attempt, Position, Report
+from reknit.worker.ring.audits import AUDIT_INTERVAL, Audit, Cause, Verdict, is_due, judge
+
+
+def verdict_of(text: str, *, is_exact: bool = True) -> Verdict:
+    """Judge the attempts of the workers a, b and c, which are separated by `|`.
+
+    In `x1`, the letter is the batch's digest, and the digit that of the gradient, or 0 for none.
+    `-` marks a caught error, and `+` a joiner that has not passed an audit yet.
+    """
+    reports = [
+        Report(
+            worker=worker,
+            activity="step",
+            position=Position(total=9, step=7, audits_since=7, unverified_since=5),
+            is_proven="+" not in own,
+            is_exact=is_exact,
+            attempts=[
+                Attempt(2, ord(each[0]), int(each[1]) or None, "OOM" if "-" in each else None)
+                for each in own.split()
+            ],
+        )
+        for worker, own in zip("abc", text.split("|"), strict=False)
+    ]
+    return judge(reports, lambda slot: (1, 2))
+
+
+@pytest.mark.parametrize(
+    ("attempts", "cause", "faulty"),
+    [
+        ("x1 | x1", Cause.NO_DIFFERENCE, ""),
+        ("x1 | x2", Cause.CONTESTED, ""),
+        ("x1 x1 x1 | x2 x2 x2 | x1 x1", Cause.CONTESTED, ""),
+        ("x1 x1 x1 | x2 x2 x2 | x1 x1 x1", Cause.GRADIENT, "b"),
+        ("x1 x1 x1 | x2 x3 x1 | x1 x1 x1", Cause.GRADIENT, "b"),
+        ("x1 x1 x1 | y2 y2 y2 | x1 x1 x1", Cause.DATA, "b"),
+        ("y2 y2 y2 | x1 x1 x1 | x1 x1 x1", Cause.DATA, "a"),
+        ("x1 x1 x1 | y2 y2 y2 | z3 z3 z3", Cause.DATA, "bc"),
+        ("x1 y2 z3 | u4 v5 w6 | r7 s8 t9", Cause.NONDETERMINISTIC, ""),
+        ("x1 x2 x3 | x4 x5 x6 | x7 x8 x9", Cause.NONDETERMINISTIC, ""),
+        ("x1 x1 x1 | x2 x2 x2", Cause.NO_MAJORITY, ""),
+        ("x1 x1 x1 | x2 x3 x4", Cause.NONDETERMINISTIC, ""),
+        ("x1+ x1+ x1+ | x2 x2 x2", Cause.GRADIENT, "a"),
+        ("x1+ x1+ x1+ | x2+ x2+ x2+", Cause.NO_MAJORITY, ""),
+        ("x1+ x2+ x3+ | x4 x4 x4", Cause.NONDETERMINISTIC, ""),
+        ("y1+ y1+ y1+ | x2 x2 x2", Cause.DATA, "a"),
+        ("x1 x1 x1 | x2+ x2+ x2+ | x2 x2 x2", Cause.GRADIENT, "a"),
+        ("x1 x1 x1 | x2+ x2+ x2+ | x2+ x2+ x2+", Cause.GRADIENT, "bc"),
+        ("x1 x1 x1 | y2+ y2+ y2+ | y2+ y2+ y2+", Cause.DATA, "bc"),
+        ("x1+ x1+ x1+ | x2+ x2+ x2+ | x2+ x2+ x2+", Cause.GRADIENT, "a"),
+        ("x1 x1 x1 | y2 y2 y2", Cause.DATA, "b"),
+        ("x1 x2 x3", Cause.NONDETERMINISTIC, ""),
+        ("x1 x2", Cause.CONTESTED, ""),
+        ("x0-", Cause.NO_DIFFERENCE, ""),
+        ("x0- x0- |  | ", Cause.CONTESTED, ""),
+        ("x0- x0- x0- | x1 x1 x1", Cause.SKIPPED, "a"),
+        ("x0- x0 x1 | x1 x1 x1 | x1 x1 x1", Cause.SKIPPED, "a"),
+        ("x0- x0- x0- | x0- x0- x0- | x0- x0- x0-", Cause.NO_DIFFERENCE, ""),
+    ],
+)
+def test_verdict_names_the_cause_and_the_faulty(attempts: str, cause: Cause, faulty: str) -> None:
+    verdict = verdict_of(attempts)
+    assert (verdict.cause, "".join(verdict.faulty)) == (cause, faulty)
+    if cause not in (Cause.NO_DIFFERENCE, Cause.CONTESTED):
+        assert "slot 2 of step 7 (samples 1, 2)" in verdict.reason
+
+
+@pytest.mark.parametrize(
+    ("attempts", "cause", "faulty"),
+    [
+        ("x1 | x1", Cause.NO_DIFFERENCE, ""),
+        ("x1 | x2", Cause.KERNELS, ""),
+        ("x1 x2", Cause.KERNELS, ""),
+        ("x1 | x2+ | ", Cause.KERNELS, ""),
+        ("x1 | y2", Cause.CONTESTED, ""),
+        ("x1 x2 x3 | y4 y5 y6 | x7 x8 x9", Cause.DATA, "b"),
+        ("y1+ y2+ y3+ | x4 x5 x6", Cause.DATA, "a"),
+        ("x1 y2 z3 | u4 v5 w6", Cause.NONDETERMINISTIC, ""),
+        ("x0- | x1", Cause.CONTESTED, ""),
+        ("x0- | x0", Cause.NO_DIFFERENCE, ""),
+        ("x0- x0 x0 | x1 x2 x3", Cause.SKIPPED, "a"),
+        ("x1 x2 x3 | x0 x0 x0 | x4 x5 x6", Cause.GRADIENT, "b"),
+    ],
+)
+def test_inexact_kernels_excuse_only_the_values(attempts: str, cause: Cause, faulty: str) -> None:
+    verdict = verdict_of(attempts, is_exact=False)
+    assert (verdict.cause, "".join(verdict.faulty)) == (cause, faulty)
+
+
+def test_verdict_names_the_steps_that_were_not_verified() -> None:
+    assert "b computed in steps 5 to 6" in verdict_of("x1 x1 x1 | x2 x2 x2 | x1 x1 x1").reason
+    assert "not verified" not in verdict_of("x1 x1 x1 | x2+ x2+ x2+").reason
+
+
+def test_interval_doubles_after_a_join() -> None:
+    due = [step for step in range(100, 200) if is_due(Position(200, step, audits_since=100))]
+    assert due == [100, 101, 102, 104, 108, 116, 132, 150, 164]
+
+
+@pytest.mark.parametrize("size", range(2, 8))
+def test_each_owner_is_checked_in_each_audit_and_eventually_by_all(size: int) -> None:
+    owners = split(size, [str(rank) for rank in range(size)])
+    pairs: set[tuple[int, int]] = set()
+    for step in range(0, size * AUDIT_INTERVAL, AUDIT_INTERVAL):
+        checked: list[int] = []
+        for rank in range(size):
+            audit = Audit()
+            audit.select(Position(step + 1, step, owners=owners), str(rank), size, is_due=True)
+            checked += set(audit.missing_slots()) - {rank}
+        assert sorted(checked) == list(range(size))
+        pairs.update(enumerate(checked))
+    assert pairs == set(itertools.permutations(range(size), 2))
