@@ -8,9 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-import torch
-from safetensors.torch import load_file
 
+import reknit
 from reknit.config.child_process_env import Endpoint
 from reknit.deploy.embedded_broker import Broker
 from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointRequested
@@ -47,14 +46,10 @@ def test_checkpoint_is_consistent_when_weights_change_during_copy(
         for count in range(3):
             group.publish(CheckpointRequested(at_step=max(ended(), default=0) + 1))
             group.until(lambda count=count: len(ended()) > count)
-        failed = {e.checkpoint: e.reason for e in group.of(CheckpointFailed)}
-        found = {}
-        for file in (group.directory / "checkpoints").rglob("chunk*.safetensors"):
-            values = load_file(file)["flat"].view(torch.float32).unique().tolist()
-            found.setdefault(file.parent.name, set()).update(values)
-    torn = {name: values for name, values in found.items() if len(values - {0.0}) > 1}
-    assert not [name for name in torn if not any(name.endswith(one) for one in failed)], (
-        torn,
-        failed,
-    )
-    assert len(failed) <= 1, "after the first conflict, the script must wait for the copy"
+        assert not group.of(CheckpointFailed)
+
+    manifests = list((group.directory / "checkpoints").rglob("manifest.json"))
+    assert manifests
+    for manifest in manifests:
+        state = reknit.load(manifest.parent)
+        assert (state["model"]["weight"] == 0.5 ** state["reknit"]["step"]).all()

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import random
 import signal
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -20,6 +22,7 @@ from reknit.events import (
     WorkerFinished,
     WorkerRefused,
 )
+from reknit.job.ledger.exactly_once import verify
 from support.scripts.joining import SLOTS, STEPS
 from support.worker_group import WorkerGroup, alone
 
@@ -54,7 +57,8 @@ def finish(group: WorkerGroup, *names: str) -> dict[str, Any]:
     results = group.finish(*names)
     expected = alone(SCRIPT, group.directory, **group.options)
     assert [result["final"] for result in results.values()] == [expected["final"]] * len(names)
-    assert results[names[0]]["completed"] == expected["completed"]
+    if "w0" in names:
+        assert results["w0"]["completed"] == expected["completed"]
     return results
 
 
@@ -103,7 +107,7 @@ def test_failure_names_the_step_of_the_received_state(group: WorkerGroup) -> Non
     replace_w1(group, "w2")
     group.until(lambda: group.of(WorkerFailed))
     (failed,) = group.of(WorkerFailed)
-    assert (failed.worker, failed.step, failed.slot) == ("w2", HELD, None)
+    assert (failed.worker, failed.step, failed.slot) == ("w2", HELD, -1)
     group.world("w0")
     finish(group, "w0")
 
@@ -179,3 +183,38 @@ def test_generations_leak_no_threads_or_descriptors(group: WorkerGroup, transpor
     group.until(
         lambda: process.num_fds() <= descriptors + 2 and process.num_threads() <= threads + 2
     )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(int(os.environ.get("REKNIT_STORMS", "3"))))
+def test_result_is_identical_under_random_membership_changes(group: WorkerGroup, seed: int) -> None:
+    """The seed fixes the changes but not their timing. Set REKNIT_STORMS to run more seeds."""
+    rng = random.Random(seed)
+    group.transport, group.shared_memory = [("tcp", True), ("tcp", False), ("gloo", True)][seed % 3]
+    group.verifies = rng.random() < 0.5
+    group.options |= {"steps": 60, "decays": True, "evaluates": True}
+    names = [f"w{number}" for number in range(7)]
+    group.start(*names, hold=dict.fromkeys(names, (45, 0)))
+    members, waiting = names[:3], names[3:]
+    group.world(*members)
+    group.until(lambda: all(map(group.caught_up, members)))
+
+    for _ in range(14):
+        time.sleep(rng.random() * 0.1)
+        change = rng.choice(["kill", "join", "reconnect", "reorder"])
+        victim = rng.choice(members)
+        if change == "kill" and any(group.caught_up(name) for name in members if name != victim):
+            members.remove(victim)
+            group.kill(victim)
+        elif change == "join" and waiting:
+            members.insert(rng.randint(0, len(members)), waiting.pop())
+        elif change == "reorder":
+            rng.shuffle(members)
+        group.world(*members, planned=change != "kill" and rng.random() < 0.5)
+
+    group.go(*members)
+    finish(group, *members)
+    assert not group.of(WorkerDiverged)
+    group.until(lambda: len(group.of(WorkerFinished)) == len(members))
+    proof = verify([received.event for received in group.events])
+    assert proof.ok, proof.text()
