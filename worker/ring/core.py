@@ -538,12 +538,12 @@ class RingCore:
 
         position = agreement.leader(reports).position
         records, data_position = msgpack_codec.unpack(receive())
-        self._discard_state()
         try:
             differences = self.replica.load_state(receive, compare=by_script)
         except StateError as error:
             subject = f"the run's state before step {position.step}"
             self._refuse(f"this worker cannot load {subject}: {error}", error.hint)
+        self._discard_state()  # Until here, a broken link leaves state and snapshots intact.
         if by_script:
             self._blame_script(differences)
 

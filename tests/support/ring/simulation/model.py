@@ -129,10 +129,12 @@ class Replica:
         send(self._worker.counter.to_bytes())
 
     def load_state(self, receive: Callable[[], bytes], *, compare: bool) -> list[str]:
+        # Like the real replica, this one changes nothing until all pieces have arrived.
+        rows = [np.frombuffer(receive(), np.float32) for _ in self._worker.state]
+        counter = int.from_bytes(receive())
         self._worker.on_state_replaced()
-        for row in self._worker.state:  # A failure leaves a mixture of two states.
-            row[:] = np.frombuffer(receive(), np.float32)
-        self._worker.counter = int.from_bytes(receive())
+        self._worker.state[:] = rows
+        self._worker.counter = counter
         self._worker.transfers += 1
         return []
 
