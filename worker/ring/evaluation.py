@@ -25,7 +25,8 @@ from reknit.events import EvaluationFinished, Event, JobSubmitted, WorkerFailed
 from reknit.worker.process.global_generators import seed_all
 
 from .agreement import Sums
-from .data.batches import Collate, Fetch, length_of
+from .data.batches import Collate, load_samples
+from .data.inputs import length_of
 from .gradients.buffers import preserve_buffers_and_rng
 from .step import split_metric, to_float
 
@@ -79,7 +80,6 @@ class Evaluator:
         call = f"{name}/{self._counts[name]}"
         self._counts[name] += 1
         self._key = f"{point}/{call}/{core.position.chain:016x}/{samples}/{micro_batch}"
-        fetch = Fetch(dataset, collate)
 
         def score(batch: int) -> Sums:
             if core.membership.error is not None:
@@ -89,7 +89,7 @@ class Evaluator:
             loop.failure_context = None, tuple(ids)
             seed = f"evaluation/{core.batches.schedule.seed}/{call}/{step}/{batch}"
             seed_all(xxhash.xxh3_64_intdigest(seed.encode()) >> 1)
-            fetched = fetch(ids)
+            fetched = load_samples(dataset, ids, collate)
             return _to_sums(measure(fetched.batch), fetched.size) if fetched.size else {}
 
         started = time.monotonic()

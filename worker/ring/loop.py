@@ -37,7 +37,6 @@ from reknit.worker.state.tensors import content_digest
 from .agreement import Attempt, Commit, SlotNote, ordered_means
 from .core import RingCore
 from .data.batches import Batches
-from .data.random_generators import find_declared
 from .fault_injection import FaultInjector
 from .gradients.accumulation import SQUARED_NORM, Accumulation
 from .gradients.buffers import MergeRules
@@ -97,9 +96,7 @@ class StepLoop:
 
         accumulation.lr_scaler.register_hooks(tracked.optimizers().values())
         tracked.prepare(accumulation if accumulation.is_enabled else None)
-        batches.seeder.declare(
-            find_declared(tracked.generators, tracked.submodules(), tracked.non_modules)
-        )
+        batches.declare_generators(tracked)
         transport = Transport(context, [parameter for _, parameter in tracked.trained()], job.bus)
         self._gradients = StepGradients(
             tracked,
@@ -128,8 +125,8 @@ class StepLoop:
             ledger,
             is_exact=is_deterministic and context.numerics == "strict",
         )
-        batches.set_expected_slots(
-            lambda step: self.core.position.slots_of(job.worker, schedule.used_slots(step))
+        batches.expected_slots = lambda step: self.core.position.slots_of(
+            job.worker, schedule.used_slots(step)
         )
         self.checks = ScriptChecks(tracked, self._gradients, self._notify)
         self.timeline = StepTimeline(context.run, tracked.optimizers().values())
@@ -216,8 +213,8 @@ class StepLoop:
         self.core.saving.begin_step(index)
         # A joining worker can start after some rounds of an accumulated step.
         step = Step(self, index - self._accumulation.rounds_done)
-        self._batches.start(step.index)
         self._record_sample_order(index)
+        self._batches.start(step.index)
         self.current = step
         self._has_entered_step = False
         try:
@@ -320,7 +317,7 @@ class StepLoop:
         is_accepted = is_redundant or recorder.error in core.audit.accepted_errors
         error = None if is_accepted or self._job.context.alone else recorder.error
         if error is not None and batch_digest is None:
-            batch_digest = content_digest.digest(self._batches.fetch(index, slot))
+            batch_digest = content_digest.digest(self._batches.fetch(index, slot).batch)
         if batch_digest is not None:
             digest = gradients.slot_digest(recorder.scale) if gradients.has_gradients() else None
             core.audit.attempts.append(Attempt(slot, batch_digest, digest, error))
@@ -337,17 +334,19 @@ class StepLoop:
         """Reset the gradients and buffers, seed the generators, and load a micro-batch."""
         batches = self._batches
         self._gradients.begin_slot()
-        self.failure_context = slot, batches.samples(index, slot)
         seeks = batches.needs_long_seek(index, slot)
         if seeks:  # A worker in this phase is not considered hung.
             self._job.set_phase("sync")
-        batch = batches.fetch(index, slot)
+        try:
+            fetched = batches.fetch(index, slot)
+        except BaseException:
+            self.failure_context = slot, batches.samples(index, slot)
+            raise
         if seeks:
             self._job.on_slot()
-        # The samples of a stream are known only now.
-        self.failure_context = slot, batches.samples(index, slot)
-        self.recorder = SlotRecorder(batches.size, batches.schedule.micro_batch, self._downloads)
-        return batch, self.recorder
+        self.failure_context = slot, fetched.samples
+        self.recorder = SlotRecorder(fetched, batches.schedule.micro_batch, self._downloads)
+        return fetched.batch, self.recorder
 
     def _end_slot(self, recorder: SlotRecorder) -> bool:
         """Take control back, and return whether the script has computed or skipped the slot."""
@@ -373,7 +372,7 @@ class StepLoop:
             and index + 1 < self.core.position.total
             and not batches.ends_epoch(index)
         )
-        note = SlotNote(samples, {}, batches.lane_note(index, slot), accumulates)
+        note = SlotNote(samples, {}, recorder.lane_note, accumulates)
         if measures_noise and self._has_contributed(recorder):
             # The scaled gradient is that of the mean loss, multiplied by `weight / micro_batch`.
             norm = self._gradients.slot_squared_norm(recorder.scale)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 import os
 import platform
@@ -14,12 +15,10 @@ from torch.backends import cuda, cudnn, mkldnn, opt_einsum
 from reknit.checkpoint.codec import dtype_name
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import DatasetFingerprint, RunConfiguration
-from reknit.job.sampling.sample_order import configuration_fields
 from reknit.worker.process import script_snapshot
 from reknit.worker.process.preloading import recorder
 
-from .data.batches import Batches
-from .data.dataset_fingerprint import CPU_BUDGET, RESTART_CPU_BUDGET
+from .data.batches import CPU_BUDGET, RESTART_CPU_BUDGET, Batches
 from .gradients.buffers import preserve_buffers_and_rng
 from .tracked import Tracked
 
@@ -57,8 +56,8 @@ def describe_run(
             fingerprint = batches.fingerprint(RESTART_CPU_BUDGET if context.attempt else CPU_BUDGET)
     parameters = [parameter for _, parameter in tracked.parameters()]
     return RunConfiguration(
-        **configuration_fields(batches.schedule),
-        sampler_order_digest=batches.first_order_digest or 0,
+        **dataclasses.asdict(batches.schedule),
+        sampler_order_digest=batches.first_order_digest,
         accumulate=accumulate,
         block_size=block_size,
         gradient_dtype=context.gradient_dtype,

@@ -24,6 +24,7 @@ from reknit.worker.process.failure import one_line
 from .agreement import Sums
 
 if TYPE_CHECKING:
+    from .data.batches import Fetched
     from .gradients.step_gradients import StepSummary
     from .loop import StepLoop
 
@@ -184,8 +185,8 @@ class Step:
         loop = self._loop
         recorder = self._recorder("step.backward")
         factor = recorder.add_loss(loss, weight)
-        if weight is None and (warning := loop.core.batches.size_warning):
-            script_misuse.warn_once("size", warning)
+        if weight is None and recorder.size_warning:
+            script_misuse.warn_once("size", recorder.size_warning)
         if not factor:
             return
         if self.index < script_misuse.EARLY and _is_sum_reduction(loss):
@@ -291,9 +292,11 @@ class SlotRecorder:
     losses with the weights 10 and 30, ``.grad`` is ``g1 + 3 * g2``, and `scale` supplies the 10.
     """
 
-    def __init__(self, size: int, micro_batch: int, downloads: Downloads) -> None:
-        self.size = size
-        self.is_processed = size == 0
+    def __init__(self, fetched: Fetched, micro_batch: int, downloads: Downloads) -> None:
+        self.size = fetched.size
+        self.size_warning = fetched.size_warning
+        self.lane_note = fetched.note
+        self.is_processed = self.size == 0
         self.is_skipped = False
         self.has_failed = False  # A backward pass has raised, so not even the metrics count.
         self.error: str | None = None  # The exception that has prevented a gradient.

@@ -25,7 +25,7 @@ from reknit.events import (
     WorkerRegistered,
     WorldChanged,
 )
-from reknit.job.sampling.micro_batch_assignment import split
+from reknit.job.sampling.micro_batch_assignment import shares, split
 from reknit.job.sampling.sample_order import schedule_of
 
 
@@ -98,8 +98,8 @@ class History:
         )
 
     def ranges(self, rng: random.Random) -> tuple[Range, ...]:
-        weights = [rng.choice((1.0, 1.0, 3.0)) for _ in self.workers]
-        return split(self.terms.slots, self.workers, weights)
+        seconds = [1 / rng.choice((1.0, 1.0, 3.0)) for _ in self.workers]
+        return split(self.terms.slots, self.workers, shares(self.terms.slots, seconds))
 
     def record(
         self, first: int, last: int, ranges: tuple[Range, ...], again: int = 0

@@ -1,347 +1,219 @@
-"""Fetches and collates micro-batches, and seeds the random number generators (RNGs) for each.
+"""Fetches and collates micro-batches, and seeds the random number generators for each.
 
-Each part of a step has a separate seed, which is derived from ``slot_seed(seed, step, index)``:
+Each part of a step has the seed ``slot_seed(seed, step, index)``:
 
     Part of the step                 Index
-    before the first micro-batch     `_BEFORE_FIRST_SLOT`
+    before the first micro-batch     -1
     loading a micro-batch            its slot
     after the last micro-batch       the number of slots, plus one for each repeated pass
 
-A forward pass continues with the RNG state that loading has left. Prefetching sources instead
-reseed with the lowest bit flipped, so that dropout does not repeat the augmentations' numbers.
+The global generators of torch, NumPy and ``random`` are always seeded. Any other generator is
+seeded only if the dataset, the sampler or the collate function refers to it, if it is an attribute
+of a tracked module, or if it is an item of the ``State``. Redundant computation detects a generator
+that affects the gradients and is not seeded.
 """
 
 from __future__ import annotations
 
-import abc
 import dataclasses
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+import random
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
 
-import msgspec
 import numpy as np
 import torch
+import xxhash
 from torch.utils.data import default_collate
 
-from reknit._utils.errors import UnsupportedInRingMode, UsageError
 from reknit.events import DatasetFingerprint
-from reknit.events.common import Order
-from reknit.job.sampling.drawn_order import EpochOrder
+from reknit.job.sampling.dataset_content import CHECKSUM_SAMPLE_COUNTS, INDIVIDUAL_DIGESTS, combine
 from reknit.job.sampling.sample_order import IndexedSchedule, SampleSchedule, slot_seed
 from reknit.job.sampling.stream_position import LaneNote
 from reknit.worker.process.global_generators import seed_all
+from reknit.worker.process.object_walker import walk
+from reknit.worker.state.tensors import content_digest
 
-from . import collated_size, dataset_fingerprint
-from .random_generators import ReachableGenerators, seed_each
+if TYPE_CHECKING:
+    from reknit.worker.ring.tracked import Tracked
 
 Collate = Callable[[list[Any]], Any]
-_BEFORE_FIRST_SLOT = -1  # Selects the seed for the code that precedes a step's micro-batches.
+SEED_MASK = (1 << 63) - 1
+CPU_BUDGET = 0.5
+"""CPU seconds for the dataset's fingerprint. A single slow sample can exceed them."""
+RESTART_CPU_BUDGET = 0.25
+"""The same for a restarted worker, whose node's data was already checked."""
+_WALL_TIME_FACTOR = 4.0  # Limits the fingerprint's wall time, relative to its CPU budget.
+_SAMPLES_PER_SEED = 64  # In a fingerprint, because seeding takes longer than fetching.
+_GENERATOR_DEPTH = 4
+_GENERATOR_KINDS = {
+    np.random.Generator: "numpy.random.Generator",
+    np.random.RandomState: "numpy.random.RandomState",
+    random.Random: "random.Random",
+    torch.Generator: "torch.Generator",
+}
 
 
-def length_of(dataset: Any, call: str = "ring.steps") -> int:
-    """Return the length of a map-style dataset.
-
-    ``call`` names the calling API in error messages.
-    """
-    if not hasattr(dataset, "__getitem__") or not hasattr(dataset, "__len__"):
-        raise UnsupportedInRingMode(
-            f"{type(dataset).__name__} cannot be split by sample: it has no __len__ or no "
-            "__getitem__",
-            hint=(
-                f"pass a map-style dataset to {call}; the samples of an iterable have no indices "
-                "that all workers could share"
-            ),
-        )
-    length = len(dataset)
-    if length < 1:
-        raise UsageError(
-            f"the dataset passed to {call} is empty", hint="check its path and filters"
-        )
-    return length
-
-
-class Fetched(msgspec.Struct, frozen=True):
-    """A collated micro-batch and its size."""
+class Fetched(NamedTuple):
+    """A collated micro-batch. It is a tuple so that ``pin_memory`` looks inside."""
 
     batch: Any
-    # Number of samples in the batch. It is less than requested if the collate function dropped
-    # some.
-    size: int
-    # Warning to print if the loss is weighted by `size`, or None if the size is certain.
-    size_warning: str | None = None
-    # Additional information from the source, such as a position in a stream.
-    metadata: Any = None
+    size: int  # It excludes the samples that the collate function has dropped.
+    samples: tuple[int, ...] = ()
+    size_warning: str | None = None  # To be printed if the loss is weighted by `size`.
+    note: LaneNote | None = None  # What the peers must learn about a stream.
 
 
-class Fetch:
-    """Loads and collates samples by index, using the dataset's ``__getitems__`` if it has one."""
+class EpochOrder(NamedTuple):
+    """The micro-batches that a script's sampler has drawn for one epoch."""
 
-    def __init__(self, dataset: Any, collate: Collate | None = None) -> None:
-        self._has_custom_collate = collate is not None
-        self._dataset = dataset
-        self._collate = collate or default_collate
-        self._getitems: Callable[[Sequence[int]], Any] | None = getattr(
-            dataset, "__getitems__", None
-        )
-
-    def __call__(self, ids: Sequence[int]) -> Fetched:
-        """Load the dataset samples with the given indices and collate them into a micro-batch."""
-        if self._getitems is None:
-            return self.collate([self._dataset[index] for index in ids])
-
-        loaded = self._getitems(list(ids))
-        if not self._has_custom_collate or len(loaded) in (0, len(ids)):
-            return self.collate(loaded)
-
-        # The dataset has either dropped samples or collated them, as in `(inputs, targets)`. The
-        # length of its result may thus be the number of fields.
-        fetched = self.collate(loaded)
-        size = None
-        if not isinstance(loaded, list):  # A list is assumed to contain samples, not fields.
-            size = collated_size.size_from_fields(fetched.batch, len(ids), shapes=set())
-        if size is None:
-            size = fetched.size
-        return Fetched(fetched.batch, size, collated_size.size_warning(size, len(ids), missing=0))
-
-    def collate(self, items: list[Any]) -> Fetched:
-        """Collate loaded samples, and determine how many of them the batch contains."""
-        if not self._has_custom_collate:
-            batch = self._collate(items) if items else None
-            return Fetched(batch, len(items))
-
-        missing = sum(item is None for item in items)
-        try:
-            batch = self._collate(items)
-        except Exception:
-            if missing < len(items):
-                raise
-            batch = None  # All samples were None, so there was nothing to collate.
-
-        if batch is None and not missing:
-            # The collate function returns nothing; the script gets its data elsewhere.
-            return Fetched(None, len(items))
-        size = collated_size.size_of(batch, items)
-        size_warning = collated_size.size_warning(size, len(items), missing)
-        if size is None:
-            size = len(items)
-        return Fetched(batch, size, size_warning)
+    batches: list[list[Any]]
+    digest: int  # Never 0, which stands for a missing digest.
+    samples: int  # Including repeats.
+    distinct: int  # -1 if the samples cannot be compared.
 
 
-class _SlotSamples(NamedTuple):
-    step: int
-    slot: int
-    ids: tuple[int, ...]
+class Batches:
+    """The micro-batches of a map-style dataset, and the base class of the other sources.
 
-
-class Seeder:
-    """Seeds the global RNGs together with those that the script's objects hold."""
-
-    def __init__(self, dataset: Any, collate: Collate | None) -> None:
-        self._reachable = ReachableGenerators(dataset=dataset, collate=collate)
-        self._declared: list[tuple[str, Any]] = []
-        self._has_loaded = False
-
-    def declare(self, generators: list[tuple[str, Any]]) -> None:
-        """Set the RNGs of the ``State``. See `random_generators.find_declared`."""
-        self._declared = generators
-
-    def seed_data(self, seed: int) -> None:
-        """Seed the global RNGs and those of the dataset and the collate function."""
-        seed_all(seed)
-        self._reachable.seed(seed)
-
-    def seed_data_and_state(self, seed: int) -> None:
-        """Seed the RNGs of `seed_data`, and those of the ``State``."""
-        self.seed_data(seed)
-        if self._declared:
-            seed_each(self._declared, seed)
-
-    def after_load(self) -> None:
-        """Search for RNGs again after the first load, in which a dataset may create one."""
-        if not self._has_loaded:
-            self._has_loaded = True
-            self._reachable.refresh()
-
-
-def _no_slots(_step: int) -> Sequence[int]:
-    # A lambda could not be pickled for loader processes that are not started with `fork`.
-    return ()
-
-
-class Batches(abc.ABC):
-    """A source of micro-batches that follows a sample schedule.
-
-    A *slot* is the index of a micro-batch in a step. The samples and the seed of a micro-batch
-    depend on its step and slot, but not on the worker. If a worker dies while it computes slot 3 of
-    step 10, another worker's ``fetch(10, 3)`` thus gives the same augmentations and dropout masks.
-
-    In each step, the training thread calls `start`, then `fetch` for each of its slots, and after
-    the all-reduce `advance_after_commit` and `seed_after_micro_batches`. Other threads may call
-    only the methods that are marked as thread-safe.
-
-    A subclass implements `_load_slot`. The defaults of the other methods suit a dataset whose
-    position follows from the step.
+    If a worker dies while it computes slot 3 of step 10, another worker's ``fetch(10, 3)`` gives
+    the same samples, augmentations and dropout masks. In each step, the training thread calls
+    `start`, `fetch` for each of its slots, `advance_after_commit` and `seed_after_micro_batches`.
 
     Attributes:
-        first_order_digest: Identifies the first epoch's sample order, or is None if the schedule
-            determines that order.
+        first_order_digest: Identifies the first epoch's order, unless the schedule determines it.
+        expected_slots: Predicts this worker's slots in a step, for prefetching.
     """
 
-    def __init__(
-        self,
-        dataset: Any,
-        schedule: SampleSchedule,
-        collate: Collate | None = None,
-        *,
-        first_order_digest: int | None = None,
-    ) -> None:
-        self.schedule = schedule
-        self.dataset = dataset
-        self.first_order_digest = first_order_digest
-        self.seeder = Seeder(dataset, collate)
-        self._last_samples: _SlotSamples | None = None
-        self._last_fetch = Fetched(None, 0)
-        self._expected_slots: Callable[[int], Sequence[int]] = _no_slots
-
-    @abc.abstractmethod
-    def _load_slot(self, step: int, slot: int) -> Fetched:
-        """Load a micro-batch, and leave the RNGs in the state in which its forward pass starts."""
-
-    def set_expected_slots(self, expected_slots: Callable[[int], Sequence[int]]) -> None:
-        """Set the function that predicts this worker's slots in a step, for prefetching."""
-        self._expected_slots = expected_slots
-
-    def close(self) -> None:  # noqa: B027 - It is optional.
-        """Release the resources that load micro-batches, such as data loader processes."""
-
-    def fingerprint(self, seconds: float, /) -> DatasetFingerprint:
-        """Return a fingerprint of the dataset's content, within about ``seconds`` of CPU time."""
-        assert self.schedule.samples is not None  # A stream overrides this method.
-        return dataset_fingerprint.compute(
-            self.dataset, self.schedule.samples, self.seeder.seed_data, seconds=seconds
-        )
-
-    # ---------------------------------------------------------------------- Position in the dataset
-
-    def epoch_of(self, step: int) -> int:
-        """Return the epoch that contains ``step``."""
-        return self.schedule.epoch_of(step)
-
-    def ends_epoch(self, step: int) -> bool:
-        """Return whether ``step`` is the last step of an epoch."""
-        return (step + 1) % self.schedule.steps_per_epoch == 0
-
-    def is_exhausted(self) -> bool:
-        """Return whether a data source of unknown length is exhausted."""
-        return False
-
-    def advance_after_commit(self, step: int, notes: Sequence[tuple[int, LaneNote]]) -> None:  # noqa: B027 - It is optional.
-        """Advance the position in an iterable dataset after a step is committed.
-
-        Does nothing for other datasets.
-        """
-
-    def lane_note(self, _step: int, _slot: int, /) -> LaneNote | None:
-        """Return a micro-batch's size and stream position for the peers, if they need them."""
-        return None
-
-    def auditable(self, _step: int, /) -> bool:
-        """Return whether a peer's micro-batch in this step can be loaded cheaply to verify it."""
-        return True
-
-    def needs_long_seek(self, _step: int, _slot: int, /) -> bool:
-        """Return whether loading a micro-batch skips over a large part of an iterable dataset."""
-        return False
-
-    def export(self) -> Any:
-        """Return the position in the dataset for saving, or None if the step determines it."""
-        return None
-
-    def restore(self, position: Any, step: int) -> None:  # noqa: B027 - It is optional.
-        """Restore the dataset position that `export` saved before ``step``.
-
-        ``position`` is None if none was saved.
-        """
-
-    # ---------------------------------------------------------------------------- Samples of a step
-
-    def count(self, step: int) -> int:
-        """Return the number of samples in the global batch of ``step``."""
-        return self.schedule.sample_count(step)
-
-    def epoch_order(self, _step: int, /) -> EpochOrder | None:
-        """Return the sample order of the step's epoch, if a sampler has already produced it.
-
-        Thread-safe.
-        """
-        return None
-
-    @property
-    def size(self) -> int:
-        """The number of samples in the most recently fetched batch."""
-        return self._last_fetch.size
-
-    @property
-    def size_warning(self) -> str | None:
-        """The warning to print if the loss is weighted by an uncertain batch size, or None."""
-        return self._last_fetch.size_warning
-
-    def samples(self, step: int, slot: int) -> tuple[int, ...]:
-        """Return the dataset indices of the samples in micro-batch ``slot`` of ``step``.
-
-        Thread-safe.
-        """
-        cached = self._last_samples
-        if cached is not None and (cached.step, cached.slot) == (step, slot):
-            return cached.ids
-        assert isinstance(self.schedule, IndexedSchedule)
-        ids = tuple(self.schedule.slot_samples(step, slot).tolist())
-        self._last_samples = _SlotSamples(step, slot, ids)
-        return ids
-
-    def fetch(self, step: int, slot: int) -> Any:
-        """Return micro-batch ``slot`` of ``step``, and seed the RNGs for its forward pass.
-
-        `size` and `size_warning` describe this batch until the next call.
-        """
-        self._last_fetch = self._load_slot(step, slot)
-        return self._last_fetch.batch
-
-    # -------------------------------------------------------------------------------------- Seeding
-
-    def start(self, step: int) -> None:
-        """Seed the RNGs for the code that runs before the first micro-batch of ``step``."""
-        self.seeder.seed_data_and_state(slot_seed(self.schedule.seed, step, _BEFORE_FIRST_SLOT))
-
-    def _seed_forward_pass(self, step: int, slot: int) -> None:
-        """Seed the RNGs for a prefetched micro-batch, differently than for loading it."""
-        self.seeder.seed_data_and_state(slot_seed(self.schedule.seed, step, slot) ^ 1)
-
-    def seed_after_micro_batches(self, step: int, passes: int = 0) -> None:
-        """Seed the RNGs identically on all workers, for the code after a step's micro-batches.
-
-        ``passes`` selects a different seed for each repeated pass over the micro-batches of the
-        same step.
-        """
-        self.seeder.seed_data_and_state(
-            slot_seed(self.schedule.seed, step, self.schedule.slots + passes)
-        )
-
-
-class DatasetBatches(Batches):
-    """Loads the micro-batches of a map-style dataset on the training thread."""
+    first_order_digest = 0
 
     def __init__(
         self, dataset: Any, schedule: SampleSchedule, collate: Collate | None = None
     ) -> None:
-        super().__init__(dataset, schedule, collate)
-        self._fetch = Fetch(dataset, collate)
+        self.schedule = schedule
+        self.expected_slots: Callable[[int], Iterable[int]] = lambda _step: ()
+        self._dataset = dataset
+        self._collate = collate
+        self._seeder = Seeder(dataset=dataset, collate=collate)
 
-    def _load_slot(self, step: int, slot: int) -> Fetched:
-        self.seeder.seed_data_and_state(slot_seed(self.schedule.seed, step, slot))
-        fetched = self._fetch(self.samples(step, slot))
-        self.seeder.after_load()
+    def declare_generators(self, tracked: Tracked) -> None:
+        """Also seed the generators of the ``State``, except those that its objects save."""
+        saved = find_generators(tracked.non_modules)
+        attributes = {
+            f"{name}.{attribute}": value
+            for name, module in tracked.submodules().items()
+            for attribute, value in vars(module).items()
+            if _generator_kind(value) and value not in saved
+        }
+        for name, generator in {**attributes, **tracked.generators}.items():
+            # The seeds depend on this key, so it must not change.
+            self._seeder.declared[f"script's {name} ({_generator_kind(generator)})"] = generator
+
+    def start(self, step: int) -> None:
+        """Seed the generators for the code before the first micro-batch."""
+        self._seeder.seed(slot_seed(self.schedule.seed, step, -1))
+
+    def fetch(self, step: int, slot: int) -> Fetched:
+        """Load a micro-batch, and leave the generators as its forward pass must find them."""
+        seed = slot_seed(self.schedule.seed, step, slot)
+        self._seeder.seed(seed)
+        samples = self.samples(step, slot)
+        if self._dataset is None:
+            return Fetched(Draw(samples[0], seed), 1, samples)
+        fetched = load_samples(self._dataset, samples, self._collate)
+        self._seeder.after_load()
         return fetched
+
+    def seed_after_micro_batches(self, step: int, passes: int = 0) -> None:
+        """Seed the generators identically on all workers, for the rest of the step."""
+        self._seeder.seed(slot_seed(self.schedule.seed, step, self.schedule.slots + passes))
+
+    def samples(self, step: int, slot: int) -> tuple[int, ...]:
+        """Return the dataset indices of a micro-batch."""
+        assert isinstance(self.schedule, IndexedSchedule)
+        return tuple(self.schedule.slot_samples(step, slot).tolist())
+
+    def count(self, step: int) -> int:
+        """Return the number of samples in the step that was committed last."""
+        return self.schedule.sample_count(step)
+
+    def epoch_of(self, step: int) -> int:
+        """Return the epoch of the current or the previous step."""
+        return self.schedule.epoch_of(step)
+
+    def ends_epoch(self, step: int) -> bool:
+        """Return whether a step is its epoch's last. A stream knows this only after the commit."""
+        return self.epoch_of(step + 1) > self.epoch_of(step)
+
+    def epoch_order(self, _step: int, /) -> EpochOrder | None:
+        """Return the order of the step's epoch, if a custom sampler draws it."""
+        return None
+
+    def fingerprint(self, seconds: float, /) -> DatasetFingerprint:
+        """Hash samples in a fixed order for ``seconds`` of CPU time, to compare the workers' data.
+
+        The result is empty if a sample cannot be hashed, or if the first one is not deterministic.
+        Redundant computation reports the latter in the first steps.
+        """
+        if self._dataset is None:
+            return DatasetFingerprint()
+
+        def digest_of(index: int, *, reseed: bool) -> int:
+            if reseed:
+                self._seeder.seed(slot_seed(0, index, 0), with_declared=False)
+            try:
+                return content_digest.digest(self._dataset[index])
+            except Exception as error:  # noqa: BLE001
+                # A bad sample fails on every worker, and the step that uses it reports the error.
+                return content_digest.digest(type(error).__name__)
+
+        cpu_deadline = time.thread_time() + seconds
+        wall_deadline = time.monotonic() + _WALL_TIME_FACTOR * seconds
+        length = self.schedule.samples
+        order = IndexedSchedule(length, _SAMPLES_PER_SEED, slots=1, epochs=1, seed=0)
+        indices = (i for step in range(order.steps) for i in order.slot_samples(step, 0).tolist())
+        digests = []
+        sums = {}
+        for position, index in enumerate(indices):
+            # Earlier samples must not affect a digest that is reported individually.
+            reseed = position < INDIVIDUAL_DIGESTS or position % _SAMPLES_PER_SEED == 0
+            digest = digest_of(index, reseed=reseed)
+            if not digest or (position == 0 and digest_of(index, reseed=True) != digest):
+                return DatasetFingerprint()
+            digests.append((index, digest))
+            # Workers hash different numbers of samples, but can compare the sums at fixed counts.
+            if len(digests) in (*CHECKSUM_SAMPLE_COUNTS, length):
+                sums[str(len(digests))] = combine(digests, length)
+            if time.thread_time() > cpu_deadline or time.monotonic() > wall_deadline:
+                break
+        samples = {str(index): digest for index, digest in digests[:INDIVIDUAL_DIGESTS]}
+        return DatasetFingerprint(samples=samples, sums=sums)
+
+    def close(self) -> None:
+        """Stop the loader processes, if any."""
+
+    # Only a stream has a position that does not follow from the step.
+
+    def advance_after_commit(self, step: int, notes: Sequence[tuple[int, LaneNote]]) -> None:
+        """Advance the position, given the notes of a committed step's slots."""
+
+    def is_exhausted(self) -> bool:
+        """Return whether the last epoch of unknown length has ended."""
+        return False
+
+    def auditable(self, _step: int, /) -> bool:
+        """Return whether a peer's micro-batch can be loaded cheaply to verify it."""
+        return True
+
+    def needs_long_seek(self, _step: int, _slot: int, /) -> bool:
+        """Return whether loading a micro-batch skips over many samples."""
+        return False
+
+    def export(self) -> Any:
+        """Return the position as plain values, or None if the step determines it."""
+
+    def restore(self, position: Any, step: int) -> None:
+        """Restore the position that was exported before ``step``, which is None if unknown."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -369,32 +241,154 @@ class Draw:
         return np.random.default_rng(self.seed)
 
 
-class Draws(Batches):
-    """Provides a `Draw` in place of each micro-batch, for scripts that have no dataset.
+# ----------------------------------------------------------------------------------------- Seeding
 
-    Args:
-        steps: Total number of steps in the run.
-        slots: Number of micro-batches in each step.
-        seed: The seed from which the seed of each micro-batch is derived.
+
+class Seeder:
+    """Seeds the global generators, those that ``roots`` refer to, and the `declared` ones."""
+
+    def __init__(self, **roots: Any) -> None:
+        self.declared: dict[str, Any] = {}
+        self._roots = roots
+        self._reachable: list[Any] | None = None
+        self._has_loaded = False
+
+    def seed(self, seed: int, *, with_declared: bool = True) -> None:
+        """Give each generator a seed that is derived from ``seed``."""
+        seed_all(seed)
+        if self._reachable is None:
+            self._reachable = find_generators(self._roots)
+        for own_seed, generator in enumerate(self._reachable, seed):
+            _seed_generator(generator, own_seed & SEED_MASK)
+        if with_declared:
+            for key, generator in self.declared.items():
+                _seed_generator(generator, derive_seed(key, seed))
+
+    def after_load(self) -> None:
+        """Search again after the first load, in which a dataset may create a generator."""
+        if not self._has_loaded:
+            self._has_loaded = True
+            self._reachable = None
+
+
+def derive_seed(key: str, seed: int = 0) -> int:
+    """Return a seed that fits into a signed 64-bit integer."""
+    return xxhash.xxh3_64_intdigest(key.encode(), seed) >> 1
+
+
+def find_generators(roots: Mapping[str, Any]) -> list[Any]:
+    """Return the generators that ``roots`` refer to, in a deterministic order."""
+    reachable = walk(roots, _GENERATOR_DEPTH, lambda value: not _generator_kind(value))
+    return [value for _, _, value in reachable if _generator_kind(value)]
+
+
+def _generator_kind(value: Any) -> str | None:
+    for kind, name in _GENERATOR_KINDS.items():
+        if isinstance(value, kind) and not isinstance(value, random.SystemRandom):
+            return name
+    return None
+
+
+def _seed_generator(generator: Any, seed: int) -> None:
+    match generator:
+        case np.random.Generator():
+            generator.bit_generator.state = type(generator.bit_generator)(seed).state
+        case np.random.RandomState():
+            generator.seed(seed & 0xFFFFFFFF)
+        case torch.Generator():
+            generator.manual_seed(seed)
+        case random.Random():
+            generator.seed(seed)
+
+
+# --------------------------------------------------------------------------------------- Collation
+
+
+def load_samples(dataset: Any, keys: Sequence[Any], collate: Collate | None) -> Fetched:
+    """Load and collate samples, using the dataset's ``__getitems__`` if it has one."""
+    getitems = getattr(dataset, "__getitems__", None)
+    items = getitems(list(keys)) if getitems else [dataset[key] for key in keys]
+    batch, size, warning = collate_samples(items, collate)
+    if collate is not None and len(items) not in (0, len(keys)):
+        # The dataset has either dropped samples or collated them, as in `(inputs, targets)`. A
+        # list is assumed to contain samples, not fields.
+        by_fields = None if isinstance(items, list) else _size_from_fields(batch, len(keys), set())
+        size = size if by_fields is None else by_fields
+        warning = _size_warning(size, len(keys))
+    return Fetched(batch, size, tuple(keys), warning)
+
+
+def collate_samples(items: list[Any], collate: Collate | None) -> tuple[Any, int, str | None]:
+    """Return the batch, the number of samples in it, and a warning if that is uncertain."""
+    if collate is None:
+        return default_collate(items) if items else None, len(items), None
+
+    missing = sum(item is None for item in items)
+    try:
+        batch = collate(items)
+    except Exception:
+        if missing < len(items):
+            raise
+        batch = None  # There was nothing to collate.
+
+    size = size_of(batch, items)
+    if not missing and (size is None or batch is None):  # The script may get its data elsewhere.
+        size = len(items)
+    if size is not None:
+        return batch, size, _size_warning(size, len(items))
+    warning = (
+        f"the dataset returned None for {missing} of {len(items)} samples, and the size of the "
+        "batch cannot be determined, so it is weighted as a full batch. Pass its size: "
+        "step.backward(loss, weight=size)"
+    )
+    return batch, len(items), warning
+
+
+def size_of(batch: Any, items: Sequence[Any]) -> int | None:
+    """Return how many samples a batch collated from ``items`` has, or None if that is ambiguous.
+
+    A collate function may drop samples, such as unreadable images, and the loss must be weighted
+    by the number that remain. For 8 items, fields with the lengths (8, 20) give 8, the lengths
+    (7, 7) give 7, and (7, 20) give None.
     """
+    if batch is None:
+        return 0
+    if isinstance(batch, (tuple, list)) and set(map(id, batch)) <= set(map(id, items)):
+        return len(batch)  # The batch is a list of the unchanged samples.
+    shapes = {
+        tuple(field.shape) for item in items for field in _fields(item) if hasattr(field, "shape")
+    }
+    return _size_from_fields(batch, len(items), shapes)
 
-    def __init__(self, steps: int, slots: int, seed: int) -> None:
-        schedule = IndexedSchedule(
-            samples=steps * slots,
-            micro_batch=1,
-            slots=slots,
-            epochs=1,
-            seed=seed,
-            order=Order.GENERATED,
-        )
-        super().__init__(None, schedule)
 
-    def fingerprint(self, _seconds: float, /) -> DatasetFingerprint:
-        """Return an empty fingerprint, because there is no dataset to compare."""
-        return DatasetFingerprint()
+def _size_from_fields(batch: Any, requested: int, item_shapes: set[tuple[int, ...]]) -> int | None:
+    if not isinstance(batch, (tuple, list, Mapping)) and not hasattr(batch, "shape"):
+        batch = getattr(batch, "__dict__", {})
+    lengths: set[int] = set()
+    for field in _fields(batch):
+        shape = getattr(field, "shape", None)
+        if shape is not None:
+            lengths.update(map(int, shape[:1]))
+            if requested in shape[1:2] and tuple(shape[1:]) not in item_shapes:
+                return requested  # The layout is (time, batch, ...), not a stack of samples.
+        elif hasattr(field, "__len__") and not isinstance(field, (str, bytes, Mapping)):
+            lengths.add(len(field))
+    if requested in lengths:
+        return requested
+    return lengths.pop() if len(lengths) == 1 else None
 
-    def _load_slot(self, step: int, slot: int) -> Fetched:
-        seed = slot_seed(self.schedule.seed, step, slot)
-        self.seeder.seed_data_and_state(seed)
-        # Each draw has weight 1 unless the script passes a different weight.
-        return Fetched(Draw(self.samples(step, slot)[0], seed), size=1)
+
+def _fields(value: Any) -> Iterable[Any]:
+    if isinstance(value, Mapping):
+        return value.values()
+    return value if isinstance(value, (tuple, list)) else [value]
+
+
+def _size_warning(size: int, requested: int) -> str | None:
+    if size == requested:
+        return None
+    return (
+        f"a batch contains {size} samples although {requested} were requested, and is weighted "
+        "by the number it contains. If the loss is a mean over something else, such as "
+        "tokens, pass their count: step.backward(loss, weight=count)"
+    )

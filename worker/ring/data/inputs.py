@@ -2,150 +2,158 @@
 
 from __future__ import annotations
 
+import operator
+from itertools import chain
 from typing import Any
 
-from torch.utils.data import DataLoader, IterableDataset, Subset
+import torch
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+    Subset,
+)
 
 from reknit._utils.errors import UnsupportedInRingMode, UsageError
-from reknit.job.sampling.sample_order import IndexedSchedule
+from reknit.events.common import Order
+from reknit.job.sampling.sample_order import (
+    ENDLESS,
+    IndexedSchedule,
+    SampleSchedule,
+    require_positive,
+)
 
-from .batches import Batches, Collate, DatasetBatches, Draws, length_of
-from .loader import batches_of_loader, custom_collate
-from .stream import batches_of_stream
+from .batches import SEED_MASK, Batches, Collate
+from .loader import LoaderBatches, custom_collate
+from .sampler_order import SamplerBatches
+from .stream import StreamBatches
 
 
 def batches_of(
     data: Any,
     *,
-    micro_batch: int | None,
     slots: int,
     epochs: int,
     seed: int,
-    collate: Collate | None,
+    micro_batch: int | None = None,
+    collate: Collate | None = None,
     steps: int | None = None,
 ) -> Batches:
-    """Create the source of micro-batches from the arguments of ``ring.steps``.
-
-    Raises:
-        UsageError: If the type of ``data`` is not supported, or if another argument conflicts with
-            it.
-    """
+    """Create the source of micro-batches from the arguments of ``ring.steps``."""
+    if steps is not None:
+        require_positive("steps", steps)
     has_batching_options = micro_batch is not None or collate is not None
     if data is None:
-        return _draws(steps, slots, seed, has_dataset_options=has_batching_options or epochs != 1)
-
-    if isinstance(data, DataLoader) and has_batching_options:
-        raise UsageError(
-            "ring.steps does not accept micro_batch or collate together with a DataLoader",
-            hint=(
-                "remove these arguments: the loader's batch_size is the micro-batch size, and "
-                "its collate_fn is used"
-            ),
-        )
+        if steps is None:
+            raise UsageError(
+                "ring.steps requires the number of steps when it is given no dataset",
+                hint="use ring.steps(None, steps=…, slots=…) if the script generates its own "
+                "batches",
+            )
+        if has_batching_options or epochs != 1:
+            raise UsageError(
+                "ring.steps does not accept epochs, micro_batch or collate without a dataset",
+                hint="use ring.steps(None, steps=…, slots=…), where slots is the number of "
+                "micro-batches per step",
+            )
+        return Batches(None, IndexedSchedule(steps * slots, 1, slots, 1, seed, Order.GENERATED))
 
     if isinstance(data, DataLoader):
-        if not _is_stream(data.dataset):
-            return batches_of_loader(data, slots=slots, epochs=epochs, seed=seed, steps=steps)
-        return batches_of_stream(
-            data,
-            size=data.batch_size,
-            slots=slots,
-            epochs=epochs,
-            seed=seed,
-            collate=custom_collate(data),
-            steps=steps,
+        if has_batching_options:
+            raise UsageError(
+                "ring.steps does not accept micro_batch or collate together with a DataLoader",
+                hint="remove these arguments: the loader's batch_size is the micro-batch size, and "
+                "its collate_fn is used",
+            )
+    elif _is_stream(data):
+        micro_batch = _require_micro_batch(micro_batch)
+        require_positive("micro_batch", micro_batch)
+        data = DataLoader(data, micro_batch, collate_fn=collate)
+    else:
+        indexed = IndexedSchedule(
+            length_of(data), _require_micro_batch(micro_batch), slots, epochs, seed
         )
-    if _is_stream(data):
-        return batches_of_stream(
-            DataLoader(data),
-            size=_require_micro_batch(micro_batch),
-            slots=slots,
-            epochs=epochs,
-            seed=seed,
-            collate=collate,
-            steps=steps,
-        )
+        return Batches(data, indexed.of_steps(steps), collate)
 
-    schedule = IndexedSchedule(
-        length_of(data), _require_micro_batch(micro_batch), slots, epochs, seed
-    )
-    if steps is not None:
-        schedule = schedule.of_steps(steps)
-    return DatasetBatches(data, schedule, collate)
+    size = data.batch_size
+    if _is_stream(data.dataset):
+        batches = (steps or ENDLESS) * slots
+        epochs = 1 if steps else epochs
+        schedule = SampleSchedule(1, size or 1, slots, epochs, seed, Order.STREAM, batches=batches)
+        return StreamBatches(data, schedule)
 
-
-def _require_micro_batch(micro_batch: int | None) -> int:
-    if micro_batch is None:
-        raise UsageError(
-            "ring.steps requires micro_batch when it is given a dataset",
-            hint="pass micro_batch=N, the number of samples in one forward pass",
-        )
-    return micro_batch
-
-
-def _is_stream(dataset: Any) -> bool:
-    """Return whether the dataset is an iterable without sample indices."""
-    if isinstance(dataset, IterableDataset):
-        return True
-    is_map_style = hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
-    return hasattr(dataset, "__iter__") and not is_map_style
-
-
-def _draws(steps: int | None, slots: int, seed: int, *, has_dataset_options: bool) -> Draws:
-    if steps is None:
-        raise UsageError(
-            "ring.steps requires the number of steps when it is given no dataset",
-            hint="use ring.steps(None, steps=…, slots=…) if the script generates its own batches",
-        )
-    if steps < 1:
-        raise UsageError(
-            f"steps must be at least 1, got {steps}",
-            hint="pass a positive number of steps to ring.steps",
-        )
-    if has_dataset_options:
-        raise UsageError(
-            "ring.steps does not accept epochs, micro_batch or collate without a dataset",
-            hint=(
-                "use ring.steps(None, steps=…, slots=…), where slots is the number of "
-                "micro-batches per step"
-            ),
-        )
-    return Draws(steps, slots, seed)
+    length = length_of(data.dataset)
+    generator = data.generator or getattr(data.sampler, "generator", None)
+    if seed == 0 and isinstance(generator, torch.Generator):  # 0 is the default of `ring.steps`.
+        seed = generator.initial_seed() & SEED_MASK
+    if size is None or not _has_default_sampling(data, length):
+        return SamplerBatches(data, length, slots, epochs, seed, steps=steps)
+    order = Order.SHUFFLED if type(data.sampler) is RandomSampler else Order.SEQUENTIAL
+    dropped = length % size if data.drop_last else 0
+    indexed = IndexedSchedule(length, size, slots, epochs, seed, order, dropped)
+    return LoaderBatches(data, indexed.of_steps(steps))
 
 
 def resolve_eval_inputs(
     data: Any, micro_batch: int | None, collate: Collate | None
 ) -> tuple[Any, int, Collate | None]:
-    """Return the dataset, the micro-batch size and the collate function for ``ring.evaluate``.
-
-    Raises:
-        UsageError: If the loader has an iterable dataset or no batching, or if a dataset is given
-            without ``micro_batch``.
-    """
+    """Return the dataset, the micro-batch size and the collate function for ``ring.evaluate``."""
     if not isinstance(data, DataLoader):
-        if micro_batch is None:
-            raise UsageError(
-                "ring.evaluate requires micro_batch when it is given a dataset",
-                hint="pass micro_batch=N, the number of samples in one forward pass",
-            )
-        return data, micro_batch, collate
-
-    if isinstance(data.dataset, IterableDataset) or data.batch_sampler is None:
+        return data, _require_micro_batch(micro_batch, "ring.evaluate"), collate
+    dataset = data.dataset
+    if _is_stream(dataset) or data.batch_sampler is None:
         raise UnsupportedInRingMode(
             "ring.evaluate cannot split a loader that has an iterable dataset or batch_size=None",
-            hint=(
-                "pass a dataset with __len__ and __getitem__, or run your own evaluation loop on "
-                "every worker"
-            ),
+            hint="pass a dataset with __len__ and __getitem__, or run your own evaluation loop on "
+            "every worker",
         )
+    batches = batches_of(data, slots=1, epochs=1, seed=0)
+    if drawn := batches.epoch_order(0):
+        dataset = Subset(dataset, list(chain(*drawn.batches)))
+    return dataset, micro_batch or batches.schedule.micro_batch, collate or custom_collate(data)
 
-    batches = batches_of_loader(data, slots=1, epochs=1, seed=0)
-    dataset = data.dataset
-    drawn = batches.epoch_order(0)
-    if drawn is not None:
-        dataset = Subset(dataset, [index for batch in drawn.batches for index in batch])
-    if not micro_batch:
-        micro_batch = batches.schedule.micro_batch
-    if not collate:
-        collate = custom_collate(data)
-    return dataset, micro_batch, collate
+
+def length_of(dataset: Any, call: str = "ring.steps") -> int:
+    """Return the length of the map-style dataset that was passed to ``call``."""
+    if not _is_map_style(dataset):
+        raise UnsupportedInRingMode(
+            f"{type(dataset).__name__} cannot be split by sample: it has no __len__ or no "
+            "__getitem__",
+            hint=f"pass a map-style dataset to {call}; the samples of an iterable have no indices "
+            "that all workers could share",
+        )
+    if length := len(dataset):
+        return length
+    raise UsageError(f"the dataset passed to {call} is empty", hint="check its path and filters")
+
+
+def _require_micro_batch(micro_batch: int | None, call: str = "ring.steps") -> int:
+    if micro_batch is None:
+        raise UsageError(
+            f"{call} requires micro_batch when it is given a dataset",
+            hint="pass micro_batch=N, the number of samples in one forward pass",
+        )
+    return operator.index(micro_batch)
+
+
+def _is_map_style(dataset: Any) -> bool:
+    return hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__")
+
+
+def _is_stream(dataset: Any) -> bool:
+    is_only_iterable = hasattr(dataset, "__iter__") and not _is_map_style(dataset)
+    return is_only_iterable or isinstance(dataset, IterableDataset)
+
+
+def _has_default_sampling(loader: Any, length: int) -> bool:
+    """Return whether the loader batches a permutation, which the schedule can compute instead."""
+    sampler = loader.sampler
+    return (
+        type(loader.batch_sampler) is BatchSampler
+        and loader.batch_sampler.sampler is sampler
+        and type(sampler) in (SequentialSampler, RandomSampler)
+        and len(sampler) == len(sampler.data_source) == length
+        and not getattr(sampler, "replacement", False)
+    )

@@ -1,236 +1,180 @@
-"""Provides micro-batches from a map-style ``DataLoader``, with its sampler and worker processes.
+"""Loads micro-batches with the settings of the script's ``DataLoader``.
 
-The schedule computes the order of torch's default samplers. `SamplerOrder` runs any other sampler.
+The processes of an internal ``DataLoader`` prefetch the micro-batches that this worker expects.
+Each micro-batch has its own seed, so its content depends neither on the process that loads it nor
+on the loading order, and a wrong prediction only costs time.
 """
 
 from __future__ import annotations
 
-import abc
-import operator
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
+import ctypes
+import dataclasses
+import inspect
+import itertools
+import multiprocessing
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from types import FunctionType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
-from torch.utils.data import (
-    BatchSampler,
-    DataLoader,
-    RandomSampler,
-    SequentialSampler,
-    default_collate,
-)
+import xxhash
+from torch.multiprocessing.reductions import reduce_storage
+from torch.utils.data import DataLoader, Dataset, default_collate, get_worker_info
 
-from reknit._utils.errors import UsageError
+from reknit._compat import stdlib_internals, torch_internals
+from reknit._utils import log
+from reknit._utils.prctl import die_with_parent
 from reknit.events.common import Order
-from reknit.job.sampling.drawn_order import EpochOrder
-from reknit.job.sampling.sample_order import (
-    CountedSchedule,
-    IndexedSchedule,
-    SampleSchedule,
-    slot_seed,
-)
+from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
+from reknit.worker.process.object_walker import walk
 
-from .batches import Batches, Collate, Fetch, Fetched, Seeder, length_of
-from .prefetch import BatchKey, BatchRequest, LoaderFetch, keys_after
-from .random_generators import SEED_MASK
-from .sampler_order import SamplerOrder
+from .batches import Batches, Collate, Fetched, Seeder, load_samples
+
+_MAX_STEPS_AHEAD = 64
+_MAX_BY_VALUE_BYTES = 32 << 10  # Half of a pipe's buffer.
+_WARN_AFTER_CHANGES = 5
+_WATCHED_DEPTH = 3
+_WATCHED_OBJECTS = 500
+_WATCHED_ARRAY_BYTES = 1 << 16  # In-place changes to larger arrays are not detected.
+# Through code, the walk would reach objects that change in every step, such as the model.
+_CODE_TYPES = (ModuleType, type, FunctionType, MethodType, partial)
+_OPAQUE_TYPES = (int, float, str, bytes, torch.Tensor, np.ndarray, *_CODE_TYPES)
+_original_iter: Callable[[DataLoader[Any]], Iterator[Any]] = inspect.unwrap(DataLoader.__iter__)
+"""``DataLoader.__iter__`` without the wrapper that observes the script's own loaders."""
+
+Read = Callable[[int, Any], Fetched]
+"""Loads the micro-batch with a seed and a location. It can be pickled for a loader process."""
 
 
-class _DrawnSamples(NamedTuple):
-    order: EpochOrder
-    position: tuple[int, int]  # The step and the slot.
-    ids: tuple[int, ...]
+class _Key(NamedTuple):
+    epoch: int
+    step: int
+    slot: int
 
 
 class LoaderBatches(Batches):
-    """Loads and prefetches the micro-batches of a ``DataLoader``. Subclasses define the order."""
+    """The micro-batches of a loader, in the schedule's order unless a subclass locates them."""
 
     def __init__(
-        self,
-        loader: DataLoader[Any],
-        schedule: SampleSchedule,
-        *,
-        first_order_digest: int | None = None,
+        self, loader: DataLoader[Any], schedule: SampleSchedule, read: Read | None = None
     ) -> None:
-        collate = custom_collate(loader)
-        super().__init__(loader.dataset, schedule, collate, first_order_digest=first_order_digest)
-        self._load = LoaderFetch(
-            loader, _SeededFetch(loader), self._make_request, self._upcoming_keys
+        dataset = loader.dataset
+        super().__init__(dataset, schedule, custom_collate(loader))
+        seeder = Seeder(dataset=dataset, collate=self._collate)
+        self._read = read or partial(
+            _read_keys, dataset, loader.collate_fn, seeder, is_batched=loader.batch_sampler is None
         )
+        self._keeps_processes = loader.persistent_workers
+        self._watcher = DatasetWatcher({"dataset": dataset, "collate": self._collate})
+        self._needed = _Key(0, 0, 0)
+        # Each value is None until a `Fetched` or a wrapped exception has arrived.
+        self._requested: dict[_Key, Any] = {}
+        self._iterator: Iterator[Any] | None = None
+        self._requests_sent = 0  # By the current iterator.
+
+        # A stream calls `worker_init_fn` for each of its lanes instead.
+        script_init = None if schedule.order == Order.STREAM else loader.worker_init_fn
+        # Only forked processes run the worker's copy of the source code, and survive a SIGTERM to
+        # all processes of a node.
+        start_method = multiprocessing.get_start_method(allow_none=True) or "fork"
+        processes: dict[str, Any] = {
+            "num_workers": loader.num_workers,
+            "prefetch_factor": loader.prefetch_factor,
+            "persistent_workers": True,
+            "timeout": loader.timeout,
+            "worker_init_fn": partial(init_process, os.getpid(), dataset, script_init),
+            "multiprocessing_context": loader.multiprocessing_context or start_method,
+        }
+        self._loader = DataLoader(
+            _Responses(self._read),
+            batch_size=None,
+            # Unlike a generator, this iterator can continue after `StopIteration`.
+            sampler=itertools.starmap(self._next_request, itertools.repeat(())),
+            collate_fn=tuple,
+            pin_memory=loader.pin_memory and torch.accelerator.is_available(),
+            # Leave the script's generator and the global one unchanged.
+            generator=torch.Generator().manual_seed(0),
+            **(processes if loader.num_workers else {}),
+        )
+
+    def fetch(self, step: int, slot: int) -> Fetched:
+        """Return a micro-batch, or raise the exception that occurred while loading it."""
+        seed = slot_seed(self.schedule.seed, step, slot)
+        if self._loader.num_workers or self._loader.pin_memory:
+            fetched = self._receive(_Key(self.epoch_of(step), step, slot))
+        else:
+            fetched = self._read(seed, self._locate(step, slot))
+        self._seeder.seed(seed ^ 1)  # Dropout must not repeat the numbers of the augmentations.
+        return fetched
 
     def close(self) -> None:
-        """Stop the loader's worker processes."""
-        self._load.close()
+        """Stop the loader processes and discard their batches. The next `fetch` starts over."""
+        iterator, self._iterator = self._iterator, None
+        torch_internals.stop_loader_processes(self._loader, iterator)
+        self._requested.clear()
 
-    @abc.abstractmethod
-    def _dataset_keys(self, step: int, slot: int) -> Sequence[Any]:
-        """Return the keys with which a micro-batch is read from the dataset."""
+    def _locate(self, step: int, slot: int) -> Any:
+        return self.samples(step, slot)
 
-    def _load_slot(self, step: int, slot: int) -> Fetched:
-        fetched = self._load(BatchKey(self.schedule.epoch_of(step), step, slot))
-        self._seed_forward_pass(step, slot)
-        return fetched
+    def _may_load(self, _slot: int, /) -> bool:
+        """Return whether the process that receives the next request may load a slot."""
+        return True
 
-    def _make_request(self, key: BatchKey) -> BatchRequest:
-        seed = slot_seed(self.schedule.seed, key.step, key.slot)
-        return BatchRequest(key, seed, self._dataset_keys(key.step, key.slot))
+    def _receive(self, key: _Key) -> Fetched:
+        has_expired = key.epoch != self._needed.epoch and not self._keeps_processes
+        if self._loader.num_workers and (self._watcher.poll() or has_expired):
+            self.close()
+        self._needed = key
+        for earlier in list(self._requested):
+            if earlier.epoch != key.epoch or earlier.step < key.step:
+                del self._requested[earlier]
 
-    def _upcoming_keys(self, key: BatchKey) -> Iterator[BatchKey]:
-        """Yield the keys of the micro-batches that this worker should prefetch after ``key``.
+        try:
+            while self._requested.get(key) is None:
+                response = None if self._iterator is None else next(self._iterator, None)
+                if response is None:  # No request was in flight.
+                    self._requests_sent = 0
+                    self._iterator = _original_iter(self._loader)
+                elif response:
+                    arrived, result = response
+                    self._requested[arrived] = result
+        finally:  # Without processes, loading errors arrive here, and a retry needs a new request.
+            result = self._requested.pop(key, None)
+        if not isinstance(result, Fetched):
+            result.reraise()
+        fetched: Fetched = result
+        return fetched._replace(samples=tuple(fetched.samples))  # Pinning can turn it into a list.
 
-        Prefetching stops at the end of the epoch, because a script may change its dataset between
-        epochs.
-        """
-        end_of_epoch = (key.epoch + 1) * self.schedule.steps_per_epoch
-        yield from keys_after(key, end_of_epoch, self._expected_slots)
+    def _next_request(self) -> tuple[Any, ...]:
+        request: tuple[Any, ...] | None = None
+        for key in self._wanted_keys():
+            if key in self._requested:
+                continue
+            if self._may_load(key.slot):
+                self._requested[key] = None
+                _, step, slot = key
+                request = key, slot_seed(self.schedule.seed, step, slot), self._locate(step, slot)
+                break
+            request = ()  # The processes take turns, and an empty request skips this one.
+        if request is None:
+            raise StopIteration  # The same process keeps its turn.
+        self._requests_sent += 1
+        return request
 
-
-class _DefaultSamplerBatches(LoaderBatches):
-    """The micro-batches of a sequential or shuffled loader, whose order the schedule computes."""
-
-    schedule: IndexedSchedule
-
-    def _dataset_keys(self, step: int, slot: int) -> Sequence[Any]:
-        indices: list[int] = self.schedule.slot_samples(step, slot).tolist()
-        return indices
-
-
-class _CustomSamplerBatches(LoaderBatches):
-    """The micro-batches of a loader whose sampler must run to *draw* the order of each epoch."""
-
-    def __init__(
-        self, loader: DataLoader[Any], schedule: SampleSchedule, sampler_order: SamplerOrder
-    ) -> None:
-        self._sampler_order = sampler_order
-        self._last_drawn: _DrawnSamples | None = None
-        super().__init__(loader, schedule, first_order_digest=sampler_order.draw(0).digest)
-
-    def count(self, step: int) -> int:
-        """Return the number of samples in the global batch of ``step``."""
-        first, end = self.schedule.micro_batch_span(step)
-        return sum(len(batch) for batch in self._draw_epoch_of(step).batches[first:end])
-
-    def epoch_order(self, step: int, /) -> EpochOrder | None:
-        """Return the sample order of the step's epoch, if a sampler has already produced it.
-
-        Thread-safe.
-        """
-        return self._sampler_order.cached(self.schedule.epoch_of(step))
-
-    def samples(self, step: int, slot: int) -> tuple[int, ...]:
-        """Return the dataset indices of the samples in micro-batch ``slot`` of ``step``.
-
-        If the sampler yields keys that are not integers, their positions in the epoch are returned
-        instead.
-
-        The result is empty if the slot is unused or the epoch's order is not cached. `start` draws
-        the order for the training thread. This method must not do so, because the ring thread calls
-        it to describe a divergence, and a sampler uses the global RNGs.
-        """
-        epoch_order = self.epoch_order(step)
-        if epoch_order is None:
-            return ()
-        cached = self._last_drawn
-        if cached is not None and cached.order is epoch_order and cached.position == (step, slot):
-            return cached.ids
-        ids = self._sample_ids(epoch_order, step, slot)
-        self._last_drawn = _DrawnSamples(epoch_order, (step, slot), ids)
-        return ids
-
-    def _sample_ids(self, epoch_order: EpochOrder, step: int, slot: int) -> tuple[int, ...]:
-        first, end = self.schedule.micro_batch_span(step)
-        if not 0 <= slot < end - first:
-            return ()
-        batch = epoch_order.batches[first + slot]
-        with suppress(TypeError):
-            return tuple(map(operator.index, batch))
-        start = sum(map(len, epoch_order.batches[: first + slot]))
-        return tuple(range(start, start + len(batch)))
-
-    def start(self, step: int) -> None:
-        """Run the sampler if ``step`` starts a new epoch, and seed the RNGs for the step."""
-        self._draw_epoch_of(step)
-        super().start(step)
-
-    def _draw_epoch_of(self, step: int) -> EpochOrder:
-        return self._sampler_order.draw(self.schedule.epoch_of(step))
-
-    def _dataset_keys(self, step: int, slot: int) -> Sequence[Any]:
-        first, _ = self.schedule.micro_batch_span(step)
-        return self._draw_epoch_of(step).batches[first + slot]
-
-
-class _SeededFetch:
-    """Loads a micro-batch with its own seed, in the training process or in a loader process."""
-
-    def __init__(self, loader: DataLoader[Any]) -> None:
-        self._dataset = loader.dataset
-        self._convert = loader.collate_fn
-        self._fetch: Fetch | None = None
-        if loader.batch_sampler is not None:
-            self._fetch = Fetch(loader.dataset, custom_collate(loader))
-        self._seeder = Seeder(loader.dataset, loader.collate_fn)
-
-    def __call__(self, request: BatchRequest) -> Fetched:
-        self._seeder.seed_data(request.seed)
-        if self._fetch is None:  # Each item of the dataset is a whole batch.
-            fetched = Fetched(self._convert(self._dataset[request.items[0]]), 1)
-        else:
-            fetched = self._fetch(request.items)
-        self._seeder.after_load()
-        return fetched
-
-
-def batches_of_loader(
-    loader: DataLoader[Any], *, slots: int, epochs: int, seed: int, steps: int | None = None
-) -> LoaderBatches:
-    """Return a loader's micro-batches, grouped into steps of ``slots`` micro-batches each.
-
-    The run lasts ``steps`` steps if that is given, and ``epochs`` epochs otherwise.
-    A ``seed`` of 0 is the default of ``ring.steps``, and selects the seed of the loader's generator
-    if it has one.
-
-    Raises:
-        UsageError: If the loader has no samples, or if a count is less than 1.
-    """
-    samples = length_of(loader.dataset)
-    generator = loader.generator or getattr(loader.sampler, "generator", None)
-    if seed == 0 and isinstance(generator, torch.Generator):
-        seed = generator.initial_seed() & SEED_MASK
-
-    size = loader.batch_size
-    sampler = loader.sampler
-    sampler_order = None
-    schedule: SampleSchedule
-    if size is not None and _has_default_batching(loader) and _is_permutation(sampler, samples):
-        # This order can be computed without storing a list of indices.
-        order = Order.SHUFFLED if type(sampler) is RandomSampler else Order.SEQUENTIAL
-        dropped_samples = samples % size if loader.drop_last else 0
-        schedule = IndexedSchedule(
-            samples, size, slots, epochs, seed, order=order, dropped_samples=dropped_samples
-        )
-    else:
-        sampler_order = SamplerOrder(loader, samples, seed)
-        if sampler_order.is_infinite and steps is None:
-            raise UsageError(
-                f"{sampler_order.sampler_name} is infinite",
-                hint="specify the length of the run: ring.steps(loader, steps=…)",
-            )
-        schedule = CountedSchedule(
-            samples,
-            sampler_order.batch_size,
-            slots,
-            epochs,
-            seed,
-            order=Order.CUSTOM_SAMPLER,
-            micro_batches_per_epoch=sampler_order.count,
-        )
-
-    if steps is not None:
-        schedule = schedule.of_steps(steps)
-    if sampler_order is None:
-        return _DefaultSamplerBatches(loader, schedule)
-    return _CustomSamplerBatches(loader, schedule, sampler_order)
+    def _wanted_keys(self) -> Iterator[_Key]:
+        needed = self._needed
+        yield needed
+        for step in range(needed.step, min(needed.step + _MAX_STEPS_AHEAD, self.schedule.steps)):
+            if self.epoch_of(step) != needed.epoch:
+                return  # A script may change its dataset between epochs.
+            for slot in self.expected_slots(step):
+                if (key := _Key(needed.epoch, step, slot)) > needed:
+                    yield key
 
 
 def custom_collate(loader: DataLoader[Any]) -> Collate | None:
@@ -238,13 +182,120 @@ def custom_collate(loader: DataLoader[Any]) -> Collate | None:
     return None if loader.collate_fn is default_collate else loader.collate_fn
 
 
-def _has_default_batching(loader: DataLoader[Any]) -> bool:
-    batch_sampler = loader.batch_sampler
-    return type(batch_sampler) is BatchSampler and batch_sampler.sampler is loader.sampler
+class DatasetWatcher:
+    """Detects a change such as ``dataset.image_size = 256``, which loader processes would miss."""
+
+    def __init__(self, roots: Mapping[str, Any]) -> None:
+        self._roots = roots
+        self._signature: list[object] = []
+        self._objects: list[object] = []  # They stay alive, so that their IDs are not reused.
+        self._changes = -1  # The first call does not count.
+
+    def poll(self) -> bool:
+        """Return whether an object that the roots refer to has changed. True on the first call."""
+        reachable = walk(
+            self._roots,
+            _WATCHED_DEPTH,
+            lambda value: not isinstance(value, _OPAQUE_TYPES),
+            _WATCHED_OBJECTS,
+        )
+        self._objects = [value for _, _, value in reachable]
+        signature = list(map(_version_of, self._objects))
+        if signature == self._signature:
+            return False
+        self._signature = signature
+        self._changes += 1
+        if self._changes == _WARN_AFTER_CHANGES:
+            log.get("loader").warning(
+                "the script changes its dataset frequently, and each change restarts the "
+                "data loader processes"
+            )
+        return True
 
 
-def _is_permutation(sampler: Any, samples: int) -> bool:
-    if type(sampler) not in (SequentialSampler, RandomSampler):
-        return False
-    covers_dataset = len(sampler) == len(sampler.data_source) == samples
-    return covers_dataset and not getattr(sampler, "replacement", False)
+def _version_of(value: object) -> object:
+    content = None
+    match value:
+        case str() | bytes():
+            return value
+        case int() | float() | complex():
+            return type(value), repr(value)
+        case torch.Tensor():
+            content = torch_internals.tensor_version(value)
+        case np.ndarray():
+            is_large = value.nbytes > _WATCHED_ARRAY_BYTES
+            content = value.size if is_large else xxhash.xxh3_64_intdigest(value.tobytes())
+        case dict() | list() | tuple() | set():
+            content = len(value)
+    return id(value), content
+
+
+# ----------------------------------------------------------------------------- In a loader process
+
+
+def _read_keys(
+    dataset: Any, collate: Collate, seeder: Seeder, seed: int, keys: Any, *, is_batched: bool
+) -> Fetched:
+    seeder.seed(seed)
+    if is_batched:
+        fetched = Fetched(collate(dataset[keys[0]]), 1)
+    else:
+        fetched = load_samples(dataset, keys, None if collate is default_collate else collate)
+    seeder.after_load()
+    return fetched
+
+
+@dataclasses.dataclass
+class _Responses(Dataset[Any]):
+    read: Read
+
+    def __getitem__(self, request: tuple[Any, ...]) -> tuple[Any, ...]:
+        if not request:
+            return ()
+        key, seed, location = request
+        try:
+            return key, self.read(seed, location)
+        except Exception:
+            if (info := get_worker_info()) is None:
+                raise
+            # The worker may never need this micro-batch.
+            return key, torch_internals.exception_wrapper()(where=f"in loader process {info.id}")
+
+
+def init_process(
+    worker_pid: int, dataset: Any, script_init: Callable[[int], None] | None, number: int
+) -> None:
+    """Make a loader process exit with its worker, and call the script's ``worker_init_fn``."""
+    if os.getppid() == worker_pid:
+        die_with_parent(worker_pid)
+        # A scheduler may send SIGTERM to all processes, but the worker needs micro-batches until it
+        # has left.
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    else:
+        # The parent is a forkserver, which keeps running as long as any of its children does.
+        threading.Thread(target=_exit_with_worker, name="exit-with-worker", daemon=True).start()
+    stdlib_internals.register_reducer(torch.UntypedStorage, _reduce_storage)
+    object.__setattr__(get_worker_info(), "dataset", dataset)  # WorkerInfo is frozen.
+    if script_init is not None:
+        script_init(number)
+
+
+def _exit_with_worker() -> None:
+    """Exit this loader process when the process that requested it has ended."""
+    worker = multiprocessing.parent_process()
+    if worker is not None:
+        worker.join()
+        os._exit(1)
+
+
+def _reduce_storage(storage: torch.UntypedStorage) -> Any:
+    """Pickle small CPU storages by value, because each shared one needs its own connection."""
+    if storage.device.type != "cpu" or not 0 < storage.nbytes() <= _MAX_BY_VALUE_BYTES:
+        return reduce_storage(storage)
+    return _rebuild_storage, (ctypes.string_at(storage.data_ptr(), storage.nbytes()),)
+
+
+def _rebuild_storage(data: bytes) -> torch.UntypedStorage:
+    storage = torch.UntypedStorage(len(data), device="cpu")
+    ctypes.memmove(storage.data_ptr(), data, len(data))
+    return storage

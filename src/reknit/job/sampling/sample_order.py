@@ -1,25 +1,16 @@
-"""Computes which samples belong to each micro-batch of each training step.
-
-The result is the same on all workers.
+"""Computes which samples belong to each micro-batch of each step, for any number of workers.
 
 A step consists of `slots` micro-batches of `micro_batch` samples each, taken in order from the
 epoch's permutation. The last step of an epoch divides the remaining samples evenly among as few
-micro-batches as possible. Batch normalization cannot train on a single sample, so a single
-remaining sample is either paired with a sample from the previous step or added to another
-micro-batch.
-
-For example, an epoch of 22 samples with `slots=2` and `micro_batch=4` has three steps, whose
-micro-batches have the sizes (4, 4), (4, 4) and (3, 3). A *slot* is the index of a micro-batch
-within its step. The number of workers does not affect the schedule.
-
-An `IndexedSchedule` selects the samples in this way. If a custom sampler or a stream selects them,
-a `CountedSchedule` only counts the micro-batches.
+micro-batches as possible. For example, 22 samples with `slots=2` and `micro_batch=4` give steps
+with the sizes (4, 4), (4, 4) and (3, 3). The schedule avoids micro-batches with a single sample, on
+which batch normalization cannot train.
 """
 
 from __future__ import annotations
 
-import abc
 import dataclasses
+from functools import cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, Self
 
 import xxhash
@@ -36,156 +27,98 @@ ENDLESS = 1 << 40
 """A number of steps that no run reaches, which bounds an epoch of unknown length."""
 UNBOUNDED_EPOCHS = 1_000_000
 """A run with at least this many epochs is treated as one that trains until its script stops it."""
-_NOT_COUNTED = 0
-"""The value of `RunConfiguration.batches` for an `IndexedSchedule`."""
+_BLOCK = 4096  # The number of indices that are computed together.
+_FEISTEL_ROUNDS = 4
 
 
-def _ceil_div(dividend: int, divisor: int) -> int:
-    return (dividend + divisor - 1) // divisor
+@dataclasses.dataclass(frozen=True)
+class SampleSchedule:
+    """Divides a run into epochs and steps, whose samples a custom sampler or a stream selects.
 
+    `RunConfiguration` documents the fields.
+    """
 
-def _require_positive_steps(steps: int) -> None:
-    if steps < 1:
-        raise UsageError(
-            f"steps must be at least 1, but got {steps}", hint="set steps to a positive integer"
-        )
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class SampleSchedule(abc.ABC):
-    """Divides a run into epochs, steps and micro-batches."""
-
-    # Length of the dataset, or None for a stream.
-    samples: int | None
-    # Samples per micro-batch.
+    samples: int
     micro_batch: int
-    # Micro-batches per step.
     slots: int
     epochs: int
-    # Root seed of the sample order and of each micro-batch's random numbers.
     seed: int
     order: Order = Order.SHUFFLED
-    # Samples dropped from each epoch by `drop_last`.
     dropped_samples: int = 0
-    # Maximum number of steps in the run, or None for no limit.
-    max_steps: int | None = None
+    max_steps: int = 0
+    batches: int = 0
 
     def __post_init__(self) -> None:
         for name in ("samples", "micro_batch", "slots", "epochs"):
-            value = getattr(self, name)
-            if value is not None and value < 1:
-                subject = {"samples": "the dataset is empty: the number of samples"}.get(name, name)
-                raise UsageError(
-                    f"{subject} must be at least 1, but got {value}",
-                    hint=f"make sure that {name} is positive",
-                )
-        if self.samples is not None and self.dropped_samples >= self.samples:
+            require_positive(name, getattr(self, name))
+        if self.dropped_samples >= self.samples:
             raise UsageError(
                 f"drop_last drops all samples: the dataset has {self.samples}, fewer than one "
                 f"micro-batch of {self.micro_batch}",
                 hint="use a smaller batch_size, or set drop_last=False",
             )
 
-    @property
-    @abc.abstractmethod
+    @cached_property
     def steps_per_epoch(self) -> int:
         """Number of steps per epoch, including a partial last step."""
+        return _ceil_div(self.batches, self.slots)
 
-    @abc.abstractmethod
-    def used_slots(self, step: int) -> int:
-        """Return the number of micro-batches in a step. An epoch's last step may have fewer."""
+    @cached_property
+    def global_batch_size(self) -> int:
+        """Number of samples in a full step."""
+        return self.slots * self.micro_batch
 
-    @abc.abstractmethod
-    def sample_count(self, step: int) -> int:
-        """Return the number of samples that are scheduled for a step."""
-
-    @abc.abstractmethod
-    def _has_compatible_batching(self, earlier: SampleSchedule) -> bool:
-        """Return whether the batching permits resuming within an epoch of `earlier`."""
-
-    @property
-    def generates_batches(self) -> bool:
-        """Whether the script generates its batches without a dataset."""
-        return self.order == Order.GENERATED
+    @cached_property
+    def steps(self) -> int:
+        """Total number of steps in the run."""
+        total = self.steps_per_epoch * self.epochs
+        return min(total, self.max_steps or total)
 
     @property
     def endless(self) -> bool:
-        """Whether the number of steps per epoch is unknown, as with a streaming dataset."""
+        """Whether the number of steps per epoch is unknown, as with a stream."""
         return self.steps_per_epoch >= ENDLESS
 
     @property
     def open_ended(self) -> bool:
         """Whether the dataset or the script ends the run, so that its last step is unknown."""
-        return self.endless or (self.max_steps is None and self.epochs >= UNBOUNDED_EPOCHS)
+        return self.endless or (not self.max_steps and self.epochs >= UNBOUNDED_EPOCHS)
 
-    @property
-    def global_batch_size(self) -> int:
-        """Number of samples in a full step."""
-        return self.slots * self.micro_batch
-
-    @property
-    def steps(self) -> int:
-        """Total number of steps in the run."""
-        total = self.steps_per_epoch * self.epochs
-        return min(total, self.max_steps) if self.max_steps else total
-
-    def of_steps(self, steps: int) -> Self:
-        """Return a copy that runs for `steps` steps, with as many epochs as that requires."""
-        _require_positive_steps(steps)
-        return dataclasses.replace(
-            self, epochs=_ceil_div(steps, self.steps_per_epoch), max_steps=steps
-        )
+    def of_steps(self, steps: int | None) -> Self:
+        """Return a schedule that runs for `steps` steps, if given, in any number of epochs."""
+        if steps is None:
+            return self
+        epochs = _ceil_div(steps, self.steps_per_epoch)
+        return dataclasses.replace(self, epochs=epochs, max_steps=steps)
 
     def epoch_of(self, step: int) -> int:
         """Return the zero-based epoch that a step belongs to."""
         return step // self.steps_per_epoch
 
-    def micro_batch_span(self, step: int) -> tuple[int, int]:
-        """Return the range `[first, end)` of the epoch's micro-batches that a step uses."""
-        first = (step % self.steps_per_epoch) * self.slots
-        return first, first + self.used_slots(step)
+    def first_batch(self, step: int) -> int:
+        """Return the index of a step's first micro-batch in its epoch."""
+        return step % self.steps_per_epoch * self.slots
+
+    def used_slots(self, step: int) -> int:
+        """Return the number of micro-batches in a step. An epoch's last step may have fewer."""
+        return min(self.slots, self.batches - self.first_batch(step))
+
+    def sample_count(self, step: int) -> int:
+        """Return the number of samples in a step, assuming that its micro-batches are full."""
+        return self.used_slots(step) * self.micro_batch
 
     def resume_step(self, earlier: SampleSchedule, step: int) -> int:
         """Return the step at which this schedule continues after `step` steps of `earlier`.
 
-        The sample order depends only on the dataset size and the seed, so a run can resume with a
-        different batch size.
-
         Raises:
             UsageError: If the orders differ, or no step of this schedule starts at the same sample.
         """
-        # Extending a run that generates its batches does not affect its earlier steps.
-        both_generate = self.generates_batches and earlier.generates_batches
-        self._check_same_order(earlier, may_change_length=both_generate)
-
-        if both_generate:
-            epoch = 0
-            steps = step
-        else:
-            epoch, steps = divmod(step, earlier.steps_per_epoch)
-        same_samples = (
-            self.order == earlier.order and self.dropped_samples == earlier.dropped_samples
-        )
-        if steps and not (same_samples and self._has_compatible_batching(earlier)):
+        epoch, steps = divmod(step, earlier.steps_per_epoch)
+        if self.order == earlier.order == Order.GENERATED:
+            epoch, steps = 0, step  # Extending such a run does not affect its earlier steps.
+        elif self.samples != earlier.samples:
             raise UsageError(
-                "the data loader samples or batches differently than in the earlier run, which "
-                f"stopped in the middle of epoch {epoch + 1}",
-                hint=(
-                    "resume with the same sampler, batch_size, drop_last and slots, or from a "
-                    "checkpoint at the end of an epoch"
-                ),
-            )
-        # Only two indexed schedules can differ in their batch size within an epoch.
-        if isinstance(self, IndexedSchedule) and isinstance(earlier, IndexedSchedule):
-            steps = self._convert_steps(earlier, epoch, steps)
-        return epoch * self.steps_per_epoch + steps
-
-    def _check_same_order(self, earlier: SampleSchedule, *, may_change_length: bool) -> None:
-        samples = _stored_length(self)
-        earlier_samples = _stored_length(earlier)
-        if samples != earlier_samples and not may_change_length:
-            raise UsageError(
-                f"the dataset has {samples} samples, but had {earlier_samples} in the "
+                f"the dataset has {self.samples} samples, but had {earlier.samples} in the "
                 "earlier run, which changes the sample order",
                 hint=f"resume with the same dataset, or {NEW_RUN_HINT}",
             )
@@ -195,74 +128,68 @@ class SampleSchedule(abc.ABC):
                 "changes the sample order",
                 hint=f"pass seed={earlier.seed} to ring.steps",
             )
+        if steps and self._fixed_within_epoch() != earlier._fixed_within_epoch():
+            raise UsageError(
+                "the data loader samples or batches differently than in the earlier run, which "
+                f"stopped in the middle of epoch {epoch + 1}",
+                hint="resume with the same sampler, batch_size, drop_last and slots, or from a "
+                "checkpoint at the end of an epoch",
+            )
 
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class IndexedSchedule(SampleSchedule):
-    """Selects the samples of each micro-batch, in shuffled or sequential order.
-
-    If the script generates its batches, each micro-batch counts as one sample.
-    """
-
-    samples: int
-
-    @property
-    def steps_per_epoch(self) -> int:
-        """Number of steps per epoch, including a partial last step."""
-        return _ceil_div(self.samples_per_epoch, self.global_batch_size)
-
-    @property
-    def samples_per_epoch(self) -> int:
-        """Number of samples used per epoch, after `drop_last`."""
-        return self.samples - self.dropped_samples
-
-    def _has_compatible_batching(self, earlier: SampleSchedule) -> bool:
-        # `_convert_steps` handles a different batch size.
-        return isinstance(earlier, IndexedSchedule)
-
-    def _convert_steps(self, earlier: IndexedSchedule, epoch: int, steps: int) -> int:
-        """Return how many steps use the same samples as the first `steps` steps of `earlier`.
-
-        For example, 6 steps of 32 samples are 3 steps of 64. For 5 steps, this raises an error.
-        """
         size = self.global_batch_size
         earlier_size = earlier.global_batch_size
         consumed = steps * earlier_size
-        # Whether a single last sample borrows one from the previous step depends on the batch size.
-        is_boundary = consumed % size == 0
-        if is_boundary and steps and not self.generates_batches:
-            first, _ = self.span(consumed // size)
-            earlier_first, _ = earlier.span(steps)
-            is_boundary = first == earlier_first
-        if not is_boundary:
+        converted, remainder = divmod(consumed, size)
+        if remainder or self._borrows_sample(converted) != earlier._borrows_sample(steps):
             raise UsageError(
                 f"the global batch size is {size} ({self.slots} × {self.micro_batch}), but "
                 f"was {earlier_size} ({earlier.slots} × {earlier.micro_batch}) in the earlier "
                 f"run. The run cannot resume after sample {consumed} of epoch {epoch + 1}, which "
                 "is no longer a step boundary",
-                hint=(
-                    f"use slots × micro_batch = {earlier_size}, or another number that divides "
-                    f"{consumed}"
-                ),
+                hint=f"use slots × micro_batch = {earlier_size}, or another number that divides "
+                f"{consumed}",
             )
-        return consumed // size
+        return epoch * self.steps_per_epoch + converted
+
+    def _fixed_within_epoch(self) -> tuple[object, ...]:
+        # The number of a stream's batches only limits the run.
+        batches = None if self.order == Order.STREAM else self.batches
+        return self.order, self.slots, self.micro_batch, batches
+
+    def _borrows_sample(self, _step_in_epoch: int, /) -> bool:
+        return False
+
+
+class IndexedSchedule(SampleSchedule):
+    """Also selects the samples. A micro-batch that the script generates counts as one sample."""
+
+    @cached_property
+    def samples_per_epoch(self) -> int:
+        """Number of samples used per epoch, after `drop_last`."""
+        return self.samples - self.dropped_samples
+
+    @cached_property
+    def steps_per_epoch(self) -> int:
+        """Number of steps per epoch, including a partial last step."""
+        return _ceil_div(self.samples_per_epoch, self.global_batch_size)
+
+    def _fixed_within_epoch(self) -> tuple[object, ...]:
+        return self.order, self.dropped_samples  # The order does not depend on the batch size.
+
+    def _borrows_sample(self, step_in_epoch: int, /) -> bool:
+        # 9 samples in batches of 4 become steps of 4, 3 and 2. A batch of 2 has none to spare.
+        size = self.global_batch_size
+        is_single = self.samples_per_epoch - step_in_epoch * size == 1
+        return is_single and step_in_epoch > 0 and size > 2 and self.micro_batch > 1
 
     def span(self, step: int) -> tuple[int, int]:
-        """Return the range `[first, end)` of the epoch's sample order that a training step uses."""
-        steps = self.steps_per_epoch
-        batch = self.global_batch_size
-        samples_per_epoch = self.samples_per_epoch
-        steps_left = steps - 1 - step % steps
-        first = (step % steps) * batch
-        end = min(first + batch, samples_per_epoch)
-        has_single_last_sample = samples_per_epoch % batch == 1 and steps > 1
-        if has_single_last_sample and batch > 2 and self.micro_batch > 1:
-            # The last step borrows a sample from the previous step: 9 samples in batches of 4
-            # become steps of 4, 3 and 2. A batch of 2 has no sample to spare.
-            if steps_left == 0:
-                first -= 1
-            elif steps_left == 1:
-                end -= 1
+        """Return the range `[first, end)` of the epoch's sample order that a step uses."""
+        step %= self.steps_per_epoch
+        first = step * self.global_batch_size
+        end = first + self.global_batch_size
+        if end + 1 >= self.samples_per_epoch:
+            first -= self._borrows_sample(step)
+            end = min(end, self.samples_per_epoch) - self._borrows_sample(step + 1)
         return first, end
 
     def sample_count(self, step: int) -> int:
@@ -272,141 +199,71 @@ class IndexedSchedule(SampleSchedule):
 
     def used_slots(self, step: int) -> int:
         """Return the number of micro-batches in a step. An epoch's last step may have fewer."""
-        first, end = self.span(step)
-        used = _ceil_div(end - first, self.micro_batch)
-        if used > 1 and self.micro_batch > 1 and end - first < 2 * used:
-            # Avoid a micro-batch with a single sample: 5 samples in micro-batches of 2 are divided
-            # into 3 and 2, instead of 2, 2 and 1.
-            return used - 1
+        count = self.sample_count(step)
+        used = _ceil_div(count, self.micro_batch)
+        if count < 2 * used and used > 1 and self.micro_batch > 1:
+            return used - 1  # 5 samples in micro-batches of 2 become 3 and 2, not 2, 2 and 1.
         return used
 
     def slot_span(self, step: int, slot: int) -> tuple[int, int]:
-        """Return the range `[first, end)` of the epoch's sample order for one micro-batch.
-
-        The range is empty if the step has no such micro-batch.
-        """
+        """Return the part of `span` for one micro-batch, which is empty for an unused slot."""
         first, end = self.span(step)
-        count = end - first
         used = self.used_slots(step)
         if slot >= used:
             return end, end
-        size, extra = divmod(count, used)
-        start = first + slot * size + min(slot, extra)
-        if slot < extra:
-            size += 1
-        return start, start + size
+        size, extra = divmod(end - first, used)
+        first += slot * size + min(slot, extra)
+        return first, first + size + (slot < extra)
 
     def slot_samples(self, step: int, slot: int) -> npt.NDArray[np.int64]:
-        """Return the dataset indices of the samples in one micro-batch, with shape `(n,)`.
-
-        `n` is at most `micro_batch`, except that it can be 3 at the end of an epoch if
-        `micro_batch` is 2.
-        """
-        from . import permutation  # noqa: PLC0415 - imports NumPy, which services do not need
-
+        """Return the dataset indices of one micro-batch, as a read-only vector."""
         first, end = self.slot_span(step, slot)
-        if self.order != Order.SHUFFLED:
-            return permutation.in_order(first, end)
-        return permutation.shuffled(first, end, self.samples, self.seed, self.epoch_of(step))
+        start = first - first % _BLOCK
+        return _index_block(self, self.epoch_of(step), start)[first - start : end - start]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class CountedSchedule(SampleSchedule):
-    """Counts the micro-batches of a custom sampler or a stream, which selects the samples."""
+@lru_cache(maxsize=8)
+def _index_block(schedule: IndexedSchedule, epoch: int, start: int) -> npt.NDArray[np.int64]:
+    import numpy as np  # noqa: PLC0415 - The services do not need NumPy.
 
-    # None for a stream that is read until it ends.
-    micro_batches_per_epoch: int | None = None
-
-    @classmethod
-    def of_stream(
-        cls, micro_batch: int, slots: int, epochs: int, seed: int, *, steps: int | None = None
-    ) -> CountedSchedule:
-        """Create the schedule of a stream, which lasts `steps` steps or else `epochs` epochs."""
-        schedule = cls(
-            samples=None,
-            micro_batch=micro_batch,
-            slots=slots,
-            epochs=epochs if steps is None else 1,
-            seed=seed,
-            order=Order.STREAM,
-        )
-        if steps is None:
-            return schedule
-        _require_positive_steps(steps)
-        return dataclasses.replace(schedule, micro_batches_per_epoch=steps * slots)
-
-    @property
-    def steps_per_epoch(self) -> int:
-        """Number of steps per epoch, or the upper bound `ENDLESS` if it is unknown."""
-        if self.micro_batches_per_epoch is None:
-            return ENDLESS
-        return _ceil_div(self.micro_batches_per_epoch, self.slots)
-
-    def used_slots(self, step: int) -> int:
-        """Return the number of micro-batches in a step. An epoch's last step may have fewer."""
-        if self.micro_batches_per_epoch is None:
-            return self.slots
-        consumed = (step % self.steps_per_epoch) * self.slots
-        return min(self.slots, self.micro_batches_per_epoch - consumed)
-
-    def sample_count(self, step: int) -> int:
-        """Return the number of samples in a step, assuming that its micro-batches are full."""
-        return self.used_slots(step) * self.micro_batch
-
-    def _has_compatible_batching(self, earlier: SampleSchedule) -> bool:
-        if not isinstance(earlier, CountedSchedule):
-            return False
-        has_same_length = self.micro_batches_per_epoch == earlier.micro_batches_per_epoch
-        if self.order == Order.CUSTOM_SAMPLER and not has_same_length:
-            return False
-        return self.slots == earlier.slots and self.micro_batch == earlier.micro_batch
+    # The blocks overlap, so that each micro-batch lies within one of them.
+    end = min(start + _BLOCK + schedule.micro_batch, schedule.samples)
+    indices = np.arange(start, end, dtype=np.int64)
+    if schedule.order == Order.SHUFFLED:
+        indices = permute(indices, schedule.samples, schedule.seed, epoch)
+    indices.flags.writeable = False
+    return indices
 
 
-def _stored_length(schedule: SampleSchedule) -> int:
-    """Return the dataset length for a run configuration, in which a stream has the length 1."""
-    return 1 if schedule.samples is None else schedule.samples
+def permute(
+    positions: npt.NDArray[np.integer[Any]], samples: int, seed: int, epoch: int
+) -> npt.NDArray[np.int64]:
+    """Map positions in a shuffled epoch to dataset indices, without a table of all indices.
 
-
-def _shared_fields(source: SampleSchedule | RunConfiguration) -> dict[str, Any]:
-    return {
-        "micro_batch": source.micro_batch,
-        "slots": source.slots,
-        "epochs": source.epochs,
-        "seed": source.seed,
-        "order": source.order,
-        "dropped_samples": source.dropped_samples,
-    }
-
-
-def configuration_fields(schedule: SampleSchedule) -> dict[str, Any]:
-    """Return the fields of the run configuration from which `schedule_of` restores a schedule.
-
-    The stored format has only integers, so this function replaces each None with a placeholder.
+    The permutation is a Feistel network over the smallest even-bit domain that contains all
+    indices. It is reapplied until the value is an index (cycle walking; Black and Rogaway, 2002).
     """
-    fields = _shared_fields(schedule)
-    fields["samples"] = _stored_length(schedule)
-    fields["max_steps"] = schedule.max_steps or 0
-    if isinstance(schedule, CountedSchedule):
-        count = schedule.micro_batches_per_epoch
-        fields["batches"] = ENDLESS * schedule.slots if count is None else count
-    return fields
+    half_bits = ((samples - 1).bit_length() + 1) // 2
+    left, right = divmod(positions.astype("uint64"), 1 << half_bits)
+    for number in range(_FEISTEL_ROUNDS):
+        mixed = right + xxhash.xxh3_64_intdigest(f"order/{seed}/{epoch}/{number}".encode())
+        # This is the finalizer of SplitMix64 (Steele, Lea and Flood, 2014).
+        mixed = (mixed ^ (mixed >> 30)) * 0xBF58476D1CE4E5B9
+        mixed = (mixed ^ (mixed >> 27)) * 0x94D049BB133111EB
+        mixed ^= mixed >> 31
+        left, right = right, left ^ (mixed & ((1 << half_bits) - 1))
+
+    indices: npt.NDArray[np.int64] = ((left << half_bits) | right).astype("int64")
+    outside = indices >= samples
+    if outside.any():
+        indices[outside] = permute(indices[outside], samples, seed, epoch)
+    return indices
 
 
 def schedule_of(config: RunConfiguration) -> SampleSchedule:
-    """Return the sample schedule for a run configuration.
-
-    Raise `UsageError` if the configuration is invalid.
-    """
-    fields = _shared_fields(config)
-    fields["max_steps"] = config.max_steps or None
-    if config.batches == _NOT_COUNTED:
-        return IndexedSchedule(samples=config.samples, **fields)
-    is_endless = config.batches == ENDLESS * config.slots
-    return CountedSchedule(
-        samples=None if config.order == Order.STREAM else config.samples,
-        micro_batches_per_epoch=None if is_endless else config.batches,
-        **fields,
-    )
+    """Return the schedule of a run configuration, or raise `UsageError` if that is invalid."""
+    kind = SampleSchedule if config.batches else IndexedSchedule
+    return kind(*(getattr(config, field.name) for field in dataclasses.fields(kind)))
 
 
 def known_schedule(config: RunConfiguration | None) -> SampleSchedule | None:
@@ -420,3 +277,15 @@ def known_schedule(config: RunConfiguration | None) -> SampleSchedule | None:
 def slot_seed(seed: int, step: int, slot: int) -> int:
     """Return the 63-bit seed for the torch, NumPy and Python generators of one micro-batch."""
     return xxhash.xxh3_64_intdigest(f"slot/{seed}/{step}/{slot}".encode()) >> 1
+
+
+def require_positive(name: str, value: int) -> None:
+    """Raise `UsageError` if an argument of `ring.steps` is less than 1."""
+    if value < 1:
+        raise UsageError(
+            f"{name} must be at least 1, but got {value}", hint=f"make sure that {name} is positive"
+        )
+
+
+def _ceil_div(dividend: int, divisor: int) -> int:
+    return (dividend + divisor - 1) // divisor

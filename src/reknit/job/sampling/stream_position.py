@@ -54,7 +54,7 @@ class StreamLayout:
         """Return the index of the lane from which micro-batch `slot` is read."""
         return slot if self.lanes > 1 else 0
 
-    def start_offset(self, step_in_epoch: int, slot: int) -> int:
+    def start_offset(self, step_in_epoch: int, slot: int = 0) -> int:
         """Return the offset in its lane at which a micro-batch starts.
 
         With 4 slots of 8 samples, slot 1 of step 2 starts at 2 * 8 = 16 if each slot has a lane,
@@ -69,12 +69,11 @@ class StreamLayout:
         The snapshots are staggered to spread their cost: lane 0 is saved in the steps 0, 16, 32 and
         so on of an epoch, and lane 1 in the steps 15, 31 and 47.
         """
-        samples_per_step = self.size if self.lanes > 1 else self.size * self.slots
-        step_in_epoch, remainder = divmod(offset, samples_per_step)
+        step_in_epoch, remainder = divmod(offset, self.start_offset(1))
         return remainder == 0 and (step_in_epoch + lane) % SNAPSHOT_INTERVAL == 0
 
-    def sample_range(self, start: int, length: int | None) -> tuple[int, int]:
-        """Return the offsets `[first, end)` of the micro-batch at `start` in a lane.
+    def sample_range(self, start: int, length: int | None) -> range:
+        """Return the offsets of the micro-batch at `start` in a lane.
 
         `length` is the number of samples in the lane, if known. A single last sample is added
         to the previous micro-batch, because batch normalization cannot train on it.
@@ -82,30 +81,27 @@ class StreamLayout:
         """
         end = start + self.size
         if length is None:
-            return start, end
+            return range(start, end)
         if self.drop_last:
             length -= length % self.size
         elif self.size > 1 and length % self.size == 1 and length > 1:
             single_sample = length - 1
             if start == single_sample:
-                return start, start
+                return range(0)
             if end == single_sample:
                 end = length
-        return min(start, length), min(end, length)
+        return range(start, min(end, length))
 
 
 class StreamPosition(msgspec.Struct, frozen=True):
-    """The read position in a stream between two steps, which is the same on all workers.
-
-    `field(name=...)` gives the name under which checkpoints store a field.
-    """
+    """The read position in a stream between two steps, which is the same on all workers."""
 
     epoch: int = 0
-    epoch_start_step: int = msgspec.field(default=0, name="first")
+    epoch_start_step: int = 0
     # The latest saved state of each lane, as `(step within the epoch, state)`.
-    states: Mapping[int, tuple[int, bytes]] = msgspec.field(default_factory=dict)
+    states: Mapping[int, tuple[int, bytes]] = {}
     # Whether the last epoch has ended.
-    is_finished: bool = msgspec.field(default=False, name="over")
+    is_finished: bool = False
 
     def after(
         self, step: int, notes: Sequence[tuple[int, LaneNote]], layout: StreamLayout
@@ -118,9 +114,7 @@ class StreamPosition(msgspec.Struct, frozen=True):
             for slot, note in notes
             if note.state
         }
-        if reported:
-            return msgspec.structs.replace(self, states={**self.states, **reported})
-        return self
+        return msgspec.structs.replace(self, states={**self.states, **reported})
 
 
 def count_samples(notes: Sequence[tuple[int, LaneNote]], layout: StreamLayout) -> int:

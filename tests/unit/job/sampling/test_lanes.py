@@ -35,10 +35,10 @@ def run(
             )
             read = following + max(2, cut.size if cut.drop_last else 0)
             length = lengths[lane] if lengths[lane] < read else None
-            first, end = cut.sample_range(begin, length)
-            left, right = cut.sample_range(following, length)
-            notes.append((slot, LaneNote(end - first, left == right, position.epoch + 1 >= epochs)))
-            samples += [(lane, place) for place in range(first, end)]
+            offsets = cut.sample_range(begin, length)
+            ended = not cut.sample_range(following, length)
+            notes.append((slot, LaneNote(len(offsets), ended, position.epoch + 1 >= epochs)))
+            samples += [(lane, place) for place in offsets]
         assert count_samples(notes, cut) == len(samples)
         steps.append(samples)
         before, position = position, position.after(step, notes, cut)

@@ -12,8 +12,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from reknit._utils.errors import UsageError
-from reknit.job.sampling.permutation import permute
-from reknit.job.sampling.sample_order import IndexedSchedule, slot_seed
+from reknit.job.sampling.sample_order import IndexedSchedule, permute, slot_seed
 
 schedules = st.builds(
     IndexedSchedule,

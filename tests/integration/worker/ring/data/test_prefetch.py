@@ -10,20 +10,21 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from reknit.worker.ring.data.loader import LoaderBatches, batches_of_loader
+from reknit.worker.ring.data.batches import Batches
+from reknit.worker.ring.data.inputs import batches_of
 from support.loader_datasets import START_METHODS, Noisy, raise_level
 
 
-def make_batches(processes: int, data: Noisy | None = None, **more: Any) -> LoaderBatches:
+def make_batches(processes: int, data: Noisy | None = None, **more: Any) -> Batches:
     loader = DataLoader(data or Noisy(), batch_size=3, shuffle=True, num_workers=processes, **more)
-    return batches_of_loader(loader, slots=4, epochs=2, seed=5)
+    return batches_of(loader, slots=4, epochs=2, seed=5)
 
 
-def fetched(batches: LoaderBatches, step: int, slot: int) -> tuple[Any, set[int]]:
+def fetched(batches: Batches, step: int, slot: int) -> tuple[Any, set[int]]:
     """Return the micro-batch with the next random number, and the PIDs of the processes that
     fetched it.
     """
-    rows, noise, pids = batches.fetch(step, slot)
+    rows, noise, pids = batches.fetch(step, slot).batch
     return [rows.tolist(), noise.tolist(), torch.rand(1).tolist()], set(pids.tolist())
 
 
@@ -35,11 +36,11 @@ def test_batches_are_identical_for_any_slot_assignment(start_method: str) -> Non
     )
     try:
         pids: set[int] = set()
-        ahead.set_expected_slots(lambda _step: [0, 1])
+        ahead.expected_slots = lambda _step: [0, 1]
         places = [(0, 0), (0, 1), (0, 3), (1, 0), (1, 2), (1, 1), (1, 1), (3, 3), (4, 0), (5, 2)]
         for number, (step, slot) in enumerate(places):
             if number == 4:
-                ahead.set_expected_slots(lambda _step: [1, 2, 3])
+                ahead.expected_slots = lambda _step: [1, 2, 3]
             got, by = fetched(ahead, step, slot)
             assert got == fetched(alone, step, slot)[0], (step, slot)
             pids |= by
@@ -51,7 +52,7 @@ def test_batches_are_identical_for_any_slot_assignment(start_method: str) -> Non
 
 def test_every_epoch_uses_num_workers_processes() -> None:
     alone, ahead = make_batches(0), make_batches(2)
-    ahead.set_expected_slots(lambda _step: [0, 1, 2, 3])
+    ahead.expected_slots = lambda _step: [0, 1, 2, 3]
     try:
         for step in (0, 4):
             got = [fetched(ahead, step, slot) for slot in range(4)]
@@ -66,7 +67,7 @@ def test_every_epoch_uses_num_workers_processes() -> None:
 def test_dataset_changes_invalidate_prefetched_batches() -> None:
     data = Noisy()
     batches = make_batches(1, data, persistent_workers=True)
-    batches.set_expected_slots(lambda _step: [0, 1, 2, 3])
+    batches.expected_slots = lambda _step: [0, 1, 2, 3]
     try:
         fetched(batches, 0, 0)
         data.level = 2.0
@@ -79,7 +80,7 @@ def test_dataset_error_is_raised_when_its_batch_is_fetched() -> None:
     data = Noisy()
     batches = make_batches(1, data)
     data.bad = batches.samples(0, 2)[0]
-    batches.set_expected_slots(lambda _step: [0, 1, 2, 3])
+    batches.expected_slots = lambda _step: [0, 1, 2, 3]
     try:
         for slot in (0, 1, 3):
             fetched(batches, 0, slot)

@@ -17,10 +17,10 @@ import pytest
 import torch
 
 import reknit
+from reknit.events import DatasetFingerprint
 from reknit.job.sampling.dataset_content import find_differences
 from reknit.job.sampling.sample_order import IndexedSchedule
-from reknit.worker.ring.data import dataset_fingerprint, random_generators
-from reknit.worker.ring.data.batches import DatasetBatches
+from reknit.worker.ring.data.batches import Batches, find_generators
 from reknit.worker.state.tensors import content_digest
 
 
@@ -56,24 +56,22 @@ KINDS: dict[str, tuple[Callable[[], Any], Callable[[Any], float]]] = {
 @pytest.mark.parametrize("kind", KINDS)
 def test_slot_data_does_not_depend_on_earlier_fetches(kind: str) -> None:
     schedule = IndexedSchedule(24, 4, 3, 2, 7)
-    one, other = (DatasetBatches(Noisy(*KINDS[kind]), schedule) for _ in range(2))
+    one, other = (Batches(Noisy(*KINDS[kind]), schedule) for _ in range(2))
     for slot in (2, 0, 1):
         other.fetch(1, slot)
     for slot in range(3):
-        assert torch.equal(one.fetch(0, slot), other.fetch(0, slot))
-    assert not torch.equal(one.fetch(0, 1) - one.fetch(0, 0), torch.zeros(4, 1)), (
+        assert torch.equal(one.fetch(0, slot).batch, other.fetch(0, slot).batch)
+    assert not torch.equal(one.fetch(0, 1).batch - one.fetch(0, 0).batch, torch.zeros(4, 1)), (
         "different slots must get different data"
     )
 
 
 def test_lazily_created_generator_is_seeded() -> None:
     schedule = IndexedSchedule(24, 4, 3, 2, 7)
-    one, other = (
-        DatasetBatches(Noisy(*KINDS["random.Random"], lazy=True), schedule) for _ in range(2)
-    )
+    one, other = (Batches(Noisy(*KINDS["random.Random"], lazy=True), schedule) for _ in range(2))
     one.fetch(0, 0)
     other.fetch(1, 2), other.fetch(0, 0)
-    assert torch.equal(one.fetch(0, 1), other.fetch(0, 1))
+    assert torch.equal(one.fetch(0, 1).batch, other.fetch(0, 1).batch)
 
 
 def test_generators_in_closures_and_partials_are_found() -> None:
@@ -83,32 +81,31 @@ def test_generators_in_closures_and_partials_are_found() -> None:
         return items, rng, own
 
     bound = random.Random(0)
-    assert random_generators.find({"collate": functools.partial(collate, rng=bound)}) == [
+    assert find_generators({"collate": functools.partial(collate, rng=bound)}) == [
         bound,
         own,
     ]
+
+
+def fingerprint_of(dataset: Any, seconds: float = 60.0) -> DatasetFingerprint:
+    return Batches(dataset, IndexedSchedule(len(dataset), 1, 1, 1, 0)).fingerprint(seconds)
 
 
 def test_fingerprint_detects_swapped_samples_within_time_budget() -> None:
     rows = [(torch.tensor([float(n)]), f"word {n}", {n, "x"}) for n in range(300)]
     swapped = [*rows]
     swapped[17], swapped[203] = rows[203], rows[17]
-    nothing: Callable[[int], None] = lambda _seed: None  # noqa: E731
-    one, other = (
-        dataset_fingerprint.compute(data, 300, nothing, seconds=60.0) for data in (rows, swapped)
-    )
-    assert (
-        find_differences(one, dataset_fingerprint.compute(rows, 300, nothing, seconds=60.0)) is None
-    )
+    one, other = (fingerprint_of(data, seconds=60.0) for data in (rows, swapped))
+    assert find_differences(one, fingerprint_of(rows, seconds=60.0)) is None
     assert find_differences(one, other) == (17, 203)
-    few = dataset_fingerprint.compute(rows, 300, nothing, seconds=0.0)
+    few = fingerprint_of(rows, seconds=0.0)
     assert len(few.samples) == 1, "at least one sample must be digested"
     assert find_differences(few, one) is None
 
 
 def test_nondeterministic_dataset_has_empty_fingerprint() -> None:
-    noisy = Noisy(*KINDS["random.Random"])
-    fingerprint = dataset_fingerprint.compute(noisy, 24, lambda _seed: None)
+    noisy = Noisy(random.SystemRandom, lambda generator: generator.random())
+    fingerprint = fingerprint_of(noisy)
     assert (fingerprint.samples, fingerprint.sums, noisy.fetched) == ({}, {}, 2)
 
 
@@ -120,10 +117,7 @@ def test_fingerprint_tolerates_sample_that_raises() -> None:
             return torch.tensor(sample)
 
     make = KINDS["random.Random"]
-    one, other = (
-        dataset_fingerprint.compute(Broken(*make), 24, lambda _seed: None, seconds=60.0)
-        for _ in range(2)
-    )
+    one, other = (fingerprint_of(Broken(*make), seconds=60.0) for _ in range(2))
     assert one.sums
     assert find_differences(one, other) is None
 

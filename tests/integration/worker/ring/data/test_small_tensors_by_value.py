@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 
 import torch
 from torch.utils.data import DataLoader
 
-from reknit.worker.ring.data.prefetch import ProcessInit
+from reknit.worker.ring.data.loader import init_process
 
 
 def batch_of(_items: object) -> list[torch.Tensor]:
@@ -23,7 +24,7 @@ def batch_of(_items: object) -> list[torch.Tensor]:
 
 
 def test_values_strides_and_views_are_preserved() -> None:
-    init = ProcessInit(os.getpid(), DataLoader([0], num_workers=1), None)
+    init = partial(init_process, os.getpid(), [0], None)
     [got] = DataLoader(
         [0], num_workers=1, collate_fn=batch_of, worker_init_fn=init, multiprocessing_context="fork"
     )

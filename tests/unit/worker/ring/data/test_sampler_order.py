@@ -23,19 +23,19 @@ from torch.utils.data import (
 )
 
 from reknit._utils.errors import UsageError
-from reknit.worker.ring.data.loader import LoaderBatches, batches_of_loader
-from reknit.worker.ring.data.sampler_order import SamplerOrder
+from reknit.worker.ring.data.batches import Batches
+from reknit.worker.ring.data.inputs import batches_of
 
 ROWS = list(range(37))
 
 
 def make_batches(
     loader: DataLoader[Any], slots: int = 4, epochs: int = 3, seed: int = 0
-) -> LoaderBatches:
-    return batches_of_loader(loader, slots=slots, epochs=epochs, seed=seed)
+) -> Batches:
+    return batches_of(loader, slots=slots, epochs=epochs, seed=seed)
 
 
-def slots_of(batches: LoaderBatches, epoch: int) -> list[tuple[int, ...]]:
+def slots_of(batches: Batches, epoch: int) -> list[tuple[int, ...]]:
     schedule = batches.schedule
     steps = range(epoch * schedule.steps_per_epoch, (epoch + 1) * schedule.steps_per_epoch)
     for step in steps:
@@ -160,7 +160,7 @@ def test_infinite_sampler_requires_step_count(processes: int) -> None:
     loader = DataLoader(ROWS, batch_size=5, sampler=Endless(processes, 0))  # type: ignore[arg-type]
     with pytest.raises(UsageError, match="is infinite"):
         make_batches(loader)
-    one, late = (batches_of_loader(loader, slots=3, epochs=1, seed=0, steps=11) for _ in range(2))
+    one, late = (batches_of(loader, slots=3, epochs=1, seed=0, steps=11) for _ in range(2))
     assert one.schedule.steps == 11
     epochs = [slots_of(one, epoch) for epoch in range(3)]
     assert slots_of(late, 2) == epochs[2]
@@ -180,6 +180,9 @@ def test_sampler_changes_take_effect_in_next_epoch() -> None:
     later = slots_of(batches, 1)
     assert sorted(itertools.chain(*later)) == ROWS[10:]
     assert len(later) == 4, "the number of steps per epoch must stay constant"
+    sampler.indices = [0, 1, 2]
+    with pytest.raises(UsageError, match="cannot split 3 samples into 4 batches"):
+        slots_of(batches, 2)
 
 
 def test_global_rng_state_is_unchanged() -> None:
@@ -234,7 +237,7 @@ def test_infinite_batch_sampler_covers_all_ranks_of_its_sampler() -> None:
         pass
 
     loader = DataLoader(ROWS, batch_sampler=CustomBatches(Endless(2, 0), 5, drop_last=False))
-    batches = SamplerOrder(loader, len(ROWS), seed=0).draw(0).batches
+    batches = batches_of(loader, slots=len(ROWS), epochs=1, seed=0, steps=3).epoch_order(0).batches
     assert batches[:2] == [list(itertools.islice(Endless(2, rank), 5)) for rank in range(2)]
 
 
@@ -247,8 +250,12 @@ def test_infinite_sampler_keeps_the_seed_of_its_generator() -> None:
             while True:
                 yield self.rng.choice(ROWS)
 
-    order = SamplerOrder(DataLoader(ROWS, sampler=Seeded()), len(ROWS), seed=0)
-    assert order.draw(0).batches == [[index] for index in itertools.islice(Seeded(), len(ROWS))]
+    order = batches_of(
+        DataLoader(ROWS, sampler=Seeded()), slots=len(ROWS), epochs=1, seed=0, steps=3
+    )
+    assert order.epoch_order(0).batches == [
+        [index] for index in itertools.islice(Seeded(), len(ROWS))
+    ]
 
 
 def test_infinite_sampler_that_shuffles_eagerly_has_the_same_order_on_a_joining_worker() -> None:
@@ -257,8 +264,8 @@ def test_infinite_sampler_that_shuffles_eagerly_has_the_same_order_on_a_joining_
             return itertools.cycle(torch.randperm(len(ROWS)).tolist())
 
     loader = DataLoader(ROWS, sampler=Eager())
-    member = SamplerOrder(loader, len(ROWS), seed=0)
-    member.draw(1)
+    member = batches_of(loader, slots=len(ROWS), epochs=1, seed=0, steps=3)
+    member.epoch_order(1)
     torch.rand(1)
-    joining = SamplerOrder(loader, len(ROWS), seed=0)
-    assert joining.draw(2).batches == member.draw(2).batches
+    joining = batches_of(loader, slots=len(ROWS), epochs=1, seed=0, steps=3)
+    assert joining.epoch_order(2).batches == member.epoch_order(2).batches

@@ -9,10 +9,7 @@ import pytest
 from torch.utils.data import IterableDataset, get_worker_info
 
 from reknit._utils.errors import UsageError
-from reknit.job.sampling.stream_position import StreamLayout
-from reknit.worker.ring.data.partitions import Partitioner
-from reknit.worker.ring.data.prefetch import BatchKey, BatchRequest
-from reknit.worker.ring.data.stream import BatchLocation, StreamReader
+from reknit.worker.ring.data.inputs import batches_of
 
 
 class Uneven(IterableDataset):
@@ -27,14 +24,12 @@ class Uneven(IterableDataset):
 
 @pytest.mark.parametrize(("lanes", "sizes"), [(1, [2, 0]), (2, [0, 2])])
 def test_guessed_step_is_rejected_only_if_all_slots_are_empty(lanes: int, sizes: list[int]) -> None:
-    partitioner = Partitioner(Uneven(), lanes, lambda _: None)
-    layout = StreamLayout(slots=2, size=2, lanes=lanes)
-    reader = StreamReader(partitioner, layout, None, is_batched=False, seed=0)
+    stream = Uneven() if lanes > 1 else dict.fromkeys(range(6)).keys()
+    batches = batches_of(stream, micro_batch=2, slots=2, epochs=1, seed=0)
 
     def size(step: int, slot: int) -> int:
-        position = BatchLocation(0, step, slot, is_last_epoch=True, is_guessed=True)
-        start, end, _ = reader(BatchRequest(BatchKey(0, step, slot), 0, position)).metadata
-        return int(end - start)
+        batches.restore(None, step)
+        return batches.fetch(step, slot).size
 
     assert [size(1, 0), size(1, 1)] == sizes
     with pytest.raises(UsageError, match="the stream ends before"):
@@ -52,12 +47,9 @@ def test_reread_custom_samples_are_unmodified() -> None:
     def collate(samples: list[UserDict]) -> None:
         labels.append([sample.pop("label") for sample in samples])
 
-    partitioner = Partitioner(CustomSamples(), 1, lambda _: None)
-    layout = StreamLayout(slots=1, size=2, lanes=1)
-    reader = StreamReader(partitioner, layout, collate, is_batched=False, seed=0)
-    request = BatchRequest(BatchKey(0, 0, 0), 0, BatchLocation(0, 0, 0, is_last_epoch=True))
-    reader(request)
-    reader(request)
+    batches = batches_of(CustomSamples(), micro_batch=2, slots=1, epochs=1, seed=0, collate=collate)
+    batches.fetch(0, 0)
+    batches.fetch(0, 0)
     assert labels == [[0, 1], [0, 1]]
 
 
@@ -67,8 +59,5 @@ class Generators(IterableDataset):
 
 
 def test_sample_that_cannot_be_copied_causes_one_warning(capfd: pytest.CaptureFixture[str]) -> None:
-    partitioner = Partitioner(Generators(), 1, lambda _: None)
-    layout = StreamLayout(slots=1, size=2, lanes=1)
-    reader = StreamReader(partitioner, layout, list, is_batched=False, seed=0)
-    reader(BatchRequest(BatchKey(0, 0, 0), 0, BatchLocation(0, 0, 0, is_last_epoch=True)))
+    batches_of(Generators(), micro_batch=2, slots=1, epochs=1, seed=0, collate=list).fetch(0, 0)
     assert capfd.readouterr().err.count("a generator, which cannot be copied") == 1

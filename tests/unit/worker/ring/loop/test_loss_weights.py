@@ -17,8 +17,7 @@ from torch.utils.data import Dataset, default_collate
 import reknit
 from reknit._utils.errors import UsageError
 from reknit.worker.process import script_misuse
-from reknit.worker.ring.data.batches import Fetch
-from reknit.worker.ring.data.collated_size import size_of
+from reknit.worker.ring.data.batches import load_samples, size_of
 from reknit.worker.ring.step import _is_sum_reduction
 
 X = torch.randn(90, 4, generator=torch.Generator().manual_seed(1))
@@ -219,13 +218,13 @@ def test_size_of_uncollated_list_is_its_length() -> None:
 @pytest.mark.parametrize("size", [1, 2, 5])
 def test_tuple_that_the_dataset_has_collated_is_weighted_by_its_samples(size: int) -> None:
     dataset = SimpleNamespace(__getitems__=lambda ids: (X[ids], Y[ids]))
-    fetched = Fetch(dataset, lambda batch: batch)(range(size))
+    fetched = load_samples(dataset, range(size), lambda batch: batch)
     assert (fetched.size, fetched.size_warning) == (size, None)
 
 
 def test_list_that_may_hold_samples_or_fields_causes_a_warning() -> None:
     dataset = SimpleNamespace(__getitems__=lambda ids: [X[ids], Y[ids]])
-    assert Fetch(dataset, lambda batch: batch)(range(5)).size_warning
+    assert load_samples(dataset, range(5), lambda batch: batch).size_warning
 
 
 def test_summed_loss_is_found_next_to_a_constant() -> None:

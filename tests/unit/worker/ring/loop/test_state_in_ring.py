@@ -15,7 +15,7 @@ from torch import nn
 import reknit
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext
-from reknit.worker.ring.data.dataset_changes import _dataset_signature
+from reknit.worker.ring.data.loader import DatasetWatcher
 from reknit.worker.ring.tracked import Tracked
 from support.worker.sent_state import replica_of, send, small
 
@@ -105,10 +105,11 @@ def test_gradients_are_not_saved() -> None:
 def test_loader_notices_a_changed_value_of_the_state_that_its_dataset_holds() -> None:
     state = reknit.State(length=8)
     roots = {"dataset": SimpleNamespace(state=state)}
-    before = _dataset_signature(roots)
-    assert _dataset_signature(roots) == before
+    watcher = DatasetWatcher(roots)
+    watcher.poll()
+    assert not watcher.poll()
     state.length = 16
-    assert _dataset_signature(roots) != before
+    assert watcher.poll()
 
 
 def test_replaced_parameters_are_freed() -> None:

@@ -15,8 +15,10 @@ from hypothesis import strategies as st
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from reknit._utils.errors import UsageError
+from reknit._utils.msgpack_codec import pack
+from reknit.job.sampling.sample_order import SampleSchedule
 from reknit.worker.ring.data.inputs import batches_of
-from reknit.worker.ring.data.partitions import Opened, Partitioner, PartitionReader, ResumePoint
+from reknit.worker.ring.data.stream import LaneReader, Opened, StreamReader
 from support.loader_datasets import START_METHODS, RangeDataset, share
 
 
@@ -47,8 +49,8 @@ class Numbers:
 
 def part(
     numbers: Numbers, marked: Callable[[int], bool] = lambda place: place % 5 == 0
-) -> PartitionReader:
-    return PartitionReader(numbers.open, random.seed, marked)
+) -> LaneReader:
+    return LaneReader(numbers.open, random.seed, marked)
 
 
 @given(
@@ -62,7 +64,7 @@ def test_any_range_can_be_read_in_any_order(
     assert sorted(number for number, _ in expected) == list(range(33))
     one = part(Numbers(33, shuffles=shuffles))
     for begin, size in requested:
-        assert one.samples(begin, begin + size) == expected[begin : begin + size]
+        assert one.samples(begin, begin + size, keep_from=begin) == expected[begin : begin + size]
 
 
 @pytest.mark.parametrize("shuffles", [False, True])
@@ -72,14 +74,14 @@ def test_partition_resumes_from_saved_state(*, shuffles: bool) -> None:
     owner.samples(0, 25)
     owner.samples(20, 27)
     mark = owner.resume_point_at(20, 5)
-    assert mark is not None
+    assert mark
     numbers = Numbers(60, shuffles=shuffles)
     successor = part(numbers)
     assert successor.samples(30, 35, mark) == expected[30:35]
     assert numbers.opened == 1 + shuffles, (
         "a stream that resumes incorrectly must be reread from the start"
     )
-    assert successor.samples(36, 40, ResumePoint(35, "nonsense", 5, 1)) == expected[36:40], (
+    assert successor.samples(36, 40, pack([35, 5, 1, "nonsense"])) == expected[36:40], (
         "a sequential read must ignore the mark"
     )
 
@@ -87,11 +89,15 @@ def test_partition_resumes_from_saved_state(*, shuffles: bool) -> None:
 def test_unusable_resume_point_does_not_reopen_the_partition() -> None:
     numbers = Numbers(60)
     reader = part(numbers)
-    reader.samples(10, 15, ResumePoint(10, 10, 5, digest=1))
+    reader.samples(10, 15, pack([10, 5, 1, 10]))
     opened = numbers.opened
-    samples = reader.samples(40, 45, ResumePoint(40, 40, 5, digest=1))
+    samples = reader.samples(40, 45, pack([40, 5, 1, 40]))
     assert samples == part(Numbers(60)).samples(40, 45)
     assert numbers.opened == opened
+
+
+def reader_of(stream: Any) -> StreamReader:
+    return StreamReader(DataLoader(stream), SampleSchedule(1, 1, slots=4, epochs=1, seed=0))
 
 
 class Files(IterableDataset[Any]):
@@ -111,9 +117,13 @@ class Files(IterableDataset[Any]):
 
 @pytest.mark.parametrize("splits", [True, False])
 def test_stream_is_partitioned_only_if_it_splits_itself(*, splits: bool) -> None:
-    split = Partitioner(Files(splits=splits), 4, random.seed)
-    assert split.parts == (4 if splits else 1)
-    found = [sample for number in range(split.parts) for sample in split.open(number, 0)[0]]
+    reader = reader_of(Files(splits=splits))
+    assert reader.layout.lanes == (4 if splits else 1)
+    found = [
+        sample
+        for number in range(reader.layout.lanes)
+        for sample in reader.open_lane(0, number).samples(0, 50)
+    ]
     assert sorted(found) == list(range(23))
     assert get_worker_info() is None
 
@@ -126,7 +136,7 @@ def test_stream_can_be_split_by_worker_init_fn(start_method: str | None) -> None
     loader = DataLoader(RangeDataset(), batch_size=2, worker_init_fn=share, **processes)
     batches = batches_of(loader, micro_batch=None, slots=4, epochs=1, seed=0, collate=None)
     try:
-        found = [batches.fetch(step, slot) for step in range(3) for slot in range(4)]
+        found = [batches.fetch(step, slot).batch for step in range(3) for slot in range(4)]
     finally:
         batches.close()
     assert sorted(
@@ -158,20 +168,12 @@ def test_hugging_face_stream_is_partitioned_and_resumed() -> None:
         rows.shuffle(seed=1, buffer_size=6),
         rows.map(lambda row: {"n": row["n"] + 100}),
     ):
-        split = Partitioner(stream, 4, random.seed)
-        parts = [
-            PartitionReader(
-                lambda state, n=n, s=split: s.open(n, 0, state), random.seed, lambda p: p % 2 == 0
-            )
-            for n in range(4)
-        ]  # type: ignore[misc]
-        expected = [one.samples(0, 50) for one in parts]
+        reader = reader_of(stream)
+        expected = [reader.open_lane(0, lane).samples(0, 50) for lane in range(4)]
         assert len({row["n"] for one in expected for row in one}) == 40
-        owner = PartitionReader(
-            lambda state, s=split: s.open(2, 0, state), random.seed, lambda place: place % 2 == 0
-        )  # type: ignore[misc]
+        owner = reader.open_lane(0, 2)
+        owner.saves_state_at = lambda offset: offset % 2 == 0
         owner.samples(2, 8)
         mark = owner.resume_point_at(4, 2)
-        assert mark is not None
-        successor = PartitionReader(lambda state, s=split: s.open(2, 0, state), random.seed)  # type: ignore[misc]
-        assert successor.samples(6, 9, mark) == expected[2][6:9]
+        assert mark
+        assert reader.open_lane(0, 2).samples(6, 9, mark) == expected[2][6:9]
