@@ -223,7 +223,7 @@ class RingCore:
         assert links is not None
         own = position.slots_of(self.job.worker, self._used_slots)
         self.job.slots = len(own)
-        is_audited = context.verify_weights and not context.alone and audits.is_due(position)
+        is_audited = audits.is_due(position) and context.verify_weights and not context.alone
         is_audited = is_audited and self.batches.auditable(position.step)
         self.audit.select(position, self.job.worker, self._used_slots, is_due=is_audited)
 

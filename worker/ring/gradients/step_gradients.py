@@ -352,7 +352,9 @@ class StepGradients:
             else:
                 loss_counts = (weight, mean_loss * weight, weight)
             counts.numpy()[:] = [*loss_counts, *has_gradient, *changes]
-            self._is_finite[slot] = all(map(math.isfinite, [mean_loss or 0.0, *extremes]))
+            self._is_finite[slot] = math.isfinite(mean_loss or 0.0) and all(
+                map(math.isfinite, extremes)
+            )
             if not is_first:
                 add_all(trailer.values, target.values)
 

@@ -123,7 +123,9 @@ def _add_terms(
         open_block = read(block) if continues_block else None
         partial = read(out) if slots_before else None
         terms = [(term.slots, term.buffer[start:end]) for term in work.terms]
-        partial, open_block = work.blocks.add(partial, open_block, terms, adder(dtype, out, block))
+        sums = work.blocks.add(partial, open_block, terms, adder(dtype, out, block))
+        partial, open_block = sums
+        assert partial is not None
         if is_last and partial is not out:  # A single term needed no addition.
             out[:] = partial
         for values in (open_block, partial):
