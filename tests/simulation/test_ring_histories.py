@@ -28,15 +28,15 @@ FAILURES: list[Action] = [
 PLANNED: list[Action] = [join, Worker.drain]
 
 
-def tour(seed: int) -> Run:
+def tour(size: int) -> Run:
     """Return a short run that has each kind of exchange."""
-    run = Run(seed, size=2, steps=5, evaluations={("before", 1), ("after", 3), ("end", 5)})
+    run = Run(0, size, steps=5, evaluations={("before", 1), ("after", 3), ("end", 5)})
     return run.after(1, "a", join).after(2, "b", Worker.drain)
 
 
-def fail_at_each_moment(fault: Action, seed: int, stride: int = 1) -> None:
-    for moment in range(1, tour(seed).play().moments + 1, stride):
-        run = tour(seed)
+def fail_at_each_moment(fault: Action, size: int) -> None:
+    for moment in range(1, tour(size).play().moments + 1):
+        run = tour(size)
         run.faults[moment] = fault
         run.play()
         assert run.moments >= moment
@@ -83,7 +83,7 @@ def play_history(seed: int) -> Run:
 
 
 def test_tour_has_a_planned_join_a_planned_departure_and_checkpoints() -> None:
-    run = tour(0).play()
+    run = tour(2).play()
     worlds = [(len(world.members), world.planned) for world in run.events(WorldChanged)]
     assert worlds[:3] == [(2, False), (3, True), (2, True)]
     assert run.outcomes == ["finished", "left", "finished"]
@@ -93,23 +93,23 @@ def test_tour_has_a_planned_join_a_planned_departure_and_checkpoints() -> None:
 
 
 def test_worker_can_die_at_every_send_and_receive() -> None:
-    fail_at_each_moment(Worker.kill, seed=0)
+    fail_at_each_moment(Worker.kill, size=2)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", [*FAILURES, *PLANNED, stop])
 def test_anything_can_happen_at_every_send_and_receive(fault: Action) -> None:
-    fail_at_each_moment(fault, seed=1)
+    fail_at_each_moment(fault, size=3)
 
 
 def test_random_histories() -> None:
-    for seed in range(100):
+    for seed in range(150):
         play_history(seed)
 
 
 @pytest.mark.slow
 def test_many_random_histories() -> None:
-    for seed in range(100, int(os.environ.get("REKNIT_HISTORIES", "3000"))):
+    for seed in range(150, int(os.environ.get("REKNIT_HISTORIES", "3000"))):
         play_history(seed)
 
 
@@ -131,9 +131,9 @@ def fold_without_vote(
     [
         (Links, "fold", fold_without_vote, "a survivor has lost its state"),
         (agreement, "missed_commit", lambda reports: [], "a survivor has lost its state"),
-        (agreement, "holders", list, "wrong|was not saved"),
+        (agreement.Proposal, "merge", lambda self, later: later, "wrong metrics"),
         (audits, "is_due", lambda position: position.step == 0, "was not audited"),
-        (Ledger, "merge", lambda *_: None, "has no record"),
+        (Ledger, "flush", lambda *_: None, "has no record"),
         (model.Saving, "save_final", lambda *_: None, "was not saved"),
         (Links, "abort", lambda links: None, "deadlock"),
     ],
@@ -143,4 +143,4 @@ def test_simulation_catches_a_broken_protocol(
 ) -> None:
     monkeypatch.setattr(owner, name, mutant)
     with pytest.raises(AssertionError, match=violation):
-        fail_at_each_moment(Worker.kill, seed=0, stride=3)
+        test_random_histories()

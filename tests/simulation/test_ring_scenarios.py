@@ -49,7 +49,9 @@ def join_faulty(worker: Worker) -> None:
 def test_any_number_of_workers_share_the_work_without_a_transfer(size: int) -> None:
     run = Run(0, size, steps=3, evaluations={("before", 0), ("after", 2), ("end", 3)}).play()
     assert run.outcomes == [FINISHED] * size
-    assert not (run.recomputed or any(transfers(run)) or run.events(RingBroken))
+    assert not run.recomputed
+    assert not any(transfers(run))
+    assert not run.events(RingBroken)
 
 
 def test_bytes_per_link_do_not_grow_with_the_ring() -> None:
@@ -73,7 +75,8 @@ def test_join_and_departure_interrupt_no_work(seed: int) -> None:
     assert run.outcomes == [FINISHED, "left", FINISHED, FINISHED]
     assert transfers(run) == [0, 0, 0, 1]
     assert owners(run, 9) == "aaccdd"
-    assert not (run.recomputed or run.events(RingBroken))
+    assert not run.recomputed
+    assert not run.events(RingBroken)
 
 
 @pytest.mark.parametrize("steps", [2, 3, 4])
@@ -131,7 +134,7 @@ def test_break_of_a_joiner_does_not_end_the_run(seed: int) -> None:
     assert max(run.checkpoints) == 8
 
 
-# ------------------------------------------------------------------------------------------ Failures
+# ----------------------------------------------------------------------------------------- Failures
 
 
 @pytest.mark.parametrize("victims", ["a", "c", "ab", "bd", "abc"])
@@ -183,7 +186,7 @@ def test_fault_near_the_final_save_while_a_planned_generation_is_pending(fault: 
         run.play()
 
 
-# ---------------------------------------------------------------------------- Silent data corruption
+# --------------------------------------------------------------------------- Silent data corruption
 
 
 @pytest.mark.parametrize(("max_active", "steps"), [(3, 3), (3, 5), (1, 3)])

@@ -48,7 +48,7 @@ class Scheduler:
             actor.turn.acquire()
             try:
                 function()
-            except BaseException as error:
+            except BaseException as error:  # noqa: BLE001 - `run` raises it.
                 self._error = self._error or error
             self._actors.remove(actor)
             if not self.has_ended:
@@ -90,6 +90,6 @@ class Scheduler:
                     self._current = actor
                     break
                 actor.action()
-        except Exception as error:
+        except Exception as error:  # noqa: BLE001 - `run` raises it.
             self._error = error
         self._current.turn.release()

@@ -111,9 +111,14 @@ class Worker:
 
     def freeze(self) -> None:
         """Stop all threads, until some time after the eviction."""
+
+        def can_thaw() -> bool:
+            world = self.run.service.world
+            return world.status == "finished" or not self.job.is_among(world.members)
+
         self.is_frozen = True
         self.run.scheduler.whenever(
-            lambda: self.is_frozen and not self.job.is_among(self.run.service.world.members),
+            lambda: self.is_frozen and not self.is_lost and can_thaw(),
             lambda: setattr(self, "is_frozen", False),
             self.run.control_speed() / 10,
         )
