@@ -76,10 +76,15 @@ def play_history(seed: int) -> Run:
 
     run.play()
     if is_planned and all(world.planned for world in run.events(WorldChanged)[1:-1]):
-        assert not run.recomputed, f"recomputed {seed}"
+        assert not run.recomputed, seed
     assert "RefusedByJob" not in run.outcomes, seed
     assert has_flip or "Diverged" not in run.outcomes, seed
     return run
+
+
+def play_histories(count: int) -> None:
+    for seed in range(count):
+        play_history(seed)
 
 
 def test_tour_has_a_planned_join_a_planned_departure_and_checkpoints() -> None:
@@ -103,14 +108,12 @@ def test_anything_can_happen_at_every_send_and_receive(fault: Action) -> None:
 
 
 def test_random_histories() -> None:
-    for seed in range(150):
-        play_history(seed)
+    play_histories(50)
 
 
 @pytest.mark.slow
 def test_many_random_histories() -> None:
-    for seed in range(150, int(os.environ.get("REKNIT_HISTORIES", "3000"))):
-        play_history(seed)
+    play_histories(int(os.environ.get("REKNIT_HISTORIES", "3000")))
 
 
 def test_seed_determines_the_history() -> None:
@@ -143,4 +146,4 @@ def test_simulation_catches_a_broken_protocol(
 ) -> None:
     monkeypatch.setattr(owner, name, mutant)
     with pytest.raises(AssertionError, match=violation):
-        test_random_histories()
+        play_histories(300)
