@@ -150,9 +150,10 @@ def _is_stream(dataset: Any) -> bool:
 def _has_default_sampling(loader: Any, length: int) -> bool:
     """Return whether the loader batches a permutation, which the schedule can compute instead."""
     sampler = loader.sampler
+    batches = loader.batch_sampler
+    is_batched_plainly = type(batches) is BatchSampler and batches.sampler is sampler
     return (
-        type(loader.batch_sampler) is BatchSampler
-        and loader.batch_sampler.sampler is sampler
+        is_batched_plainly
         and type(sampler) in (SequentialSampler, RandomSampler)
         and len(sampler) == len(sampler.data_source) == length
         and not getattr(sampler, "replacement", False)

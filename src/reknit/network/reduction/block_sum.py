@@ -100,7 +100,7 @@ class Blocks:
 
         See `add` for the arguments.
         """
-        sums: tuple[T | None, T | None] = self.add(None, None, terms, add)
+        sums = self.add(None, None, terms, add)
         total, open_block = sums
         result = open_block if total is None else total
         assert result is not None
