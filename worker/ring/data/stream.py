@@ -91,7 +91,8 @@ class StreamBatches(LoaderBatches):
         """Restore a position. Without one, as with ``done=step``, assume the first epoch."""
         self._guessed_step = step if position is None else 0
         self._position: StreamPosition = msgpack_codec.typed(position or {}, StreamPosition)
-        self._previous = self._position  # The script can still use the step before the position.
+        # The script can still use the step before the position.
+        self._previous: StreamPosition = self._position
         self._read_steps: dict[int, int] = {}  # The step that this worker has read last, by lane.
         self._read_samples: dict[tuple[int, int], tuple[int, ...]] = {}  # Since the last commit.
         self.close()
