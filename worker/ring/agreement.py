@@ -75,9 +75,10 @@ class Position(msgspec.Struct):
 
     def assign(self, owners: Owners, unproven: Collection[str] = ()) -> None:
         """Change the assignment. The first gradient of a new owner is always audited."""
-        audited = {owner.worker for owner in self.owners}.difference(unproven)
-        if any(owner.worker not in audited for owner in owners):
-            self.audits_since = self.step
+        if unproven or owners != self.owners:
+            audited = {owner.worker for owner in self.owners}.difference(unproven)
+            if any(owner.worker not in audited for owner in owners):
+                self.audits_since = self.step
         self.owners = owners
         self.has_passed_audit = False
 
@@ -152,7 +153,7 @@ class SlotNote(NamedTuple):
 class Proposal(msgspec.Struct, array_like=True):
     """The digests, requests and outputs of the members that this message has passed.
 
-    Its size does not depend on their number. The default value calls for a handshake.
+    Its size does not depend on their number. The default value requests a handshake.
     """
 
     digests: Digests | None = None  # None unless all members have the same.
@@ -265,7 +266,7 @@ def _hand_over(commit: Commit, ring: Sequence[str], slots: int) -> None:
     successors = [worker for worker in busy if worker not in leaving]
     successors = successors or [worker for worker in ring if worker not in leaving]
     if slots > 1 and all(owner.worker in leaving for owner in commit.owners):
-        # One owner stays for a further step, or nobody could audit its successors.
+        # One owner stays for a further step, to audit its successors.
         successors = sorted([commit.owners[0].worker, *successors[: slots - 1]], key=ring.index)
     else:
         commit.released = leaving

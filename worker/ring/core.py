@@ -91,19 +91,19 @@ class RingCore:
         self.save_error: str | None = None
 
         self._is_settled = False
-        self._negotiates = True
+        self._negotiates = True  # The first sum of each ring selects the transport.
         self._voted: tuple[Commit, Sum] | None = None
         self._used_slots = 0
-        self._results: dict[str, dict[str, float]] = {}
+        self._results: dict[str, dict[str, float]] = {}  # Of evaluations since the latest commit.
 
-        # What this worker knows about its own state. `Report` describes these fields.
+        # What this worker knows about its own state. `Report` describes what it shares.
         self._is_intact = True  # The state belongs to `position`, even if that is outdated.
         self._is_verified = True
         self._is_proven = True
         self._entry_step = 0
         self._initial_digest = self.replica.state_digest()
         self._restorable_steps = self.saving.restorable_step()
-        self._loaded_digest: int | None = None
+        self._loaded_digest: int | None = None  # Of a received state, until `begin_step`.
         self._has_script_diverged = False
         self._has_reported_kernels = False
 
@@ -223,8 +223,12 @@ class RingCore:
         assert links is not None
         own = position.slots_of(self.job.worker, self._used_slots)
         self.job.slots = len(own)
-        is_audited = audits.is_due(position) and context.verify_weights and not context.alone
-        is_audited = is_audited and self.batches.auditable(position.step)
+        is_audited = (
+            audits.is_due(position)
+            and context.verify_weights
+            and not context.alone
+            and self.batches.auditable(position.step)
+        )
         self.audit.select(position, self.job.worker, self._used_slots, is_due=is_audited)
 
         # If the links are aborted, the peers are waiting for the recovery.
@@ -310,7 +314,8 @@ class RingCore:
 
         commit.chain = chain
         self._voted = commit, work
-        if not links.fold(int, lambda earlier: chain if earlier in (None, chain) else 0):
+        agreed_chain = links.fold(int, lambda earlier: chain if earlier in (None, chain) else 0)
+        if not agreed_chain:
             reason = f"diverged: the workers have different results of step {commit.step}"
             raise LinkBroken("previous", reason, diverged=True)
 
@@ -362,6 +367,7 @@ class RingCore:
         """Call all members to a handshake, and return their reports."""
         self._connect(activity)
         self.job.on_waiting()
+        # Peers may be proposing a step. An empty proposal makes them start the handshake too.
         self.membership.check().fold(Proposal, lambda _: Proposal())
         return self._handshake(activity, **details)
 
@@ -424,6 +430,7 @@ class RingCore:
         return reports
 
     def _repair(self, links: RingLinks, reports: list[Report]) -> None:
+        """Repair the first difference. After an early return, another handshake follows."""
         own = reports[links.rank]
         position = agreement.leader(reports).position
         holders = {report.worker: report for report in agreement.holders(reports)}
@@ -436,22 +443,23 @@ class RingCore:
 
         mismatches = agreement.outvoted(list(holders.values()))
         sources = [worker for worker in holders if worker not in mismatches]
-        if own.worker in mismatches:
-            self._report_diverged(mismatches[own.worker], observer=sources[0])
+        mismatch = mismatches.get(own.worker)
+        if mismatch is not None:
+            self._report_diverged(mismatch, observer=sources[0])
             self._discard_state()
         self.membership.up_to_date = links.world.members
         if len(sources) < len(reports):
-            by_script = own.worker in mismatches and mismatches[own.worker].attribution == "script"
+            by_script = mismatch is not None and mismatch.attribution == "script"
             self._transfer_state(links, reports, sources, by_script=by_script)
             return
 
         expected_activity = "end" if position.is_at_end else "step"
         if any(report.activity != expected_activity for report in reports):
-            return
+            return  # For example, a joining worker's script has yet to reach its micro-batch loop.
         have_all_hashed = all(report.digests is not None for report in reports)
         if position.is_at_end:
             self._is_settled = have_all_hashed
-        elif have_all_hashed:
+        elif have_all_hashed:  # All members have proposed this step, and the proposals differed.
             self._agree_on_layout(links, reports)
             self._is_settled = self._judge_audit(reports)
         else:
@@ -580,9 +588,9 @@ class RingCore:
         job = self.job
         owners = [report for report in reports if report.has_computed]
         verdict = audits.judge(owners, functools.partial(self.batches.samples, position.step))
-        cause, reason, faulty, position.contested_slot = verdict
+        cause, reason, faulty, contested_slot = verdict
+        position.contested_slot = contested_slot
         correct = [owner.worker for owner in owners if owner.worker not in faulty]
-        is_reporter = job.worker == correct[0]
 
         if cause is Cause.NO_MAJORITY:
             raise Diverged(
@@ -600,14 +608,16 @@ class RingCore:
             mismatch = Mismatch("data" if cause is Cause.DATA else "gradient", 0, 0)
             self._report_diverged(mismatch, observer=correct[0])
             self._refuse(reason)
-        if faulty or cause is Cause.CONTESTED:
-            return not faulty
+        if faulty:
+            return False
+        if cause is Cause.CONTESTED:
+            return True
 
         position.has_passed_audit = True
         position.is_deterministic &= cause is not Cause.NONDETERMINISTIC
         self.audit.accepted_errors.update(attempt.error for attempt in self.audit.attempts)
         is_repeated = cause is Cause.KERNELS and self._has_reported_kernels
-        if reason and is_reporter and not is_repeated:
+        if reason and job.worker == correct[0] and not is_repeated:
             self._has_reported_kernels = True
             context = job.context
             # The finding concerns the whole run, so it names no worker.

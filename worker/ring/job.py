@@ -82,7 +82,7 @@ class Job:
 
         self._address = ""
         self._size = 0
-        # The latest event of each type that a new event log must learn.
+        # The latest event of each type that a new event log must receive.
         self._registration: dict[type[Event], Event] = {}
         self._registration_lock = threading.Lock()
 
@@ -338,7 +338,7 @@ class Job:
     # ---------------------------------------------------------------------------------- Heartbeats
 
     def set_phase(self, phase: Phase) -> None:
-        """Set the activity. Each micro-batch of an evaluation shows progress, and starts anew."""
+        """Set the activity. Each micro-batch of an evaluation restarts the phase's timer."""
         if phase != self.phase or phase == "evaluate":
             self.phase_since = time.monotonic()
             self.phase = phase

@@ -60,7 +60,7 @@ class StepLoop:
 
     Attributes:
         current: The step that the script has received last, or None outside the loop.
-        recorder: That of the micro-batch that the script is computing, if any.
+        recorder: The losses and metrics of the micro-batch in progress, if any.
         was_left: Whether the script has left the loop with ``break`` or an exception.
         failure_context: The slot and the samples to which an exception is attributed.
     """

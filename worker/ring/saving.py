@@ -304,7 +304,8 @@ class Saving:
             print_notice(notice)
 
     def _drop_unconfirmed(self) -> None:
-        self._previous = self._snapshots.unconfirmed = None
+        self._previous = None
+        self._snapshots.unconfirmed = None
         if self._periodic and self._periodic.awaits_verification:
             self._committer.discard(self._periodic)
 
@@ -433,7 +434,7 @@ class Saving:
         committer.reset_outage_timer()
         committer.start(pending)
 
-        lacks_mark = None
+        lacks_mark = None  # A future, whose result is true if the directory seems to be unshared.
         while self.saved_steps != pending.step and not self._is_unshared:
             stage = pending.stage  # The committer runs concurrently, so this is read only once.
             if stage >= Stage.REPORTED and len(pending.writers) > 1 and not self.saved_steps:
@@ -558,7 +559,8 @@ class _NodeSnapshots:
     def confirm(self) -> None:
         """Make the snapshot from the last `write` usable."""
         assert self.unconfirmed
-        (file, part), self.unconfirmed = self.unconfirmed, None
+        file, part = self.unconfirmed
+        self.unconfirmed = None
         file.seal(part)
 
     def _disable(self, error: Exception) -> None:

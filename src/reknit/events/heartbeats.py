@@ -120,7 +120,7 @@ class WorkerHeartbeat(Heartbeat, frozen=True, tag="worker"):
     phase: Literal[
         "starting", "compute", "reduce", "recover", "wait", "sync", "user", "evaluate", "finish"
     ] = "starting"
-    # Seconds since the phase, the micro-batch or the piece of state began.
+    # Seconds since the start of the phase, of an evaluation's micro-batch or of a piece of state.
     in_phase: float = 0.0
     # Total number of samples in committed steps.
     samples: int = 0

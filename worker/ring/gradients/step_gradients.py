@@ -489,10 +489,12 @@ class StepGradients:
             # The script may keep a gradient, so each is a new tensor. It needs the parameter's
             # memory format, because fused optimizers pair elements by their offset.
             parameter.grad = grad = torch.empty_like(parameter)
+            if grad.is_complex():
+                grad = as_real(grad)
             if grad.device == self._device:
-                torch.div(total, divisors[total.dtype], out=as_real(grad))
+                torch.div(total, divisors[total.dtype], out=grad)
             else:
-                as_real(grad).copy_(total / divisors[total.dtype])
+                grad.copy_(total / divisors[total.dtype])
         return StepSummary(loss_sum / loss_weight if loss_weight else None, weight)
 
 
