@@ -41,7 +41,7 @@ MAX_WORKERS_WITH_SPANS = 12
 _MAX_EVIDENCE_SHOWN = 12
 # Only this many of the workers that a change adds have their startup shown.
 _MAX_STARTUPS_SHOWN = 3
-_STARTUP_STAGES = 3  # Started, initialized and synced.
+_STARTUP_STAGES = 2  # Started and initialized.
 # The version of a generation's first plan. Later ones are not part of the membership change.
 _FIRST_PLAN = 1
 # Only this many of the latest changes accept further spans.
@@ -119,7 +119,7 @@ class Changes:
     observations: tuple[tuple[str, ChangeSpan], ...] = ()
     joining: Mapping[str, tuple[ChangeSpan, ...]] = dataclasses.field(default_factory=dict)
 
-    def apply(self, event: Event, time: float, trace: str, source: str, step: int) -> Changes:
+    def apply(self, event: Event, time: float, trace: str, source: str, step: int) -> Changes:  # noqa: PLR0911 - One case per event type.
         """Return the history of membership changes updated with one event from the event log.
 
         Args:
@@ -145,6 +145,8 @@ class Changes:
                 return self._on_ring_linked(event, time)
             case RingRecovered():
                 return self._on_ring_recovered(event, time)
+            case WorkerCaughtUp():
+                return self._on_caught_up(event, time)
         observation = _observation(event, time)
         if observation is not None:
             return self._add_observation(*observation)
@@ -232,6 +234,16 @@ class Changes:
             ChangeSpan("handshake", event.worker, handshake_start, time, event.decision),
         )
 
+    def _on_caught_up(self, event: WorkerCaughtUp, time: float) -> Changes:
+        """Add a state transfer to the recent change that has admitted the worker, if any."""
+        message = f"received the state of step {event.step}"
+        span = ChangeSpan("synced", event.worker, time - event.seconds, time, message)
+        for change in reversed(self.recent[-_OPEN_CHANGES:]):
+            is_shown = event.worker in change.added[:_MAX_STARTUPS_SHOWN]
+            if is_shown and span.begin - change.time <= OBSERVATION_WINDOW:
+                return self._add_spans(change.generation, span)
+        return self
+
     def _on_ring_recovered(self, event: RingRecovered, time: float) -> Changes:
         message = f"step {event.step}"
         if event.computed_again:
@@ -252,7 +264,7 @@ class Changes:
         )
 
     def _track_joining(self, event: Event, time: float) -> Changes:
-        """Record the three startup stages of a worker, for the change that will admit it."""
+        """Record the two startup stages of a worker, for the change that will admit it."""
         match event:
             case WorkerStarted():
                 span = ChangeSpan(
@@ -263,12 +275,6 @@ class Changes:
                 startup = self.joining.get(event.worker, ())
                 start = startup[-1].end if startup else time
                 startup += (ChangeSpan("initialized", event.worker, start, time, "imports, model"),)
-            case WorkerCaughtUp():
-                startup = self.joining.get(event.worker, ())
-                message = f"received the state and caught up to step {event.step}"
-                startup += (
-                    ChangeSpan("synced", event.worker, time - event.seconds, time, message),
-                )
             case _:
                 return self
         return dataclasses.replace(
