@@ -51,8 +51,8 @@ from reknit.events import (
     WorldChanged,
 )
 
-LONG_GAP = 0.050
-"""Seconds beyond a normal step from which the details list a step."""
+MAX_GAP = 0.050
+"""Maximum allowed median gap beyond the longest gap without a join, in seconds."""
 WITHIN = 120.0
 BASELINE_SECONDS = 4.0
 STEPS = 8
@@ -70,7 +70,7 @@ class Join:
     Attributes:
         stages: Time from the request until the new worker was forked, had registered, was a member,
             was connected to the ring, had caught up, was assigned micro-batches, and was active.
-        long_gaps: For each step of an existing worker that exceeded `LONG_GAP`: its end time after
+        long_gaps: For each step of an existing worker that exceeded the limit: its end time after
             the request, and its duration beyond a normal step.
     """
 
@@ -194,7 +194,7 @@ def join_of(
     if normal is None or "forked" not in stages:
         raise ValueError("no step before the join" if normal is None else "no worker was started")
     stages["active"] = round(active - requested_at, 4)
-    long = gaps_over(done, before, requested_at, active + AFTER, normal + LONG_GAP)
+    long = gaps_over(done, before, requested_at, active + AFTER, normal + MAX_GAP)
     return Join(
         gap_s=round(excess_gap(done, before, requested_at, active + AFTER, normal), 4),
         calm_gap_s=round(excess_gap(done, before, since, requested_at, normal), 4),
@@ -243,6 +243,13 @@ def summary(joins: Sequence[Join]) -> dict[str, Any]:
     }
 
 
+def misses(found: dict[str, Any]) -> list[str]:
+    """Return a message if the median gap exceeds the noise by more than `MAX_GAP`."""
+    gap = found["gap_s"]["median"]
+    limit = MAX_GAP + max(join["calm_gap_s"] for join in found["details"]["joins"])
+    return [f"the median gap is {gap} s; the limit is {limit:.3f} s"] if gap > limit else []
+
+
 def _wait_for_baseline(reader: StepLog, sandbox: Sandbox, workers: int) -> float:
     """Wait until all workers have trained undisturbed for several seconds and steps.
 
@@ -268,8 +275,14 @@ def _wait_for_baseline(reader: StepLog, sandbox: Sandbox, workers: int) -> float
     return since
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        description=(__doc__ or "").splitlines()[0],
+        epilog=(
+            "The exit status is 1 if the median gap exceeds every gap without a join by more than "
+            f"{MAX_GAP:g} s."
+        ),
+    )
     parser.add_argument("--joins", type=int, default=5)
     parser.add_argument(
         "--workers", type=int, default=1, help="number of workers that train before each join"
@@ -284,6 +297,9 @@ def main() -> None:
     args = parser.parse_args()
     found = measured(args.joins, args.workers, args.elsewhere)
     print(json.dumps(found, indent=2) if args.json else summary_line(found))
+    for miss in misses(found):
+        print(f"missed: {miss}", file=sys.stderr)
+    return 1 if misses(found) else 0
 
 
 def summary_line(found: dict[str, Any]) -> str:
@@ -292,4 +308,4 @@ def summary_line(found: dict[str, Any]) -> str:
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())
