@@ -304,10 +304,9 @@ class RingCore:
 
     def _sum_and_vote(self, commit: Commit) -> None:
         links = self.membership.check()
-        ranges = [
-            self.position.slots_of(member.worker, self._used_slots)
-            for member in links.world.members
-        ]
+        used = range(self._used_slots)
+        owned = {owner.worker: used[owner.first : owner.end] for owner in commit.owners}
+        ranges = [owned.get(member.worker, range(0)) for member in links.world.members]
         work = self.gradients.prepare_sum(self.position.chain, ranges)
         chain = self.transport.ordered_sum(links, work, negotiate=commit.proposal.negotiates)
         self._negotiates = False
