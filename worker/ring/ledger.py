@@ -46,6 +46,7 @@ class _Record(msgspec.Struct):
     loss: float | None
     seconds: float  # Since the previous commit of the same generation, or 0.
     order: OrderDrawn | None
+    committed_at: float | None  # On the monotonic clock, which another worker does not share.
 
 
 class Ledger:
@@ -64,7 +65,7 @@ class Ledger:
         self._last_sent_step = -1
         self._has_gap = False  # Some step has not covered each slot exactly once.
         self._flushed_at = time.monotonic()
-        self._committed_at: float | None = None
+        self._committed_at = 0.0
         self._previous: Commit | None = None
         self._nonfinite_steps = 0
         self._nonfinite_reported_at = -math.inf
@@ -82,13 +83,13 @@ class Ledger:
         now = time.monotonic()
         previous = self._previous
         seconds = 0.0
-        if previous is not None and self._committed_at and previous.generation == commit.generation:
+        if previous is not None and previous.generation == commit.generation:
             seconds = now - self._committed_at
         if previous is None or previous.owners != commit.owners:
             self._has_gap |= not covers(commit.owners, self._slots)
         self._previous = commit
         self._committed_at = now
-        self._records.append(_Record(commit, loss, seconds, self.order))
+        self._records.append(_Record(commit, loss, seconds, self.order, now))
         self.order = None
 
         self._mark_stored(commit.proposal.ledger_stored, self._rewinds)
@@ -129,6 +130,8 @@ class Ledger:
         self.rewind(0)
         kind = tuple[int, list[_Record]]
         self.last_stored_step, self._records = msgpack_codec.decode(exported, kind)
+        for record in self._records:
+            record.committed_at = None
 
     def covers(self, first: int, end: int) -> bool:
         """Return whether each step from `first` until `end` has a valid record."""
@@ -151,10 +154,7 @@ class Ledger:
             last = commits[-1]
             times = [record.seconds for record in records if record.seconds]
             means = ordered_means([last.proposal.metrics])
-            age = 0.0
-            if self._committed_at is not None:
-                later = sum(record.seconds for record in self._after(last.step))
-                age = self._flushed_at - self._committed_at + later
+            committed_at = records[-1].committed_at
             event = StepsCommitted(
                 run=self._job.context.run,
                 first=commits[0].step,
@@ -169,7 +169,7 @@ class Ledger:
                 compared=sum(commit.compared for commit in commits),
                 times=step_time_histogram.count(times),
                 seconds=sum(times),
-                age=age,
+                age=0.0 if committed_at is None else self._flushed_at - committed_at,
                 metrics=recorder.take_new() | dict(itertools.islice(means.items(), _MAX_METRICS)),
                 orders=tuple(record.order for record in records if record.order is not None),
             )
