@@ -129,3 +129,14 @@ def test_failed_record_is_retried_before_the_next_record(create, monkeypatch, er
     add(ledger, 1)
     flush_until(ledger, 1)
     assert attempts == [0, 0, 1]
+
+
+def test_age_of_a_record_includes_a_later_recovery(create, monkeypatch) -> None:
+    events = []
+    ledger = create(events.append)
+    for step, now in enumerate([10.0, 16.0]):
+        clock = SimpleNamespace(monotonic=lambda now=now: now)
+        monkeypatch.setattr("reknit.worker.ring.ledger.time", clock)
+        add(ledger, step, generation=step + 1)
+    flush_until(ledger, 1)
+    assert [event.age for event in events] == [6.0, 0.0]
