@@ -547,12 +547,14 @@ class _NodeSnapshots:
         try:
             if shortage := self.describe_shortage(size):
                 raise StateError(shortage)
-            buffer = file.allocate(size, pin_for=memory.pinning_device(contents.tensors))
+            # Both files are allocated at once, so that a run needs no further memory later on.
+            for each in self.files:
+                each.allocate(size, pin_for=memory.pinning_device(contents.tensors))
         except (StateError, OSError) as error:
             self._disable(error)
             return 0.0
         seconds = time.thread_time() - started
-        contents.write(buffer)
+        contents.write(file.allocate(size))
         self.unconfirmed = file, contents.part
         return seconds
 
