@@ -284,9 +284,9 @@ def test_live_line_shows_job_state() -> None:
         live_line(apply_event(running, msgspec.structs.replace(spare, generation=4), 1.0))
         == "step 0/20  1 worker and 1 spare"
     )
-    assert (
-        live_line(apply_event(running, registered("w3"), 1.0)) == "step 0/20  2 workers, 1 syncing"
-    )
+    admitted = msgspec.structs.replace(world("w1", "w2", "w3"), generation=4)
+    joining = apply_event(apply_event(running, registered("w3"), 1.0), admitted, 1.0)
+    assert live_line(joining) == "step 0/20  3 workers, 1 syncing"
     early = WorkerHeartbeat(worker="w1", incarnation=1, generation=3, step=0, committed=0)
     ten = apply_event(apply_heartbeat(running, early, 1.0), steps(14), 1.0)
     assert live_line(ten) == "step 15/20  epoch 2/2  2 workers", (

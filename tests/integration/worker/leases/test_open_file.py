@@ -106,7 +106,9 @@ class Cluster:
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
+def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+    # Concurrent tests have the same run and workers, and must not share their lists of members.
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     made = Cluster(tmp_path)
     yield made
     made.close()
