@@ -50,7 +50,6 @@ from .protocol import DATA_OFFSET
 _READ_THREADS = 4
 _PIECE_BYTES = 4 * MIB  # Each thread reads this much at a time, which bounds the memory.
 _CACHE_BYTES = 128 * MIB
-_MAX_CACHED_TENSOR_BYTES = MIB  # For a larger one, new memory costs more than a second request.
 # Seconds before each retry. An agent may have closed an idle connection, or be too busy for more.
 _RETRY_PAUSES = (0.0, 0.5, 2.0, 5.0)
 
@@ -475,7 +474,6 @@ def _try_copies(source: PartSource, name: str, read_copy: Callable[[int], bool])
 
 def _allocate_cache(needed: Sequence[StoredTensor]) -> dict[StoredTensor, torch.Tensor]:
     """Return memory for the smallest tensors, because keeping those saves the most requests."""
-    needed = [stored for stored in needed if stored.size <= _MAX_CACHED_TENSOR_BYTES]
     # NumPy requests huge pages for a large array, whereas each page of a new tensor would fault.
     size = min(_CACHE_BYTES, sum(aligned(stored.size) for stored in needed))
     free = torch.from_numpy(np.empty(size, np.uint8))
