@@ -302,7 +302,7 @@ def main() -> int:
     print(json.dumps(found, indent=2) if args.json else found["ratio_vs_ddp"])
     for miss in misses(found, tcp=args.tcp):
         print(f"missed: {miss}", file=sys.stderr)
-    return 1 if misses(found) else 0
+    return 1 if misses(found, tcp=args.tcp) else 0
 
 
 if __name__ == "__main__":
