@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from .decision.frozen_process import ProcessSample
+from .decision.inputs import ProcessSample
 
 _PROC = Path("/proc")
 _CGROUP = Path("/sys/fs/cgroup")

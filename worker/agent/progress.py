@@ -14,7 +14,7 @@ import msgspec
 from reknit.events import LoggedValue, NodeProgress, Stall, merge_metrics
 from reknit.worker.process.step_counter import UNKNOWN, CounterReading
 
-from .decision.frozen_process import MAX_SAMPLE_GAP
+from .decision.worker_record import MAX_SAMPLE_GAP
 
 # Seconds over which a rate is averaged.
 _WINDOW = 10.0

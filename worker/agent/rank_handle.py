@@ -186,7 +186,7 @@ class RankProcess:
             idle_seconds = exited.now - counter.step_at
         self.progress.observe_counter(counter)
         lifetime = 0.0 if self.started_at is None else exited.now - self.started_at
-        return dataclasses.replace(
+        return msgspec.structs.replace(
             exited,
             worked_seconds=self.progress.worked_seconds(lifetime),
             error=self.error,

@@ -12,8 +12,8 @@ from reknit._utils import state_files
 from reknit._utils.state_files import LogFile
 from reknit._utils.worker_log_tail import read_tail
 
-from .decision import log_space
-from .decision.log_space import Fault
+from .decision import outages
+from .decision.outages import Fault
 
 # `tail` does not queue a read if the writer thread has been blocked for longer than this.
 _MAX_BLOCKED_SECONDS = 5.0
@@ -45,7 +45,7 @@ class WorkerLogs:
     @property
     def problem(self) -> str | None:
         """What is wrong with the state directory, or None if it works."""
-        return log_space.describe(
+        return outages.describe_fault(
             str(self._directory), self._fault, state_files.writer.blocked_seconds
         )
 
@@ -103,10 +103,10 @@ class WorkerLogs:
         except OSError as error:
             self._on_error(error)
             return
-        if log_space.is_nearly_full(usage.free, usage.total):
+        if outages.is_nearly_full(usage.free, usage.total):
             self._handle_fault("almost no space left on device", is_full=True)
         else:
-            self._fault = log_space.after_successful_probe(self._fault, time.monotonic())
+            self._fault = outages.after_successful_probe(self._fault, time.monotonic())
 
     def _on_error(self, error: OSError) -> None:
         self._handle_fault(error.strerror or str(error), is_full=state_files.is_out_of_space(error))

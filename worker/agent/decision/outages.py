@@ -1,9 +1,11 @@
-"""Decides whether the state directory has space for the workers' logs, and describes its faults."""
+"""Decides when the broker or the state directory counts as unavailable, and describes that."""
 
 from __future__ import annotations
 
-import dataclasses
+from msgspec import Struct
 
+# A broker outage is reported after this many seconds. A restart of the broker takes less time.
+REPORT_AFTER = 1.0
 # The workers' log files leave this much space to the event log and to the script.
 MIN_FREE_BYTES = 32 << 20
 # A fault lasts at least this long. Deleting the log files frees space immediately, which does not
@@ -13,13 +15,39 @@ RECOVERY_SECONDS = 30.0
 UNRESPONSIVE_SECONDS = 10.0
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Fault:
+class OutageReporter:
+    """Produces console messages when the broker connection is lost and when it is restored."""
+
+    def __init__(self) -> None:
+        self._lost_at: float | None = None
+        self._is_reported = False
+
+    def poll(self, connected: bool, now: float) -> str | None:
+        """Record whether the broker is connected, and return a console message if one is due."""
+        if self._lost_at is None:
+            self._lost_at = now
+        seconds = now - self._lost_at
+        if connected:
+            self._lost_at = None
+            if self._is_reported:
+                self._is_reported = False
+                return f"the broker is back after {seconds:.0f} s"
+        elif seconds >= REPORT_AFTER and not self._is_reported:
+            self._is_reported = True
+            return (
+                "no connection to the broker: training and checkpoints continue, but after the "
+                "loss of a node (or, in restart mode, of a rank) this node waits until the broker "
+                "is back"
+            )
+        return None
+
+
+class Fault(Struct, frozen=True):
     """The latest failure to write to the state directory."""
 
     cause: str
     is_full: bool
-    at: float  # Monotonic time.
+    at: float
 
 
 def is_nearly_full(free: int, total: int) -> bool:
@@ -34,7 +62,7 @@ def after_successful_probe(fault: Fault | None, now: float) -> Fault | None:
     return fault
 
 
-def describe(directory: str, fault: Fault | None, blocked_seconds: float) -> str | None:
+def describe_fault(directory: str, fault: Fault | None, blocked_seconds: float) -> str | None:
     """Return what is wrong with the state directory, or None if it works."""
     if blocked_seconds >= UNRESPONSIVE_SECONDS:
         return (
