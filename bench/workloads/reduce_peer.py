@@ -18,11 +18,12 @@ from typing import Any, Protocol
 
 import numpy as np
 
+from reknit._utils.large_buffers import Buffer
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.events import Member, ReductionSelected, ReductionServerJoined, WorldChanged
 from reknit.network.links.listener import Identity, Listener
 from reknit.network.links.ring_links import RingLinks
-from reknit.network.reduction.block_sum import Blocks, Buffer
+from reknit.network.reduction.block_sum import Blocks
 from reknit.services.reduction.server import ReductionServer
 from reknit.worker.ring.gradients.layout import Section, Shape, SlotSum, Sum
 

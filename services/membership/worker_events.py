@@ -37,7 +37,7 @@ from reknit.events import (
     WorkerUnreachable,
 )
 from reknit.job.sampling.sample_order import known_schedule
-from reknit.job.status.exit_status import exit_line, failure_line
+from reknit.job.status.text import exit_line, failure_line
 
 from .evidence import make_evidence
 from .participants import (

@@ -20,7 +20,7 @@ from reknit.events import (
     WorkerExited,
     WorkerFailed,
 )
-from reknit.job.status.exit_status import exit_line, failure_line
+from reknit.job.status.text import exit_line, failure_line
 
 from . import quarantine
 from .participants import (

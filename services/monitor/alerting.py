@@ -30,7 +30,7 @@ from msgspec import structs
 from reknit.bus.service_runner.reducer_types import Publication, not_yet_requested
 from reknit.events import Alert
 from reknit.job.status.alerts import AlertType
-from reknit.job.status.status import AlertKey, Status
+from reknit.job.status.model import AlertKey, Status
 
 Remedy = Literal["", "replace", "drain", "scale"]
 # Identifies a finding by its type and subject. All variants of an alert share one `AlertKey`.

@@ -29,9 +29,9 @@ from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
 from reknit.config.resolve import from_environment
 from reknit.config.settings import MonitorSettings
 from reknit.deploy.service_health import ServiceWatcher
-from reknit.job.report.incident import FAILURES
+from reknit.job.status.incidents import FAILURES
 from reknit.job.status.json_report import report
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 
 from .dashboard.auth import load_policy
 from .dashboard.routes import Jobs, worker_output

@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from reknit._utils.formatting import format_count
 from reknit.config.scaling_goal import Goal, parse
 from reknit.job.status.alerts import AlertType
-from reknit.job.status.status import GONE
+from reknit.job.status.cluster import GONE
 
 from .alerting import Finding
 from .capacity import bounds_of, node_capacities, nodes_for, usable_sizes

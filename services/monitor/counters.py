@@ -21,7 +21,7 @@ from reknit.events import (
 )
 from reknit.job.sampling.sample_order import known_schedule
 from reknit.job.sampling.step_time_histogram import LAST_BUCKET, bound, bucket_index
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -8,12 +8,12 @@ from collections.abc import Mapping
 from reknit.bus.service_runner.reducer_types import Decision, Publication, ReducerInput
 from reknit.events import Alert, Event, Heartbeat
 from reknit.job.status.alerts import AlertType
-from reknit.job.status.status import AlertKey
+from reknit.job.status.model import AlertKey
 
 from . import autoscaler, node_requests
 from .alerting import Finding, reconcile
 from .notifications.formats import Notification
-from .recovery_trace import RecoveryTrace, count_ended, traces_of
+from .recovery_trace import RecoveryTrace
 from .rules import RULES
 from .rules.stragglers import slowness
 from .state import View, flush_heartbeats, with_event, with_heartbeat
@@ -120,12 +120,17 @@ def is_restart_mode(view: View) -> bool:
 
 def _recovery_traces(view: View) -> tuple[View, tuple[RecoveryTrace, ...]]:
     """Return the new state, and the traces of the incidents that ended since the last call."""
-    ended = count_ended(view.timeline)
+    ended = view.timeline.count_ended()
     if ended <= view.traced_incidents:
         return view, ()
     traces: tuple[RecoveryTrace, ...] = ()
     if is_restart_mode(view):
-        traces = traces_of(view.timeline, range(view.traced_incidents, ended))
+        traces = tuple(
+            RecoveryTrace(name, incident, tuple(spans))
+            for name, incident, spans in view.timeline.recoveries(
+                range(view.traced_incidents, ended)
+            )
+        )
     return dataclasses.replace(view, traced_incidents=ended), traces
 
 

@@ -18,7 +18,7 @@ from reknit.events import (
     StepsCommitted,
     WorldChanged,
 )
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 
 from .membership_changes import Changes, running_size
 from .time_series import (

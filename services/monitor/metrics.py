@@ -15,8 +15,9 @@ from prometheus_client.core import (
     Metric,
 )
 
+from reknit.job.status.cluster import GONE
 from reknit.job.status.json_report import report
-from reknit.job.status.status import GONE, Status
+from reknit.job.status.model import Status
 
 from .counters import Histogram
 from .state import View

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 
 from reknit.config.scaling_goal import Goal
 from reknit.events import Event, JobScaled, MilestoneReached, NodesRequested, WorkerHeartbeat
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 
 from .throughput import MEASUREMENT_TTL, Throughput, ThroughputModel
 

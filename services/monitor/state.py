@@ -11,6 +11,7 @@ background, and merges the two with `with_history`.
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 from collections.abc import Mapping
 from typing import Any
@@ -23,12 +24,10 @@ from reknit.events import (
     ServerHeartbeat,
     WorkerHeartbeat,
 )
-from reknit.job.report import reducer as report_reducer
-from reknit.job.report.summary import summarize
-from reknit.job.report.timeline import Timeline
 from reknit.job.status.alerts import AlertType
-from reknit.job.status.reducer import apply_event, apply_heartbeats
-from reknit.job.status.status import AlertKey, Status
+from reknit.job.status.goodput import summarize
+from reknit.job.status.model import AlertKey, Status
+from reknit.job.status.timeline import Timeline
 
 from .alerting import PendingAlerts
 from .counters import Totals
@@ -141,7 +140,7 @@ class View:
         """
         has_heartbeats = self.last_heartbeat > float("-inf")
         until = self.broker_time(self.last_heartbeat) if has_heartbeats else None
-        return summarize(self.timeline, self.status, until)
+        return summarize(self.status, until)
 
     def seconds_subscribed(self, now: float) -> float:
         """Return for how many seconds the monitor has been subscribed to live heartbeats."""
@@ -170,16 +169,17 @@ class View:
 def with_event(view: View, event: Event, item: ReducerInput) -> View:
     """Return the monitor's state after applying one event from the event log."""
     before = view.status
-    status = apply_event(before, event, item.now, item.publisher_time, item.seq)
+    status = copy.deepcopy(before)
     # If an event lacks the broker's timestamp, the dashboard shows that of its publisher. Rules
     # compare times with `View.broker_time`, so they need an estimate on that clock instead.
     display_time = item.broker_time or item.publisher_time
     at = item.broker_time or view.broker_time(item.now)
+    status.apply(event, item.now, item.publisher_time, item.seq, stored=at)
     history = view.history.apply(
         event, before, status, time=display_time, trace=item.trace, source=item.source
     )
     failures = view.failures if status.run == before.run else UnresolvedFailures()
-    timeline = report_reducer.apply_event(view.timeline, event, status, at)
+    timeline = status.timeline
     # A run that does not continue the previous training starts a new list of incidents.
     is_same_timeline = timeline.first_run == view.timeline.first_run
     traced = view.traced_incidents if is_same_timeline else 0
@@ -252,7 +252,9 @@ def flush_heartbeats(view: View) -> View:
     """Return the monitor's state after applying all buffered heartbeats."""
     if not view.pending_heartbeats:
         return view
-    status = apply_heartbeats(view.status, view.pending_heartbeats)
+    status = copy.copy(view.status)
+    for heartbeat, now in view.pending_heartbeats:
+        status.apply_heartbeat(heartbeat, now)
     signals = view.signals
     evaluated = view.model_evaluated_at
     for heartbeat, now in view.pending_heartbeats:

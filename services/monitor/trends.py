@@ -16,7 +16,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.status.alerts import AlertType
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 
 # ------------------------------------------------------------------------------------ Linear trends
 

@@ -18,7 +18,7 @@ from reknit.events import (
     WorkerFailed,
     WorldChanged,
 )
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 
 _PARTICIPATING = ("active", "spare")
 _Failure = TypeVar("_Failure", WorkerFailed, WorkerExited, WorkerDiverged)

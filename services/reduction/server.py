@@ -22,11 +22,11 @@ import numpy as np
 from reknit import telemetry
 from reknit._utils import log, msgpack_codec
 from reknit._utils.errors import WireError
+from reknit._utils.large_buffers import Buffer
 from reknit.network.links import peer_connection
 from reknit.network.links.listener import Identity, Listener
 from reknit.network.links.peer_connection import Broken
 from reknit.network.reduction import protocol
-from reknit.network.reduction.block_sum import Buffer
 from reknit.network.reduction.protocol import Round
 
 _MAX_WORKERS = 4096

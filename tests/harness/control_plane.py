@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 import nats
 import psutil
+from reknit.job.status.reducer import apply_event
 
 from harness.waiting import TIMEOUT
 from reknit.bus.bus import Bus, Received
@@ -19,8 +20,7 @@ from reknit.config.home import Home
 from reknit.deploy.embedded_broker import Broker, binary
 from reknit.events import Alert, JobExpired
 from reknit.job.run import expiry
-from reknit.job.status.reducer import apply_event
-from reknit.job.status.status import Status, sort_by_severity
+from reknit.job.status.model import Status, sort_by_severity
 from reknit.services.membership.job_expiry import expire_jobs
 
 

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from reknit import telemetry
 from reknit.bus.bus import Bus
 from reknit.events import Event, JobFinished, WorkerDying, WorkerExited, WorldChanged
-from reknit.job.status.exit_status import describe_exit_code
+from reknit.job.status.text import describe_exit_code
 
 from .decision.actions import Post
 

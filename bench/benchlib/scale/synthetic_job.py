@@ -16,7 +16,7 @@ from reknit.bus.jetstream import StoredMessage
 from reknit.bus.service_runner.reducer_types import Decision, ReducerInput, Tick
 from reknit.events import subscriptions
 from reknit.events.heartbeats import RESTART_MODE_INTERVAL
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 from reknit.services.membership import decide as membership
 from reknit.services.membership.state import MembershipState
 from reknit.services.monitor import decide as monitor

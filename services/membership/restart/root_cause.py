@@ -15,7 +15,7 @@ import msgspec
 
 from reknit.events import Stall, WorkerExited, WorkerFailed
 from reknit.job.run.hangs import NO_SUSPECT_TEXT, Hang, diagnose
-from reknit.job.status.exit_status import describe_exit_code
+from reknit.job.status.text import describe_exit_code
 from reknit.services.membership import quarantine
 from reknit.services.membership.attempts import Attempt
 

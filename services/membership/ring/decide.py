@@ -26,7 +26,7 @@ from reknit.events import (
     WorkerUnreachable,
     WorldChanged,
 )
-from reknit.job.status.worker_counts import describe_group_size
+from reknit.job.status.text import describe_group_size
 from reknit.services.membership.evidence import make_evidence
 from reknit.services.membership.local_state import RingTimers
 from reknit.services.membership.observations import (

@@ -7,7 +7,7 @@ import msgspec
 from reknit._utils.errors import MALFORMED, UsageError
 from reknit.events import Event, JobStopRequested
 from reknit.job.status import requests
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 
 FROM_DASHBOARD = "requested on the dashboard"
 

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from reknit.job.status.json_report import report
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 from reknit.services.monitor.history import JobHistory, Run
 from reknit.services.monitor.membership_changes import Change
 from reknit.services.monitor.state import View

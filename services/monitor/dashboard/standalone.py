@@ -8,7 +8,6 @@ it keeps following the job.
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import functools
 import os
 import signal
@@ -24,8 +23,7 @@ from reknit.config.resolve import from_environment
 from reknit.config.settings import MonitorSettings
 from reknit.deploy.service_health import ServiceWatcher
 from reknit.events import AnyHeartbeat
-from reknit.job.status.liveness import with_exited_launchers
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 from reknit.services.monitor.exporter import MetricsCollector
 from reknit.services.monitor.state import (
     View,
@@ -74,9 +72,7 @@ async def _run(job: str, exited: list[str], *, live: bool) -> None:
         await bus.subscribe_heartbeats(on_heartbeat, job=job)
     else:
         await bus.close()  # Disconnect so that the broker can be stopped.
-        views[job] = dataclasses.replace(
-            views[job], status=with_exited_launchers(views[job].status, exited)
-        )
+        views[job].status.mark_launchers_exited(exited)
 
     connected_bus = bus if live else None
     publish = bus.publish if live else None

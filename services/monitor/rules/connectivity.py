@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from reknit.job.status.alerts import AlertType, describe_missing_service
+from reknit.job.status.alerts import AlertType
+from reknit.job.status.text import describe_missing_service
 from reknit.network.gossip.config import TRAIN
 from reknit.network.gossip.observers import aggregate_reports, observers
 from reknit.services.monitor.alerting import Finding

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterable
 
 from reknit.job.status.alerts import AlertType
-from reknit.job.status.exit_status import failure_line
+from reknit.job.status.text import failure_line
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
 

@@ -10,8 +10,7 @@ from collections.abc import Iterable
 
 from reknit.job.run import sizes
 from reknit.job.status.alerts import AlertType
-from reknit.job.status.exit_status import describe_worker_exit
-from reknit.job.status.worker_counts import ADD_WORKERS_HINT
+from reknit.job.status.text import ADD_WORKERS_HINT, describe_worker_exit
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
 

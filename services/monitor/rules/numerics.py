@@ -7,9 +7,12 @@ from collections.abc import Iterable
 
 from reknit.events import SlotNotFinite, StepNotFinite, WorkerDiverged
 from reknit.job.status.alerts import AlertType
-from reknit.job.status.json_report import describe_nondeterminism
-from reknit.job.status.loss_spikes import advise_rollback, describe_spike
-from reknit.job.status.resume_checks import describe_check
+from reknit.job.status.text import (
+    advise_rollback,
+    describe_check,
+    describe_nondeterminism,
+    describe_spike,
+)
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
 

@@ -11,10 +11,15 @@ from typing import Any
 
 from reknit._utils.formatting import format_bytes, format_count, format_names
 from reknit.job.leases import progress as leases
-from reknit.job.status.json_report import describe_nondeterminism, describe_reduction
-from reknit.job.status.progress import format_collective_rate, format_metric, format_step_time
-from reknit.job.status.status import GONE
-from reknit.job.status.worker_counts import format_worker_counts
+from reknit.job.status.cluster import GONE
+from reknit.job.status.text import (
+    describe_nondeterminism,
+    describe_reduction,
+    format_collective_rate,
+    format_metric,
+    format_step_time,
+    format_worker_counts,
+)
 
 _RING_COLUMNS = ("worker", "node", "pid", "state", "phase", "step", "slots", "memory", "note")
 _RESTART_COLUMNS = ("worker", "node", "rank", "pid", "state", "memory", "note")

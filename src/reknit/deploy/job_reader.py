@@ -31,17 +31,9 @@ from reknit.events import (
     WorkerHeartbeat,
 )
 from reknit.events.subjects import valid_name
-from reknit.job.report import reducer as report_reducer
-from reknit.job.report.timeline import Timeline
-from reknit.job.status.alerts import describe_missing_service
-from reknit.job.status.liveness import (
-    ABSENT,
-    RUNNING,
-    Liveness,
-    liveness_without_heartbeats,
-)
-from reknit.job.status.reducer import apply_event, apply_heartbeat
-from reknit.job.status.status import Status
+from reknit.job.status.json_report import ABSENT, RUNNING, Liveness, liveness_without_heartbeats
+from reknit.job.status.model import Status
+from reknit.job.status.text import describe_missing_service
 from reknit.security.key_file import ALL_JOBS, read_key
 
 from . import broker_lookup
@@ -280,33 +272,19 @@ async def _connected(endpoint: Endpoint) -> AsyncIterator[Bus]:
 
 
 async def build_status(reader: JobReader) -> tuple[Status, Liveness]:
-    """Build a job's status from its events and heartbeats.
-
-    Also return the liveness of its nodes: `running`, `absent` or `unknown`.
-    """
-    status = Status(reader.job)
-    log: list[Received] = []
-    is_abridged = await reader.bus.read(log.append, job=reader.job, abridged=True)
-    for received in log:
-        status = apply_event(status, received.event, time.monotonic(), received.time, received.seq)
-    return await with_heartbeats(reader, dataclasses.replace(status, is_abridged=is_abridged))
+    """Build a job's status from its events and heartbeats, and find out whether it is running."""
+    return await with_heartbeats(reader, await read_timeline(reader.bus, reader.job, abridged=True))
 
 
-async def read_timeline(bus: Bus, job: str) -> tuple[Timeline, Status]:
-    """Build a job's timeline and status from all of its events.
-
-    This takes minutes after a month of training in ring mode.
-    """
+async def read_timeline(bus: Bus, job: str, *, abridged: bool = False) -> Status:
+    """Build a job's status from its events. Unless `abridged`, a month of them can take minutes."""
     status = Status(job)
-    timeline = Timeline()
 
-    def apply(received: Received) -> None:
-        nonlocal status, timeline
-        status = apply_event(status, received.event, time.monotonic(), received.time, received.seq)
-        timeline = report_reducer.apply_event(timeline, received.event, status, received.stored)
+    def apply(logged: Received) -> None:
+        status.apply(logged.event, time.monotonic(), logged.time, logged.seq, stored=logged.stored)
 
-    await bus.read(apply, job=job)
-    return timeline, status
+    status.is_abridged = await bus.read(apply, job=job, abridged=abridged)
+    return status
 
 
 async def with_heartbeats(reader: JobReader, status: Status) -> tuple[Status, Liveness]:
@@ -321,12 +299,12 @@ async def with_heartbeats(reader: JobReader, status: Status) -> tuple[Status, Li
     if status.state == "starting" and services.get("membership"):
         # A launcher starts the other services only after it has submitted the job.
         services = {name: is_up for name, is_up in services.items() if is_up}
-    status = dataclasses.replace(status, services=services)
+    status.services = services
     warn_of_missing_services(services)
 
     heartbeats = await reader.heartbeats(_HEARTBEAT_WINDOW)
     for heartbeat in heartbeats:
-        status = apply_heartbeat(status, heartbeat, time.monotonic())
+        status.apply_heartbeat(heartbeat, time.monotonic())
     # Reduction servers can outlive the job's nodes, so their heartbeats do not show that the job is
     # running.
     has_live_node = any(not isinstance(heartbeat, ServerHeartbeat) for heartbeat in heartbeats)

@@ -24,7 +24,7 @@ from reknit._utils.non_utf8_text import BYTES
 from reknit._utils.prctl import adopt_orphans, with_parent_death_signal
 from reknit._utils.state_files import LogFile
 from reknit.config.home import ProcessId
-from reknit.job.status.exit_status import signal_name
+from reknit.job.status.text import signal_name
 
 _TAIL_BYTES = 4096
 _READ_BYTES = 65536

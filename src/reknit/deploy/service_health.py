@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus import Bus
 from reknit.bus.service_runner.service import PING
-from reknit.job.status.alerts import describe_missing_service
+from reknit.job.status.text import describe_missing_service
 
 from .notify import Notify
 from .pings import ping_all

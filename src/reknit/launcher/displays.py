@@ -14,7 +14,7 @@ from reknit.events import (
     AnyHeartbeat,
     NodeHeartbeat,
 )
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 
 from .progress import (
     WaitingNotices,

@@ -15,7 +15,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.leases.progress import describe_resumed
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 
 from .progress import (
     WaitingNotices,

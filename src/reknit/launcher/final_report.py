@@ -18,7 +18,7 @@ from reknit.deploy.job_reader import read_timeline
 from reknit.events import (
     JobFinished,
 )
-from reknit.job.report.timeline import Timeline
+from reknit.job.status.timeline import Timeline
 
 from .command_line import repeat_command
 from .observer import RunObserver
@@ -134,9 +134,7 @@ async def _complete_timeline(
     if not hosts_broker and observer.spec.max_nodes > 1:
         return None
     try:
-        timeline, status = await asyncio.wait_for(
-            read_timeline(bus, observer.status.job), _TIMELINE_TIMEOUT
-        )
+        status = await asyncio.wait_for(read_timeline(bus, observer.status.job), _TIMELINE_TIMEOUT)
     except (TimeoutError, ReknitError):
         return None
-    return timeline if status.run == observer.status.run else None
+    return status.timeline if status.run == observer.status.run else None

@@ -28,7 +28,7 @@ from reknit.checkpoint.storage import in_thread
 from reknit.config import host_list
 from reknit.config.host_discovery import HostSource
 from reknit.events import ListedHost
-from reknit.job.status.exit_status import signal_name
+from reknit.job.status.text import signal_name
 
 RESOLVE_TIMEOUT = 5.0  # Seconds per host name. The system resolver's own timeout can be 30 seconds.
 _CONCURRENT_LOOKUPS = 32

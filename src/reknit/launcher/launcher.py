@@ -45,7 +45,7 @@ from reknit.events import (
     subscriptions,
 )
 from reknit.job.run.exit_code import NodeEnd, NodeOutcome, exit_code
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 from reknit.telemetry import environment
 
 from .agent_command import AGENT, agent_program, count_node_workers

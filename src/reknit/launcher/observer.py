@@ -19,11 +19,10 @@ from reknit.events import (
     JobSubmitted,
     RunRemembered,
 )
-from reknit.job.report import reducer as report_reducer
-from reknit.job.report.timeline import Timeline
 from reknit.job.run.memory import remember
-from reknit.job.status.reducer import apply_event, apply_heartbeat
-from reknit.job.status.status import GONE, Status
+from reknit.job.status.cluster import GONE
+from reknit.job.status.model import Status
+from reknit.job.status.timeline import Timeline
 
 from .outcome import Failures
 
@@ -104,7 +103,7 @@ class RunObserver:
     @property
     def timeline(self) -> Timeline:
         """The timeline of the received events."""
-        return self._log.timeline
+        return self.status.timeline
 
     @property
     def event_log(self) -> str:
@@ -187,7 +186,7 @@ class RunObserver:
                 return
             self._switch_event_log(received.event_log)
 
-        before = self.status
+        before = dataclasses.replace(self.status)
         self._apply(received)
         if self.is_live:
             self._track_own_node(event)
@@ -202,13 +201,10 @@ class RunObserver:
     def _apply(self, received: Received) -> None:
         """Update the status first, because the timeline and the run's state depend on it."""
         event = received.event
-        self._log.status = apply_event(
-            self.status, event, time.monotonic(), received.time, received.seq
+        self.status.apply(
+            event, time.monotonic(), received.time, received.seq, stored=received.stored
         )
         self.failures.observe(event)
-        self._log.timeline = report_reducer.apply_event(
-            self.timeline, event, self.status, received.stored
-        )
         if self.status.run == self.spec.run:
             self._run.recovery_state = remember(self.recovery_state, event)
             if self.status.finished is not None:
@@ -233,7 +229,7 @@ class RunObserver:
 
     def on_heartbeat(self, _job: str, heartbeat: AnyHeartbeat) -> None:
         """Apply a heartbeat to the job's status."""
-        self._log.status = apply_heartbeat(self.status, heartbeat, time.monotonic())
+        self.status.apply_heartbeat(heartbeat, time.monotonic())
 
     def on_checkpoint_found(self, latest: Manifest, path: str) -> None:
         """Apply the latest checkpoint in the storage, which the event log may lack."""

@@ -29,8 +29,8 @@ from reknit.events import (
 from reknit.job.ledger.exactly_once import Proof, prove
 from reknit.job.ledger.history import LEDGER_AREAS, read_history
 from reknit.job.run import lifecycle
-from reknit.job.status.exit_status import exit_line, failure_line
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
+from reknit.job.status.text import exit_line, failure_line
 
 _LEDGER_TIMEOUT = 30.0
 

@@ -20,17 +20,16 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.leases.progress import progress_of, short_summaries
-from reknit.job.status.json_report import describe_reduction
-from reknit.job.status.progress import (
+from reknit.job.status.cluster import GONE, WorkerStatus
+from reknit.job.status.json_report import metrics_of
+from reknit.job.status.model import Status
+from reknit.job.status.text import (
+    ADD_WORKERS_HINT,
+    describe_group_size,
+    describe_reduction,
     format_collective_rate,
     format_metric,
     format_step_time,
-    metrics_of,
-)
-from reknit.job.status.status import GONE, Status, WorkerStatus
-from reknit.job.status.worker_counts import (
-    ADD_WORKERS_HINT,
-    describe_group_size,
     format_worker_counts,
 )
 

@@ -9,7 +9,7 @@ from reknit.events import (
     Event,
     StepsCommitted,
 )
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 
 from .displays import DashboardDisplay, RestartProgressDisplay, RingProgressDisplay
 from .event_notices import EventNotices

@@ -26,7 +26,7 @@ from reknit.events import JobSubmitted
 from reknit.job.run import resume
 from reknit.job.run.resume import RunRecord
 from reknit.job.sampling.sample_order import schedule_of
-from reknit.job.status.worker_counts import format_worker_counts
+from reknit.job.status.text import format_worker_counts
 
 from . import history_options
 

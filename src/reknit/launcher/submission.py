@@ -30,7 +30,7 @@ from reknit.config.home import JobDirectory
 from reknit.events import JobFinished, JobScaled, JobSubmitted, RunRequested, subscriptions
 from reknit.job.run import history, lifecycle
 from reknit.job.run.join_policy import ExitDecision, JoinDecision, StartDecision
-from reknit.job.status.worker_counts import format_worker_counts
+from reknit.job.status.text import format_worker_counts
 
 from .entry_decision import EntryDecider
 from .run_preparation import PreparedRun, prepare_run

@@ -12,12 +12,11 @@ from reknit.checkpoint.manifest import run_of
 from reknit.events import HistoryRequest, StepRanges
 from reknit.job.leases.progress import progress_of, summary_lines
 from reknit.job.ledger.exactly_once import Proof
-from reknit.job.report.summary import summarize
-from reknit.job.report.text import describe_goodput, upper_bound_caveat
-from reknit.job.report.timeline import Timeline
-from reknit.job.status.loss_spikes import advise_rollback, describe_spike, most_important
-from reknit.job.status.resume_checks import decisive_test, summarize_checks
-from reknit.job.status.status import SavingStatus, Status
+from reknit.job.status.goodput import describe_goodput, summarize, upper_bound_caveat
+from reknit.job.status.json_report import decisive_test, summarize_checks
+from reknit.job.status.model import SavingStatus, Status
+from reknit.job.status.text import advise_rollback, describe_spike, most_important
+from reknit.job.status.timeline import Timeline
 
 from .outcome import Failures, WorkerFailure
 
@@ -284,7 +283,7 @@ def goodput_line(timeline: Timeline | None, status: Status) -> list[tuple[str, C
         return [(f"  goodput: see `reknit report --job {status.job}`", "")]
     if timeline.has_lost_events:
         return [("  goodput: unknown, because the event log was lost during the job", "")]
-    report = summarize(timeline, status)
+    report = summarize(dataclasses.replace(status, timeline=timeline))
     if not report["goodput"]:
         return []
 

@@ -15,7 +15,7 @@ from reknit.events import (
     WorkerHeartbeat,
 )
 from reknit.job.sampling.micro_batch_assignment import split
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 from reknit.services.monitor.decide import decide
 from reknit.services.monitor.state import View
 from support.services.history import member, registered, world

@@ -9,10 +9,11 @@ import dataclasses
 import itertools
 from typing import Any
 
+from reknit.job.status.reducer import apply_event
+
 from reknit import events
 from reknit.bus.service_runner.reducer_types import Decision, ReducerInput
-from reknit.job.status.reducer import apply_event
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state import MembershipState
 from support.services.reducer_harness import ReducerHarness

@@ -30,7 +30,7 @@ from reknit.job.run import history
 from reknit.job.run.memory import remember
 from reknit.job.run.resume import RunRecord
 from reknit.job.status import requests
-from reknit.job.status.status import SavingStatus, Status
+from reknit.job.status.model import SavingStatus, Status
 from reknit.launcher.history_options import create_request
 from reknit.launcher.starting_point import choose_starting_point
 from reknit.launcher.summary import advise_resubmission, rollback_flags

@@ -5,6 +5,7 @@ resumed.
 from __future__ import annotations
 
 import pytest
+from reknit.job.status.reducer import apply_event
 
 from reknit.events import (
     Alert,
@@ -17,8 +18,7 @@ from reknit.events import (
     JobSubmitted,
     LastStepReported,
 )
-from reknit.job.status.reducer import apply_event
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 from reknit.launcher.outcome import Failures
 from reknit.launcher.progress import event_line, grace_warning
 from reknit.launcher.summary import RunSummary, checkpoint_warning, final_summary

@@ -8,6 +8,7 @@ import dataclasses
 
 import msgspec
 import pytest
+from reknit.job.status.reducer import apply_event, apply_heartbeat
 
 from reknit.events import (
     AgentJoined,
@@ -32,9 +33,8 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.sampling.micro_batch_assignment import split
-from reknit.job.status.reducer import apply_event, apply_heartbeat
-from reknit.job.status.status import Status
-from reknit.job.status.worker_counts import ADD_WORKERS_HINT
+from reknit.job.status.model import Status
+from reknit.job.status.text import ADD_WORKERS_HINT
 from reknit.launcher.outcome import Failures, LocalOutcome, local_outcome, nodes_that_may_continue
 from reknit.launcher.progress import (
     event_line,

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from reknit.events import WorldChanged
 from reknit.job.status.reducer import apply_event
-from reknit.job.status.status import Status
+
+from reknit.events import WorldChanged
+from reknit.job.status.model import Status
 from reknit.launcher.progress import REPEAT_INTERVAL, WaitingNotices, pause_reason
 
 

@@ -16,8 +16,7 @@ from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.deploy.job_reader import JobReader, read_job, warn_of_missing_services
 from reknit.events import Alert
-from reknit.job.status.reducer import apply_event
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 
 from .events import for_each_event, row_of
 
@@ -71,7 +70,7 @@ async def _read(reader: JobReader) -> tuple[Status, list[tuple[Received, Alert]]
     events: list[Received] = []
     await reader.bus.read(events.append, job=reader.job, abridged=True)
     for received in events:
-        status = apply_event(status, received.event, now=0.0, wall=received.time, seq=received.seq)
+        status.apply(received.event, now=0.0, wall=received.time, seq=received.seq)
         if isinstance(received.event, Alert):
             log.append((received, received.event))
     if status.finished is None:

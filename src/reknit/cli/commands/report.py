@@ -12,9 +12,8 @@ from reknit._utils.formatting import format_count, format_duration
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.deploy.job_reader import JobReader, read_job, read_timeline, with_heartbeats
-from reknit.job.report.summary import summarize
-from reknit.job.report.text import explain_goodput
-from reknit.job.status.liveness import displayed_state
+from reknit.job.status.goodput import explain_goodput, summarize
+from reknit.job.status.json_report import displayed_state
 
 _LISTED_INCIDENTS = 20
 _MIN_PHASE_SECONDS = 0.005  # A shorter phase would be shown as 0.00 s.
@@ -41,7 +40,7 @@ def report(
 
 async def _read(reader: JobReader) -> dict[str, Any]:
     """Return the document that `--json` prints, whose keys `summarize` defines."""
-    timeline, status = await read_timeline(reader.bus, reader.job)
+    status = await read_timeline(reader.bus, reader.job)
     if status.spec is None:
         raise UsageError(
             f"job {reader.job!r} was never submitted", hint="start it with: reknit run script.py"
@@ -50,7 +49,7 @@ async def _read(reader: JobReader) -> dict[str, Any]:
     status, liveness = await with_heartbeats(reader, status)
     # A running job is measured up to the present, on the broker's clock like its events.
     now = time.monotonic() + reader.bus.clock_offset if liveness.state == "running" else None
-    summary = summarize(timeline, status, now)
+    summary = summarize(status, now)
     replacement = displayed_state(status, liveness)
     if replacement is not None:
         summary["state"], _ = replacement

@@ -16,8 +16,8 @@ from reknit.config.value_types import InvalidValueError, PositiveInt, convert
 from reknit.deploy.job_reader import open_active_job
 from reknit.job.run import sizes
 from reknit.job.status import requests
-from reknit.job.status.status import GONE
-from reknit.job.status.worker_counts import describe_group_size, format_worker_counts
+from reknit.job.status.cluster import GONE
+from reknit.job.status.text import describe_group_size, format_worker_counts
 
 
 @app.command()

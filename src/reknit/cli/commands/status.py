@@ -24,11 +24,8 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.run import lifecycle
-from reknit.job.status.alerts import describe_missing_service
-from reknit.job.status.json_report import status_report
-from reknit.job.status.node_report import describe_nodes
-from reknit.job.status.reducer import apply_heartbeat
-from reknit.job.status.worker_counts import ADD_WORKERS_HINT, count_spares
+from reknit.job.status.json_report import describe_nodes, status_report
+from reknit.job.status.text import ADD_WORKERS_HINT, count_spares, describe_missing_service
 
 _HEARTBEAT_TIMEOUT = 3.0  # Seconds to wait for a heartbeat before a node is shown as unresponsive.
 _SERVICE_TIMEOUT = 1.0  # Seconds to wait for the replies of services.
@@ -311,7 +308,7 @@ async def _read_nodes(settings: Settings) -> tuple[list[dict[str, Any]], float]:
         if any(node.up and node.last_heartbeat is None for node in status.nodes.values()):
             for heartbeat in await reader.heartbeats(_HEARTBEAT_TIMEOUT):
                 if not isinstance(heartbeat, ServerHeartbeat):
-                    status = apply_heartbeat(status, heartbeat, time.monotonic())
+                    status.apply_heartbeat(heartbeat, time.monotonic())
                     live = True
         broker_time = time.monotonic() + reader.bus.clock_offset
     unix_time = broker_time if live else None

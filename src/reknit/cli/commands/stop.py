@@ -20,7 +20,7 @@ from reknit.deploy.control_plane import temporary_membership_service
 from reknit.deploy.job_reader import JobReader, open_active_job, unknown_state_error
 from reknit.deploy.pings import responding_nodes
 from reknit.events import JobFinished, JobStopRequested, RunEndRequested
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 
 _POLL_INTERVAL = 0.25
 _SERVICE_TIMEOUT = 60.0

@@ -1,30 +1,27 @@
-"""Declares all alerts, and tracks and groups those of a job. All functions are pure."""
+"""Declares all alerts, and groups them for display."""
 
 from __future__ import annotations
 
 import dataclasses
 import enum
 from collections.abc import Iterable
-from typing import Any, Literal
+from typing import Literal
 
-from reknit._utils import frozen
 from reknit._utils.formatting import format_names
 from reknit.events import Alert
-
-from .status import Status
 
 Severity = Literal["info", "warning", "critical"]
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class AlertDefinition:
     """The name, severity, description and recommended action of one type of alert."""
 
     name: str  # The name that routing rules match.
-    variant: str = ""  # Distinguishes the forms or stages of one condition.
     severity: Severity
     description: str  # One sentence that states when the alert is raised.
     action: str  # What to do in general. A raised alert can carry a more specific suggestion.
+    variant: str = ""  # Distinguishes the forms or stages of one condition.
 
 
 class AlertType(enum.Enum):
@@ -38,35 +35,35 @@ class AlertType(enum.Enum):
 
     # Failures
     JOB_FAILED = AlertDefinition(
-        name="job-failed",
-        severity="critical",
+        "job-failed",
+        "critical",
         description="The run failed.",
         action="Fix the error that the alert names, and run the job again.",
     )
     WORKER_FAILED = AlertDefinition(
-        name="worker-failed",
-        severity="warning",
+        "worker-failed",
+        "warning",
         description="The script raised an exception in a worker, or a rank failed.",
         action="Read the traceback in the worker's log.",
     )
     RESTART_BUDGET_LOW = AlertDefinition(
-        name="restart-budget-low",
-        severity="warning",
+        "restart-budget-low",
+        "warning",
         description="The job has used at least 80% of `--max-restarts`.",
         action="Find out why the workers fail with `reknit events`.",
     )
 
     # Membership
     WORKER_LOST = AlertDefinition(
-        name="worker-lost",
-        severity="info",
+        "worker-lost",
+        "info",
         description="A worker left the job unexpectedly and has not been replaced yet.",
         action="See how it exited with `reknit events --area worker`.",
     )
     WORKER_PARTITIONED = AlertDefinition(
-        name="worker-lost",
+        "worker-lost",
+        "warning",
         variant="partitioned",
-        severity="warning",
         description=(
             "A running worker was evicted because a network partition separates it from the "
             "other workers."
@@ -74,8 +71,8 @@ class AlertType(enum.Enum):
         action="Check the network between the hosts. The worker rejoins automatically.",
     )
     INSUFFICIENT_WORKERS = AlertDefinition(
-        name="insufficient-workers",
-        severity="warning",
+        "insufficient-workers",
+        "warning",
         description=(
             "The job has been paused for 60 seconds because too few workers have joined or "
             "remained."
@@ -83,17 +80,17 @@ class AlertType(enum.Enum):
         action="Start more nodes.",
     )
     INSUFFICIENT_WORKERS_AFTER_FAILURE = AlertDefinition(
-        name="insufficient-workers",
+        "insufficient-workers",
+        "critical",
         variant="after-failure",
-        severity="critical",
         description=(
             "The job has been paused for 5 seconds because failures left it with too few workers."
         ),
         action="Restart or replace the failed nodes.",
     )
     NODE_QUARANTINED = AlertDefinition(
-        name="node-quarantined",
-        severity="warning",
+        "node-quarantined",
+        "warning",
         description=(
             "New workers of a node are temporarily not admitted, because the node or its workers "
             "failed repeatedly."
@@ -101,18 +98,18 @@ class AlertType(enum.Enum):
         action="Check the machine and the logs of its workers.",
     )
     NODE_FLAPPING = AlertDefinition(
-        name="node-quarantined",
+        "node-quarantined",
+        "warning",
         variant="flapping",
-        severity="warning",
         description=(
             "A node has left and rejoined so often that it is quarantined for at least 20 seconds."
         ),
         action="Drain the node and check the machine.",
     )
     NODE_UNHEALTHY = AlertDefinition(
-        name="node-quarantined",
+        "node-quarantined",
+        "critical",
         variant="health-check",
-        severity="critical",
         description=(
             "The command of --health-check failed or timed out on a node. The alert includes its "
             "output."
@@ -124,17 +121,17 @@ class AlertType(enum.Enum):
 
     # Connectivity
     SERVICE_MISSING = AlertDefinition(
-        name="service-missing",
-        severity="critical",
+        "service-missing",
+        "critical",
         description=(
             "A service has not replied for about 20 seconds, although the broker is reachable."
         ),
         action="Check the service's log, and start it with `reknit service NAME` or `reknit up`.",
     )
     REDUCTION_SERVER_LOST = AlertDefinition(
-        name="heartbeats-missed",
+        "heartbeats-missed",
+        "warning",
         variant="reduction-server",
-        severity="warning",
         description=(
             "A reduction server has sent no heartbeat for more than 15 seconds, although it was "
             "not drained."
@@ -145,8 +142,8 @@ class AlertType(enum.Enum):
         ),
     )
     HEARTBEATS_MISSED = AlertDefinition(
-        name="heartbeats-missed",
-        severity="warning",
+        "heartbeats-missed",
+        "warning",
         description=(
             "A worker or an agent has sent no heartbeat for 15 seconds, or the whole job has "
             "sent none for 10 seconds."
@@ -154,15 +151,15 @@ class AlertType(enum.Enum):
         action="Check that the process is running and that it can reach the broker.",
     )
     NODE_UNREACHABLE = AlertDefinition(
-        name="link-errors",
+        "link-errors",
+        "warning",
         variant="gossip",
-        severity="warning",
         description="A node sends heartbeats, but cannot exchange gossip with its neighbors.",
         action="Allow UDP traffic between the nodes.",
     )
     LINK_ERRORS = AlertDefinition(
-        name="link-errors",
-        severity="warning",
+        "link-errors",
+        "warning",
         description=(
             "The connections of a node broke three times within ten minutes, although no worker "
             "failed."
@@ -172,22 +169,22 @@ class AlertType(enum.Enum):
 
     # Progress
     WORKER_STUCK = AlertDefinition(
-        name="worker-stuck",
-        severity="warning",
+        "worker-stuck",
+        "warning",
         description="A worker process is stopped or in uninterruptible sleep.",
         action="Resume a stopped process with `kill -CONT`. Otherwise, check the node's storage.",
     )
     SYNC_STALLED = AlertDefinition(
-        name="no-progress",
+        "no-progress",
+        "warning",
         variant="sync",
-        severity="warning",
         description="A joining worker has not caught up within 120 seconds.",
         action="Check the worker's log and its network bandwidth.",
     )
     RECOVERY_STALLED = AlertDefinition(
-        name="no-progress",
+        "no-progress",
+        "warning",
         variant="recovery",
-        severity="warning",
         description=(
             "No step was committed for 10 seconds after a membership change, or for three step "
             "times if that is longer."
@@ -195,9 +192,9 @@ class AlertType(enum.Enum):
         action="Check the phase of each worker with `reknit status`.",
     )
     SLOW_USER_CODE = AlertDefinition(
-        name="no-progress",
+        "no-progress",
+        "warning",
         variant="user-code",
-        severity="warning",
         description=(
             "One evaluation batch, or the code between two steps on all workers, has taken five "
             "times as long as `--stuck-after`."
@@ -205,9 +202,9 @@ class AlertType(enum.Enum):
         action="Inspect the workers with `py-spy dump`, or increase `--stuck-after`.",
     )
     RANK_HUNG = AlertDefinition(
-        name="no-progress",
+        "no-progress",
+        "warning",
         variant="collective",
-        severity="warning",
         description=(
             "In restart mode, ranks have waited in a collective for longer than "
             "`--hang-alert-after`, or no rank in `state.loop()` has run a step or a collective "
@@ -219,8 +216,8 @@ class AlertType(enum.Enum):
         ),
     )
     NO_PROGRESS = AlertDefinition(
-        name="no-progress",
-        severity="critical",
+        "no-progress",
+        "critical",
         description=(
             "In ring mode, the ring has waited for a worker, or has committed no step, for "
             "`--stuck-after` seconds."
@@ -231,8 +228,8 @@ class AlertType(enum.Enum):
         ),
     )
     CHECKPOINT_FAILED = AlertDefinition(
-        name="checkpoint-failed",
-        severity="warning",
+        "checkpoint-failed",
+        "warning",
         description="The latest checkpoint could not be written.",
         action=(
             "Unless a writer was lost, check the free space and the permissions of the "
@@ -240,8 +237,8 @@ class AlertType(enum.Enum):
         ),
     )
     CHECKPOINT_OVERDUE = AlertDefinition(
-        name="checkpoint-overdue",
-        severity="warning",
+        "checkpoint-overdue",
+        "warning",
         description="No checkpoint was committed for twice the checkpoint interval.",
         action=(
             "Check that the checkpoint storage responds. Use a longer interval if saves are that "
@@ -249,8 +246,8 @@ class AlertType(enum.Enum):
         ),
     )
     REPLICATION_FAILED = AlertDefinition(
-        name="replication-failed",
-        severity="warning",
+        "replication-failed",
+        "warning",
         description=(
             "A rank failed to copy its latest snapshot to another node, so it would be lost with "
             "its node."
@@ -263,25 +260,25 @@ class AlertType(enum.Enum):
 
     # Numerics
     NON_FINITE_GRADIENT = AlertDefinition(
-        name="non-finite-values",
+        "non-finite-values",
+        "info",
         variant="gradient",
-        severity="info",
         description="A gradient is NaN or infinite, although the loss is finite.",
         action=(
             "This is normal with a `GradScaler`. Without one, resume from an earlier checkpoint."
         ),
     )
     NON_FINITE_LOSS = AlertDefinition(
-        name="non-finite-values",
+        "non-finite-values",
+        "critical",
         variant="loss",
-        severity="critical",
         description="The loss is NaN or infinite.",
         action="Stop the job, and check the learning rate and the samples that the alert names.",
     )
     NON_FINITE_STATE = AlertDefinition(
-        name="non-finite-values",
+        "non-finite-values",
+        "critical",
         variant="state",
-        severity="critical",
         description=(
             "A tensor in `reknit.State` became NaN or infinite, and a rollback is disabled or "
             "did not help."
@@ -292,8 +289,8 @@ class AlertType(enum.Enum):
         ),
     )
     TRANSIENT_FAULT = AlertDefinition(
-        name="transient-fault",
-        severity="warning",
+        "transient-fault",
+        "warning",
         description=(
             "Since the latest restart, a replay has corrected non-finite values or replicas that "
             "differed."
@@ -304,9 +301,9 @@ class AlertType(enum.Enum):
         ),
     )
     REPLICAS_DIFFER = AlertDefinition(
-        name="worker-diverged",
+        "worker-diverged",
+        "warning",
         variant="replicas",
-        severity="warning",
         description=(
             "In restart mode, the DDP replicas differ, and a rollback is disabled or did not help."
         ),
@@ -316,9 +313,9 @@ class AlertType(enum.Enum):
         ),
     )
     REPLICA_OUTLIER = AlertDefinition(
-        name="worker-diverged",
+        "worker-diverged",
+        "critical",
         variant="outlier",
-        severity="critical",
         description=(
             "In restart mode, one DDP replica differs from an agreeing majority, and a rollback "
             "is disabled or did not help."
@@ -329,8 +326,8 @@ class AlertType(enum.Enum):
         ),
     )
     WORKER_DIVERGED = AlertDefinition(
-        name="worker-diverged",
-        severity="warning",
+        "worker-diverged",
+        "warning",
         description=(
             "The state of a worker differed from that of the others, so the worker is resyncing."
         ),
@@ -340,9 +337,9 @@ class AlertType(enum.Enum):
         ),
     )
     DIVERGED_WORKER_EVICTED = AlertDefinition(
-        name="worker-diverged",
+        "worker-diverged",
+        "critical",
         variant="evicted",
-        severity="critical",
         description=(
             "A worker was evicted because its data or its gradients differ from those of the "
             "others."
@@ -353,17 +350,17 @@ class AlertType(enum.Enum):
         ),
     )
     REPEATED_DIVERGENCE = AlertDefinition(
-        name="worker-diverged",
+        "worker-diverged",
+        "critical",
         variant="repeated",
-        severity="critical",
         description=(
             "Workers on the same node diverged twice in one run, which suggests faulty memory."
         ),
         action="Drain the node and test its memory.",
     )
     RESIZE_FAILED = AlertDefinition(
-        name="resize-failed",
-        severity="warning",
+        "resize-failed",
+        "warning",
         description=(
             "In restart mode, the ranks failed at a new world size before their first step. The "
             "job uses another size or waits for one, and tries the failed size again later."
@@ -373,8 +370,8 @@ class AlertType(enum.Enum):
         ),
     )
     LOSS_SPIKE = AlertDefinition(
-        name="loss-spike",
-        severity="warning",
+        "loss-spike",
+        "warning",
         description=(
             "In restart mode, several consecutive values of the logged loss were more than six "
             "standard deviations above its recent mean. A checkpoint from before the spike is "
@@ -386,8 +383,8 @@ class AlertType(enum.Enum):
         ),
     )
     RESUME_DIFFERS = AlertDefinition(
-        name="resume-differs",
-        severity="critical",
+        "resume-differs",
+        "critical",
         description=(
             "The steps that `reknit.State` repeated after a restart gave different results than "
             "before."
@@ -398,8 +395,8 @@ class AlertType(enum.Enum):
         ),
     )
     RUN_NONDETERMINISTIC = AlertDefinition(
-        name="run-nondeterministic",
-        severity="warning",
+        "run-nondeterministic",
+        "warning",
         description=(
             "The run is not bitwise reproducible, because its kernels are nondeterministic, a "
             "worker's hardware or numerics differ, or the script uses unseeded randomness."
@@ -413,8 +410,8 @@ class AlertType(enum.Enum):
 
     # Performance and resources
     STRAGGLER = AlertDefinition(
-        name="straggler",
-        severity="warning",
+        "straggler",
+        "warning",
         description=(
             "For 10 seconds, a worker has needed more than twice the median compute time per "
             "micro-batch."
@@ -422,9 +419,9 @@ class AlertType(enum.Enum):
         action="Check what else runs on the node, or declare its speed with `--label speed=...`.",
     )
     STRAGGLER_WORSENING = AlertDefinition(
-        name="straggler",
+        "straggler",
+        "warning",
         variant="worsening",
-        severity="warning",
         description=(
             "A worker has been slowing down for at least a minute, and is now three times as "
             "slow as the others."
@@ -432,9 +429,9 @@ class AlertType(enum.Enum):
         action="Replace the worker. If its replacement also slows down, drain the node.",
     )
     SLOW_RANK = AlertDefinition(
-        name="straggler",
+        "straggler",
+        "warning",
         variant="rank",
-        severity="warning",
         description=(
             "In restart mode, the other ranks have spent at least 15% of the last 40 seconds "
             "waiting for a rank on this node."
@@ -445,9 +442,9 @@ class AlertType(enum.Enum):
         ),
     )
     LOAD_IMBALANCE = AlertDefinition(
-        name="straggler",
+        "straggler",
+        "info",
         variant="imbalance",
-        severity="info",
         description=(
             "Workers wait for each other for a quarter of the compute time, because a step has "
             "too few slots."
@@ -455,9 +452,9 @@ class AlertType(enum.Enum):
         action="Use more slots with smaller micro-batches, or drain the slowest worker.",
     )
     MEMORY_GROWTH = AlertDefinition(
-        name="memory-low",
+        "memory-low",
+        "warning",
         variant="growth",
-        severity="warning",
         description=(
             "At the current growth of its workers, a node will run out of memory within ten "
             "minutes."
@@ -465,25 +462,25 @@ class AlertType(enum.Enum):
         action="Replace the worker that the alert names, and look for a memory leak in the script.",
     )
     MEMORY_PRESSURE = AlertDefinition(
-        name="memory-low",
+        "memory-low",
+        "warning",
         variant="pressure",
-        severity="warning",
         description=(
             "For 15 seconds, a node has been stalled on memory for at least a quarter of the time."
         ),
         action="Drain the node, or run fewer workers on it.",
     )
     OUT_OF_MEMORY = AlertDefinition(
-        name="memory-low",
+        "memory-low",
+        "critical",
         variant="killed",
-        severity="critical",
         description="The kernel killed a worker because its node ran out of memory.",
         action="Run fewer workers per node, or use a smaller micro-batch.",
     )
     DISK_SPACE_LOW = AlertDefinition(
-        name="state-directory-failing",
+        "state-directory-failing",
+        "warning",
         variant="low-space",
-        severity="warning",
         description=(
             "The disk that holds a node's logs has less than 64 MiB free, or will be full within "
             "15 minutes."
@@ -491,8 +488,8 @@ class AlertType(enum.Enum):
         action="Free disk space, keep fewer checkpoints, or drain the node.",
     )
     STATE_DIRECTORY_FAILING = AlertDefinition(
-        name="state-directory-failing",
-        severity="warning",
+        "state-directory-failing",
+        "warning",
         description=(
             "A node's state directory is full, returns errors, or has not responded for 10 "
             "seconds. Training continues, but copies of the output are dropped."
@@ -503,9 +500,9 @@ class AlertType(enum.Enum):
         ),
     )
     SCALING_UNAVAILABLE = AlertDefinition(
-        name="scaling-recommended",
+        "scaling-recommended",
+        "info",
         variant="unavailable",
-        severity="info",
         description=(
             "A job in restart mode has an `--autoscale` goal, but its script does not report any "
             "steps."
@@ -516,55 +513,14 @@ class AlertType(enum.Enum):
         ),
     )
     SCALING_RECOMMENDED = AlertDefinition(
-        name="scaling-recommended",
-        severity="info",
+        "scaling-recommended",
+        "info",
         description="A different number of workers would meet the job's `--autoscale` goal better.",
         action=(
             "Run the `reknit scale` command that the alert suggests, unless the job scales "
             "automatically."
         ),
     )
-
-
-_EFFECTS_OF_MISSING_SERVICE = {
-    "membership": "the job cannot start, replace workers, resize or finish",
-    "shards": "micro-batches and leased work items are not reassigned",
-    "checkpoint": "old checkpoints are not deleted",
-    "monitor": "alerts are neither raised nor cleared",
-}
-
-
-def describe_missing_service(name: str) -> tuple[str, str]:
-    """Return what the absence of a service means for a job, and what the user should do."""
-    return (
-        f"the {name} service is not responding, so {_EFFECTS_OF_MISSING_SERVICE[name]}",
-        f"check its log, or start it with `reknit service {name}`",
-    )
-
-
-def alerts_of(status: Status) -> dict[str, Any]:
-    """Return the fields of `Status` that describe alerts.
-
-    These fields are preserved when a new run starts.
-    """
-    return {name: getattr(status, name) for name in ("alerts", "alert_numbers", "raised_at")}
-
-
-def with_alert(status: Status, event: Alert, wall: float) -> Status:
-    """Return the job status after an alert was raised or cleared.
-
-    Late events of earlier incidents are ignored.
-    """
-    key = (event.alert, event.subject)
-    if event.number < status.alert_numbers.get(key, 0):
-        return status
-    alerts = {other: alert for other, alert in status.alerts.items() if other != key}
-    raised_at = {other: at for other, at in status.raised_at.items() if other != key}
-    if event.state == "raised":
-        alerts[key] = event
-        raised_at[key] = wall
-    alert_numbers = {**status.alert_numbers, key: event.number}
-    return frozen.replace(status, alerts=alerts, raised_at=raised_at, alert_numbers=alert_numbers)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

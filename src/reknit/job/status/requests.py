@@ -16,7 +16,8 @@ from reknit.events import (
 )
 from reknit.job.run import history, retries, sizes
 
-from .status import GONE, Status
+from .cluster import GONE
+from .model import Status
 
 
 def drain(
@@ -34,7 +35,7 @@ def drain(
     nodes = [node.node for node in status.nodes.values() if node.up]
     present = status.members
     if status.ringless:  # The workers only process leased work items, and are not members.
-        present = tuple(worker for worker in status.workers.values() if worker.state not in GONE)
+        present = [worker for worker in status.workers.values() if worker.state not in GONE]
     targets = sorted({*nodes, *(worker.worker for worker in present)})
     if target in status.servers and target not in targets:
         raise UsageError(

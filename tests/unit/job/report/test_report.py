@@ -5,6 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from reknit.job.report import reducer
+from reknit.job.report.advice import advise
+from reknit.job.status.reducer import apply_event
 
 from reknit.events import (
     AgentJoined,
@@ -33,12 +36,9 @@ from reknit.events import (
     kind_of,
     subscriptions,
 )
-from reknit.job.report import reducer
-from reknit.job.report.advice import advise
-from reknit.job.report.summary import summarize
-from reknit.job.report.timeline import Timeline
-from reknit.job.status.reducer import apply_event
-from reknit.job.status.status import Status
+from reknit.job.status.goodput import summarize
+from reknit.job.status.model import Status
+from reknit.job.status.timeline import Timeline
 from reknit.launcher.summary import goodput_line
 from reknit.services.monitor.recovery_trace import count_ended, traces_of
 

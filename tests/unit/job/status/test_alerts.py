@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from reknit.job.status.reducer import apply_event
+
 from reknit.events import Alert, JobSubmitted
 from reknit.job.status.alerts import AlertType, group_alerts
 from reknit.job.status.json_report import report
-from reknit.job.status.reducer import apply_event
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 from reknit.services.monitor.decide import ALL_RULES
 from support.services.history import member, world
 

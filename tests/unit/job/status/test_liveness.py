@@ -8,16 +8,17 @@ import dataclasses
 import time
 
 import pytest
+from reknit.job.status.liveness import with_exited_launchers
 
 from reknit.events import JobFinished, JobSubmitted, WorldChanged
-from reknit.job.status.json_report import status_report
-from reknit.job.status.liveness import (
+from reknit.job.status.cluster import NodeStatus
+from reknit.job.status.json_report import (
     ABSENT,
     RUNNING,
     liveness_without_heartbeats,
-    with_exited_launchers,
+    status_report,
 )
-from reknit.job.status.status import NodeStatus, Status
+from reknit.job.status.model import Status
 from reknit.services.monitor.dashboard.snapshot import state_of
 from support.services.history import world
 

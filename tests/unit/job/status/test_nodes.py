@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
+from reknit.job.status.reducer import apply_event, apply_heartbeat
 
 from reknit.cli.commands import status as status_command
 from reknit.cli.commands.status import node_row
@@ -25,11 +26,8 @@ from reknit.events import (
     WorkerLeaving,
     WorkerStarted,
 )
-from reknit.job.status.json_report import report
-from reknit.job.status.liveness import Liveness
-from reknit.job.status.node_report import describe_nodes
-from reknit.job.status.reducer import apply_event, apply_heartbeat
-from reknit.job.status.status import Status
+from reknit.job.status.json_report import Liveness, describe_nodes, report
+from reknit.job.status.model import Status
 from support.services.history import member, registered, world
 from support.services.watched import TERMS
 

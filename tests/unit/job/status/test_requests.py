@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from reknit.job.status.reducer import apply_event
 
 from reknit._utils.errors import UsageError
 from reknit.events import (
@@ -19,8 +20,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.status import requests
-from reknit.job.status.reducer import apply_event
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 from support.services.history import member, registered, world
 
 TERMS = RunConfiguration(slots=4, micro_batch=5, samples=100, epochs=2, seed=1)

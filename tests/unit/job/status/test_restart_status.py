@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from reknit.job.status.reducer import apply_event
+
 from reknit.cli import status_lines
 from reknit.events import (
     Alert,
@@ -16,8 +18,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.status.json_report import report
-from reknit.job.status.reducer import apply_event
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 
 ERROR = "rank 1 on a was killed"
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from reknit.job.status.ring_progress import apply_committed_steps
 
 from reknit.events import StepsCommitted
-from reknit.job.status.ring_progress import apply_committed_steps
-from reknit.job.status.status import LossStatus, Status
+from reknit.job.status.model import LossStatus, Status
 
 
 @pytest.mark.parametrize(("step", "expected"), [(8, 9), (10, None)])

@@ -9,6 +9,8 @@ import json
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from reknit.job.status.reducer import apply_event, apply_heartbeat
+from reknit.job.status.status import MAX_LOSS_POINTS
 
 from reknit.events import (
     AgentJoined,
@@ -35,11 +37,9 @@ from reknit.events import (
     WorkerStarted,
 )
 from reknit.job.sampling.micro_batch_assignment import split
-from reknit.job.status.exit_status import describe_worker_exit, failure_line
-from reknit.job.status.json_report import report
-from reknit.job.status.node_report import describe_nodes
-from reknit.job.status.reducer import apply_event, apply_heartbeat
-from reknit.job.status.status import MAX_LOSS_POINTS, Status
+from reknit.job.status.json_report import describe_nodes, report
+from reknit.job.status.model import Status
+from reknit.job.status.text import describe_worker_exit, failure_line
 from support.services.history import member, random_history, registered, world
 
 TERMS = RunConfiguration(slots=4, micro_batch=2, samples=80, epochs=3, seed=1)

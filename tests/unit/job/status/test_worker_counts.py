@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reknit.events import Member
-from reknit.job.status.worker_counts import count_spares, describe_group_size
+from reknit.job.status.text import count_spares, describe_group_size
 
 
 def members(active: int, spare: int) -> list[Member]:

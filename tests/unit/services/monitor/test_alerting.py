@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from reknit.events import Alert, ProcessStateChanged, WorkerCaughtUp, WorkerExited
 from reknit.job.status.alerts import AlertType, with_alert
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 from reknit.services.monitor.alerting import (
     Finding,
     PendingAlerts,

@@ -24,7 +24,8 @@ from reknit.events import (
     WorkerHeartbeat,
 )
 from reknit.job.sampling.micro_batch_assignment import split
-from reknit.job.status.status import Status, WorkerStatus
+from reknit.job.status.cluster import WorkerStatus
+from reknit.job.status.model import Status
 from reknit.security.dashboard_token import view_token
 from reknit.services.monitor.dashboard.access import AccessPolicy
 from reknit.services.monitor.dashboard.event_stream import UPDATE_INTERVAL, JobStream, patch

@@ -8,10 +8,11 @@ import random
 from typing import Any
 
 import pytest
+from reknit.job.status.reducer import apply_event
 
 from reknit.events import DrainRequested, Evidence, Member, NodeQuarantined, WorldChanged
-from reknit.job.status.reducer import apply_event
-from reknit.job.status.status import Status, WorkerStatus
+from reknit.job.status.cluster import WorkerStatus
+from reknit.job.status.model import Status
 from reknit.services.monitor.trends import HealthSignals, Trend
 from support.services.watched import MonitoredJob
 

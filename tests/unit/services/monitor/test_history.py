@@ -8,6 +8,7 @@ import math
 
 from hypothesis import given
 from hypothesis import strategies as st
+from reknit.job.status.reducer import apply_event
 
 from reknit.events import (
     CheckpointRestored,
@@ -25,8 +26,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.sampling.micro_batch_assignment import split
-from reknit.job.status.reducer import apply_event
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 from reknit.services.monitor.history import JobHistory
 from reknit.services.monitor.membership_changes import MAX_CHANGES
 from reknit.services.monitor.time_series import (

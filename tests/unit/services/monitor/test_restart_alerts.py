@@ -37,8 +37,7 @@ from reknit.events import (
     WorkerStarted,
     WorldChanged,
 )
-from reknit.job.status.json_report import report
-from reknit.job.status.node_report import describe_nodes
+from reknit.job.status.json_report import describe_nodes, report
 from reknit.launcher.outcome import Failures
 from reknit.launcher.summary import RunSummary, final_summary
 from reknit.services.monitor.decide import decide

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from reknit import events
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 from reknit.services.monitor.decide import decide
 from reknit.services.monitor.state import View
 from reknit.worker.state.loops.nested_loops import step_work

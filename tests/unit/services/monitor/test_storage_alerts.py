@@ -16,7 +16,7 @@ from reknit.events import (
     WorkerStarted,
     WorldChanged,
 )
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 from reknit.services.monitor.decide import decide
 from reknit.services.monitor.state import View
 from support.services.reducer_harness import ReducerHarness

@@ -15,12 +15,13 @@ from typing import Any
 import pytest
 
 from harness.waiting import until
+from reknit._utils.large_buffers import Buffer
 from reknit.events import ReductionSelected, ReductionServerJoined
 from reknit.network.links import peer_connection
 from reknit.network.links.listener import Identity
 from reknit.network.links.ring_links import LinkBroken, RingLinks
 from reknit.network.reduction import protocol
-from reknit.network.reduction.block_sum import Buffer, Dtype
+from reknit.network.reduction.block_sum import Dtype
 from reknit.services.reduction.server import ReductionServer
 from reknit.worker.ring.gradients.layout import Section, Shape
 from reknit.worker.ring.transports import servers, tcp

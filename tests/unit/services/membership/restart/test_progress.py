@@ -9,6 +9,7 @@ import math
 from typing import Any
 
 import pytest
+from reknit.job.status.reducer import apply_event, apply_heartbeat
 
 from reknit.cli import status_lines
 from reknit.events import (
@@ -23,8 +24,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.status.json_report import report
-from reknit.job.status.reducer import apply_event, apply_heartbeat
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 from reknit.launcher.progress import restart_mode_line
 from reknit.services.monitor.history import JobHistory
 from reknit.services.monitor.metrics import MetricSet, add_job

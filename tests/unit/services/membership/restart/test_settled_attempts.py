@@ -8,6 +8,7 @@ import dataclasses
 import random
 
 import pytest
+from reknit.job.status.reducer import apply_event
 
 from reknit.bus.service_runner.reducer_types import Decision, ReducerInput
 from reknit.events import (
@@ -20,8 +21,7 @@ from reknit.events import (
     kind_of,
 )
 from reknit.events.settled_attempts import ATTEMPT_KINDS, SETTLED_AFTER, find_cut
-from reknit.job.status.reducer import apply_event
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state import MembershipState
 from support.restart_cluster import Cluster

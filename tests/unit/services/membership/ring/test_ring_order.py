@@ -8,10 +8,11 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
+from reknit.config.labels import LEVELS
 from reknit.events import Member
 from reknit.services.membership.participants import Node, Worker
 from reknit.services.membership.ring.order import first_order, neighbors, next_order, route_around
-from reknit.services.membership.topology import LEVELS, Topology, natural_sort_key, round_latency
+from reknit.services.membership.topology import Topology, natural_sort_key, round_latency
 
 
 def worker(name: str, node: str = "") -> Worker:

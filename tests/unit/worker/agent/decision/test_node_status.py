@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from reknit.job.status.reducer import apply_event
 
 from reknit._utils.errors import UsageError
 from reknit.cli.status_lines import summary_lines
@@ -16,8 +17,7 @@ from reknit.events import (
 )
 from reknit.job.status import requests
 from reknit.job.status.json_report import report
-from reknit.job.status.reducer import apply_event
-from reknit.job.status.status import Status
+from reknit.job.status.model import Status
 
 
 def test_status_distinguishes_dead_and_idle_nodes() -> None:
