@@ -36,8 +36,7 @@ from reknit import events as ev
 from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus import Bus, FollowFrom
 from reknit.config.child_process_env import ENDPOINT, to_env
-from reknit.deploy.pings import ACTIVE_RUN, run_service
-from reknit.deploy.service_health import SERVICES
+from reknit.deploy.service_health import ACTIVE_RUN, SERVICES, run_service
 
 E = TypeVar("E", bound=ev.Event)
 NODES = 8

@@ -13,8 +13,7 @@ from reknit.bus.envelope import encode_event
 from reknit.bus.event_log import MSG_ID
 from reknit.bus.jetstream import parse_reply
 from reknit.config.child_process_env import Endpoint
-from reknit.deploy.broker_files import BrokerCredentials
-from reknit.deploy.embedded_broker import Broker
+from reknit.deploy.embedded_broker import Broker, BrokerCredentials
 from reknit.job.sampling.micro_batch_assignment import split
 
 HOUR = 3600

@@ -25,7 +25,7 @@ from reknit.checkpoint.local_cache import local_directory
 from reknit.checkpoint.manifest import BASE, parse_directory
 from reknit.checkpoint.storage import StoragePath, call_within, is_address, storage_path
 from reknit.config.home import JobDirectory
-from reknit.deploy.dashboard_reader import DASHBOARD_PORT_FILE
+from reknit.deploy.control_plane import DASHBOARD_PORT_FILE
 from reknit.security.dashboard_token import TOKEN_FILE
 
 _STATE_FILES = (

@@ -19,7 +19,7 @@ from reknit._utils import output
 from reknit._utils.errors import ControlPlaneUnreachable, UsageError
 from reknit._utils.formatting import did_you_mean, format_names
 from reknit.bus.bus import Bus, Received
-from reknit.config.child_process_env import Endpoint
+from reknit.config.child_process_env import ROLE_OF_KEY, Endpoint
 from reknit.config.home import Home, JobDirectory
 from reknit.config.settings import Settings
 from reknit.events import (
@@ -33,17 +33,13 @@ from reknit.events import (
 from reknit.events.subjects import valid_name
 from reknit.job.status.json_report import ABSENT, RUNNING, Liveness, liveness_without_heartbeats
 from reknit.job.status.model import Status
-from reknit.job.status.text import describe_missing_service
-from reknit.security.key_file import ALL_JOBS, read_key
+from reknit.security.key_file import read_key
 
-from . import broker_lookup
-from .pings import responding_nodes
-from .service_health import check_services
+from .broker_lookup import connected, open_broker_for_reading, parse_endpoint
+from .service_health import check_services, missing_service_warnings, responding_nodes
 
 _HEARTBEAT_WINDOW = 0.8  # Seconds. It covers the longest interval of an agent, which is 0.5 s.
 T = TypeVar("T")
-SOURCE = "cli"
-_OWN_ROLE = ""  # Connects with the role of the credentials file.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -116,52 +112,32 @@ async def open_job(settings: Settings, *, strict: bool = False) -> AsyncIterator
     A command that changes a job passes `strict`, which refuses to choose among several jobs.
     """
     home = Home.at(settings.control.home)
-    if settings.control.nats or _is_remote_job(home, settings.job.job):
-        opening = _open_remote_job(home, settings, strict=strict)
-    else:
-        opening = _open_local_job(home, settings.job.job, strict=strict)
-    async with opening as reader:
-        yield reader
-
-
-@contextlib.asynccontextmanager
-async def _open_local_job(home: Home, name: str, *, strict: bool) -> AsyncIterator[JobReader]:
-    directory = local_job_directory(home, name, strict=strict)
-    with broker_lookup.open_broker_for_reading(home, directory) as (local_broker, live):
-        endpoint = local_broker.acting_as(role=_OWN_ROLE, job=directory.name)
-        async with _connected(endpoint) as bus:
-            yield JobReader(bus, directory.name, directory, live, endpoint)
-
-
-@contextlib.asynccontextmanager
-async def _open_remote_job(
-    home: Home, settings: Settings, *, strict: bool
-) -> AsyncIterator[JobReader]:
-    """Look up the job on the broker of `--nats`, or else on that of `reknit up`."""
     control = settings.control
     name = settings.job.job
-    broker: Endpoint | None
-    if control.nats:
-        broker = broker_lookup.parse_endpoint(control.nats, control.nats_replicas)
-    else:
-        broker = home.up.endpoint()
+    if not control.nats and not _is_remote_job(home, name):
+        directory = local_job_directory(home, name, strict=strict)
+        with open_broker_for_reading(home, directory) as (local_broker, live):
+            endpoint = local_broker.acting_as(ROLE_OF_KEY, directory.name)
+            async with connected(endpoint) as bus:
+                yield JobReader(bus, directory.name, directory, live, endpoint)
+        return
+
+    broker = (
+        parse_endpoint(control.nats, control.nats_replicas) if control.nats else home.up.endpoint()
+    )
     if broker is None:
         raise _unknown_job_error(name, [job.name for job in home.jobs()])
-
-    permitted_job = read_key(broker.key).job if broker.key else ALL_JOBS
-    # A connection with credentials is scoped to one job, so a temporary connection has to select
-    # the latest job first.
-    if broker.key and not name:
-        async with _connected(broker) as bus:
-            name = await _resolve_on_broker(bus, name, permitted_job, strict=strict)
     if name:
-        name = valid_name(name, "job")
-
-    endpoint = broker.acting_as(role=_OWN_ROLE, job=name)
-    async with _connected(endpoint) as bus:
-        # Check that the job exists, or select the latest job if there is still no name.
-        job = await _resolve_on_broker(bus, name, endpoint.job, strict=strict)
-        yield JobReader(bus, job, home.job(job), live=True, endpoint=endpoint)
+        valid_name(name, "job")
+    elif broker.key:
+        # A connection with credentials is scoped to one job, so a temporary connection has to
+        # select the job first.
+        async with connected(broker) as bus:
+            name = await _resolve_on_broker(bus, name, read_key(broker.key).job, strict=strict)
+    endpoint = broker.acting_as(ROLE_OF_KEY, name)
+    async with connected(endpoint) as bus:
+        name = await _resolve_on_broker(bus, name, endpoint.job, strict=strict)
+        yield JobReader(bus, name, home.job(name), live=True, endpoint=endpoint)
 
 
 def read_job(settings: Settings, read: Callable[[JobReader], Awaitable[T]]) -> T:
@@ -262,15 +238,6 @@ def _unknown_job_error(name: str, jobs: Sequence[str]) -> UsageError:
     return UsageError(f"unknown job {name!r}", hint=did_you_mean(name, jobs, "known jobs"))
 
 
-@contextlib.asynccontextmanager
-async def _connected(endpoint: Endpoint) -> AsyncIterator[Bus]:
-    bus = await Bus.connect(endpoint, source=SOURCE, timeout=5.0)
-    try:
-        yield bus
-    finally:
-        await bus.close()
-
-
 async def build_status(reader: JobReader) -> tuple[Status, Liveness]:
     """Build a job's status from its events and heartbeats, and find out whether it is running."""
     return await with_heartbeats(reader, await read_timeline(reader.bus, reader.job, abridged=True))
@@ -315,10 +282,8 @@ async def with_heartbeats(reader: JobReader, status: Status) -> tuple[Status, Li
 
 def warn_of_missing_services(services: Mapping[str, bool]) -> None:
     """Print a warning for each service that is not up."""
-    for name, is_up in services.items():
-        if not is_up:
-            problem, hint = describe_missing_service(name)
-            output.warn(f"{problem}; {hint}")
+    for warning in missing_service_warnings(services):
+        output.warn(warning)
 
 
 def unknown_state_error(job: str, liveness: Liveness) -> ControlPlaneUnreachable:

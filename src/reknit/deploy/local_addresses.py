@@ -7,14 +7,12 @@ import re
 import socket
 import urllib.parse
 
-import psutil
-
 from reknit._utils.errors import UsageError
 from reknit.config.address_family import loopback
 from reknit.config.value_types import MAX_NODE_NAME_LENGTH
 
-WILDCARDS = frozenset({"0.0.0.0", "::"})  # noqa: S104 - these addresses are recognized, not bound
-_DEFAULT_NATS_PORT = 4222
+WILDCARDS = ("0.0.0.0", "::")  # noqa: S104 - these addresses are recognized, not bound
+DEFAULT_PORT = 4222
 _NAME_SUFFIX_LENGTH = 4  # Reserved for a suffix that makes a node name unique.
 
 
@@ -25,23 +23,20 @@ def route_to(url: str) -> str:
     If `url` lists several brokers, the first one with a non-loopback route is used.
     """
     routes = [_route_to(part.strip()) for part in url.split(",")]
-    external_routes = [route for route in routes if not is_loopback(route)]
-    return external_routes[0] if external_routes else routes[0]
+    return min(routes, key=is_loopback)
 
 
 def _route_to(url: str) -> str:
     parts = urllib.parse.urlsplit(url)
-    host = parts.hostname or loopback()
-    port = parts.port or _DEFAULT_NATS_PORT
-    try:
-        results = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
-    except OSError:
-        return loopback()
-    # This machine may have no route for some of the address families.
-    for family, _, _, _, address in results:
-        with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect(address)  # Connecting a UDP socket sends no packet.
-            return str(probe.getsockname()[0])
+    port = parts.port or DEFAULT_PORT
+    with contextlib.suppress(OSError):
+        for family, kind, *_, address in socket.getaddrinfo(
+            parts.hostname, port, type=socket.SOCK_DGRAM
+        ):
+            # This machine may have no route for some of the address families.
+            with contextlib.suppress(OSError), socket.socket(family, kind) as probe:
+                probe.connect(address)  # Connecting a UDP socket sends no packet.
+                return str(probe.getsockname()[0])
     return loopback()
 
 
@@ -55,27 +50,31 @@ def is_local(host: str) -> bool:
     if host == socket.gethostname():
         return True
     try:
-        results = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
+        resolved = {
+            str(address[0]) for *_, address in socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
+        }
     except OSError:
         return False
-
-    resolved = {str(address[0]) for _, _, _, _, address in results}
-    assigned = {entry.address for entries in psutil.net_if_addrs().values() for entry in entries}
-    return any(is_loopback(address) or address in assigned for address in resolved)
+    return any(is_loopback(address) or address in _assigned_addresses() for address in resolved)
 
 
 def external_address() -> str:
     """Return this machine's address on its default route, or else an external IPv4 address."""
     # These addresses are reserved for documentation, and nothing is sent to them.
     default_route = route_to("nats://192.0.2.1,nats://[2001:db8::1]")
-    if not is_loopback(default_route):
-        return default_route
+    ipv4 = [address for address in _assigned_addresses() if ":" not in address]
+    return min([default_route, *ipv4], key=is_loopback)
 
-    for entries in psutil.net_if_addrs().values():
-        for entry in entries:
-            if entry.family == socket.AF_INET and not is_loopback(entry.address):
-                return entry.address
-    return loopback()
+
+def _assigned_addresses() -> list[str]:
+    import psutil  # noqa: PLC0415 - a job on one node does not need it
+
+    return [
+        entry.address
+        for entries in psutil.net_if_addrs().values()
+        for entry in entries
+        if entry.family != psutil.AF_LINK
+    ]
 
 
 def check_host(host: str) -> None:

@@ -24,22 +24,19 @@ import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
 from reknit._utils import output
 from reknit._utils.errors import RendezvousTimeout, Unauthorized, UsageError
 from reknit.bus.bus import Bus
-from reknit.config.address import join
 from reknit.config.address_family import loopback
-from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home, stored_secret
 from reknit.config.torchrun_flags import Rendezvous
 
-from .broker_files import BrokerCredentials
 from .control_plane import ControlPlane
-from .embedded_broker import PortInUseError
-from .hosted_broker import BrokerAddress, BrokerIdentity
+from .embedded_broker import BrokerCredentials, PortInUseError
 from .local_addresses import external_address, is_local, is_loopback, node_name, route_to
 
 _RETRY_INTERVAL = 0.2
@@ -54,47 +51,29 @@ _SERVER_NAME = re.compile(
 )
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True)
 class RendezvousRole:
-    """This node's role in a rendezvous, and the values that it needs to connect.
-
-    Attributes:
-        rendezvous: The address at which the nodes meet.
-        job: The name of the job, which the hosting node has chosen.
-        secret: The shared secret from which the broker's passwords are derived.
-        may_host: Whether this node starts the broker, unless another local launcher has done so.
-        address: The address at which other nodes reach this node.
-        node: The default name of this node.
-        job_id: The value of `--job` or `--rdzv-id`, or an empty string.
-        resumes: Whether the job resumes its unfinished run. Every node needs the hosting node's
-            choice, because any node may be the first to request the run.
-    """
+    """This node's role in a rendezvous, and the values that it needs to connect."""
 
     rendezvous: Rendezvous
-    job: str
+    job: str  # The name that the hosting node has chosen.
     secret: str = dataclasses.field(repr=False)
-    may_host: bool
-    address: str
-    node: str
-    job_id: str
+    may_host: bool  # Whether this node starts the broker, unless another local launcher has.
+    address: str  # The address at which other nodes reach this node.
+    node: str  # The default name of this node.
+    job_id: str  # The value of `--job` or `--rdzv-id`, or an empty string.
+    # Whether the job resumes its unfinished run. Every node needs the hosting node's choice,
+    # because any node may be the first to request the run.
     resumes: bool
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class _Greeting:
+class _Greeting(NamedTuple):
     """What a broker reveals about its job before authentication."""
 
     server_name: str
     id_hash: str
     resumes: bool
     job: str
-
-    def matches(self, job_id: str) -> bool:
-        """Return whether a node with this `--job` or `--rdzv-id` belongs to the job.
-
-        Without either, any node does.
-        """
-        return job_id in ("", self.job) or _hash_id(job_id) == self.id_hash
 
 
 def _hash_id(job_id: str) -> str:
@@ -174,12 +153,9 @@ def derive_credentials(
 ) -> BrokerCredentials:
     """Derive the broker's credentials from the shared secret."""
     return BrokerCredentials(
-        # The random part lets a launcher tell its own broker from one that another launcher started
-        # at the same time.
+        # The random part distinguishes the brokers of launchers that start at the same time.
         server_name=f"rendezvous-{secrets.token_hex(6)}-{_hash_id(job_id)}-{resumes:d}-{job}",
-        user="reknit",
         password=derive(secret, job, "broker"),
-        system_user="system",
         system_password=derive(secret, job, "system"),
     )
 
@@ -188,33 +164,16 @@ async def connect(role: RendezvousRole, plane: ControlPlane, source: str) -> Bus
     """Start the broker if this node hosts the rendezvous, and connect to it."""
     rendezvous = role.rendezvous
     credentials = derive_credentials(role.secret, role.job, role.job_id, resumes=role.resumes)
-    endpoint = Endpoint(
-        url=f"nats://{rendezvous}",
-        user=credentials.user,
-        password=credentials.password,
-        system_user=credentials.system_user,
-        system_password=credentials.system_password,
-    )
-
-    # Like torchrun, listen on all interfaces: the host's own name may resolve to 127.0.1.1 on the
-    # host itself.
-    everywhere = "::" if ":" in role.address else "0.0.0.0"  # noqa: S104
-    interface = rendezvous.host if is_loopback(rendezvous.host) else everywhere
-    plane.use_peer_broker(endpoint)  # Starting a local broker replaces this selection.
+    plane.endpoint = credentials.endpoint(f"nats://{rendezvous}")
     if role.may_host:
-        address = BrokerAddress(interface, rendezvous.port, BrokerIdentity(endpoint, credentials))
-        await _start_broker(role, plane, address)
-
-    greeting = None if plane.hosts_broker else await _read_greeting(rendezvous)
-    if greeting is not None:
-        # The job's local directory has an unused broker store with the same password if this node
-        # has lost the race for the port, or hosted an earlier run. Add the real broker's name to
-        # the endpoint, so that commands such as `reknit status` do not read the local store.
-        endpoint = msgspec.structs.replace(endpoint, store=greeting.server_name)
-        plane.use_peer_broker(endpoint)
-
+        await _start_broker(role, plane, credentials)
+    if not plane.hosts_broker and (greeting := await _read_greeting(rendezvous)):
+        # The job's local directory has an unused store with the same password if this node has lost
+        # the race for the port, or hosted an earlier run. With the real broker's name in the
+        # endpoint, commands such as `reknit status` do not read that store.
+        plane.endpoint = msgspec.structs.replace(plane.endpoint, store=greeting.server_name)
     try:
-        return await Bus.connect(endpoint, source=source, timeout=rendezvous.timeout)
+        return await Bus.connect(plane.endpoint, source=source, timeout=rendezvous.timeout)
     except Unauthorized:
         raise Unauthorized(
             f"the broker at {rendezvous} rejected this node's secret",
@@ -222,12 +181,18 @@ async def connect(role: RendezvousRole, plane: ControlPlane, source: str) -> Bus
         ) from None
 
 
-async def _start_broker(role: RendezvousRole, plane: ControlPlane, address: BrokerAddress) -> None:
+async def _start_broker(
+    role: RendezvousRole, plane: ControlPlane, credentials: BrokerCredentials
+) -> None:
     """Start the job's broker, or wait until another launcher on this machine has started it."""
     rendezvous = role.rendezvous
+    # Like torchrun, listen on all interfaces: the host's own name may resolve to 127.0.1.1 on the
+    # host itself.
+    everywhere = "::" if ":" in role.address else "0.0.0.0"  # noqa: S104
+    interface = rendezvous.host if is_loopback(rendezvous.host) else everywhere
     deadline = time.monotonic() + _LOCAL_TIMEOUT
     try:
-        while not plane.try_start_broker("run", address):
+        while not plane.try_start_broker("run", interface, rendezvous.port, credentials):
             if await _is_served(role):
                 return
             if time.monotonic() > deadline:
@@ -257,7 +222,7 @@ async def _wait_for_broker(rendezvous: Rendezvous, job_id: str) -> _Greeting:
         greeting = await _read_greeting(rendezvous)
         if greeting is None:
             state = "it is not running yet"
-        elif greeting.matches(job_id):
+        elif job_id in ("", greeting.job) or _hash_id(job_id) == greeting.id_hash:
             return greeting
         else:
             state = f"it serves job {greeting.job!r}, not {job_id!r}"
@@ -295,7 +260,7 @@ async def _read_greeting(rendezvous: Rendezvous) -> _Greeting | None:
 
 
 def _own_address(rendezvous: Rendezvous) -> str:
-    address = route_to(f"nats://{join(rendezvous.host, rendezvous.port)}")
+    address = route_to(f"nats://{rendezvous}")
     if is_loopback(address) and not is_loopback(rendezvous.host):
         address = external_address()
         output.note(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import signal
 import subprocess
@@ -13,29 +12,30 @@ import time
 import msgspec
 
 from reknit._utils import output, state_files
+from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, Unauthorized, UsageError
 from reknit._utils.non_utf8_text import from_json, to_json
 from reknit.bus.bus import Bus
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import ControlDirectory, Home, ProcessId, write_private
-from reknit.config.settings import ControlSettings, Settings
+from reknit.config.settings import Settings
 from reknit.events import AnyHeartbeat, ServerHeartbeat
 from reknit.telemetry import environment
 
-from . import broker_lookup, process_supervisor
-from .control_plane import ControlPlane
-from .dashboard_reader import DASHBOARD_PORT_FILE, read_dashboard_message
-from .hosted_broker import BrokerAddress
+from . import process_supervisor
+from .broker_lookup import connected, store_directory
+from .control_plane import DASHBOARD_PORT_FILE, ControlPlane, read_dashboard_message
 from .local_addresses import check_host
-from .service_health import SERVICES, wait_for_services
+from .service_health import SERVICES, ping_services
 
-_STARTUP_TIMEOUT = 30.0  # Seconds for all services to start replying.
-# Seconds to wait for the heartbeats of running jobs. Nodes send at least two per second.
-_HEARTBEAT_WINDOW = 1.0
-_SERVICE_STOP_TIMEOUT = 5.0  # Seconds for the services to stop gracefully.
-_STOP_TIMEOUT = 15.0  # Seconds until `reknit down` kills the remaining processes.
-_KILL_TIMEOUT = 3.0  # Seconds for processes to exit after SIGKILL.
 UP_FILE = "up.json"
+
+_STARTUP_TIMEOUT = 30.0
+_SERVICE_STARTUP_TIMEOUT = 25.0  # This expires first, so that the error names the services.
+_SERVICE_STOP_TIMEOUT = 5.0
+_STOP_TIMEOUT = 15.0  # Seconds until `reknit down` kills the remaining processes.
+_KILL_TIMEOUT = 3.0
+_HEARTBEAT_WINDOW = 1.0  # Nodes send at least two heartbeats per second.
 
 
 class UpFile(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,10 +55,12 @@ def read_up_file(directory: ControlDirectory) -> UpFile | None:
 
 def start(settings: Settings, *, foreground: bool) -> int:
     """Start the broker and the services unless they are running. Return the exit code."""
-    directory = Home.at(settings.control.home).up
-    if settings.node.host:
-        check_host(settings.node.host)
-    if Home(directory.home).secure.exists():
+    home = Home.at(settings.control.home)
+    directory = home.up
+    host = settings.node.host
+    if host:
+        check_host(host)
+    if home.secure.exists():
         os.umask(0o077)
     directory.make()
 
@@ -70,20 +72,23 @@ def start(settings: Settings, *, foreground: bool) -> int:
     if warning := environment.configuration_warning(os.environ):
         output.note(warning)
     if foreground:
-        return asyncio.run(_Supervisor(directory, settings.node.host, settings.control).run())
-    return _start_in_background(directory, settings.node.host, settings.control)
+        return asyncio.run(_supervise(directory, host, settings.control.port))
+
+    _start_in_background(directory, host, settings.control.port)
+    endpoint = directory.endpoint()
+    url = endpoint.url if endpoint else "?"
+    output.note(f"started the broker at {url} and the services {', '.join(SERVICES)}")
+    if dashboard := read_dashboard_message(directory, endpoint):
+        report = output.note if dashboard.is_available else output.warn
+        report(dashboard.text)
+    return 0
 
 
-def _start_in_background(
-    directory: ControlDirectory, host: str, control_settings: ControlSettings
-) -> int:
+def _start_in_background(directory: ControlDirectory, host: str, port: int) -> None:
     """Run `reknit up --foreground` in a new session, and wait until it has written up.json."""
-    command = [sys.executable, "-P", "-m", "reknit.cli", "up", "--foreground"]
+    command = [sys.executable, "-P", "-m", "reknit.cli", "up", "--foreground", f"--port={port}"]
     if host:
-        command += ["--host", host]
-    if control_settings.port:
-        command += ["--port", str(control_settings.port)]
-
+        command.append(f"--host={host}")
     directory.endpoint_file.unlink(missing_ok=True)
     log = directory.logs / "up.log"
     with log.open("ab") as log_file:
@@ -95,15 +100,14 @@ def _start_in_background(
             stderr=log_file,
             cwd=directory.path,
             start_new_session=True,
-            env={**os.environ, "REKNIT_HOME": str(directory.path.parent)},
+            env={**os.environ, "REKNIT_HOME": str(directory.home)},
         )
 
     deadline = time.monotonic() + _STARTUP_TIMEOUT
     while time.monotonic() < deadline:
         up_file = read_up_file(directory)
-        if up_file is not None and up_file.supervisor.pid == process.pid:
-            _announce_start(directory)
-            return 0
+        if up_file and up_file.supervisor.pid == process.pid:
+            return
         if process.poll() is not None:
             log_text = log.read_bytes()[log_offset:].decode(errors="replace").strip()
             error_types = {kind.exit_code: kind for kind in (UsageError, Unauthorized)}
@@ -118,132 +122,87 @@ def _start_in_background(
     )
 
 
-def _announce_start(directory: ControlDirectory) -> None:
-    endpoint = directory.endpoint()
-    url = endpoint.url if endpoint else "?"
-    output.note(f"started the broker at {url} and the services {', '.join(SERVICES)}")
+async def _supervise(directory: ControlDirectory, host: str, port: int) -> int:
+    """Run the control plane until a signal, and return the exit code."""
+    signals: list[int] = []
+    stop_requested = asyncio.Event()
+    has_started = False
 
-    dashboard = read_dashboard_message(directory, endpoint)
-    if dashboard is None:
-        return
-    if dashboard.is_available:
-        output.note(dashboard.text)
-    else:
-        output.warn(dashboard.text)
+    def on_signal(number: int) -> None:
+        if signals and number == signal.SIGINT:
+            services.kill()
+            plane.kill()
+        signals.append(number)
+        stop_requested.set()
 
-
-class _Supervisor:
-    """Runs the broker and the services of `reknit up` until SIGINT or SIGTERM.
-
-    up.json is first written after the wait for the services, because `_start_in_background` takes
-    it as the sign of a successful start. It is rewritten whenever a process restarts. The first
-    signal stops the processes gracefully, and a second one kills them.
-    """
-
-    def __init__(
-        self, directory: ControlDirectory, host: str, control_settings: ControlSettings
-    ) -> None:
-        self._directory = directory
-        self._host = host
-        self._port = control_settings.port
-        self._services = process_supervisor.ProcessSupervisor(self._on_process_change)
-        self._plane = ControlPlane(
-            directory, logs=directory, supervisor=self._services, notify=self._note
-        )
-        self._exit_code = 0
-        self._has_started = False
-        self._stop = asyncio.Event()
-
-    async def run(self) -> int:
-        """Supervise the control plane until SIGINT or SIGTERM, and return the exit code."""
-        process_supervisor.become_supervisor(self._on_signal)
-        bus = None
-        try:
-            if not self._plane.try_start_broker("up", BrokerAddress(self._host, self._port)):
-                raise UsageError(
-                    f"another process already runs the broker: {self._directory.holder()}"
-                )
-            bus = await Bus.connect(self._plane.endpoint, source="up")
-            await self._plane.serve()
-            missing = await self._wait_for_services(bus)
-            if missing and not self._stop.is_set():
-                raise ControlPlaneUnreachable(
-                    f"these services did not respond: {', '.join(missing)}",
-                    hint=f"logs: {self._directory.logs}",
-                )
-
-            self._has_started = True
-            self._record_processes()
-            watch = asyncio.create_task(self._plane.watch(bus, self._record_processes))
-            await self._stop.wait()
-            watch.cancel()
-        finally:
-            if bus is not None:
-                with contextlib.suppress(ReknitError):
-                    await bus.close()
-            await self._services.stop(_SERVICE_STOP_TIMEOUT)
-            self._plane.stop()
-            state_files.writer.flush(state_files.FLUSH_TIMEOUT)
-            if self._plane.hosts_broker:  # Otherwise, the files belong to another `reknit up`.
-                _remove_runtime_files(self._directory)
-            process_supervisor.kill_descendants()
-        return self._exit_code
-
-    async def _wait_for_services(self, bus: Bus) -> list[str]:
-        """Return the services that do not reply in time, or an empty list after a stop signal."""
-        # Time out before `_start_in_background` does, so that it can report the missing services.
-        replies = asyncio.create_task(wait_for_services(bus, _STARTUP_TIMEOUT - 5.0))
-        stopped = asyncio.create_task(self._stop.wait())
-        await asyncio.wait({replies, stopped}, return_when=asyncio.FIRST_COMPLETED)
-        stopped.cancel()
-        if replies.done():
-            return replies.result()
-        replies.cancel()
-        return []
-
-    def _on_signal(self, number: int) -> None:
-        if self._stop.is_set():
-            if number != signal.SIGINT:
-                return
-            self._services.kill()
-            self._plane.kill()
-        self._exit_code = 0 if number == signal.SIGTERM else 128 + number
-        self._stop.set()
-
-    def _on_process_change(self, notice: process_supervisor.Notice) -> None:
+    def on_change(notice: process_supervisor.Notice) -> None:
         if notice.kind != "started":
-            self._note(str(notice))
-        elif self._has_started:
-            self._record_processes()
+            _note(str(notice))
+        elif has_started:  # up.json is also the sign of a successful start.
+            record_processes()
 
-    def _record_processes(self) -> None:
-        file = UpFile(
-            supervisor=ProcessId.of(os.getpid(), "up"),
-            children=(*self._plane.process_ids, *self._services.process_ids),
-        )
-        state_files.writer.submit(lambda: self._write_up_file(file))
+    def record_processes() -> None:
+        children = plane.process_ids + services.process_ids
+        state_files.writer.submit(lambda: _write_up_file(directory, children))
 
-    def _write_up_file(self, file: UpFile) -> None:
-        try:
-            write_private(self._directory.path / UP_FILE, to_json(file, indent=2))
-        except UsageError as error:
-            output.warn(str(error))
+    services = process_supervisor.ProcessSupervisor(on_change)
+    plane = ControlPlane(directory, services, _note)
+    process_supervisor.become_supervisor(on_signal)
+    try:
+        if not plane.try_start_broker("up", host, port):
+            raise UsageError(f"another process already runs the broker: {directory.holder()}")
+        async with connected(plane.endpoint, "up", timeout=10.0) as bus, Tasks() as tasks:
+            await plane.serve()
+            await _wait_for_services(bus, directory, stop_requested)
+            has_started = True
+            record_processes()
+            tasks.start(plane.watch(bus, record_processes))
+            await stop_requested.wait()
+    finally:
+        await services.stop(_SERVICE_STOP_TIMEOUT)
+        plane.stop()
+        state_files.writer.flush(state_files.FLUSH_TIMEOUT)
+        if plane.hosts_broker:  # Otherwise, the files belong to another `reknit up`.
+            _remove_runtime_files(directory)
+        process_supervisor.kill_descendants()
+    return 128 + signal.SIGINT if signal.SIGINT in signals else 0
 
-    def _note(self, text: str, *, warning: bool = False) -> None:
-        """Print a message in the background, because stderr is usually in the state directory."""
-        del warning  # A log file has no colors.
-        state_files.writer.offer(lambda: output.note(text))
+
+async def _wait_for_services(
+    bus: Bus, directory: ControlDirectory, stop_requested: asyncio.Event
+) -> None:
+    deadline = time.monotonic() + _SERVICE_STARTUP_TIMEOUT
+    while not stop_requested.is_set():
+        replies = await ping_services(bus)
+        missing = [name for name in SERVICES if not replies[name]]
+        if not missing:
+            return
+        if time.monotonic() > deadline:
+            raise ControlPlaneUnreachable(
+                f"these services did not respond: {', '.join(missing)}",
+                hint=f"logs: {directory.logs}",
+            )
+
+
+def _write_up_file(directory: ControlDirectory, children: tuple[ProcessId, ...]) -> None:
+    file = UpFile(supervisor=ProcessId.of(os.getpid(), "up"), children=children)
+    try:
+        write_private(directory.path / UP_FILE, to_json(file, indent=2))
+    except UsageError as error:
+        output.warn(str(error))
+
+
+def _note(text: str, *, warning: bool = False) -> None:  # noqa: ARG001 - a log has no colors
+    """Print a message on a thread, because stderr is usually in the state directory."""
+    state_files.writer.offer(lambda: output.note(text))
 
 
 def stop(home: Home, *, force: bool) -> int:
-    """Stop the broker and services of `reknit up`, and return the exit code.
-
-    Raises:
-        UsageError: If jobs are running on the broker and ``force`` is not set.
-    """
+    """Stop the processes of `reknit up`, unless jobs use them and `force` is not set."""
     directory = home.up
     up_file = read_up_file(directory)
-    if up_file is None and not directory.is_broker_locked:
+    is_locked = directory.is_broker_locked
+    if up_file is None and not is_locked:
         _remove_runtime_files(directory)
         message = "nothing to stop: `reknit up` is not running on this machine"
         embedded = [job.name for job in home.jobs() if job.is_broker_locked]
@@ -255,28 +214,28 @@ def stop(home: Home, *, force: bool) -> int:
         output.note(message)
         return 0
 
-    jobs = _running_jobs(home) if directory.is_broker_locked else []
-    if jobs and not force:
-        raise UsageError(
-            f"this broker is still used by {', '.join(jobs)}",
-            hint=(
-                "stop each job with `reknit stop --job NAME`, or add --force to let the jobs "
-                "train without a broker"
-            ),
-        )
-    if jobs:
+    if is_locked and (jobs := _running_jobs(home)):
+        problem = f"this broker is still used by {', '.join(sorted(jobs))}"
+        if not force:
+            raise UsageError(
+                problem,
+                hint="stop each job with `reknit stop --job NAME`, or add --force to let the jobs "
+                "train without a broker",
+            )
         output.warn(
-            f"this broker is still used by {', '.join(jobs)}: training continues, but the "
-            "membership cannot change until `reknit up` runs again"
+            f"{problem}: training continues, but the membership cannot change until `reknit up` "
+            "runs again"
         )
 
-    processes = [] if up_file is None else [up_file.supervisor, *up_file.children]
-    supervisor = _holder(directory)
-    if supervisor is None and up_file is not None:
-        supervisor = up_file.supervisor
-    if supervisor is not None and supervisor not in processes:
-        processes.insert(0, supervisor)
-    survivors = _terminate(supervisor, processes)
+    supervisors = {up_file.supervisor} if up_file else set()
+    # The lock identifies a supervisor that is still starting.
+    command, _, pid = directory.holder().partition(" ")
+    if directory.is_broker_locked and command == "up" and pid.isdigit():
+        supervisors.add(ProcessId.of(int(pid), command))
+    processes = supervisors.union(up_file.children if up_file else ())
+    _signal(supervisors, signal.SIGTERM)
+    _signal(_survivors(processes, _STOP_TIMEOUT), signal.SIGKILL)
+    survivors = _survivors(processes, _KILL_TIMEOUT)
     _remove_runtime_files(directory)
     if survivors:
         names = ", ".join(f"{process.what} (pid {process.pid})" for process in survivors)
@@ -285,81 +244,49 @@ def stop(home: Home, *, force: bool) -> int:
     return 0
 
 
-def _running_jobs(home: Home) -> list[str]:
+def _running_jobs(home: Home) -> set[str]:
     """Return the jobs that use the broker of `reknit up`, on this machine or on others."""
-    jobs = {job.name for job in home.jobs() if _uses_shared_broker(home, job.name)}
-    if (endpoint := home.up.endpoint()) is not None:
+    jobs = {
+        job.name for job in home.jobs() if store_directory(home, job) == home.up and job.claimed()
+    }
+
+    def on_heartbeat(job: str, heartbeat: AnyHeartbeat) -> None:
+        if not isinstance(heartbeat, ServerHeartbeat):  # Servers can outlive the job's nodes.
+            jobs.add(job)
+
+    async def receive_heartbeats(endpoint: Endpoint) -> None:
+        async with connected(endpoint, "down", timeout=2.0) as bus:
+            await bus.subscribe_heartbeats(on_heartbeat)
+            await asyncio.sleep(_HEARTBEAT_WINDOW)
+
+    if endpoint := home.up.endpoint():
         try:
-            jobs |= asyncio.run(_jobs_with_heartbeats(endpoint))
+            asyncio.run(receive_heartbeats(endpoint))
         except ReknitError as error:
             # It must remain possible to stop a broker that does not respond.
             output.warn(f"failed to check for jobs on other machines: {error}")
-    return sorted(jobs)
-
-
-async def _jobs_with_heartbeats(endpoint: Endpoint) -> set[str]:
-    jobs: set[str] = set()
-
-    def on_heartbeat(job: str, heartbeat: AnyHeartbeat) -> None:
-        # Reduction servers can outlive the job's nodes.
-        if not isinstance(heartbeat, ServerHeartbeat):
-            jobs.add(job)
-
-    bus = await Bus.connect(endpoint, source="down", timeout=2.0)
-    try:
-        await bus.subscribe_heartbeats(on_heartbeat)
-        await asyncio.sleep(_HEARTBEAT_WINDOW)
-    finally:
-        await bus.close()
     return jobs
 
 
-def _uses_shared_broker(home: Home, job: str) -> bool:
-    directory = home.job(job)
-    return broker_lookup.store_directory(home, directory) == home.up and bool(directory.claimed())
-
-
-def _holder(directory: ControlDirectory) -> ProcessId | None:
-    """Identify the `reknit up` process from its lock file, even while it is still starting."""
-    if not directory.is_broker_locked:
-        return None
-    command, _, pid = directory.holder().partition(" ")
-    if command != "up" or not pid.isdigit():
-        return None
-    return ProcessId.of(int(pid), command)
-
-
-def _terminate(supervisor: ProcessId | None, processes: list[ProcessId]) -> list[ProcessId]:
-    """Stop the processes of `reknit up`, and return those that could not be killed.
-
-    The supervisor receives SIGTERM. After a timeout, the remaining `processes` are killed.
-    """
-    if supervisor is not None:
-        _signal(supervisor, signal.SIGTERM)
-    _wait(processes, _STOP_TIMEOUT)
+def _signal(processes: set[ProcessId], number: int) -> None:
     for process in processes:
-        _signal(process, signal.SIGKILL)
-    return _wait(processes, _KILL_TIMEOUT)
+        try:
+            if process.alive:
+                os.kill(process.pid, number)
+        except ProcessLookupError:
+            pass
+        except PermissionError as error:
+            raise ReknitError(
+                f"{process.what} (pid {process.pid}) belongs to another user"
+            ) from error
 
 
-def _signal(process: ProcessId, number: int) -> None:
-    if not process.alive:
-        return
-    try:
-        os.kill(process.pid, number)
-    except ProcessLookupError:
-        pass
-    except PermissionError as error:
-        raise ReknitError(f"{process.what} (pid {process.pid}) belongs to another user") from error
-
-
-def _wait(processes: list[ProcessId], timeout: float) -> list[ProcessId]:
+def _survivors(processes: set[ProcessId], timeout: float) -> set[ProcessId]:
     deadline = time.monotonic() + timeout
-    while True:
-        survivors = [process for process in processes if process.alive]
-        if not survivors or time.monotonic() >= deadline:
-            return survivors
+    while processes and time.monotonic() < deadline:
         time.sleep(0.02)
+        processes = {process for process in processes if process.alive}
+    return processes
 
 
 def _remove_runtime_files(directory: ControlDirectory) -> None:

@@ -23,7 +23,7 @@ from reknit.config.address import join
 from reknit.config.address_family import loopback
 from reknit.config.resolve import MONITOR_PORT_FILE
 from reknit.config.settings import Settings
-from reknit.deploy.dashboard_url import read_token, with_token
+from reknit.deploy.control_plane import read_token, with_token
 from reknit.deploy.job_reader import JobReader, open_job
 from reknit.deploy.local_addresses import WILDCARDS, is_loopback
 from reknit.security.dashboard_token import view_token

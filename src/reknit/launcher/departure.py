@@ -8,8 +8,8 @@ import time
 
 from reknit._utils.errors import MISSING_NODES_EXIT_CODE, ControlPlaneUnreachable, RunFailed
 from reknit.bus.bus import Bus
-from reknit.deploy.notify import Notify
-from reknit.deploy.pings import responding_nodes, run_service
+from reknit.deploy.control_plane import Notify
+from reknit.deploy.service_health import responding_nodes, run_service
 from reknit.job.run.exit_code import NodeOutcome
 
 from .observer import RunObserver

@@ -20,7 +20,7 @@ from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus import Bus
 from reknit.checkpoint.storage import in_thread
 from reknit.config.home import JobDirectory
-from reknit.deploy.pings import ACTIVE_RUN, responding_nodes, run_service
+from reknit.deploy.service_health import ACTIVE_RUN, responding_nodes, run_service
 from reknit.job.run import join_policy, lifecycle, resume
 from reknit.job.run.join_policy import ExitDecision, JoinDecision, JoiningNode, StartDecision
 

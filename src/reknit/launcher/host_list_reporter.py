@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from reknit.bus.bus import Bus
 from reknit.config.host_discovery import HostSource
-from reknit.deploy.notify import Notify
+from reknit.deploy.control_plane import Notify
 from reknit.events import HostsListed, ListedHost
 
 from .host_list_watcher import HostListWatcher, read

@@ -35,8 +35,8 @@ from reknit.bus.bus import Bus, Received
 from reknit.bus.follow import LogSubscription
 from reknit.config.home import JobDirectory, NodeRun, ProcessId
 from reknit.config.settings import usable_cores
-from reknit.deploy import process_supervisor, reduction_servers
-from reknit.deploy.control_plane import ControlPlane
+from reknit.deploy import process_supervisor
+from reknit.deploy.control_plane import ControlPlane, has_drained, server_program
 from reknit.events import (
     DrainRequested,
     Event,
@@ -126,7 +126,6 @@ class Launcher:
             self._on_process_change, self._on_agent_output
         )
         self._plane = ControlPlane(
-            location.directory,
             directory,
             self._supervisor,
             self._notify,
@@ -372,7 +371,7 @@ class Launcher:
 
     async def _start_reduction_servers(self) -> None:
         for number in range(self._launch.node_settings.reduction_servers):
-            program = reduction_servers.server_program(
+            program = server_program(
                 f"{self._node}-rs{number}",
                 self._directory,
                 self._launch.node_settings,
@@ -380,7 +379,7 @@ class Launcher:
                 host=self._broker.node_address,
                 secret=self._launch.secret,
             )
-            await self._supervisor.start(program, reduction_servers.has_drained)
+            await self._supervisor.start(program, has_drained)
 
     async def _run_agent(self, bus: Bus) -> None:
         """Start this node's agent, unless a stop was requested, and wait for its final exit."""

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from reknit._utils.background_tasks import Tasks
 from reknit.bus.bus import Bus
-from reknit.deploy.notify import Notify
+from reknit.deploy.control_plane import Notify
 from reknit.events import RunRemembered
 from reknit.events.job import JOIN_TIMEOUT
 from reknit.job.run.terms import decide_registration

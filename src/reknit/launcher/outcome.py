@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple
 
 from reknit._utils.errors import ReknitError
 from reknit.bus.bus import Bus
-from reknit.deploy.notify import Notify
+from reknit.deploy.control_plane import Notify
 from reknit.events import (
     AgentLeft,
     Event,

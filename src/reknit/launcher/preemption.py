@@ -23,7 +23,7 @@ from urllib.parse import urljoin
 
 from reknit._utils.background_writer import BackgroundWriter
 from reknit._utils.errors import MALFORMED, UsageError
-from reknit.deploy.notify import Notify
+from reknit.deploy.control_plane import Notify
 
 POLL_INTERVAL = 2.0
 """Seconds between polls. Google Cloud gives only 30 seconds of notice."""

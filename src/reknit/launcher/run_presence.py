@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from reknit.bus.bus import Bus
-from reknit.deploy.notify import Notify
-from reknit.deploy.pings import ACTIVE_RUN, run_service
+from reknit.deploy.control_plane import Notify
+from reknit.deploy.service_health import ACTIVE_RUN, run_service
 from reknit.events import (
     CheckpointFailed,
     Event,

@@ -32,8 +32,8 @@ from reknit._utils.errors import ReknitError, UsageError
 from reknit.checkpoint.commit import RunRecords
 from reknit.checkpoint.storage import LISTING_TIMEOUT, RETRY_PAUSE, call_with_retries, in_thread
 from reknit.config.home import ProcessId
+from reknit.deploy.control_plane import Notify
 from reknit.deploy.local_addresses import is_loopback
-from reknit.deploy.notify import Notify
 from reknit.events import JobSubmitted
 from reknit.events.job import JOIN_TIMEOUT
 from reknit.job.run.resume import RunRecord

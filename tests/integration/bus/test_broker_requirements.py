@@ -10,8 +10,8 @@ import pytest
 from reknit._utils.errors import UsageError
 from reknit.bus.bus import Bus
 from reknit.bus.connection import Connection
-from reknit.deploy.broker_files import BrokerCredentials, BrokerStore
 from reknit.deploy.broker_lookup import parse_endpoint
+from reknit.deploy.embedded_broker import BrokerCredentials
 from support.buses import Broker, PlainServer, joined, numbered
 
 
@@ -48,13 +48,10 @@ async def test_outdated_broker_is_rejected(tmp_path: Path, monkeypatch: pytest.M
 
 
 async def test_non_ascii_credentials_are_supported(tmp_path: Path) -> None:
-    store = BrokerStore(tmp_path / "größe")
-    store.path.mkdir()
     unusual = BrokerCredentials(
         server_name="s", user="jürg", password='pä"ß$ 1', system_user="sys", system_password="ü"
     )
-    store.load_or_create_credentials(unusual)
-    broker = Broker(store.path)
+    broker = Broker(tmp_path / "größe", credentials=unusual)
     try:
         url = broker.start().url.removeprefix("nats://")
         async with joined(parse_endpoint(f"nats://j%C3%BCrg:p%C3%A4%22%C3%9F%24%201@{url}")) as bus:

@@ -1,4 +1,4 @@
-"""Tests for finding and starting a job's broker."""
+"""Tests for finding a job's broker."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ import pytest
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home
-from reknit.deploy.broker_files import BrokerStore
-from reknit.deploy.broker_lookup import parse_endpoint, start_broker, store_directory
+from reknit.deploy.broker_lookup import parse_endpoint, store_directory
 from reknit.deploy.rendezvous import derive_credentials
 
 
@@ -21,22 +20,11 @@ def test_store_with_the_same_password_is_ignored_when_another_node_hosts(tmp_pat
     job.store.mkdir(parents=True)
     local = derive_credentials("secret", "j")
     remote = derive_credentials("secret", "j")
-    BrokerStore(job.store).save_credentials(local)
+    (job.store / "credentials.json").write_bytes(msgspec.json.encode(local))
     endpoint = Endpoint(url="nats://127.0.0.1:1", password=local.password)
     for server_name, expected in (("", job), (local.server_name, job), (remote.server_name, None)):
         job.save_endpoint(msgspec.structs.replace(endpoint, store=server_name))
         assert store_directory(home, job) == expected
-
-
-def test_saved_port_is_kept_when_start_fails_for_another_reason(tmp_path: Path) -> None:
-    directory = Home(tmp_path).up
-    directory.store.mkdir(parents=True)
-    store = BrokerStore(directory.store)
-    store.save_port(4222)
-    (store.path / "credentials.json").write_text("{")
-    with pytest.raises(UsageError, match="is damaged"):
-        start_broker(directory, any_port=True)
-    assert store.saved_port() == 4222
 
 
 def test_address_with_unclosed_bracket_is_rejected() -> None:

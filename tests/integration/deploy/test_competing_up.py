@@ -9,9 +9,8 @@ import pytest
 
 from reknit._utils.errors import UsageError
 from reknit.config.home import Home
-from reknit.config.resolve import resolve
 from reknit.deploy import process_supervisor
-from reknit.deploy.shared_control_plane import UP_FILE, _Supervisor
+from reknit.deploy.shared_control_plane import UP_FILE, _supervise
 
 
 def test_loser_keeps_the_files_of_the_winner(
@@ -24,7 +23,6 @@ def test_loser_keeps_the_files_of_the_winner(
     directory.make()
     (directory.path / UP_FILE).touch()
 
-    loser = _Supervisor(directory, "", resolve({}, {}, tmp_path).control)
     with directory.lock_broker("up"), pytest.raises(UsageError, match="already runs the broker"):
-        asyncio.run(loser.run())
+        asyncio.run(_supervise(directory, "", 0))
     assert (directory.path / UP_FILE).exists()

@@ -22,7 +22,7 @@ import pytest
 from harness.waiting import until
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, UsageError
 from reknit.deploy import embedded_broker
-from reknit.deploy.broker_files import BrokerCredentials, parse_write_error
+from reknit.deploy.embedded_broker import parse_write_error
 from support.buses import Broker, binary, joined, numbered, numbers
 
 
@@ -88,7 +88,7 @@ def test_port_in_use_error_names_process_and_option(tmp_path: Path) -> None:
         assert not broker.alive
 
 
-def test_stored_port_is_not_changed_when_in_use(tmp_path: Path) -> None:
+def test_only_a_new_broker_replaces_a_port_that_is_in_use(tmp_path: Path) -> None:
     broker = Broker(tmp_path)
     endpoint = broker.start()
     broker.stop()
@@ -96,31 +96,27 @@ def test_stored_port_is_not_changed_when_in_use(tmp_path: Path) -> None:
         other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         other.bind(("127.0.0.1", int(endpoint.url.rpartition(":")[2])))
         other.listen()
-        with pytest.raises(UsageError, match="is in use by") as raised:
-            Broker(tmp_path).start()
-        assert str(tmp_path / "port") in raised.value.hint
-
-
-def test_new_port_is_chosen_when_free_port_is_taken_before_bind(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with socket.socket() as other:
-        other.bind(("127.0.0.1", 0))
-        other.listen()
-        choices = [other.getsockname()[1]]
-        choose = Broker._free_port
-        monkeypatch.setattr(
-            Broker, "_free_port", lambda self: choices.pop() if choices else choose(self)
-        )
-        broker = Broker(tmp_path)
-        try:
+        with pytest.raises(UsageError, match="is in use by"):
             broker.start()
-            assert not choices
+        new = Broker(tmp_path)
+        try:
+            assert new.start().url != endpoint.url
         finally:
-            broker.stop()
+            new.stop()
 
 
-def test_second_broker_on_same_store_is_rejected(broker: Broker) -> None:
+def test_other_broker_on_the_port_is_not_mistaken_for_this_one(
+    broker: Broker, tmp_path: Path
+) -> None:
+    port = int(broker.endpoint.url.rpartition(":")[2])
+    with pytest.raises(UsageError, match=f"is in use by pid {broker.pid}"):
+        Broker(tmp_path / "other", port).start()
+
+
+def test_second_broker_on_same_store_is_rejected(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(embedded_broker, "_EXIT_TIMEOUT", 0.0)
     with pytest.raises(
         UsageError, match=f"another broker \\(pid {broker.pid}\\) is using the store"
     ):
@@ -136,8 +132,10 @@ def test_unusable_store_is_rejected(tmp_path: Path) -> None:
 
 def test_corrupt_credentials_file_is_reported(tmp_path: Path) -> None:
     (tmp_path / "credentials.json").write_text("{")
+    (tmp_path / "port").write_text("4222")
     with pytest.raises(UsageError, match=r"credentials\.json is damaged"):
         Broker(tmp_path).start()
+    assert (tmp_path / "port").read_text() == "4222"
 
 
 def test_server_exit_at_startup_is_reported(
@@ -165,11 +163,6 @@ def test_missing_server_binary_is_reported(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(embedded_broker.importlib.metadata, "files", lambda _name: [])
     with pytest.raises(UsageError, match="no nats-server for this platform"):
         binary()
-
-
-def test_endpoint_is_unavailable_before_start(tmp_path: Path) -> None:
-    with pytest.raises(ReknitError, match="not started"):
-        _ = Broker(tmp_path).endpoint
 
 
 _PARENT = """
@@ -315,22 +308,3 @@ def test_stop_terminates_suspended_server(broker: Broker) -> None:
     os.kill(broker.pid, signal.SIGSTOP)
     broker.stop()
     assert not broker.alive
-
-
-def test_probe_fails_when_server_disconnects_during_login() -> None:
-    credentials = BrokerCredentials(
-        server_name="ours", user="u", password="p", system_user="s", system_password="q"
-    )
-
-    def greet_and_disconnect(listener: socket.socket) -> None:
-        connection, _ = listener.accept()
-        with connection:
-            connection.sendall(b'INFO {"server_name": "ours"}\r\n')
-            connection.recv(4096)
-
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        server = threading.Thread(target=greet_and_disconnect, args=(listener,))
-        server.start()
-        problem = embedded_broker._probe(*listener.getsockname(), credentials, key=None)
-        server.join()
-    assert problem

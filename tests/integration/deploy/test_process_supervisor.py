@@ -12,7 +12,6 @@ import pytest
 
 from harness.waiting import until
 from reknit.deploy.process_supervisor import (
-    Backoff,
     BrokerFailureCounter,
     Notice,
     ProcessSupervisor,
@@ -20,7 +19,10 @@ from reknit.deploy.process_supervisor import (
 )
 from support.agents import alive
 
-FAST = Backoff(initial=0.01, maximum=0.05, healthy_uptime=1.0, max_failures=3)
+
+@pytest.fixture(autouse=True)
+def _fewer_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("reknit.deploy.process_supervisor._MAX_FAILURES", 3)
 
 
 def python(name: str, source: str, **more: object) -> Program:
@@ -34,14 +36,10 @@ async def wait_until(condition: object, what: str) -> None:
 async def test_killed_process_is_restarted_and_stop_ends_it() -> None:
     notices: list[Notice] = []
     others = psutil.Process().children()  # Earlier tests may have started a shared broker.
-    supervisor = ProcessSupervisor(notices.append, backoff=FAST)
+    supervisor = ProcessSupervisor(notices.append)
     await supervisor.start(python("p", "import time; time.sleep(1000)"))
-    first = supervisor.pid("p")
-    assert first is not None
-    os.kill(first, signal.SIGKILL)
-    await wait_until(
-        lambda: supervisor.pid("p") not in {None, first}, "the process to be restarted"
-    )
+    os.kill(notices[0].pid, signal.SIGKILL)
+    await wait_until(lambda: len(notices) == 3, "the process to be restarted")
     assert [mark.what for mark in supervisor.process_ids] == ["p"]
     await supervisor.stop(5.0)
     assert [n.kind for n in notices] == ["started", "died", "started", "ended"]
@@ -51,20 +49,13 @@ async def test_killed_process_is_restarted_and_stop_ends_it() -> None:
 
 async def test_crash_loop_is_abandoned_and_reports_last_output(tmp_path: Path) -> None:
     notices: list[Notice] = []
-    supervisor = ProcessSupervisor(notices.append, backoff=FAST)
+    supervisor = ProcessSupervisor(notices.append)
     await supervisor.start(python("p", "raise SystemExit('no such thing')", log=tmp_path / "log"))
     assert await supervisor.wait("p") == 1
     assert [n.kind for n in notices].count("died") == 2
     assert notices[-1].kind == "given up"
     assert "no such thing" in str(notices[-1])
     await supervisor.stop(1.0)
-
-
-def test_backoff_grows_until_failure_limit() -> None:
-    backoff = Backoff(initial=0.1, maximum=0.5, max_failures=6)
-    assert [backoff.delay_after(n) for n in range(1, 7)] == pytest.approx(
-        [0.1, 0.2, 0.4, 0.5, 0.5, None], nan_ok=True
-    )
 
 
 def test_consecutive_unreachable_broker_exits_reach_limit() -> None:
@@ -74,7 +65,7 @@ def test_consecutive_unreachable_broker_exits_reach_limit() -> None:
 
 async def test_expected_exit_is_not_restarted() -> None:
     notices: list[Notice] = []
-    supervisor = ProcessSupervisor(notices.append, backoff=FAST)
+    supervisor = ProcessSupervisor(notices.append)
 
     async def final(code: int) -> bool:
         return code == 3
@@ -197,8 +188,9 @@ async def test_exit_is_noticed_when_grandchild_holds_the_pipes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("reknit.deploy.process_supervisor._PIPE_CLOSE_TIMEOUT", 0.0)
+    monkeypatch.setattr("reknit.deploy.process_supervisor._MAX_FAILURES", 1)
     notices: list[Notice] = []
-    supervisor = ProcessSupervisor(notices.append, backoff=Backoff(max_failures=1))
+    supervisor = ProcessSupervisor(notices.append)
     await supervisor.start(Program("p", ("/bin/sh", "-c", "sleep 1000 & exit 3")))
     try:
         await wait_until(lambda: notices[-1].kind == "given up", "the exit to be noticed")
@@ -209,7 +201,7 @@ async def test_exit_is_noticed_when_grandchild_holds_the_pipes(
 
 async def test_failure_to_spawn_a_replacement_is_reported() -> None:
     notices: list[Notice] = []
-    supervisor = ProcessSupervisor(notices.append, backoff=FAST)
+    supervisor = ProcessSupervisor(notices.append)
     env: dict[str, str] = {}
     await supervisor.start(python("p", "raise SystemExit(3)", env=env))
     env["TOO_LONG_FOR_EXEC"] = "x" * (4 << 20)

@@ -12,14 +12,16 @@ from pathlib import Path
 
 import pytest
 
+from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import UsageError
 from reknit.cli.options import resolve_and_export_settings
 from reknit.config.home import Home
-from reknit.deploy.broker_watchdog import BrokerWatchdog
-from reknit.deploy.embedded_broker import Broker
+from reknit.deploy.control_plane import ControlPlane
+from reknit.deploy.process_supervisor import ProcessSupervisor
 from reknit.launcher import doctor
 from reknit.launcher.storage_checks import default_checkpoint_fault, usable_home
 from reknit.security import authority
+from support.buses import joined, numbered
 
 
 @pytest.fixture
@@ -86,16 +88,19 @@ def test_credentials_are_created_without_flock(home: Home, monkeypatch: pytest.M
     assert authority.read_authority(home.secure).holders
 
 
-def test_broker_recovers_when_the_fallback_is_deleted(home: Home) -> None:
+async def test_broker_recovers_when_the_fallback_is_deleted(home: Home) -> None:
     home.root.touch()
     job = usable_home(home).job("j")
-    broker = Broker(job.store)
-    endpoint = broker.start()
+    job.make()
+    plane = ControlPlane(job, ProcessSupervisor(print), lambda *_, **__: None)
+    await plane.start_or_join(host="", port=0)
+    restarted = asyncio.Event()
     try:
-        watchdog = BrokerWatchdog(broker, job, lambda *_, **__: None, lambda: None)
-        shutil.rmtree(job.home)
-        asyncio.run(watchdog._restart_after_failed_write())
-        assert broker.check_storage() is None
-        assert broker.endpoint == endpoint
+        async with joined(plane.endpoint) as bus, Tasks() as tasks:
+            shutil.rmtree(job.home)
+            tasks.start(plane.watch(bus, restarted.set))
+            await asyncio.wait_for(restarted.wait(), 60.0)
+        async with joined(plane.endpoint) as bus:
+            assert await bus.publish("j", numbered(1))
     finally:
-        broker.stop()
+        plane.stop()

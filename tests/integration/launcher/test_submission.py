@@ -18,7 +18,7 @@ from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home, JobDirectory
 from reknit.config.resolve import resolve
 from reknit.config.torchrun_flags import interpret
-from reknit.deploy.pings import ACTIVE_RUN, run_service
+from reknit.deploy.service_health import ACTIVE_RUN, run_service
 from reknit.events import AgentJoined, AgentLeft, JobSubmitted
 from reknit.job.run.lifecycle import Participation, RunState
 from reknit.launcher import entry_decision, submission, term_lease

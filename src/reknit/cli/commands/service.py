@@ -11,11 +11,11 @@ from reknit._utils.errors import ControlPlaneUnreachable, UsageError
 from reknit._utils.formatting import did_you_mean
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
-from reknit.config import child_process_env
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import ControlDirectory, Home
 from reknit.config.settings import Settings, get_help_text
-from reknit.deploy import broker_lookup, local_addresses, process_supervisor, reduction_servers
+from reknit.deploy import broker_lookup, local_addresses
+from reknit.deploy.control_plane import server_program, service_program
 from reknit.deploy.process_supervisor import Program
 from reknit.deploy.service_health import SERVICES
 from reknit.events.subjects import valid_name
@@ -76,17 +76,8 @@ def service(
     if name == REDUCTION:
         program = _reduction_server(settings, server)
     else:
-        program = _control_plane_service(settings, name)
-    inherited = {
-        variable: value for variable, value in os.environ.items() if variable not in program.unset
-    }
-    os.execve(program.argv[0], program.argv, {**inherited, **program.env})  # noqa: S606
-
-
-def _control_plane_service(settings: Settings, name: str) -> Program:
-    endpoint = _endpoint(settings, Home.at(settings.control.home).up).acting_as("service", "*")
-    env = {child_process_env.ENDPOINT: child_process_env.to_env(endpoint)}
-    return process_supervisor.module(name, f"reknit.services.{name}", env)
+        program = service_program(name, _endpoint(settings, Home.at(settings.control.home).up))
+    os.execve(program.argv[0], program.argv, program.environment)  # noqa: S606
 
 
 def _reduction_server(settings: Settings, name: str | None) -> Program:
@@ -103,7 +94,7 @@ def _reduction_server(settings: Settings, name: str | None) -> Program:
     key = key_for(home, endpoint, directory.name)
     directory.make()
     secret = job_secret(settings, take_secret(settings), directory, key)
-    return reduction_servers.server_program(
+    return server_program(
         name, directory, settings.node, endpoint=endpoint, host=host, secret=secret
     )
 

@@ -18,7 +18,7 @@ from reknit.config.settings import Settings
 from reknit.config.value_types import NonNegativeFloat
 from reknit.deploy.control_plane import temporary_membership_service
 from reknit.deploy.job_reader import JobReader, open_active_job, unknown_state_error
-from reknit.deploy.pings import responding_nodes
+from reknit.deploy.service_health import responding_nodes
 from reknit.events import JobFinished, JobStopRequested, RunEndRequested
 from reknit.job.status.model import Status
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from reknit.job.report import reducer
 from reknit.job.report.advice import advise
 from reknit.job.status.reducer import apply_event
 
@@ -36,6 +35,7 @@ from reknit.events import (
     kind_of,
     subscriptions,
 )
+from reknit.job.report import reducer
 from reknit.job.status.goodput import summarize
 from reknit.job.status.model import Status
 from reknit.job.status.timeline import Timeline

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from reknit.config.settings import MonitorSettings
-from reknit.deploy.dashboard_url import with_token
+from reknit.deploy.control_plane import with_token
 from reknit.services.monitor.dashboard.access import AccessPolicy
 from reknit.services.monitor.dashboard.auth import load_policy
 

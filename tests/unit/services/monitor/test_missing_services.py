@@ -4,12 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.deploy.service_health import (
-    MAX_FAILED_CHECKS,
-    SERVICES,
-    ServiceWatcher,
-    warn_if_unmonitored,
-)
+from reknit.deploy.control_plane import warn_if_unmonitored
+from reknit.deploy.service_health import MAX_FAILED_CHECKS, SERVICES, ServiceWatcher
 from reknit.events import JobFinished, WorkerExited, WorkerStarted
 from reknit.services.monitor.dashboard.snapshot import snapshot
 from reknit.services.monitor.rules.membership import REMOVAL_SECONDS
