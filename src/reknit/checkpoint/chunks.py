@@ -18,6 +18,7 @@ import json
 import math
 import os
 import threading
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -124,6 +125,33 @@ def _header(size: int) -> bytes:
     return len(text).to_bytes(8, "little") + text
 
 
+class FileReader:
+    """Keeps its latest file open, because the kernel reads ahead only within one open file.
+
+    It serves one read at a time. Garbage collection closes the file, so a read that has timed out
+    never loses its descriptor.
+    """
+
+    def __init__(self) -> None:
+        self._path: Path | None = None
+        self._fd = -1
+        self._close: Callable[[], object] = lambda: None
+
+    def read(self, path: Path, offset: int, target: memoryview) -> int:
+        """Fill `target` unless the file ends earlier, and return the number of bytes."""
+        if path != self._path:
+            self._path = None
+            self._close()
+            self._fd = os.open(path, os.O_RDONLY)
+            self._close = weakref.finalize(self, os.close, self._fd)
+        self._path = None  # After an error, such as a stale NFS handle, the file is opened again.
+        size = 0
+        while size < len(target) and (count := os.preadv(self._fd, [target[size:]], offset + size)):
+            size += count
+        self._path = path
+        return size
+
+
 class _File:
     """A chunk or an index. Only chunks on a disk can be verified."""
 
@@ -159,7 +187,7 @@ class _File:
         hashes = self.block_hashes()
         if target is None:
             target = memoryview(bytearray(min(BLOCK_BYTES, self.size - start)))
-        self.read_unverified(start, target)
+        self.read_unverified(start, target, FileReader())
         if not hashes.startswith(
             xxhash.xxh3_128_digest(target), start // BLOCK_BYTES * _HASH_BYTES
         ):
@@ -170,18 +198,15 @@ class _File:
             )
         return target
 
-    def read_unverified(self, start: int, target: memoryview) -> None:
+    def read_unverified(self, start: int, target: memoryview, reader: FileReader) -> None:
         with self._reading():
             if isinstance(self._path, ObjectPath):
                 data = self._path.read_range(HEADER_BYTES + start, len(target))
-                target[: len(data)] = data
-                target = target[len(data) :]
+                size = len(data)
+                target[:size] = data
             else:
-                with self._path.open("rb", buffering=0) as file:
-                    file.seek(HEADER_BYTES + start)
-                    while target and (count := file.readinto(target)):
-                        target = target[count:]
-        if target:
+                size = reader.read(self._path, HEADER_BYTES + start, target)
+        if size < len(target):
             raise CheckpointError(f"{self._name} is truncated")
 
     def _reading(self) -> contextlib.AbstractContextManager[None]:
@@ -297,14 +322,16 @@ class StoredData:
                     cached = self._cached_block(chunk, blocks[block])
                     wanted[:] = cached[block_offset : block_offset + len(wanted)]
 
-    def read_unverified(self, offset: int, target: memoryview, *, download: bool) -> None:
+    def read_unverified(
+        self, offset: int, target: memoryview, *, download: bool, reader: FileReader | None = None
+    ) -> None:
         """Fill `target` with data for which the caller has a checksum.
 
         With `download`, whole chunks are downloaded, because adjacent data is needed too.
         """
         for number, start, piece in split_range(self._bounds, offset, target):
             chunk = self._open(self.manifest.chunks[number], download=download)
-            chunk.read_unverified(start, piece)
+            chunk.read_unverified(start, piece, reader or FileReader())
 
     def _open(self, stored: StoredFile, *, download: bool) -> _File:
         may_stay_remote = isinstance(self.path, ObjectPath) and not download

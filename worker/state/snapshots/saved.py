@@ -13,7 +13,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 import numpy as np
 import torch
@@ -47,8 +47,10 @@ from .memory import MIB
 from .parts import Part, PartCopy, is_reshardable, loss_history_of, slices_by_segment
 from .protocol import DATA_OFFSET
 
+T = TypeVar("T")
 _READ_THREADS = 4
 _PIECE_BYTES = 4 * MIB  # Each thread reads this much at a time, which bounds the memory.
+_RUN_BYTES = 64 * MIB  # One thread reads about this much in order, so the kernel can read ahead.
 _CACHE_BYTES = 128 * MIB
 # Seconds before each retry. An agent may have closed an idle connection, or be too busy for more.
 _RETRY_PAUSES = (0.0, 0.5, 2.0, 5.0)
@@ -137,19 +139,17 @@ class SavedState:
 
         kept = _allocate_cache(needed)
 
-        def check(stored: StoredTensor) -> None:
+        def check(stored: StoredTensor, target: torch.Tensor | None) -> None:
             try:
-                self._load(stored, kept.get(stored), Block.of(stored))
-                if stored in kept:
-                    self._cache[stored] = kept[stored]
+                self._load(stored, target, Block.of(stored))
+                if target is not None:
+                    self._cache[stored] = target
             except CheckpointError as error:
                 if not stored.in_base:
                     raise
                 self.damage[stored] = str(error)
 
-        needed.sort(key=lambda stored: (stored.segment, stored.offset))
-        with ThreadPoolExecutor(_READ_THREADS, "reknit-read") as pool:
-            list(pool.map(check, needed))  # The first error cancels the remaining calls.
+        _read_concurrently(check, [(stored, kept.get(stored)) for stored in needed])
         if self.damage:
             self._find_stand_ins([live for live in weights() if has_plain_data(local(live))])
         return sum(stored.size for stored in needed)
@@ -200,8 +200,7 @@ class SavedState:
                 self.read_into(stored, target)
             else:
                 direct.append((stored, target))
-        with ThreadPoolExecutor(_READ_THREADS, "reknit-read") as pool:
-            list(pool.map(lambda pair: self.read_into(*pair), direct))
+        _read_concurrently(self.read_into, direct)
 
     def close(self) -> None:
         """Close the source, and free the tensors."""
@@ -426,6 +425,20 @@ class MemorySource:
             os.close(self._files.popitem()[1])
         for connection in self._connections.values():
             connection.close()
+
+
+def _read_concurrently(
+    read: Callable[[StoredTensor, T], None], targets: Sequence[tuple[StoredTensor, T]]
+) -> None:
+    """Divide the tensors among threads in consecutive runs. An error cancels the remaining runs."""
+    run_bytes = min(_RUN_BYTES, sum(stored.size for stored, _ in targets) // _READ_THREADS + 1)
+    runs: dict[int, list[tuple[StoredTensor, T]]] = {}
+    position = 0
+    for stored, target in sorted(targets, key=lambda pair: (pair[0].segment, pair[0].offset)):
+        runs.setdefault(position // run_bytes, []).append((stored, target))
+        position += stored.size
+    with ThreadPoolExecutor(_READ_THREADS, "reknit-read") as pool:
+        list(pool.map(lambda run: list(itertools.starmap(read, run)), runs.values()))
 
 
 def _copy_as(stored: StoredTensor, live: torch.Tensor) -> tuple[torch.Tensor, int]:
