@@ -16,8 +16,8 @@ from contextlib import suppress
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from reknit._utils.imports import import_nats_without_websockets
 from reknit._utils.prctl import adopt_orphans, die_with_parent
-from reknit._utils.startup import import_nats_without_websockets
 
 from .procfs import descendants, table
 

@@ -16,8 +16,8 @@ from reknit._compat import stdlib_internals
 from reknit._utils import log, state_files
 from reknit._utils.errors import ReknitError
 from reknit._utils.formatting import format_count, format_names
+from reknit._utils.imports import import_nats_without_websockets
 from reknit._utils.prctl import adopt_orphans
-from reknit._utils.startup import import_nats_without_websockets
 from reknit.config import socket_directory
 from reknit.config.child_process_env import AGENT, AgentContext, from_env
 from reknit.worker.process.environment import choose_threads, foreign_variables

@@ -9,8 +9,7 @@ from concurrent.futures import Future
 from pathlib import Path
 
 from reknit._utils import state_files
-from reknit._utils.state_files import LogFile
-from reknit._utils.worker_log_tail import read_tail
+from reknit._utils.state_files import LogFile, read_tail
 
 from .decision import outages
 from .decision.outages import Fault

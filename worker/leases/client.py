@@ -29,9 +29,8 @@ from reknit.events import (
 )
 from reknit.job.leases.state import RESULT_AREAS, results_of
 from reknit.worker.process import current_session, script_snapshot, sigterm
-from reknit.worker.process.current_session import BROKER_TIMEOUT, ActiveSession
+from reknit.worker.process.current_session import BROKER_TIMEOUT, ActiveSession, LeaseLoops
 from reknit.worker.process.failure import Left, failure
-from reknit.worker.process.lease_loops import LeaseLoops
 from reknit.worker.process.preloading import recorder
 
 from .shard_queue import REPORT_INTERVAL, ShardProgress, ShardQueue
@@ -299,7 +298,7 @@ def _connect(context: WorkerContext) -> tuple[ActiveSession, BusThread]:
         return current, current.bus
     # The script may have replaced the SIGTERM handler through which the agent drains this worker.
     sigterm.reinstall_handler()
-    if current_session.was_asked_to_leave():
+    if current_session.history.must_leave:
         raise SystemExit(128 + signal.SIGTERM)
     session = LeaseSession(context)
     current_session.set_current(session)

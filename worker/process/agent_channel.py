@@ -17,12 +17,16 @@ from __future__ import annotations
 import array
 import os
 import socket
+import sys
+import threading
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Literal
 
 import msgspec
 
 from reknit._utils import msgpack_codec
+from reknit._utils.errors import UsageError
 from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
@@ -42,6 +46,7 @@ from reknit.events import (
     Waits,
 )
 from reknit.job.run.resume_test_plan import ResumeTestPlan
+from reknit.job.run.sizes import describe_unusable
 
 _MAX_MESSAGE_BYTES = 128 * 1024
 # `Start` carries the most: one for each standard stream.
@@ -416,6 +421,7 @@ Message = FromAgent | ToAgent
 
 # By process ID, because forked children must not use the channel.
 _to_agent: dict[int, socket.socket] = {}
+_reported_sizes: dict[str, UsableSizes | None] = {}
 
 
 def set_agent(channel: socket.socket | None) -> None:
@@ -492,3 +498,43 @@ def receive(channel: socket.socket, *, wait: bool = True) -> tuple[Message, list
     for _, _, rights in ancillary:
         descriptors.frombytes(rights)
     return msgpack_codec.decode(data, Message), list(descriptors)
+
+
+def restrict_sizes(source: str, usable: UsableSizes | None, *, world_size: int) -> None:
+    """Restrict the job to some world sizes.
+
+    All ranks call this with equal arguments, but it is not collective.
+
+    If the current size is not usable, this function does not return. The job then restarts at a
+    usable size, waits for one, or fails if none is possible.
+
+    Args:
+        source: Names the restriction. The job uses only the sizes that the latest reports of all
+            sources allow.
+        usable: The sizes, or None to lift the restriction.
+        world_size: The current number of ranks.
+
+    Raises:
+        UsageError: If the current size is not usable, and this process is not a rank in restart
+            mode.
+    """
+    agent = to_agent()
+    if usable is not None and world_size not in usable.sizes:
+        if agent is None:
+            raise UsageError(
+                describe_unusable(usable, world_size),
+                hint="start the job with a usable number of ranks",
+            )
+        for stream in (sys.stdout, sys.stderr):
+            # The script may have replaced or closed it.
+            with suppress(AttributeError, OSError, ValueError):
+                stream.flush()
+        send(agent, SizesRestricted(source, usable, ends_attempt=True))
+        # The agent kills this rank. An exception would let the script save a state that has not
+        # been restored.
+        threading.Event().wait()
+
+    is_repeated = source in _reported_sizes and _reported_sizes[source] == usable
+    if agent is not None and not is_repeated:
+        _reported_sizes[source] = usable
+        send(agent, SizesRestricted(source, usable))

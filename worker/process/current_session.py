@@ -1,8 +1,7 @@
 """Process-wide access to the session, for signal handlers and failure reports.
 
 A *session* connects a ring-mode worker to its job. ``reknit.join()`` creates a ``Session``, and a
-script that only uses ``reknit.lease()`` gets a ``LeaseSession``. The flags in this module outlive
-the session, because they determine the worker's exit code and its response to a late SIGTERM.
+script that only uses ``reknit.lease()`` gets a ``LeaseSession``.
 
 This module does not import torch.
 """
@@ -12,13 +11,13 @@ from __future__ import annotations
 import os
 import shlex
 import sys
+from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
-
-from .lease_loops import LeaseLoops
 
 if TYPE_CHECKING:
     from reknit.bus.bus_thread import BusThread
@@ -33,7 +32,7 @@ Running workers continue to train meanwhile.
 class ActiveSession(Protocol):
     """The interface that ``Session`` and ``LeaseSession`` share."""
 
-    # Why this worker was asked to leave, or None if it was not.
+    # Why this worker must leave, or None if it need not.
     leave_reason: str | None
     # The script's loops over leases.
     leases: LeaseLoops
@@ -49,11 +48,18 @@ class ActiveSession(Protocol):
         """Make this worker leave the job gracefully, after the current step or leased shard."""
 
 
+@dataclass
+class ProcessHistory:
+    """What outlives a session, because the exit code and a late SIGTERM depend on it."""
+
+    has_joined: bool = False  # The script has called `reknit.join()` or used `reknit.lease()`.
+    has_trained: bool = False  # It has called `Ring.steps`.
+    has_left: bool = False  # The worker was drained or the run was stopped.
+    must_leave: bool = False  # SIGTERM preceded the session, even if the script ignored it.
+
+
+history = ProcessHistory()
 _current: ActiveSession | None = None
-_joined = False
-_trained = False
-_left = False
-_asked_to_leave = False
 
 
 def require_ring_mode(call: str) -> None:
@@ -76,49 +82,43 @@ def current() -> ActiveSession | None:
 
 def set_current(session: ActiveSession | None) -> None:
     """Set or clear the session of this process."""
-    global _current, _joined  # noqa: PLW0603 - A process has one session.
+    global _current  # noqa: PLW0603 - A process has one session.
     _current = session
     if session is not None:
-        _joined = True
-
-
-def has_joined() -> bool:
-    """Return whether this process has called ``reknit.join()`` or used ``reknit.lease()``."""
-    return _joined
-
-
-def has_trained() -> bool:
-    """Return whether this process has called ``Ring.steps``."""
-    return _trained
-
-
-def mark_training_started() -> None:
-    """Record that this process has called ``Ring.steps``."""
-    global _trained  # noqa: PLW0603
-    _trained = True
-
-
-def has_left() -> bool:
-    """Return whether this worker has left the job gracefully, so that its script may finish."""
-    return _left
-
-
-def mark_left() -> None:
-    """Record that the session ended because the worker was drained or the run was stopped."""
-    global _left  # noqa: PLW0603
-    _left = True
-
-
-def mark_asked_to_leave() -> None:
-    """Record that this process was asked to leave before it had a session."""
-    global _asked_to_leave  # noqa: PLW0603
-    _asked_to_leave = True
-
-
-def was_asked_to_leave() -> bool:
-    """Return whether SIGTERM arrived before the session existed, even if the script ignored it."""
-    return _asked_to_leave
+        history.has_joined = True
 
 
 # A fork of this process has none of the session's threads, so it must not use the session.
 os.register_at_fork(after_in_child=partial(set_current, None))
+
+
+class LeaseLoops:
+    """Counts the script's loops over leases, and releases the shards of those that have ended."""
+
+    def __init__(self) -> None:
+        self._num_running = 0
+        self._releases: list[Callable[[], None]] = []
+
+    @property
+    def is_running(self) -> bool:
+        """Whether a loop is running, which checks for a request to leave between shards."""
+        return self._num_running > 0
+
+    def open(self) -> None:
+        """Record the start of a loop."""
+        self._num_running += 1
+
+    def close(self, release: Callable[[], None] | None = None) -> None:
+        """Record the end of a loop, and defer ``release`` until :meth:`release_shards`.
+
+        ``release`` gives up the loop's unfinished shards. If the loop has raised an exception, the
+        worker must still hold its shard when it reports the failure.
+        """
+        self._num_running -= 1
+        if release is not None:
+            self._releases.append(release)
+
+    def release_shards(self) -> None:
+        """Give up the shards of all loops that have ended."""
+        while self._releases:
+            self._releases.pop(0)()

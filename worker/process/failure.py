@@ -1,16 +1,19 @@
-"""Builds the report that a worker publishes when the training script raises an exception."""
+"""Classifies the exception that has ended a script, and describes it for the event log."""
 
 from __future__ import annotations
 
-import sys
 import traceback
+from pathlib import Path
 
-from reknit._utils.errors import ControlPlaneUnreachable, RefusedByJob, UsageError
+from reknit._utils.errors import ControlPlaneUnreachable, RefusedByJob, StateError, UsageError
 from reknit._utils.formatting import without_cuda_advice
-from reknit.events import WorkerFailed
+from reknit._utils.imports import class_if_imported
+from reknit.events import RankError, WorkerFailed
 
 # How `WorkerFailed` encodes an absent step or slot.
 _NO_POSITION = -1
+_MAX_TRACEBACK_CHARACTERS = 16_000
+_MAX_SUMMARY_CHARACTERS = 500
 
 
 class Left(SystemExit):
@@ -50,8 +53,7 @@ def is_script_error(error: BaseException) -> bool:
 
 def is_communication_error(error: BaseException) -> bool:
     """Return whether a failed collective has raised an exception, typically because a peer died."""
-    distributed_error = getattr(sys.modules.get("torch.distributed"), "DistError", ())
-    if isinstance(error, distributed_error):
+    if isinstance(error, class_if_imported("torch.distributed", "DistError")):
         return True
     # gloo has no dedicated exception type. It raises a RuntimeError that names its source file.
     return type(error) is RuntimeError and "gloo/transport/" in str(error)
@@ -70,17 +72,13 @@ def failure(
 
     `step` and `slot` identify the micro-batch that was being computed, if there was one.
     """
-    if step is None:
-        step = _NO_POSITION
-    if slot is None:
-        slot = _NO_POSITION
     return WorkerFailed(
         worker=worker,
         incarnation=incarnation,
         error=one_line(error),
         traceback="".join(traceback.format_exception(error)),
-        step=step,
-        slot=slot,
+        step=_NO_POSITION if step is None else step,
+        slot=_NO_POSITION if slot is None else slot,
         samples=samples,
         error_type=type(error).__name__,
         usage_error=isinstance(error, UsageError),
@@ -96,3 +94,32 @@ def one_line(error: BaseException) -> str:
         if line:
             return line
     return type(error).__name__
+
+
+def rank_error(error: BaseException) -> RankError:
+    """Describe a rank's exception, so that the membership service can find the root cause."""
+    kind = type(error)
+    name = kind.__qualname__
+    if kind.__module__ not in {"builtins", "__main__"}:
+        name = f"{kind.__module__}.{name}"
+
+    # The indented location of a `SyntaxError` precedes its message.
+    lines = traceback.format_exception_only(error)
+    headline = next((line for line in lines if not line.startswith(" ")), "")
+    _, _, message = headline.partition(": ")
+    first_line, _, _ = message.strip().partition("\n")
+    summary = name
+    if first_line:
+        summary += f": {first_line[:_MAX_SUMMARY_CHARACTERS]}"
+
+    origin = name
+    if frames := traceback.extract_tb(error.__traceback__):
+        origin += f" at {Path(frames[-1].filename).name}:{frames[-1].lineno}"
+
+    return RankError(
+        summary=summary,
+        traceback="".join(traceback.format_exception(error))[-_MAX_TRACEBACK_CHARACTERS:],
+        origin=origin,
+        communication=is_communication_error(error),
+        fatal=isinstance(error, (UsageError, StateError, class_if_imported("bdb", "BdbQuit"))),
+    )

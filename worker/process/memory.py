@@ -27,64 +27,37 @@ _V1 = _Controller("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inact
 _V2 = _Controller("memory.max", "memory.current", "inactive_file")
 
 
-class _Cgroup(NamedTuple):
-    directory: Path
-    controller: _Controller
-
-    def limit_bytes(self) -> int:
-        return int((self.directory / self.controller.limit_file).read_text())
-
-    def used_bytes(self) -> int:
-        return int((self.directory / self.controller.usage_file).read_text())
-
-    def reclaimable_bytes(self) -> int:
-        for line in (self.directory / "memory.stat").read_text().splitlines():
-            key, _, value = line.partition(" ")
-            if key == self.controller.reclaimable_key:
-                return int(value)
-        return 0
-
-
 def free_memory(root: Path = _CGROUP_ROOT, cgroup_file: Path = _CGROUP_FILE) -> int:
     """Return the available bytes: the minimum over the machine and this process's cgroups."""
-    return min([int(psutil.virtual_memory().available), *_available_in_cgroups(root, cgroup_file)])
+    free = int(psutil.virtual_memory().available)
+    for directory, names, limit in _limits(root, cgroup_file):
+        with contextlib.suppress(OSError, ValueError):
+            used = int((directory / names.usage_file).read_text())
+            lines = (directory / "memory.stat").read_text().splitlines()
+            reclaimable = int(dict(map(str.split, lines)).get(names.reclaimable_key, 0))
+            free = min(free, max(0, limit - used + reclaimable))
+    return free
 
 
 def total_memory(root: Path = _CGROUP_ROOT, cgroup_file: Path = _CGROUP_FILE) -> int:
     """Return the bytes that this process may use: the minimum over the machine and its cgroups."""
-    limits = [int(psutil.virtual_memory().total)]
-    for group in _groups(root, cgroup_file):
-        # The memory controller is missing, or the limit is `max`.
-        with contextlib.suppress(OSError, ValueError):
-            limits.append(group.limit_bytes())
-    return min(limits)
+    limits = [limit for _, _, limit in _limits(root, cgroup_file)]
+    return min([int(psutil.virtual_memory().total), *limits])
 
 
-def _available_in_cgroups(root: Path, cgroup_file: Path) -> Iterator[int]:
-    """Yield the bytes available under each cgroup memory limit.
-
-    Reclaimable page cache counts as available.
-    """
-    for group in _groups(root, cgroup_file):
-        try:
-            limit = group.limit_bytes()
-            if limit < _NO_LIMIT:
-                yield max(0, limit - group.used_bytes() + group.reclaimable_bytes())
-        except (OSError, ValueError):
-            continue  # The memory controller is missing, or the limit is `max`.
-
-
-def _groups(root: Path, cgroup_file: Path) -> tuple[_Cgroup, ...]:
-    """Return the memory cgroups that contain this process, directly or indirectly."""
-    try:
-        return _parse_groups(root, cgroup_file.read_text())
-    except OSError:
-        return ()
+def _limits(root: Path, cgroup_file: Path) -> Iterator[tuple[Path, _Controller, int]]:
+    """Yield the cgroups that limit this process's memory, directly or indirectly."""
+    with contextlib.suppress(OSError):
+        for directory, names in _parse_groups(root, cgroup_file.read_text()):
+            # The memory controller may be missing, or the limit may be `max`.
+            with contextlib.suppress(OSError, ValueError):
+                if (limit := int((directory / names.limit_file).read_text())) < _NO_LIMIT:
+                    yield directory, names, limit
 
 
 @functools.lru_cache(maxsize=1)  # The agent measures the memory every second.
-def _parse_groups(root: Path, text: str) -> tuple[_Cgroup, ...]:
-    groups: list[_Cgroup] = []
+def _parse_groups(root: Path, text: str) -> list[tuple[Path, _Controller]]:
+    groups = []
     for line in text.splitlines():
         number, _, rest = line.partition(":")
         controllers, _, path = rest.partition(":")
@@ -97,5 +70,5 @@ def _parse_groups(root: Path, text: str) -> tuple[_Cgroup, ...]:
         else:
             continue
         leaf = Path(path.strip("/"))
-        groups.extend(_Cgroup(mount / group, controller) for group in (leaf, *leaf.parents))
-    return tuple(groups)
+        groups += [(mount / group, controller) for group in (leaf, *leaf.parents)]
+    return groups

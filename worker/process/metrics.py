@@ -7,17 +7,17 @@ from __future__ import annotations
 
 import numbers
 import os
-import sys
 import time
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple, SupportsFloat
 
 from reknit._utils.errors import UsageError
+from reknit._utils.imports import class_if_imported
 from reknit.config.child_process_env import WORKER
 from reknit.events import MAX_METRICS, LoggedValue
 
+from .devices import current_stream
 from .script_misuse import warn_once
-from .streams import current_stream
 
 if TYPE_CHECKING:
     import torch
@@ -87,12 +87,10 @@ def _as_scalar(value: Any) -> float | torch.Tensor | None:
     """
     if isinstance(value, float | int):
         return float(value)
-    tensor_type: Any = getattr(sys.modules.get("torch"), "Tensor", ())
-    if not isinstance(value, tensor_type):
+    if not isinstance(value, class_if_imported("torch", "Tensor")):
         return float(value) if isinstance(value, numbers.Real) else None
 
-    distributed_type: Any = getattr(sys.modules.get("torch.distributed.tensor"), "DTensor", ())
-    if isinstance(value, distributed_type):
+    if isinstance(value, class_if_imported("torch.distributed.tensor", "DTensor")):
         if not all(placement.is_replicate() for placement in value.placements):
             return None  # Reading it would need a collective.
         value = value.detach().to_local()
@@ -100,13 +98,6 @@ def _as_scalar(value: Any) -> float | torch.Tensor | None:
     if not is_real_scalar or value.is_meta:
         return None
     return float(value.item()) if value.is_cpu else value
-
-
-def _read_now(value: float | torch.Tensor) -> float:
-    """Return a scalar's value, and wait for its device if necessary."""
-    if isinstance(value, float):
-        return value
-    return float(value.item())
 
 
 class _PendingCopy(NamedTuple):
@@ -132,8 +123,7 @@ class Recorder:
         self._values: dict[str, LoggedValue] = {}
         # The contents of `_values` at the previous `take_new`.
         self._taken: dict[str, LoggedValue] = {}
-        self._accepted_names: set[str] = set()
-        self._next_copy_at: dict[str, float] = {}
+        self._next_copy_at: dict[str, float] = {}  # It has an entry for each accepted name.
         self._copies: dict[str, _PendingCopy] = {}
 
     def watch_replayed_losses(self, callback: Callable[[float], None] | None) -> None:
@@ -151,9 +141,9 @@ class Recorder:
     def record(self, name: str, value: float | torch.Tensor) -> None:
         """Record a number, or start to copy a tensor from an accelerator if a copy is due."""
         if name == "loss" and self._on_replayed_loss is not None:
-            self._on_replayed_loss(_read_now(value))
+            self._on_replayed_loss(value if isinstance(value, float) else float(value.item()))
 
-        if name not in self._accepted_names and not self._accept(name):
+        if name not in self._next_copy_at and not self._accept(name):
             return
         if isinstance(value, float):
             self._copies.pop(name, None)
@@ -212,14 +202,13 @@ class Recorder:
             )
             return False
         # One place is reserved, so that other metrics cannot displace the loss.
-        if name != "loss" and len(self._accepted_names - {"loss"}) >= MAX_METRICS - 1:
+        if name != "loss" and len(self._next_copy_at.keys() - {"loss"}) >= MAX_METRICS - 1:
             reason = f"it reports at most {MAX_METRICS - 1} metrics besides the loss"
             warn_once(
                 "metrics",
                 f"warning: reknit.log ignores {name!r} and further new metrics, because {reason}",
             )
             return False
-        self._accepted_names.add(name)
         self._next_copy_at[name] = 0.0
         return True
 

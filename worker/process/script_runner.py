@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import builtins
 import ctypes
+import hashlib
 import importlib.machinery
 import importlib.util
 import io
@@ -15,13 +16,14 @@ import os
 import pkgutil
 import signal
 import sys
+import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import CodeType, FrameType, ModuleType
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 from reknit._compat import stdlib_internals
 from reknit._utils import process_title
@@ -29,10 +31,17 @@ from reknit._utils.prctl import die_with_parent
 from reknit.config import socket_directory
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 
-from .liveness_lock import LivenessLock
-from .preloading.standby import StandbyPlan
+if TYPE_CHECKING:
+    from .liveness_lock import LivenessLock
+    from .preloading.standby import StandbyPlan
 
 _THREAD_TIMEOUT = 1.0  # Seconds to wait at exit for the threads of gloo to become idle.
+
+# A rank calls these with the script's exit code, the latest first. Unlike `atexit` handlers, they
+# run while threads can still be started.
+exit_handlers: list[Callable[[int], None]] = []
+# Set once a rank has saved its state for a graceful stop.
+stop_signal_expected = threading.Event()
 
 
 def set_up_process(spec: WorkerSpec) -> WorkerContext:
@@ -251,3 +260,28 @@ class WorkerSpec:
     low_priority: bool = False
     # If given, the process imports packages and waits for its activation.
     standby: StandbyPlan | None = None
+
+
+def seed_generators(context: WorkerContext) -> None:
+    """With ``--seed`` or ``--ring``, seed Python, NumPy and torch identically in all processes.
+
+    Without a seed, a call such as ``random_split`` would give each ring worker different samples.
+
+    ``--ring`` alone does not import torch just to seed it. The forkserver of ring mode has already
+    imported torch, unless ``REKNIT_PRELOAD_MODULES`` omits it, as in tests that do not train.
+    """
+    # The seed is negative unless `--seed` was given.
+    if context.seed >= 0:
+        root = f"seed/{context.seed}"
+    elif context.mode == "ring" and "torch" in sys.modules:
+        # A resumed run needs the seed of the original run, so that it splits the data identically.
+        run = context.first_run or context.run
+        root = f"{context.job}/{run}"
+    else:
+        return
+
+    from .global_generators import seed_all  # noqa: PLC0415 - It imports torch.
+
+    digest = hashlib.sha256(root.encode()).digest()
+    seed = int.from_bytes(digest[:8]) >> 1  # A nonnegative 64-bit integer.
+    seed_all(seed)

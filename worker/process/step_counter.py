@@ -8,9 +8,9 @@ a step needs no system call.
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import mmap
 import os
-import struct
 import time
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -19,10 +19,6 @@ from reknit._utils import memfd
 
 # The step of a counter until `reknit.State` has determined the step at which training starts.
 UNKNOWN = -1
-
-# One code for each field of `CounterReading`.
-_LAYOUT = struct.Struct("qdddqqqq")
-_FIELD_BYTES = 8
 
 
 class CounterReading(NamedTuple):
@@ -46,70 +42,57 @@ class CounterReading(NamedTuple):
     in_first_accumulation: int = 0
 
 
-class StepCounter:
-    """A rank's count of completed steps.
+class _Shared(ctypes.Structure):
+    # Each field is written with one aligned store, so the agent never reads half of a value.
+    _fields_ = tuple(
+        (name, ctypes.c_double if isinstance(default, float) else ctypes.c_int64)
+        for name, default in CounterReading._field_defaults.items()
+    )
 
-    Attributes:
-        descriptor: The file that holds the count. The rank sends it to its agent, which passes it
-            to :func:`read`.
-    """
+
+class StepCounter:
+    """Writes the fields of `CounterReading`. The agent passes ``descriptor`` to :func:`read`."""
 
     def __init__(self) -> None:
         self.descriptor = memfd.create("reknit-step-counter")
-        os.write(self.descriptor, _LAYOUT.pack(*CounterReading()))
-        memory = memoryview(mmap.mmap(self.descriptor, _LAYOUT.size))
-        # Each field is written with one aligned store. `pack_into` would first clear the memory.
-        self._step = _field(memory, "step").cast("q")
-        self._step_at = _field(memory, "step_at").cast("d")
-        self._saving_before = _field(memory, "saving_before").cast("d")
-        self._saving_after = _field(memory, "saving_after").cast("d")
-        self._snapshot_step = _field(memory, "snapshot_step").cast("q")
-        self._is_saving = _field(memory, "is_saving").cast("q")
-        self._launched_step = _field(memory, "launched_step").cast("q")
-        self._in_first_accumulation = _field(memory, "in_first_accumulation").cast("q")
+        size = os.write(self.descriptor, _Shared(*CounterReading()))
+        self._shared = _Shared.from_buffer(mmap.mmap(self.descriptor, size))
 
     def store(self, step: int) -> None:
         """Record the number of completed steps, including those before the latest restart."""
-        self._step_at[0] = time.monotonic()
-        self._saving_before[0] += self._saving_after[0]
-        self._saving_after[0] = 0.0
-        self._step[0] = step
+        shared = self._shared
+        shared.step_at = time.monotonic()
+        shared.saving_before += shared.saving_after
+        shared.saving_after = 0.0
+        shared.step = step
 
     def store_launched(self, step: int) -> None:
         """Record the number of steps that the host has launched."""
-        self._launched_step[0] = step
+        self._shared.launched_step = step
 
     def store_first_accumulation(self, is_in_progress: bool) -> None:
         """Record whether the completed steps have only accumulated gradients."""
-        self._in_first_accumulation[0] = is_in_progress
+        self._shared.in_first_accumulation = is_in_progress
 
     def store_snapshot_step(self, step: int) -> None:
         """Record the step of the latest snapshot in memory."""
-        self._snapshot_step[0] = step
+        self._shared.snapshot_step = step
 
     @contextlib.contextmanager
     def saving(self) -> Iterator[None]:
         """Count the duration of a block as time for which saving has blocked training."""
         started_at = time.monotonic()
-        self._is_saving[0] = 1
+        self._shared.is_saving = 1
         try:
             yield
         finally:
-            self._is_saving[0] = 0
-        self._saving_after[0] += time.monotonic() - started_at
-
-
-def _field(memory: memoryview, name: str) -> memoryview:
-    offset = CounterReading._fields.index(name) * _FIELD_BYTES
-    return memory[offset : offset + _FIELD_BYTES]
+            self._shared.is_saving = 0
+        self._shared.saving_after += time.monotonic() - started_at
 
 
 def read(descriptor: int | None) -> CounterReading:
-    """Return the contents of a rank's step counter.
-
-    The step is `UNKNOWN` if the rank has not sent a counter.
-    """
+    """Return the contents of a rank's counter, or the defaults if the rank has sent none."""
     if descriptor is None:
         return CounterReading()
-    data = os.pread(descriptor, _LAYOUT.size, 0)
-    return CounterReading(*_LAYOUT.unpack(data))
+    shared = _Shared.from_buffer_copy(os.pread(descriptor, ctypes.sizeof(_Shared), 0))
+    return CounterReading(*(getattr(shared, name) for name in CounterReading._fields))

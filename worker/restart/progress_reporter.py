@@ -18,14 +18,13 @@ from types import FrameType
 from typing import Any
 
 from reknit._compat import stdlib_internals
-from reknit._compat.flight_recorder import Counters, running_collectives
-from reknit._utils.periodic import until_next_period
-from reknit.events import Stall
+from reknit._compat.flight_recorder import running_collectives
+from reknit._utils.background_tasks import until_next_period
 from reknit.worker.process import agent_channel, metrics
+from reknit.worker.process.preloading import recorder as import_recorder
 from reknit.worker.process.script_runner import is_launcher_frame
 
-from .hang_detection import FlightRecorder
-from .stall_tracker import OBSERVATION_INTERVAL, StallTracker
+from .hang_detection import OBSERVATION_INTERVAL, FlightRecorder, StallTracker
 from .wait_sampler import SAMPLE_INTERVAL, WaitSampler
 
 # Seconds between two reports while the rank is neither stalled nor blocked.
@@ -48,78 +47,32 @@ def _distributed(name: str) -> Any:
     return getattr(sys.modules.get("torch.distributed"), name, None)
 
 
-class _StartupDetector:
-    """Detects that the script has finished its imports."""
-
-    def __init__(self, on_started_up: Callable[[], bool] | None) -> None:
-        self._on_started_up = on_started_up
-        self._module_count = 0
-        # When `_module_count` last changed.
-        self._imported_at = time.monotonic()
-        # The number of observations with new collectives since then.
-        self._active_observations = 0
-
-    def observe(self, now: float, *, active: bool) -> None:
-        """Call ``on_started_up`` once the script trains or idles without importing modules."""
-        if self._on_started_up is None:
-            return
-        if len(sys.modules) != self._module_count:
-            self._module_count = len(sys.modules)
-            self._imported_at = now
-            self._active_observations = 0
-        elif active:
-            self._active_observations += 1
-
-        is_training = self._active_observations >= _STARTUP_ACTIVE_OBSERVATIONS
-        is_quiet = now - self._imported_at >= _STARTUP_IDLE_SECONDS
-        if not is_training and not is_quiet:
-            return
-        if self._on_started_up():
-            self._on_started_up = None
-
-
 class ProgressReporter:
     """A thread that reports a rank's Python stack and stalled collectives to the agent.
 
-    The main thread calls only :meth:`start` and :meth:`stop`, and the reporting thread owns all
-    observations. It runs ``_report`` every ``OBSERVATION_INTERVAL`` seconds, and ``_sample`` in
-    between.
-
-    `StallTracker` determines whether the rank is stalled. The rank is *blocked* if it waits in a
-    collective while the agent is stopping it.
-
-    Args:
-        agent: The socket to the agent.
-        recorder: The source of the rank's collectives.
-        stall_after: Seconds without a collective after which the rank counts as stalled.
-        on_started_up: Called from the thread when the script seems to have finished its imports,
-            until it returns True.
+    The main thread calls only :meth:`start` and :meth:`stop`. The reporting thread runs ``_report``
+    every ``OBSERVATION_INTERVAL`` seconds, and ``_sample`` in between. The rank is *blocked* if it
+    waits in a collective while the agent is stopping it.
     """
 
-    def __init__(
-        self,
-        agent: socket.socket,
-        recorder: FlightRecorder,
-        stall_after: float,
-        on_started_up: Callable[[], bool] | None,
-    ) -> None:
+    def __init__(self, agent: socket.socket, start: agent_channel.Start) -> None:
         self._agent = agent
-        self._recorder = recorder
-        self._stalls = StallTracker(recorder, stall_after)
-        self._startup = _StartupDetector(on_started_up)
+        self._recorder = FlightRecorder(agent, is_required=start.require_hang_detection)
+        self._stalls = StallTracker(self._recorder, start.stall_after)
+        self._sampler = WaitSampler()
         self._main_thread = threading.get_ident()
         self._observation_lock = threading.Lock()
         self._stopped = False
-
-        # The main thread's latest stack, and the samples of its waits.
         self._stack = ""
-        self._sampler = WaitSampler()
         self._has_collectives = False
-
         # What the agent has received.
         self._has_reported_connecting = False
-        self._last_report = agent_channel.Progress(stack="")
+        self._has_reported_stall = False
         self._next_report_at = 0.0
+        # The latest import, and the number of observations with new collectives since then.
+        self._module_count = 0
+        self._imported_at = 0.0
+        self._active_observations = 0
 
     def start(self) -> None:
         """Start the progress reporting thread.
@@ -182,8 +135,9 @@ class ProgressReporter:
         frames = _script_frames(stdlib_internals.thread_stack(self._main_thread))
         initializing = _is_initializing(frames)
         initialized = process_group_exists()
-        if initializing or initialized:
-            self._report_connecting_once()
+        if (initializing or initialized) and not self._has_reported_connecting:
+            self._has_reported_connecting = True
+            agent_channel.send(self._agent, agent_channel.Connecting())
 
         counters = []
         if initialized:
@@ -202,43 +156,41 @@ class ProgressReporter:
             self._sampler.add_stack(now, self._stack, running_collectives(counters))
 
         is_still = not active and self._stack == previous_stack
-        blocked = is_still and self._is_blocked_while_stopping(counters)
-        if self._is_report_due(now, stall, blocked=blocked):
-            self._send_report(now, counters, stall, blocked=blocked)
-        self._startup.observe(now, active=active and initialized)
-
-    def _send_report(
-        self, now: float, counters: list[Counters], stall: Stall | None, *, blocked: bool
-    ) -> None:
-        waits = self._sampler.waits if counters else None
-        count = sum(max(0, group.enqueued) for group in counters) if counters else None
-        self._last_report = agent_channel.Progress(
-            stack=self._stack,
-            stall=stall,
-            blocked=blocked,
-            collective_count=count,
-            metrics=metrics.recorder.latest(),
-            waits=waits,
-            short_stall=self._stalls.short_stall(now, counters),
-        )
-        self._next_report_at = now - now % _HEALTHY_REPORT_INTERVAL + _HEALTHY_REPORT_INTERVAL
-        agent_channel.send(self._agent, self._last_report)
-
-    def _report_connecting_once(self) -> None:
-        if not self._has_reported_connecting:
-            self._has_reported_connecting = True
-            agent_channel.send(self._agent, agent_channel.Connecting())
-
-    def _is_report_due(self, now: float, stall: Stall | None, *, blocked: bool) -> bool:
-        if stall is not None or blocked:
-            return True
-        has_stall_ended = self._last_report.stall is not None
-        return has_stall_ended or now >= self._next_report_at
-
-    def _is_blocked_while_stopping(self, counters: list[Counters]) -> bool:
         # Looking up the pending collectives is too slow for a healthy job. It is done only if a
         # message is unread, because the agent sends one before a stop signal.
-        return agent_channel.has_message(self._agent) and self._stalls.waits_in_collective(counters)
+        blocked = (
+            is_still
+            and agent_channel.has_message(self._agent)
+            and self._stalls.waits_in_collective(counters)
+        )
+
+        if stall or blocked or self._has_reported_stall or now >= self._next_report_at:
+            count = sum(max(0, group.enqueued) for group in counters)
+            report = agent_channel.Progress(
+                stack=self._stack,
+                stall=stall,
+                blocked=blocked,
+                collective_count=count if counters else None,
+                metrics=metrics.recorder.latest(),
+                waits=self._sampler.waits if counters else None,
+                short_stall=self._stalls.short_stall(now, counters),
+            )
+            agent_channel.send(self._agent, report)
+            self._has_reported_stall = stall is not None
+            self._next_report_at = now - now % _HEALTHY_REPORT_INTERVAL + _HEALTHY_REPORT_INTERVAL
+        self._watch_imports(now, is_active=active and initialized)
+
+    def _watch_imports(self, now: float, *, is_active: bool) -> None:
+        """End the recording of imports once the script trains or idles without new modules."""
+        if len(sys.modules) != self._module_count:
+            self._module_count = len(sys.modules)
+            self._imported_at = now
+            self._active_observations = 0
+        elif is_active:
+            self._active_observations += 1
+        is_training = self._active_observations >= _STARTUP_ACTIVE_OBSERVATIONS
+        if is_training or now - self._imported_at >= _STARTUP_IDLE_SECONDS:
+            import_recorder.finish()
 
 
 def _script_frames(frames: list[tuple[FrameType, int]]) -> list[tuple[FrameType, int]]:

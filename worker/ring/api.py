@@ -24,6 +24,7 @@ from reknit.bus.bus_thread import BusThread
 from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT
 from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, from_env
 from reknit.worker.process import current_session, sigterm
+from reknit.worker.process.current_session import LeaseLoops
 from reknit.worker.process.failure import (
     Interrupted,
     Left,
@@ -31,7 +32,6 @@ from reknit.worker.process.failure import (
     is_script_error,
     is_successful_exit,
 )
-from reknit.worker.process.lease_loops import LeaseLoops
 from reknit.worker.state.api import State, enter_ring_mode
 
 from .agreement import Diverged
@@ -94,13 +94,13 @@ def join(state: State | None = None) -> Ring:
 
     context = from_env(WORKER, WorkerContext) if os.environ.get(WORKER) else None
     may_train_again = context is None and _is_interactive()
-    if current_session.has_trained() and not may_train_again:
+    if current_session.history.has_trained and not may_train_again:
         raise UnsupportedInRingMode(
             "reknit.join was called again after training had finished", hint=_ONE_TRAINING_PER_RUN
         )
 
     sigterm.reinstall_handler()
-    if current_session.was_asked_to_leave():
+    if current_session.history.must_leave:
         raise SystemExit(128 + signal.SIGTERM)
     torch_features.RING_MODE.require()
     session = Session(context, state)
@@ -298,7 +298,7 @@ class Ring:
         self._evaluator = Evaluator(loop)
         session.loop = loop
         session.tracked.start_training()
-        current_session.mark_training_started()
+        current_session.history.has_trained = True
         loop.register(self._evaluator.on_event)
         if session.leave_reason is not None:  # The request has preceded the loop.
             loop.core.request_leave(session.leave_reason)
@@ -663,7 +663,7 @@ class Session:
             self.tracked.end_training()
             is_leaving = self.leave_reason is not None or self.loop.core.membership.is_stopping
             if is_leaving and not failed:
-                current_session.mark_left()
+                current_session.history.has_left = True
 
         self.leases.release_shards()
         if failed and self.bus is not None:

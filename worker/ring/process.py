@@ -28,7 +28,7 @@ from reknit.config.child_process_env import AGENT, ENDPOINT, WORKER, WorkerConte
 from reknit.worker.process import (
     cpu_priority,
     current_session,
-    device_lease,
+    devices,
     script_runner,
     script_snapshot,
     sigterm,
@@ -42,12 +42,11 @@ from reknit.worker.process.failure import (
     is_successful_exit,
     one_line,
 )
-from reknit.worker.process.initial_seed import seed_generators
 from reknit.worker.process.liveness_lock import hold_as_worker
 from reknit.worker.process.preloading import recorder
 from reknit.worker.process.preloading.standby import stand_by
 from reknit.worker.process.script_misuse import print_notice
-from reknit.worker.process.script_runner import WorkerSpec
+from reknit.worker.process.script_runner import WorkerSpec, seed_generators
 
 _PUBLISH_TIMEOUT = 3.0
 _USE_RESTART_MODE = "restart mode runs any torchrun script: start it without --ring"
@@ -67,7 +66,7 @@ def main(
     """
     context = script_runner.set_up_process(spec)
     _set_up_worker(spec, stdout, stderr)
-    device_lease.hide_other_gpus(context.device)
+    devices.hide_other_gpus(context.device)
     seed_generators(context)
     directory = script_runner.script_directory(spec.script, module=spec.module)
     if imports and spec.standby:
@@ -82,7 +81,7 @@ def main(
         if activation.low_priority:
             cpu_priority.lower()
 
-    device_lease.make_current(context.device)  # This covers the accelerators that cannot be hidden.
+    devices.make_current(context.device)  # This covers the accelerators that cannot be hidden.
     if context.sources:
         for name in script_snapshot.activate(Path(context.sources)):
             print_notice(
@@ -135,14 +134,14 @@ def _drain() -> None:
     """Handle SIGTERM. A script that has left the run, or that has a handler, keeps running."""
     if session := current_session.current():
         session.drain("SIGTERM")
-    elif not current_session.has_left() and not sigterm.has_script_handler():
-        current_session.mark_asked_to_leave()
+    elif not current_session.history.has_left and not sigterm.has_script_handler():
+        current_session.history.must_leave = True
         raise SystemExit(_TERMINATED)
 
 
 def _report(error: BaseException | None, context: WorkerContext) -> int:
     """Print and publish the exception that has ended the script, and return the exit code."""
-    if not current_session.has_joined() and not current_session.was_asked_to_leave():
+    if not current_session.history.has_joined and not current_session.history.must_leave:
         if is_successful_exit(error):
             error = UsageError(
                 "--ring was given, but the script never joined the ring", hint=_USE_RESTART_MODE
@@ -151,7 +150,7 @@ def _report(error: BaseException | None, context: WorkerContext) -> int:
             error.add_note(f"hint: the script has not joined the ring; {_USE_RESTART_MODE}")
     if error is None or isinstance(error, Interrupted):
         return 0
-    if isinstance(error, Left) and not current_session.has_trained():
+    if isinstance(error, Left) and not current_session.history.has_trained:
         return _TERMINATED  # The code 0 would indicate that the script has run to its end.
 
     code = script_runner.report(error)

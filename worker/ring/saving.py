@@ -35,8 +35,8 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.run.grace import pending_checkpoint_timeout
+from reknit.worker.process.devices import current_stream
 from reknit.worker.process.script_misuse import print_notice
-from reknit.worker.process.streams import current_stream
 from reknit.worker.state.checkpoints.committer import OUTAGE_TIMEOUT, STALL_TIMEOUT, Committer
 from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share, Stage
 from reknit.worker.state.checks.numerics import Level, worst_level

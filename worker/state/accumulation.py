@@ -9,7 +9,7 @@ import os
 import sys
 
 from reknit.events import UsableSizes
-from reknit.worker.process import usable_sizes
+from reknit.worker.process import agent_channel
 
 from .batch_plan import GlobalBatch
 
@@ -50,7 +50,7 @@ def accumulation_steps(
     # repeats both calls after a restart, so each batch needs a separate source to stay in effect.
     source = f"batch-{batch.micro_batches}x{model_parallel_size}"
     sizes = UsableSizes(batch.world_sizes(), batch.reason)
-    usable_sizes.report(source, sizes, world_size=world_size)
+    agent_channel.restrict_sizes(source, sizes, world_size=world_size)
 
     _declared = batch
     steps = batch.accumulation_steps(world_size)

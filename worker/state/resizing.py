@@ -15,7 +15,7 @@ from torch.optim.lr_scheduler import LambdaLR
 
 from reknit._utils.formatting import format_count
 from reknit.events import UsableSizes
-from reknit.worker.process import usable_sizes
+from reknit.worker.process import agent_channel
 
 from . import batch_plan
 from .accumulation import declared_batch
@@ -88,7 +88,7 @@ _COUNTER_HINT = (
 
 def require_size(world_size: int, reason: str, group: Group, *, source: str = "resume") -> None:
     """Restrict the job to one size. This replaces the earlier restriction of the same source."""
-    usable_sizes.report(source, UsableSizes((world_size,), reason), world_size=group.size)
+    agent_channel.restrict_sizes(source, UsableSizes((world_size,), reason), world_size=group.size)
 
 
 def restrict_for_snapshot(part: Part, items: Items, group: Group) -> None:
@@ -97,7 +97,7 @@ def restrict_for_snapshot(part: Part, items: Items, group: Group) -> None:
     is_reshardable = group.are_equal_on_all([part.replicated_digest, part.first_shard_digest])
     _restrict_for_state(part, items, group, is_reshardable=is_reshardable)
     if part.is_result or not part.inside_accumulation:
-        usable_sizes.report("accumulation", None, world_size=group.size)
+        agent_channel.restrict_sizes("accumulation", None, world_size=group.size)
 
 
 def restrict_for_resume(saved: SavedState, items: Items, group: Group) -> None:
@@ -156,7 +156,7 @@ class EpochRestriction:
         return self.is_resizing
 
     def _report(self, sizes: UsableSizes | None) -> None:
-        usable_sizes.report("data position", sizes, world_size=self._group.size)
+        agent_channel.restrict_sizes("data position", sizes, world_size=self._group.size)
         self.is_active = sizes is not None
         self.is_resizing = False
 
@@ -204,7 +204,9 @@ class BatchPlanner:
             UsageError: If the script's settings were edited, and contradict the plan.
         """
         usable = batch_plan.usable_sizes(plan, script_plan, constraints, declared_batch())
-        usable_sizes.report(f"trainer-{self._training}", usable, world_size=script_plan.world_size)
+        agent_channel.restrict_sizes(
+            f"trainer-{self._training}", usable, world_size=script_plan.world_size
+        )
         steps = batch_plan.accumulation_steps(plan, script_plan)
         self.plans[self._training] = plan
 

@@ -21,7 +21,7 @@ from reknit.checkpoint.description import LOOP_STATE_KEY
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.events import Milestone, MilestoneReached
-from reknit.worker.process import agent_channel, rank_exit, step_counter
+from reknit.worker.process import agent_channel, script_runner, step_counter
 
 from . import resizing
 from .accumulation import declared_batch
@@ -125,7 +125,7 @@ class Session:
             confirm_reads=self._steps.check_collectives,
             before_rollback=self._before_rollback,
         )
-        rank_exit.add_handler(self._before_exit)
+        script_runner.exit_handlers.append(self._before_exit)
 
     @property
     def step(self) -> int:

@@ -8,10 +8,10 @@ from collections.abc import Callable
 import torch
 
 from reknit._compat import torch_internals
-from reknit.worker.process.collective_errors import check_process_groups
+from reknit.worker.process.accelerator import check_process_groups
+from reknit.worker.process.devices import current_stream
 from reknit.worker.process.metrics import recorder
 from reknit.worker.process.step_counter import StepCounter
-from reknit.worker.process.streams import current_stream
 
 
 class Steps:

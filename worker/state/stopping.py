@@ -32,7 +32,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from reknit.job.run.grace import accumulation_timeout, pending_checkpoint_timeout
-from reknit.worker.process import agent_channel, rank_exit
+from reknit.worker.process import agent_channel, script_runner
 
 from .checkpoints.rank_checkpoints import Checkpoints
 
@@ -152,7 +152,7 @@ class AgentLink:
         """Let the agent send its stop signal. This returns only if the script handles it."""
         self.sigterm.stop()
         self.has_stopped = True
-        rank_exit.expect_stop_signal()
+        script_runner.stop_signal_expected.set()
         agent_channel.send(self._socket, agent_channel.ReadyToStop())
         while True:  # The socket raises an error if the agent exits.
             message, _ = agent_channel.receive(self._socket)

@@ -29,7 +29,7 @@ from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import Route
 
 from reknit._utils.errors import ReknitError
-from reknit._utils.worker_log_tail import read_tail, service_of
+from reknit._utils.state_files import read_tail, service_of
 from reknit.bus.bus import Bus
 from reknit.config.home import Home
 from reknit.events import Event

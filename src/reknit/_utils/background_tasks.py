@@ -1,4 +1,4 @@
-"""Holds references to asyncio tasks, which could otherwise be garbage collected while they run."""
+"""Helpers for asyncio tasks and for periodic work."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any, Self
 class Tasks:
     """A set of running asyncio tasks that can be cancelled together.
 
-    Each task handles its own exceptions.
+    It also keeps them from being garbage collected. Each task handles its own exceptions.
     """
 
     def __init__(self) -> None:
@@ -50,3 +50,12 @@ async def readable(connection: socket.socket | int) -> None:
         await event.wait()
     finally:
         loop.remove_reader(connection)
+
+
+def until_next_period(now: float, interval: float) -> float:
+    """Return the seconds from the monotonic time `now` to the next multiple of `interval`.
+
+    This aligns the periodic work of a host's processes, so that it rarely interrupts the training.
+    A multiple that is less than half an interval away is skipped.
+    """
+    return 1.5 * interval - (now + interval / 2) % interval

@@ -16,6 +16,7 @@ from .background_writer import BackgroundWriter
 
 FLUSH_TIMEOUT = 5.0  # Seconds for which a process waits for its files when it exits.
 _PROBE_BYTES = 8192  # Some file systems store smaller files without allocating a block.
+_TAIL_BYTES = 32 * 1024
 _MAX_QUEUED_BYTES = 16 << 20
 
 writer = BackgroundWriter("state-files", _MAX_QUEUED_BYTES)
@@ -117,3 +118,28 @@ class LogFile:
         self._descriptor = None
         if descriptor is not None:
             os.close(descriptor)
+
+
+def service_of(job: str) -> str:
+    """Return the name of the NATS service from which the logs of a job's workers can be requested.
+
+    A request is addressed to a node by name, and its payload is the worker's name.
+    """
+    return f"output-{job}"
+
+
+def read_tail(directory: str | Path, worker: str) -> bytes:
+    """Return the last lines of a worker's log, or empty bytes if the log cannot be read.
+
+    `worker` must be a validated worker name, so that the path cannot escape `directory`.
+    """
+    try:
+        with (Path(directory) / f"{worker}.log").open("rb") as file:
+            size = file.seek(0, os.SEEK_END)
+            file.seek(max(size - _TAIL_BYTES, 0))
+            data = file.read(_TAIL_BYTES)
+    except OSError:
+        return b""
+    if size > _TAIL_BYTES:
+        _partial_line, _, data = data.partition(b"\n")
+    return data

@@ -24,9 +24,8 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
 from reknit._utils import log
-from reknit._utils.background_tasks import Tasks
+from reknit._utils.background_tasks import Tasks, until_next_period
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError
-from reknit._utils.periodic import until_next_period
 from reknit.config.child_process_env import Endpoint
 from reknit.events import Event, Heartbeat
 

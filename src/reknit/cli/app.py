@@ -14,8 +14,8 @@ import typer
 
 from reknit._utils import output
 from reknit._utils.errors import ReknitError
+from reknit._utils.imports import import_nats_without_websockets
 from reknit._utils.non_utf8_text import pass_through_bytes
-from reknit._utils.startup import import_nats_without_websockets
 from reknit.launcher.os_errors import explain_os_error
 
 from .help_layout import COMMAND_SECTIONS, SectionedGroup

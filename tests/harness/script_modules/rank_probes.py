@@ -50,10 +50,10 @@ def last_logged_value(metric: str) -> float:
 
 def require_world_size_to_divide(batch_size: int) -> None:
     from reknit.events import UsableSizes
-    from reknit.worker.process import usable_sizes
+    from reknit.worker.process import agent_channel
 
     sizes = UsableSizes.divisors_of(batch_size, f"the batch has {batch_size} samples")
-    usable_sizes.report("batch", sizes, world_size=int(os.environ["WORLD_SIZE"]))
+    agent_channel.restrict_sizes("batch", sizes, world_size=int(os.environ["WORLD_SIZE"]))
 
 
 def report_inexact_resume(step: int) -> None:

@@ -4,4 +4,4 @@ a ring.
 
 from reknit.worker.process import current_session
 
-current_session._joined = True
+current_session.history.has_joined = True

@@ -14,7 +14,7 @@ from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import get_last_checkpoint
 
 from reknit._utils.errors import UsageError
-from reknit._utils.optional_classes import class_if_imported
+from reknit._utils.imports import class_if_imported
 from reknit.worker.integrations.trainers import RequestedCheckpoint, announce
 from reknit.worker.process.metrics import log_scalars
 from reknit.worker.state.api import State, TrainerHandle

@@ -33,7 +33,7 @@ from reknit._utils.errors import ReknitError, UnsupportedInRingMode, UsageError
 from reknit.network.links.ring_links import LinkBroken, RingLinks
 from reknit.network.reduction.block_sum import Target
 from reknit.worker.process import accelerator
-from reknit.worker.process.collective_errors import check_backend
+from reknit.worker.process.accelerator import check_backend
 from reknit.worker.ring.gradients.layout import Section, Sum
 from reknit.worker.state.tensors.tensor_bytes import row_sums
 

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import torch
 
 from reknit._utils.errors import UsageError
-from reknit._utils.optional_classes import class_if_imported
+from reknit._utils.imports import class_if_imported
 
 _UNSPECIFIED_PROCESSES = -1  # Accelerate's value if a configuration file omits `num_processes`.
 

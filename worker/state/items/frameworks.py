@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import nn
 
 from reknit._utils.errors import UsageError
-from reknit._utils.optional_classes import class_if_imported
+from reknit._utils.imports import class_if_imported
 
 from . import _compat, modules
 

@@ -21,7 +21,7 @@ import torch.distributed as dist
 import xxhash
 from torch import nn
 
-from reknit._utils.optional_classes import class_if_imported
+from reknit._utils.imports import class_if_imported
 from reknit.checkpoint.codec import has_plain_data
 from reknit.worker.state.tensors.dtensors import is_dtensor, local
 from reknit.worker.state.tensors.tensor_bytes import checksums

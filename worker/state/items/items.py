@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader, Dataset, Sampler
 
 from reknit._compat import torch_internals
 from reknit._utils.errors import StateError, UsageError
-from reknit._utils.optional_classes import class_if_imported
+from reknit._utils.imports import class_if_imported
 from reknit.checkpoint.codec import has_plain_data
 from reknit.worker.state.group import report
 from reknit.worker.state.tensors.dtensors import is_dtensor

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from reknit._utils.optional_classes import class_if_imported
+from reknit._utils.imports import class_if_imported
 from reknit.checkpoint.description import SavedOptimizer
 
 from .frameworks import is_engine, stand_in, unwrap_optimizer

@@ -23,7 +23,7 @@ from torch.utils.data import (
 from reknit._compat import torch_internals
 from reknit._compat.torch_features import ITERATOR_SAMPLER
 from reknit._utils.errors import UsageError
-from reknit._utils.optional_classes import class_if_imported
+from reknit._utils.imports import class_if_imported
 from reknit.worker.state.items.items import has_state_dict
 
 END = object()

@@ -10,7 +10,7 @@ from typing import Any, TypedDict
 import msgspec
 
 from reknit._utils.errors import UsageError
-from reknit._utils.optional_classes import class_if_imported
+from reknit._utils.imports import class_if_imported
 from reknit.worker.state.checks.step_digests import of_value
 from reknit.worker.state.items import _compat, random_state
 from reknit.worker.state.items.random_state import RandomState

@@ -21,7 +21,7 @@ from msgspec import json
 from torch import Tensor, int64, nn
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
-from reknit._utils.optional_classes import class_if_imported
+from reknit._utils.imports import class_if_imported
 from reknit.worker.state.checks.step_digests import of_value
 from reknit.worker.state.items.items import accessors, has_state_dict, is_rng
 

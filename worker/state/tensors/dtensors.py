@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import torch
 
 from reknit._utils.errors import StateError
-from reknit._utils.optional_classes import class_if_imported
+from reknit._utils.imports import class_if_imported
 from reknit.checkpoint.codec import has_plain_data, parse_dtype
 from reknit.checkpoint.description import ShardGrid, StoredTensor
 

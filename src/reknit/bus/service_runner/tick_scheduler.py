@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from reknit._utils.periodic import until_next_period
+from reknit._utils.background_tasks import until_next_period
 
 # The part of the quiet interval after which any input triggers the tick, which saves a wakeup.
 _EARLY_TICK_FRACTION = 0.75

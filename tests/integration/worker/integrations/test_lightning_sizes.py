@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import reknit
 from reknit.events import UsableSizes
 from reknit.worker.integrations.lightning.resizing import BatchSettings
-from reknit.worker.process import usable_sizes
+from reknit.worker.process import agent_channel
 from reknit.worker.state import accumulation
 from reknit.worker.state.group import Group
 from reknit.worker.state.resizing import BatchPlanner
@@ -56,7 +56,7 @@ class Training:
 @pytest.fixture
 def training(monkeypatch: pytest.MonkeyPatch) -> Training:
     training = Training()
-    monkeypatch.setattr(usable_sizes, "report", training.record)
+    monkeypatch.setattr(agent_channel, "restrict_sizes", training.record)
     monkeypatch.setattr(accumulation, "_declared", None)
     return training
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import reknit
-from reknit.worker.process import device_lease
+from reknit.worker.process import devices
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 
@@ -73,14 +73,14 @@ def test_leased_device_is_current_device_and_ring_device(
     gpus: Gpus, lease: int, index: int
 ) -> None:
     assert torch.cuda.is_available()
-    device_lease.make_current(lease)
+    devices.make_current(lease)
     assert gpus.current == index
     assert ring_device(lease) == torch.device("cuda", index)
 
 
 def test_ring_device_is_cpu_when_there_is_no_accelerator(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda **_: None)
-    device_lease.make_current(3)
+    devices.make_current(3)
     assert ring_device(3) == torch.device("cpu")
 
 
@@ -93,8 +93,8 @@ def test_other_gpus_are_hidden_without_initializing_cuda(
 ) -> None:
     if visible:
         os.environ[VISIBLE] = visible
-    device_lease.hide_other_gpus(lease)
-    device_lease.make_current(lease)
+    devices.hide_other_gpus(lease)
+    devices.make_current(lease)
     assert os.environ[VISIBLE] == expected
     assert not gpus.is_initialized()
     assert ring_device(lease) == torch.device("cuda", 0)

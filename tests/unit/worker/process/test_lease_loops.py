@@ -1,6 +1,6 @@
 """Tests how a session tracks its lease loops."""
 
-from reknit.worker.process.lease_loops import LeaseLoops
+from reknit.worker.process.current_session import LeaseLoops
 
 
 def test_nested_loops_both_release_their_shards() -> None:

@@ -4,7 +4,7 @@ from unittest import mock
 
 import pytest
 
-from reknit.worker.restart.stall_tracker import StallTracker
+from reknit.worker.restart.hang_detection import StallTracker
 
 
 @pytest.mark.parametrize(("now", "timed_out"), [(101, False), (110, True)])

@@ -22,7 +22,7 @@ def test_exit_closes_the_session(code: object, failed: bool) -> None:
 def test_exit_with_an_empty_message_is_not_a_missing_join(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(current_session, "_joined", False)
+    monkeypatch.setattr(current_session.history, "has_joined", False)
     assert process._report(SystemExit(""), Mock()) == 1
     assert capsys.readouterr().err == "\n"
 
@@ -31,7 +31,7 @@ def test_drain_signal_is_not_lost_when_import_swallows_exception(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Otherwise the other workers would wait for this worker, assuming that it is still syncing."""
-    monkeypatch.setattr(current_session, "_asked_to_leave", False)
+    monkeypatch.setattr(current_session.history, "must_leave", False)
     with contextlib.suppress(SystemExit):
         process._drain()
     with pytest.raises(SystemExit):

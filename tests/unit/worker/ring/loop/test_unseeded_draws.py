@@ -9,7 +9,7 @@ import random
 import torch
 
 from reknit.config.child_process_env import Endpoint, WorkerContext
-from reknit.worker.process.initial_seed import seed_generators
+from reknit.worker.process.script_runner import seed_generators
 
 
 def drawn(run: str, seed: int = -1, first_run: str = "", worker: str = "w") -> tuple[float, float]:

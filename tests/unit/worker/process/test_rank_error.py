@@ -2,7 +2,7 @@
 
 import pytest
 
-from reknit.worker.restart.rank_error import describe
+from reknit.worker.process.failure import rank_error
 
 
 @pytest.mark.parametrize(
@@ -14,4 +14,4 @@ from reknit.worker.restart.rank_error import describe
     ],
 )
 def test_summary_includes_first_line_of_message(error: Exception, summary: str) -> None:
-    assert describe(error).summary == summary
+    assert rank_error(error).summary == summary

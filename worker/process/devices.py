@@ -1,9 +1,7 @@
-"""Puts a ring worker on the device that its agent has leased to it.
+"""Selects the device and the stream of a process, without importing torch.
 
-This module does not import torch.
-
-A lease is an index into the visible devices. It wraps around if the node has more workers than
-devices.
+A ring worker's *lease* is an index into the visible devices. It wraps around if the node has more
+workers than devices.
 """
 
 from __future__ import annotations
@@ -14,6 +12,7 @@ import os
 import sys
 from collections.abc import Callable
 from types import ModuleType
+from typing import Any
 
 _VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 
@@ -58,3 +57,15 @@ def _hide_other_gpus(lease: int, torch: ModuleType) -> None:
     if visible := os.environ.get(_VISIBLE_GPUS):
         gpus = visible.split(",")[:count]
     os.environ[_VISIBLE_GPUS] = gpus[lease % len(gpus)].strip()
+
+
+def current_stream(device: Any) -> Any:
+    """Return the current stream of an accelerator.
+
+    Deleting an event of a generic ``torch.Stream`` creates a CUDA context on the current device,
+    which is GPU 0 unless the script has selected one. The events of ``torch.cuda`` do not have that
+    effect.
+    """
+    torch = sys.modules["torch"]
+    module = torch.cuda if device.type == "cuda" else torch.accelerator
+    return module.current_stream(device)
