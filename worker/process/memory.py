@@ -33,8 +33,9 @@ def free_memory(root: Path = _CGROUP_ROOT, cgroup_file: Path = _CGROUP_FILE) -> 
     for directory, names, limit in _limits(root, cgroup_file):
         with contextlib.suppress(OSError, ValueError):
             used = int((directory / names.usage_file).read_text())
-            lines = (directory / "memory.stat").read_text().splitlines()
-            reclaimable = int(dict(map(str.split, lines)).get(names.reclaimable_key, 0))
+            words = (directory / "memory.stat").read_text().split()
+            statistics = dict(zip(words[::2], words[1::2], strict=True))
+            reclaimable = int(statistics.get(names.reclaimable_key, 0))
             free = min(free, max(0, limit - used + reclaimable))
     return free
 
