@@ -10,7 +10,6 @@ from pathlib import Path
 import msgspec
 import nats
 import psutil
-from reknit.job.status.reducer import apply_event
 
 from harness.waiting import TIMEOUT
 from reknit.bus.bus import Bus, Received
@@ -88,9 +87,7 @@ class LiveStatus:
         self._bus.close(0.0)
 
     def _receive(self, received: Received) -> None:
-        self._status = apply_event(
-            self._status, received.event, time.monotonic(), received.time, received.seq
-        )
+        self._status.apply(received.event, time.monotonic(), received.time, received.seq)
         if isinstance(received.event, Alert):
             self.alerts.append(received.event)
 

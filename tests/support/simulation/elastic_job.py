@@ -9,8 +9,6 @@ import dataclasses
 import itertools
 from typing import Any
 
-from reknit.job.status.reducer import apply_event
-
 from reknit import events
 from reknit.bus.service_runner.reducer_types import Decision, ReducerInput
 from reknit.job.status.model import Status
@@ -58,7 +56,7 @@ class ElasticJob:
     def status(self) -> Status:
         status = Status("j")
         for event, _ in self.service.log:
-            status = apply_event(status, event, 0.0)
+            status.apply(event, 0.0)
         return status
 
     def join(self, node: str) -> None:

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from reknit.job.status.reducer import apply_event
-
 from reknit.events import Alert, JobSubmitted
 from reknit.job.status.alerts import AlertType, group_alerts
 from reknit.job.status.json_report import report
 from reknit.job.status.model import Status
 from reknit.services.monitor.decide import ALL_RULES
 from support.services.history import member, world
+from support.status import after_event
 
 
 def raised(alert: str, subject: str, *, number: int = 1, state: str = "raised") -> Alert:
@@ -28,7 +27,7 @@ def job(*events: Alert) -> Status:
     for at, event in enumerate(
         (JobSubmitted(run="r", script="t.py"), world(1, member("a")), *events)
     ):
-        status = apply_event(status, event, 0.0, wall=1000.0 + at)
+        status.apply(event, 0.0, wall=1000.0 + at)
     return status
 
 
@@ -49,7 +48,7 @@ def test_report_includes_alert_start() -> None:
     (alert,) = report(status)["alerts"]
     assert alert["since"] == 1002.0
     assert (
-        report(apply_event(status, raised("straggler", "a", state="cleared"), 0.0))["alerts"] == []
+        report(after_event(status, raised("straggler", "a", state="cleared"), 0.0))["alerts"] == []
     )
 
 

@@ -8,7 +8,6 @@ import dataclasses
 import time
 
 import pytest
-from reknit.job.status.liveness import with_exited_launchers
 
 from reknit.events import JobFinished, JobSubmitted, WorldChanged
 from reknit.job.status.cluster import NodeStatus
@@ -54,9 +53,9 @@ def test_job_is_interrupted_only_when_every_node_has_exited(
 def test_dashboard_reports_interrupted_only_when_every_launcher_has_exited(
     exited: list[str], state: str
 ) -> None:
-    assert (
-        state_of(with_exited_launchers(job(a=True, b=True), exited), has_heartbeats=False) == state
-    )
+    status = job(a=True, b=True)
+    status.mark_launchers_exited(exited)
+    assert state_of(status, has_heartbeats=False) == state
 
 
 def test_unknown_state_names_the_cause_and_the_nodes() -> None:

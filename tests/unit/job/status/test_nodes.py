@@ -9,7 +9,6 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
-from reknit.job.status.reducer import apply_event, apply_heartbeat
 
 from reknit.cli.commands import status as status_command
 from reknit.cli.commands.status import node_row
@@ -30,6 +29,7 @@ from reknit.job.status.json_report import Liveness, describe_nodes, report
 from reknit.job.status.model import Status
 from support.services.history import member, registered, world
 from support.services.watched import TERMS
+from support.status import after_event, after_heartbeat
 
 
 def agent_joined(node: str, run: str = "r1") -> AgentJoined:
@@ -55,21 +55,21 @@ def quarantined(node: str, cause: str, until: float) -> NodeQuarantined:
 def status_after(*events: Event) -> Status:
     status = Status("j")
     for at, event in enumerate(events):
-        status = apply_event(status, event, now=float(at), wall=1000.0 + at, seq=at + 1)
+        status.apply(event, now=float(at), wall=1000.0 + at, seq=at + 1)
     return status
 
 
 def with_heartbeats(status: Status, *names: str, now: float = 10.0) -> Status:
     for name in names:
-        status = apply_heartbeat(status, NodeHeartbeat(node=name), now)
+        status.apply_heartbeat(NodeHeartbeat(node=name), now)
     return status
 
 
 def test_report_lists_only_the_nodes_with_the_latest_snapshot() -> None:
     submitted = JobSubmitted(run="r1", script="t.py")
     status = status_after(submitted, agent_joined("a"), agent_joined("b"))
-    status = apply_heartbeat(status, NodeHeartbeat(node="a", copied=4), 10.0)
-    status = apply_heartbeat(status, NodeHeartbeat(node="b", copied=5), 10.0)
+    status.apply_heartbeat(NodeHeartbeat(node="a", copied=4), 10.0)
+    status.apply_heartbeat(NodeHeartbeat(node="b", copied=5), 10.0)
     snapshot = report(status)["checkpoint"]["memory"]
     assert (snapshot["step"], snapshot["nodes"]) == (5, ["b"])
 
@@ -199,7 +199,7 @@ def test_quarantine_shows_reason_and_expiry() -> None:
     assert (a["state"], a["held_until"], a["reason"]) == ("quarantined", 2000.0, "node is flapping")
     assert node_row(a, 1990.0)[2] == "quarantined"
     assert "(10 s)" in str(node_row(a, 1990.0)[7])
-    status = apply_event(status, quarantined("a", "failing", 3000.0), 9.0, 1009.0)
+    status.apply(quarantined("a", "failing", 3000.0), 9.0, 1009.0)
     (a,) = describe_nodes(status, wall=1990.0)
     assert (a["state"], a["quarantined_until"], a["reason"]) == (
         "quarantined",
@@ -232,7 +232,7 @@ def test_departed_node_shows_reason_and_worker_count() -> None:
     assert (by["a"]["workers"], by["b"]["workers"]) == (1, 0)
     assert by["b"]["gone_at"] == 1006.0
     assert str(node_row(by["b"], 10.0)[2]).startswith("gone since ")
-    status = with_heartbeats(apply_event(status, agent_joined("b"), 9.0, 1009.0, 9), "b")
+    status = with_heartbeats(after_event(status, agent_joined("b"), 9.0, 1009.0, 9), "b")
     by = {n["node"]: n for n in describe_nodes(status, 10.0, 10.0)}
     assert (by["b"]["state"], by["b"]["reason"], by["b"]["flaps"], by["b"]["gone_at"]) == (
         "up",
@@ -268,7 +268,7 @@ def test_node_is_gone_when_job_is_not_live() -> None:
     (a,) = describe_nodes(status, 99.0, live=False)
     assert (a["state"], a["gone_at"]) == ("gone", 1001.0)
     assert "did not report leaving" in a["reason"]
-    status = apply_event(status, JobFinished(run="r1", outcome="completed"), 3.0, 1003.0, 3)
+    status.apply(JobFinished(run="r1", outcome="completed"), 3.0, 1003.0, 3)
     (a,) = describe_nodes(status, 99.0, live=False)
     assert (a["state"], a["reason"]) == ("gone", "the run has finished")
 
@@ -279,20 +279,20 @@ def test_late_events_about_previous_agent_are_ignored() -> None:
         JobSubmitted(run="r1", script="t.py"), agent_joined("a"), agent_joined("a")
     )
     for late in (AgentLeft(node="a", lost_join_seq=2), AgentLeft(node="a", own_join_seq=2)):
-        assert describe_nodes(apply_event(initial, late, 4.0, 1004.0, 4))[0]["state"] == "up", late
+        assert describe_nodes(after_event(initial, late, 4.0, 1004.0, 4))[0]["state"] == "up", late
     for end in (
         AgentLeft(node="a", lost_join_seq=3, reason="lost"),
         AgentLeft(node="a", own_join_seq=3),
         AgentLeft(node="a"),
     ):
-        (a,) = describe_nodes(apply_event(initial, end, 4.0, 1004.0, 4))
+        (a,) = describe_nodes(after_event(initial, end, 4.0, 1004.0, 4))
         assert (a["state"], a["gone_at"]) == ("gone", 1004.0)
         assert a["seen"] == (1002.0 if end.lost_join_seq else 1004.0), (
             "an event from another publisher must not update the last-seen time"
         )
-    working = apply_event(initial, started("a"), 4.0, 1004.0, 4)
+    working = after_event(initial, started("a"), 4.0, 1004.0, 4)
     end = AgentLeft(node="a", lost_join_seq=3)
-    assert describe_nodes(apply_event(working, end, 5.0, 1005.0, 5))[0]["state"] == "up", (
+    assert describe_nodes(after_event(working, end, 5.0, 1005.0, 5))[0]["state"] == "up", (
         "a running worker shows that the node is back"
     )
 
@@ -308,7 +308,7 @@ def test_lost_node_with_starting_worker_is_gone_until_the_worker_registers() -> 
 
 
 def test_last_heartbeat_age_is_shown() -> None:
-    status = apply_heartbeat(
+    status = after_heartbeat(
         status_after(JobSubmitted(run="r1", script="t.py"), agent_joined("a")),
         NodeHeartbeat(node="a", load=1.5),
         7.0,
@@ -339,6 +339,6 @@ def test_new_run_resets_node_counters() -> None:
         quarantined("a", "flapping", 9e9),
     )
     status = Status("j", nodes=status.nodes)
-    status = apply_event(status, JobSubmitted(run="r2", script="t.py"), 5.0, 1005.0)
+    status.apply(JobSubmitted(run="r2", script="t.py"), 5.0, 1005.0)
     (a,) = describe_nodes(status, wall=0.0)
     assert (a["flaps"], a["state"]) == (0, "up")

@@ -5,7 +5,6 @@ run`.
 from __future__ import annotations
 
 import pytest
-from reknit.job.status.reducer import apply_event, apply_heartbeat
 
 from reknit._utils.errors import UsageError
 from reknit.bus.service_runner.reducer_types import Decision, ReducerInput
@@ -28,6 +27,7 @@ from reknit.services.membership.state import MembershipState
 from reknit.services.monitor.dashboard.snapshot import snapshot
 from reknit.services.monitor.state import View
 from support.services.watched import MonitoredJob
+from support.status import after_event, after_heartbeat
 
 JOINED = ReductionServerJoined(run="r1", server="s", address="h:1", pid=7)
 LEFT = ReductionServerLeft(run="r1", server="s", address="h:1")
@@ -43,8 +43,8 @@ def status_after(*events: Event) -> Status:
     """
     status = Status("j")
     for event in (JobSubmitted(run="r1", script="t.py"), *events):
-        status = apply_event(status, event, 0.0)
-    return apply_heartbeat(status, HEARTBEAT, 0.0)
+        status.apply(event, 0.0)
+    return after_heartbeat(status, HEARTBEAT, 0.0)
 
 
 def states(status: Status, now: float) -> list[str]:
@@ -86,7 +86,7 @@ def test_status_shows_nothing_when_run_has_no_servers() -> None:
 
 
 def test_status_shows_gradient_dtype_when_it_is_bf16() -> None:
-    status = apply_event(
+    status = after_event(
         Status("j"), JobSubmitted(run="r1", script="t.py", gradient_dtype="bf16"), 0.0
     )
     assert "bf16" in dict(status_lines.summary_lines(report(status)))["dtype"]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from reknit.job.status.reducer import apply_event
 
 from reknit._utils.errors import UsageError
 from reknit.events import (
@@ -22,6 +21,7 @@ from reknit.events import (
 from reknit.job.status import requests
 from reknit.job.status.model import Status
 from support.services.history import member, registered, world
+from support.status import after_event
 
 TERMS = RunConfiguration(slots=4, micro_batch=5, samples=100, epochs=2, seed=1)
 
@@ -30,12 +30,12 @@ def job(*workers: str) -> Status:
     status = Status("j")
     spec = JobSubmitted(run="r1", script="t.py", checkpoint_dir="/c")
     for event in (spec, *(registered(w, TERMS) for w in workers), world(1, *map(member, workers))):
-        status = apply_event(status, event, 0.0)
+        status.apply(event, 0.0)
     return status
 
 
 def job_with_node() -> Status:
-    return apply_event(job("n-0"), AgentJoined(node="n", run="r1", host="h", pid=1, nproc=1), 0.0)
+    return after_event(job("n-0"), AgentJoined(node="n", run="r1", host="h", pid=1, nproc=1), 0.0)
 
 
 def test_valid_request_returns_event() -> None:
@@ -54,7 +54,7 @@ def test_valid_request_returns_event() -> None:
 def test_drain_refuses_name_of_both_node_and_worker() -> None:
     joined = AgentJoined(node="n-1", run="r1", host="h", pid=1, nproc=1)
     with pytest.raises(UsageError, match="n-1 is ambiguous"):
-        requests.drain(apply_event(job("n-0", "n-1"), joined, 0.0), "n-1")
+        requests.drain(after_event(job("n-0", "n-1"), joined, 0.0), "n-1")
 
 
 def test_invalid_request_raises_usage_error() -> None:
@@ -87,7 +87,7 @@ def job_that_is_not_known_to_resume(max_nodes: int = 1) -> Status:
         WorldChanged(generation=1, run="r1", mode="restart", status="running", members=members[:2]),
         NodeReady(node="b", run="r1", members=members[2:]),
     ):
-        status = apply_event(status, event, 0.0)
+        status.apply(event, 0.0)
     return status
 
 
@@ -107,7 +107,7 @@ def test_spare_node_can_be_drained_when_the_script_is_not_known_to_resume() -> N
 def test_resize_is_permitted_with_state_or_with_several_sizes() -> None:
     uses_state = MilestoneReached("r1", 1, "setup", 0)
     for status in (
-        apply_event(job_that_is_not_known_to_resume(), uses_state, 0.0),
+        after_event(job_that_is_not_known_to_resume(), uses_state, 0.0),
         job_that_is_not_known_to_resume(max_nodes=2),
     ):
         assert requests.scale(status, 1) == JobScaled(workers=1)

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from reknit.job.status.reducer import apply_event
-
 from reknit.cli import status_lines
 from reknit.events import (
     Alert,
@@ -55,7 +53,7 @@ def after_restart(*later: Event) -> dict[str, Any]:
         *attempt(2),
         *later,
     ):
-        status = apply_event(status, event, 0.0)
+        status.apply(event, 0.0)
     return report(status)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from reknit.job.status.ring_progress import apply_committed_steps
 
 from reknit.events import StepsCommitted
 from reknit.job.status.model import LossStatus, Status
@@ -13,6 +12,7 @@ from reknit.job.status.model import LossStatus, Status
 def test_finite_loss_clears_only_an_earlier_non_finite_loss(
     step: int, expected: int | None
 ) -> None:
-    status = Status(job="job", losses=LossStatus(non_finite_since=9))
+    status = Status("job", "r1", losses=LossStatus(non_finite_since=9))
     event = StepsCommitted(run="r1", first=0, last=step, generation=1, ranges=(), slots=1, loss=0.5)
-    assert apply_committed_steps(status, event, 1.0).losses.non_finite_since == expected
+    status.apply(event)
+    assert status.losses.non_finite_since == expected

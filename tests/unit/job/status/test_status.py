@@ -9,8 +9,6 @@ import json
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from reknit.job.status.reducer import apply_event, apply_heartbeat
-from reknit.job.status.status import MAX_LOSS_POINTS
 
 from reknit.events import (
     AgentJoined,
@@ -41,6 +39,7 @@ from reknit.job.status.json_report import describe_nodes, report
 from reknit.job.status.model import Status
 from reknit.job.status.text import describe_worker_exit, failure_line
 from support.services.history import member, random_history, registered, world
+from support.status import after_event, after_heartbeat
 
 TERMS = RunConfiguration(slots=4, micro_batch=2, samples=80, epochs=3, seed=1)
 
@@ -48,7 +47,7 @@ TERMS = RunConfiguration(slots=4, micro_batch=2, samples=80, epochs=3, seed=1)
 def status_after(*events: Event, job: str = "j") -> Status:
     status = Status(job)
     for at, event in enumerate(events):
-        status = apply_event(status, event, now=float(at), wall=1000.0 + at)
+        status.apply(event, now=float(at), wall=1000.0 + at)
     return status
 
 
@@ -90,7 +89,7 @@ def test_job_state_follows_run_lifecycle() -> None:
     )
     assert (joined.state, states(joined)) == ("running", {"a": "active", "b": "syncing"})
     caught = WorkerCaughtUp(worker="b", incarnation=2, generation=3, step=1)
-    assert states(apply_event(joined, caught, 9.0))["b"] == "active"
+    assert states(after_event(joined, caught, 9.0))["b"] == "active"
     assert status_after(*start_events(), world(2, member("a"), status="paused")).state == "paused"
     assert status_after(*start_events(), JobStopRequested()).state == "stopping"
     end = JobFinished(run="r1", outcome="failed", reason="ValueError: boom", root_worker="b")
@@ -119,14 +118,12 @@ def test_joining_worker_is_syncing_until_caught_up() -> None:
     def shown(status: Status) -> dict[str, object]:
         return next(w for w in report(status, 30.0)["workers"] if w["worker"] == "c")
 
-    status = apply_event(
-        status, world(2, member("a"), member("b"), member("c"), added=("c",), planned=True), 21.0
-    )
-    status = apply_heartbeat(status, make_heartbeat("c", 0), 21.0)
-    status = apply_event(status, WorkerCaughtUp("c", incarnation=0, generation=1, step=1), 22.0)
+    status.apply(world(2, member("a"), member("b"), member("c"), added=("c",), planned=True), 21.0)
+    status.apply_heartbeat(make_heartbeat("c", 0), 21.0)
+    status.apply(WorkerCaughtUp("c", incarnation=0, generation=1, step=1), 22.0)
     assert (states(status)["c"], shown(status)["note"]) == ("syncing", "receiving the state")
     assert (status.committed, report(status, 30.0)["progress"]["committed"]) == (20, 20)
-    status = apply_event(status, WorkerCaughtUp("c", incarnation=1, generation=2, step=20), 22.0)
+    status.apply(WorkerCaughtUp("c", incarnation=1, generation=2, step=20), 22.0)
     assert (states(status)["c"], shown(status)["note"]) == ("active", "caught up at step 20")
     assert report(status)["world"]["planned"] is True
     assert [w["planned"] for w in report(status)["worlds"]] == [False, True]
@@ -135,16 +132,16 @@ def test_joining_worker_is_syncing_until_caught_up() -> None:
 def test_caught_up_worker_can_join_as_spare() -> None:
     caught = WorkerCaughtUp(worker="c", incarnation=1, generation=1, step=1)
     status = status_after(*start_events(), registered("c", TERMS), caught)
-    status = apply_event(status, world(2, member("a"), member("b"), member("c", role="spare")), 9.0)
+    status.apply(world(2, member("a"), member("b"), member("c", role="spare")), 9.0)
     assert states(status)["c"] == "spare"
 
 
 def test_reregistration_resets_worker_only_for_new_incarnation() -> None:
     caught = WorkerCaughtUp(worker="c", incarnation=1, generation=1, step=1)
     status = status_after(*start_events(), registered("c", TERMS), caught)
-    assert apply_event(status, registered("c", TERMS), 9.0).workers == status.workers
-    assert apply_event(status, registered("a", TERMS), 9.0).workers == status.workers
-    again = apply_event(status, registered("c", TERMS, incarnation=2), 9.0)
+    assert after_event(status, registered("c", TERMS), 9.0).workers == status.workers
+    assert after_event(status, registered("a", TERMS), 9.0).workers == status.workers
+    again = after_event(status, registered("c", TERMS, incarnation=2), 9.0)
     assert (states(again)["c"], again.workers["c"].has_current_state) == ("ready", False)
 
 
@@ -156,10 +153,8 @@ def test_evicted_worker_resyncs_when_it_returns() -> None:
     )
     assert (states(status)["b"], status.workers["b"].has_current_state) == ("ready", False)
     assert status.state == "degraded", "the worker has not rejoined yet"
-    status = apply_event(
-        status, WorkerCaughtUp(worker="b", incarnation=1, generation=2, step=1), 9.0
-    )
-    status = apply_event(status, world(3, member("a"), member("b")), 9.0)
+    status.apply(WorkerCaughtUp(worker="b", incarnation=1, generation=2, step=1), 9.0)
+    status.apply(world(3, member("a"), member("b")), 9.0)
     assert (states(status)["b"], status.state) == ("active", "running")
 
 
@@ -177,9 +172,7 @@ def test_new_incarnation_is_unaffected_by_removal_of_previous(inside: bool) -> N
         *([caught] if inside else []),
     )
     members = (member("a"), member("b", 2)) if inside else (member("a"),)
-    status = apply_event(
-        status, world(2, *members, removed=("b",), added=("b",) * inside, reason="b died"), 9.0
-    )
+    status.apply(world(2, *members, removed=("b",), added=("b",) * inside, reason="b died"), 9.0)
     assert states(status)["b"] == ("active" if inside else "ready")
     assert status.lost == ({} if inside else {"b": "b died"})
 
@@ -193,10 +186,10 @@ def test_worker_is_active_after_restoring_checkpoint() -> None:
         registered("d", TERMS),
         world(2, status="paused"),
     )
-    status = apply_event(status, world(3, member("c"), member("d")), 9.0)
+    status.apply(world(3, member("c"), member("d")), 9.0)
     assert (states(status)["c"], states(status)["d"]) == ("active", "syncing")
-    status = apply_event(
-        status, CheckpointRestored(run="r1", checkpoint="k", step=0, worker="d", generation=3), 9.0
+    status.apply(
+        CheckpointRestored(run="r1", checkpoint="k", step=0, worker="d", generation=3), 9.0
     )
     assert states(status)["d"] == "active"
 
@@ -218,7 +211,7 @@ def test_warning_alert_degrades_running_job() -> None:
     over = Alert(
         alert="straggler", subject="a", state="cleared", severity="warning", reason="over", number=1
     )
-    after = apply_event(status, over, 9.0)
+    after = after_event(status, over, 9.0)
     assert (after.state, after.degraded_reason, report(after)["reason"]) == ("running", "", "")
 
 
@@ -235,10 +228,10 @@ def test_degraded_reason_lists_missing_workers_without_duplicates() -> None:
         alert("checkpoint-failed", "j"),
         alert("no-progress", "j", "info"),
     ):
-        status = apply_event(status, raised, 9.0)
-    status = apply_event(status, alert("insufficient-workers", "j", "critical"), 9.0)
+        status.apply(raised, 9.0)
+    status.apply(alert("insufficient-workers", "j", "critical"), 9.0)
     assert status.degraded_reason == "b is missing, checkpoint-failed"
-    status = apply_event(status, world(3, member("a"), member("b", 2)), 9.0)
+    status.apply(world(3, member("a"), member("b", 2)), 9.0)
     assert status.degraded_reason == "checkpoint-failed, worker-failed (b)", (
         "listed until the monitor clears it"
     )
@@ -247,14 +240,14 @@ def test_degraded_reason_lists_missing_workers_without_duplicates() -> None:
 def test_epoch_is_derived_from_committed_steps() -> None:
     status = status_after(*start_events(), *(record(i) for i in range(12)))
     early = make_heartbeat("a", 0)
-    assert report(apply_heartbeat(status, early, 20.0), 20.0)["progress"]["epoch"] == 1, (
+    assert report(after_heartbeat(status, early, 20.0), 20.0)["progress"]["epoch"] == 1, (
         "an epoch has ten steps"
     )
 
 
 def test_second_submission_is_ignored_while_run_is_active() -> None:
     status = status_after(*start_events(), record(0))
-    assert apply_event(status, JobSubmitted(run="r2", script="x.py"), 9.0) == status
+    assert after_event(status, JobSubmitted(run="r2", script="x.py"), 9.0) == status
 
 
 def test_new_run_resets_progress_but_keeps_alerts() -> None:
@@ -269,7 +262,7 @@ def test_new_run_resets_progress_but_keeps_alerts() -> None:
     status = status_after(
         *start_events(), record(0), JobFinished(run="r1", outcome="failed"), alert
     )
-    status = apply_event(status, JobSubmitted(run="r2", script="t.py"), 9.0)
+    status.apply(JobSubmitted(run="r2", script="t.py"), 9.0)
     assert (status.run, status.committed, status.worlds) == ("r2", 0, ())
     assert status.alert_numbers == {("job-failed", "j"): 3}
 
@@ -277,39 +270,31 @@ def test_new_run_resets_progress_but_keeps_alerts() -> None:
 def test_restore_rolls_back_progress_and_ignores_stale_records() -> None:
     status = status_after(*start_events(), *(record(i) for i in range(10)))
     back = CheckpointRestored(run="r1", checkpoint="c", step=4, worker="c", generation=2)
-    status = apply_event(status, back, 20.0)
-    assert (status.committed, [s for s, _ in status.losses.curve]) == (4, [0, 1, 2, 3])
-    assert status.losses.latest == status.losses.curve[-1][1]
+    status.apply(back, 20.0)
+    assert (status.committed, status.losses.latest) == (4, None)
     assert (
-        apply_event(
+        after_event(
             status,
             CheckpointRestored(run="r1", checkpoint="", step=0, worker="c", generation=3),
             21.0,
         ).losses.latest
         is None
     )
-    assert apply_event(status, record(10, generation=1), 21.0).committed == 4
-    assert apply_event(status, record(4, generation=2), 21.0).committed == 5
+    assert after_event(status, record(10, generation=1), 21.0).committed == 4
+    assert after_event(status, record(4, generation=2), 21.0).committed == 5
 
 
 def test_heartbeat_from_other_incarnation_is_ignored() -> None:
     status = status_after(*start_events())
     heartbeat = WorkerHeartbeat(worker="a", incarnation=7, generation=1, step=3, committed=3)
-    assert apply_heartbeat(status, heartbeat, 9.0) == status
-    status = apply_event(status, WorkerStarted(worker="a", incarnation=7, node="n", pid=5), 10.0)
-    assert apply_heartbeat(status, heartbeat, 11.0).workers["a"].heartbeat == heartbeat
-
-
-def test_loss_curve_is_bounded() -> None:
-    status = status_after(*start_events(), *(record(i, loss=1.0 / (i + 1)) for i in range(3000)))
-    assert MAX_LOSS_POINTS / 2 <= len(status.losses.curve) <= MAX_LOSS_POINTS
-    assert status.losses.curve[0] == (0, 1.0)
+    assert after_heartbeat(status, heartbeat, 9.0) == status
+    status.apply(WorkerStarted(worker="a", incarnation=7, node="n", pid=5), 10.0)
+    assert after_heartbeat(status, heartbeat, 11.0).workers["a"].heartbeat == heartbeat
 
 
 def test_report_is_valid_json_with_non_finite_loss() -> None:
     status = status_after(*start_events(), record(0, loss=float("nan")))
-    status = apply_heartbeat(
-        status,
+    status.apply_heartbeat(
         WorkerHeartbeat(
             worker="a",
             incarnation=1,
@@ -333,13 +318,13 @@ def test_report_includes_remaining_time_and_recovery_time() -> None:
     status = status_after(
         *start_events(), record(0), world(2, member("a"), removed=("b",), reason="b died")
     )
-    status = apply_event(status, RingRecovered(worker="a", generation=2, step=1, seconds=0.04), 9.0)
+    status.apply(RingRecovered(worker="a", generation=2, step=1, seconds=0.04), 9.0)
     saved = CheckpointCommitted(checkpoint="c", step=1, path="p", bytes=1, seconds=0.1)
-    status = apply_event(status, saved, 9.5)
+    status.apply(saved, 9.5)
     heartbeat = WorkerHeartbeat(
         worker="a", incarnation=1, generation=2, step=10, committed=10, step_seconds=0.5, samples=80
     )
-    plain = report(apply_heartbeat(status, heartbeat, 10.0), 10.0)
+    plain = report(after_heartbeat(status, heartbeat, 10.0), 10.0)
     assert plain["progress"]["seconds_left"] == 10.0
     assert plain["progress"]["samples"] == 80
     assert plain["worlds"][1]["recovered_seconds"] == 0.04
@@ -392,7 +377,7 @@ def test_job_is_degraded_while_a_worker_waits_for_the_object_store() -> None:
         heartbeat = WorkerHeartbeat(
             worker="a", incarnation=1, generation=1, step=0, committed=0, store_error=error
         )
-        return apply_heartbeat(status, heartbeat, 9.0)
+        return after_heartbeat(status, heartbeat, 9.0)
 
     waiting = after_heartbeat(status_after(*start_events()), "no reply")
     assert waiting.state == "degraded"

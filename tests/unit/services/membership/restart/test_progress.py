@@ -9,7 +9,6 @@ import math
 from typing import Any
 
 import pytest
-from reknit.job.status.reducer import apply_event, apply_heartbeat
 
 from reknit.cli import status_lines
 from reknit.events import (
@@ -31,11 +30,12 @@ from reknit.services.monitor.metrics import MetricSet, add_job
 from reknit.services.monitor.state import View
 from reknit.worker.agent.progress import RankProgress, RateMeter, node_progress
 from reknit.worker.process.step_counter import CounterReading
+from support.status import after_heartbeat
 
 
 def after(status: Status, *events: Event) -> Status:
     for event in events:
-        status = apply_event(status, event, 0.0)
+        status.apply(event, 0.0)
     return status
 
 
@@ -58,7 +58,7 @@ def running() -> Status:
 
 def reported(status: Status, node: str, incarnation: int = 1, **fields: Any) -> Status:
     rank = WorkerHeartbeat(f"{node}-0", incarnation, 0, 0, 0)
-    return apply_heartbeat(
+    return after_heartbeat(
         status, NodeHeartbeat(node=node, ranks=(rank,), progress=NodeProgress(**fields)), 0.0
     )
 

@@ -8,7 +8,6 @@ import dataclasses
 import random
 
 import pytest
-from reknit.job.status.reducer import apply_event
 
 from reknit.bus.service_runner.reducer_types import Decision, ReducerInput
 from reknit.events import (
@@ -103,7 +102,7 @@ def test_old_spare_stays_ready_although_it_was_once_lost_and_unhealthy() -> None
     assert recovered(job.abridged()) == recovered(job.log)
     status = Status("j")
     for item in job.abridged():
-        status = apply_event(status, item.event, item.now)
+        status.apply(item.event, item.now)
     assert (status.nodes["c"].up, status.nodes["c"].unhealthy, status.workers["c-1"].state) == (
         True,
         None,

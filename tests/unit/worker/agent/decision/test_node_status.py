@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from reknit.job.status.reducer import apply_event
 
 from reknit._utils.errors import UsageError
 from reknit.cli.status_lines import summary_lines
@@ -38,7 +37,7 @@ def test_status_distinguishes_dead_and_idle_nodes() -> None:
             generation=2, run="r", mode="restart", status="running", members=(survivor,), reason=""
         ),
     ):
-        status = apply_event(status, event, 0.0)
+        status.apply(event, 0.0)
     assert [worker.state for worker in status.workers.values()] == ["active", "lost", "lost"]
     assert ("idle", "no workers on c") in summary_lines(report(status))
     with pytest.raises(UsageError, match="no node or worker 'b'"):

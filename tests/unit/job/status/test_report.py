@@ -5,14 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from reknit.job.report.advice import advise
-from reknit.job.status.reducer import apply_event
 
 from reknit.events import (
     AgentJoined,
     AgentLeft,
     Alert,
     CheckpointCommitted,
+    CheckpointRestored,
     Continuation,
     Event,
     Evidence,
@@ -26,44 +25,41 @@ from reknit.events import (
     NumericalFault,
     NumericalFaultReported,
     ResumeChecked,
+    RingRecovered,
+    RunRequested,
     StepRanges,
     StepsCommitted,
     WorkerExited,
     WorkerFailed,
+    WorkerFinished,
     WorkerStarted,
     WorldChanged,
     kind_of,
     subscriptions,
 )
-from reknit.job.report import reducer
-from reknit.job.status.goodput import summarize
+from reknit.job.status import timeline as timeline_module
+from reknit.job.status.goodput import explain_goodput, summarize
 from reknit.job.status.model import Status
-from reknit.job.status.timeline import Timeline
-from reknit.launcher.summary import goodput_line
-from reknit.services.monitor.recovery_trace import count_ended, traces_of
 
 
 class Job:
     """A job with one worker on each of the nodes `a` and `b`."""
 
     def __init__(self, mode: str = "restart") -> None:
-        self.status, self.timeline, self.mode = Status("j"), Timeline(), mode
+        self.status, self.mode = Status("j"), mode
+        self.log: list[tuple[float, Event]] = []
         self.launcher_status = Status("j")
-        self.launcher_timeline = Timeline()
         self.generation = self.incarnation = 0
         self.submit(0, "first")
 
     def at(self, time: float, *events: Event) -> None:
         for event in events:
-            self.status = apply_event(self.status, event, time)
-            self.timeline = reducer.apply_event(self.timeline, event, self.status, 1000 + time)
+            self.log.append((time, event))
+            self.status.apply(event, time, 1000 + time)
             if {kind_of(event), kind_of(event).partition(".")[0]} & set(
                 subscriptions.for_launcher(self.mode)
             ):
-                status = self.launcher_status = apply_event(self.launcher_status, event, time)
-                self.launcher_timeline = reducer.apply_event(
-                    self.launcher_timeline, event, status, 1000 + time
-                )
+                self.launcher_status.apply(event, time, 1000 + time)
 
     def submit(self, time: float, run: str, **fields: Any) -> None:
         self.run = run
@@ -130,14 +126,12 @@ class Job:
         )
 
     def report(self, now: float | None = None) -> dict[str, Any]:
-        report = summarize(self.timeline, self.status, None if now is None else 1000 + now)
+        report = summarize(self.status, None if now is None else 1000 + now)
         assert sum(phase["seconds"] or 0 for phase in report["phases"]) == pytest.approx(
             report["wall_seconds"]
         )
         # A launcher receives only some of the events, but must print the same goodput.
-        printed = summarize(
-            self.launcher_timeline, self.launcher_status, None if now is None else 1000 + now
-        )
+        printed = summarize(self.launcher_status, None if now is None else 1000 + now)
         assert printed["goodput"] == pytest.approx(report["goodput"])
         return report
 
@@ -197,8 +191,9 @@ def test_failure_is_divided_into_its_phases_and_compilation_counts_as_setup() ->
     }
     assert report["goodput"] == pytest.approx(200 / 260)
     assert report["nodes"] == [{"node": "b", "failures": 1, "seconds": 33}]
-    (trace,) = traces_of(job.timeline, range(count_ended(job.timeline)))
-    assert [(span.phase, span.seconds) for span in trace.spans] == [
+    timeline = job.status.timeline
+    ((_, _, spans),) = timeline.recoveries(range(timeline.count_ended()))
+    assert [(span.phase, span.seconds) for span in spans] == [
         (phase["phase"], phase["seconds"]) for phase in incident["phases"]
     ]
 
@@ -230,15 +225,17 @@ def test_hang_and_lost_node_start_at_the_last_step_and_lead_to_advice() -> None:
     ]
 
 
-def test_spare_is_not_suggested_for_a_requeued_job_with_one_node() -> None:
-    report = training_job().report(now=1000)
-    requeue = {
-        "kind": "preemption",
-        "resume": None,
-        "phases": [{"phase": "waiting_for_nodes", "seconds": 500}],
-    }
-    assert "spare node" in " ".join(advise(report, [requeue], node_count=2))
-    assert "spare node" not in " ".join(advise(report, [requeue], node_count=1))
+def test_time_in_the_queue_neither_suggests_a_spare_nor_hides_the_wait_after_a_failure() -> None:
+    job = training_job()
+    for node in "ab":
+        job.exit(119, node, 100, 0, code=1)
+    job.start(219, setup=(219, 0), restore=(219, 100), first_step=(220, 101))
+    for node in "ab":
+        job.exit(319, node, 200, 0, expected=True)
+    job.at(319, JobFinished("first", "stopped"))
+    job.submit(819, "second", first_run="first")
+    (advice,) = job.report()["advice"]
+    assert advice.startswith("After failures, the job waited 1 min 40 s")
 
 
 def test_failures_during_a_recovery_are_not_counted_twice() -> None:
@@ -254,20 +251,30 @@ def test_failures_during_a_recovery_are_not_counted_twice() -> None:
     assert "Node b caused 3 of 3 failures" in report["advice"][0]
 
 
-def test_job_that_was_killed_as_a_whole_loses_the_time_since_its_checkpoint() -> None:
+@pytest.mark.parametrize("is_noticed", [False, True])
+def test_job_that_was_killed_as_a_whole_loses_the_time_since_its_checkpoint(
+    is_noticed: bool,
+) -> None:
     job = training_job()
     job.at(72, CheckpointCommitted("c", 50, "path", 1, seconds=3))
     job.at(90, AgentJoined(node="c", run="first", host="c", pid=1, nproc=1))
     assert job.report()["wall_seconds"] == 90
+    if is_noticed:
+        job.world(4990, "", evidence=(Evidence("b", "refused", "membership"),))
+    job.at(5000, RunRequested(JobSubmitted("second", "train.py"), after=1))
     job.at(5000, JobFinished("first", "stopped", "a new run replaces it"))
     job.submit(5000, "second", resume=True, first_run="first")
     job.start(5002, setup=(5002, 0), restore=(5003, 50), first_step=(5004, 51))
     report = job.report(now=5013)
     assert report["runs"] == ["first", "second"]
     assert [(one["kind"], one["repeated_steps"]) for one in report["incidents"]] == [
-        ("preemption", None)
+        ("node lost", None)
     ]
     assert report["seconds_without_nodes"] == 4910
+    assert "stopping" not in seconds(report)
+    assert [one["phase"] for one in report["phases"] if one["seconds"] is None] == [
+        "repeated_steps"
+    ]
     assert seconds(report)["training"] == 69
 
 
@@ -308,7 +315,10 @@ def test_ring_mode_measures_the_gap_between_steps_even_if_their_records_are_late
     }
 
 
-def test_ring_mode_counts_the_steps_that_are_repeated_after_all_nodes_were_killed() -> None:
+@pytest.mark.parametrize("reported", ["ab", ""])
+def test_ring_mode_counts_the_steps_that_are_repeated_after_all_nodes_were_killed(
+    reported: str,
+) -> None:
     job = Job("ring")
     job.fork(0)
     job.world(0, "ab", added=("a", "b"))
@@ -319,7 +329,7 @@ def test_ring_mode_counts_the_steps_that_are_repeated_after_all_nodes_were_kille
             AgentLeft(
                 node=node, lost_join_seq=1, is_from_subreaper=True, reason="its launcher has exited"
             )
-            for node in "ab"
+            for node in reported
         ),
     )
     job.at(501, *(AgentJoined(node=node, run="first", host=node, pid=1, nproc=1) for node in "ab"))
@@ -328,19 +338,20 @@ def test_ring_mode_counts_the_steps_that_are_repeated_after_all_nodes_were_kille
     job.commit(541, 80, 109, 2, timed=29)
     report = job.report(now=541)
     (incident,) = report["incidents"]
-    assert (incident["kind"], incident["repeated_steps"]) == ("preemption", 20)
+    assert (incident["kind"], incident["repeated_steps"]) == ("node lost", 20)
     assert seconds(incident)["repeated_steps"] == 20
     assert (report["seconds_without_nodes"], seconds(report)["training"]) == (401, 110)
 
 
 def test_report_says_that_it_is_incomplete_in_a_new_event_log() -> None:
     job = Job()
-    assert not summarize(job.timeline, job.status)["has_lost_events"]
+    assert not summarize(job.status)["has_lost_events"]
     spec = JobSubmitted(
         run="r", script="train.py", continuation=Continuation(generation_base=1_000_000)
     )
-    status = Status("j", run="r", spec=spec)
-    report = summarize(reducer.apply_event(Timeline(), spec, status, 1000), status)
+    status = Status("j")
+    status.apply(spec, wall=1000)
+    report = summarize(status)
     assert report["has_lost_events"]
     assert "incomplete" in report["advice"][0]
 
@@ -430,10 +441,7 @@ def test_summary_explains_an_upper_bound() -> None:
     job.start(1)
     job.exit(9, "a", expected=True)
     job.at(10, JobFinished("first", "stopped"))
-    assert (
-        "no loop of reknit.State has reported its steps"
-        in goodput_line(job.timeline, job.status)[0][0]
-    )
+    assert "no loop of reknit.State has reported its steps" in explain_goodput(job.report())
 
 
 def test_wait_for_membership_service_is_not_charged_to_the_node() -> None:
@@ -462,3 +470,69 @@ def test_missing_membership_service_costs_time_only_after_the_ring_has_stopped()
     job.world(160, "a", removed=("b",))
     job.commit(170, 100, 109, 2, timed=10)
     assert seconds(job.report(now=170))["waiting_for_services"] == 58
+
+
+def test_script_that_fails_without_a_step_has_no_goodput() -> None:
+    job = Job()
+    job.start(1)
+    job.exit(9, "a", code=1)
+    job.fail(9, "a")
+    job.at(10, JobFinished("first", "failed"))
+    assert job.report()["goodput"] is None
+
+
+def test_drained_node_leaves_no_unsaved_steps() -> None:
+    job = training_job()
+    job.at(72, CheckpointCommitted("c", 50, "path", 1, seconds=3))
+    assert job.status.unsaved_steps("stopped") is None
+    job.exit(86, "b", 67, 0, expected=True)
+    assert (job.status.unsaved_steps("stopped"), job.status.unsaved_steps("drained")) == (17, 0)
+
+
+@pytest.mark.parametrize(
+    "resume", [CheckpointRestored("first", "", 60, "a", 2), RingRecovered("a", 2, 60, 1.0)]
+)
+@pytest.mark.parametrize(
+    "evidence",
+    [
+        StepsCommitted("first", 990, 999, 2, (), 2, times={0: 9}, seconds=9),
+        CheckpointCommitted("c", 1000, "path", 1, seconds=0),
+        WorkerFinished("a", 1, 2, 1000),
+    ],
+)
+def test_steps_whose_records_were_lost_count_as_training(resume: Event, evidence: Event) -> None:
+    job = Job("ring")
+    job.start(0)
+    job.commit(50, 0, 49, 1, timed=49)
+    job.world(62, "a", removed=("b",), evidence=(Evidence("b", "exit", "b"),))
+    job.at(66, resume)
+    job.at(1005, evidence)
+    assert seconds(job.report(now=1005)) == {"training": 1000, "detection": 2, "restoring": 3}
+
+
+def job_with_failures(count: int) -> Job:
+    job = training_job()
+    for number in range(1, count + 1):
+        time, step = 9 + 110 * number, 100 * number
+        job.exit(time, "b", step, 0, code=-9)
+        job.exit(time + 1, "a", step, 1, expected=True)
+        job.fail(time + 1, "b")
+        job.start(
+            time + 2,
+            setup=(time + 8, 0),
+            restore=(time + 10, step),
+            first_step=(time + 11, step + 1),
+        )
+    return job
+
+
+def test_old_incidents_are_dropped_without_changing_the_totals(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    complete = job_with_failures(40).report()
+    monkeypatch.setattr(timeline_module, "MAX_INCIDENTS", 9)
+    bounded = job_with_failures(40).report()
+    kept = bounded.pop("incidents")
+    assert 0 < len(kept) <= 9
+    assert kept == complete.pop("incidents")[-len(kept) :]
+    assert bounded == complete
