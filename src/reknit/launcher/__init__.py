@@ -1,17 +1,16 @@
-"""The implementation of the `reknit` commands.
+"""The *launcher*, which is the `reknit run` process of one node. Read `launcher` first.
 
-`reknit.cli` parses the arguments and calls this package.
+`launcher` shows the life of the process, and uses the other modules in this order:
 
-`reknit run` starts at `run_command.run_node`, and uses these modules in order:
+1. `preflight`, `storage_checks`, `job_name` (with `requeue`) and `run_spec` validate the command.
+2. `submission` joins a run, or requests one from the checkpoint that `starting_point` selects.
+3. `participation` follows the run while the agent trains, and `console` displays it.
+   `preemption` and `host_list_watcher` poll for changes of the machines.
+4. `outcome` determines how the run has ended for this node, and `summary` describes that.
 
-1. `user_script`, `job_name`, `run_spec`, `preflight` and `storage_checks` turn the settings into a
-   validated description of the run.
-2. `launcher` connects to a control plane from `reknit.deploy`, and drives the remaining steps.
-3. `submission` starts a run or joins one. `starting_point` selects the checkpoint of a new run, and
-   `term_lease` keeps other runs of the job out of its checkpoint directory.
-4. While the agent runs, `observer` and `run_display` follow the run. `preemption` and
-   `host_list_reporter` watch for preemption notices and changes of the host list.
-5. `departure` and `outcome` determine how the run has ended, and `summary` formats the result.
+A *term* is the numbered period in which one run may commit and delete the job's checkpoints. Its
+launchers keep it alive by renewing *leases* (`term_lease`). An unfinished run is *interrupted* if
+all of its nodes have left. A *lineage* is a chain of runs that resumed each other.
 
 `doctor` and `dashboard` implement the commands of the same names, and `subscription` implements
 `reknit.subscribe`. This package must not import torch.

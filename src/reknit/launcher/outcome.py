@@ -1,325 +1,158 @@
-"""Determines a run's outcome and the root cause of a failure, and verifies its sample ledger.
+"""Determines how a run has ended for this node.
 
-A broken all-reduce connection is never reported as the root cause, because it only results from a
-neighbor's exit.
+Only the membership service ends a run, and its `job.finished` is the outcome on every node. If that
+event does not arrive, either the run stays open without this node, or the service is unreachable.
+Only then does the launcher derive an outcome, which it prints but never publishes.
 """
 
 from __future__ import annotations
 
 import asyncio
-import dataclasses
-import functools
 import signal
-from typing import Literal, NamedTuple
+import time
+from collections.abc import Callable
 
-from reknit._utils.errors import ReknitError
-from reknit.bus.bus import Bus
-from reknit.deploy.control_plane import Notify
-from reknit.events import (
-    AgentLeft,
-    Event,
-    JobFinished,
-    JobSubmitted,
-    Mode,
-    WorkerExited,
-    WorkerFailed,
-    WorkerFinished,
-    WorkerRefused,
-)
-from reknit.job.ledger.exactly_once import Proof, prove
-from reknit.job.ledger.history import LEDGER_AREAS, read_history
-from reknit.job.run import lifecycle
+from reknit._utils.errors import MISSING_NODES_EXIT_CODE, ControlPlaneUnreachable, RunFailed
+from reknit.deploy.service_health import responding_nodes, run_service
+from reknit.events import AgentLeft
+from reknit.job.run.exit_code import NodeOutcome
+from reknit.job.run.lifecycle import describe_nan_weights
+from reknit.job.status.cluster import GONE
 from reknit.job.status.model import Status
-from reknit.job.status.text import exit_line, failure_line
 
-_LEDGER_TIMEOUT = 30.0
+from .participation import Participation, StopCauses, wait_up_to
 
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class WorkerFailure:
-    """One failure of a worker.
-
-    Attributes:
-        worker: The worker's name.
-        incarnation: Distinguishes the processes that have run under that name.
-        description: One line that describes the exception or the exit status.
-        reason_text: The text by which `JobFinished.reason` would quote this failure.
-        node: The worker's node, which is known once its exit has been reported.
-        traceback: The script's traceback or the last lines of stderr; may be empty.
-        log: The path of the worker's log file on its node.
-        step: The step in which the worker failed, if it is known.
-    """
-
-    worker: str
-    incarnation: int
-    description: str
-    reason_text: str
-    node: str | None = None
-    traceback: str = ""
-    log: str | None = None
-    step: int | None = None
-
-    @property
-    def process(self) -> tuple[str, int]:
-        """The worker's name and incarnation, which identify one process."""
-        return self.worker, self.incarnation
+FINISH_TIMEOUT = 5.0  # Seconds to wait for `job.finished` after the agent has exited.
+_FINISH_TIMEOUT_WITH_PEERS = 1.0  # The run may continue on those nodes without finishing.
+_FINISH_TIMEOUT_AFTER_SIGNAL = 0.3  # A user or a scheduler is waiting for the exit.
+_LINGER_SECONDS = 10.0
+_POLL_INTERVAL = 0.25
 
 
-def _known_step(step: int) -> int | None:
-    """Convert the step of an event, in which a negative number means that it is unknown."""
-    return step if step >= 0 else None
+async def determine_outcome(run: Participation, code: int | None) -> tuple[NodeOutcome, str]:
+    """Return this node's outcome and its reason, given the exit code of the agent if it has run."""
+    stop = run.stop
+    peers = set() if run.status.finished else await responding_peers(run)
+    if code is not None and not stop.fatal_error:
+        timeout = FINISH_TIMEOUT
+        if stop.signal:
+            timeout = _FINISH_TIMEOUT_AFTER_SIGNAL
+        elif peers:
+            timeout = _FINISH_TIMEOUT_WITH_PEERS
+        await wait_up_to(timeout, run.finished)
+    status = run.status
+    if finished := status.finished:
+        if code == RunFailed.exit_code:
+            # The summary needs the workers' failure reports, which precede the agent's last event.
+            await wait_until(lambda: run.agent_left, FINISH_TIMEOUT)
+        return finished.outcome, finished.reason
 
-
-class Failures:
-    """Collects the worker failures of a job's latest run from its events.
-
-    Pass every event to `observe` in order. The start of a new run discards the earlier failures.
-
-    Attributes:
-        all: The failures in the order in which they were reported.
-        finished: The event that ended the run, or None while the run is open.
-        nan_parameter: A trained parameter that contained NaN when a worker finished.
-    """
-
-    def __init__(self) -> None:
-        self.all: list[WorkerFailure] = []
-        self.finished: JobFinished | None = None
-        self.nan_parameter: str | None = None
-        self._run = ""
-        self._mode: Mode = "ring"
-        # The workers that have left their training loop, keyed like `WorkerFailure.process`.
-        self._finished_workers: dict[tuple[str, int], WorkerFinished] = {}
-
-    def observe(self, event: Event) -> None:
-        """Update the list of worker failures with the job's next event."""
-        is_over = self.finished is not None
-        match event:
-            case JobSubmitted() if lifecycle.is_run_start(event, self._run, over=is_over):
-                self._run = event.run
-                self.finished = None
-                self.nan_parameter = None
-                self._mode = event.mode
-                self.all.clear()
-                self._finished_workers.clear()
-            case JobFinished() if lifecycle.is_run_end(event, self._run, over=is_over):
-                self.finished = event
-            case WorkerFinished():
-                self._finished_workers[event.worker, event.incarnation] = event
-                if event.nan_parameter and self.nan_parameter is None:
-                    self.nan_parameter = event.nan_parameter
-            case WorkerFailed():
-                failure = WorkerFailure(
-                    event.worker,
-                    event.incarnation,
-                    event.error,
-                    reason_text=failure_line(event) if self._mode == "ring" else event.error,
-                    traceback=event.traceback,
-                    step=_known_step(event.step),
-                )
-                self.all.append(failure)
-            # In restart mode, one failure makes all ranks exit, and `worker.failed` names the
-            # cause. An exit therefore counts only while no failure is known.
-            case WorkerExited() if self._mode == "ring" or not self.all:
-                self._record_exit(event)
-            case WorkerRefused() if event.final:
-                self.all.append(
-                    WorkerFailure(
-                        event.worker,
-                        event.incarnation,
-                        f"rejected: {event.reason}",
-                        reason_text=event.reason,
-                    )
-                )
-            case _:
-                pass
-
-    def _record_exit(self, event: WorkerExited) -> None:
-        """Add an exit to the known failure of its process, or record it if it was unexpected."""
-        last_step = _known_step(event.last_step)
-        for index, failure in enumerate(self.all):
-            if failure.process == (event.worker, event.incarnation):
-                # An exit after an exception is the same failure. It only adds the location of the
-                # log file.
-                step = last_step if failure.step is None else failure.step
-                self.all[index] = dataclasses.replace(
-                    failure, node=event.node, log=event.log, step=step
-                )
-                return
-        if event.expected or event.code == 0:
-            return
-
-        if event.code < 0:
-            description = f"killed by signal {-event.code} ({event.signal})"
-        else:
-            description = f"exit code {event.code}"
-        if event.out_of_memory:
-            description += ": out of memory"
-        # A process cannot write anything about SIGKILL, so its latest output is unrelated.
-        output = "" if event.code == -signal.SIGKILL else event.stderr_tail
-        self.all.append(
-            WorkerFailure(
-                event.worker,
-                event.incarnation,
-                description,
-                reason_text=exit_line(event),
-                node=event.node,
-                traceback=output,
-                log=event.log,
-                step=last_step,
-            )
-        )
-
-    @property
-    def unsaved_result(self) -> str | None:
-        """The reason for failing a fully trained run whose final checkpoint was not saved."""
-        errors = [
-            event.save_error for event in self._finished_workers.values() if not event.interrupted
-        ]
-        return lifecycle.describe_unsaved_result(errors)
-
-    @property
-    def root(self) -> WorkerFailure | None:
-        """The worker failure that is reported as the run's root cause, or None if there is none.
-
-        This is the failure that the `job.finished` event names, or else the earliest one. If
-        training has reached its end, only a failure after the last training step counts.
-        """
-        is_completed = self.finished is not None and self.finished.outcome == "completed"
-        if is_completed or self.nan_parameter or self.unsaved_result:
-            return next(
-                (failure for failure in self.all if failure.process in self._finished_workers), None
-            )
-
-        if self.finished is not None:
-            named = [failure for failure in self.all if failure.worker == self.finished.root_worker]
-            # The worker may have recovered from earlier failures. The event has no incarnation,
-            # but its reason quotes the fatal error. The longest match is used, because
-            # "exit code 1" also occurs in "exit code 12".
-            quoted = [failure for failure in named if failure.reason_text in self.finished.reason]
-            if quoted:
-                return max(quoted, key=lambda failure: len(failure.reason_text))
-            if named:
-                return named[0]
-        return self.all[0] if self.all else None
-
-    @property
-    def other_failures(self) -> list[WorkerFailure]:
-        """All worker failures of the run except the root cause, in chronological order."""
-        root = self.root
-        return [failure for failure in self.all if failure is not root]
-
-
-class LocalOutcome(NamedTuple):
-    """What the last node reports if it has not seen the end of its run.
-
-    This does not end the run.
-    """
-
-    outcome: Literal["completed", "failed", "stopped"]
-    reason: str
+    if code == MISSING_NODES_EXIT_CODE:  # The other nodes give up too, but may still be saving.
+        return "failed", stop.fatal_error or status.stop_reason
+    if not peers:
+        return local_outcome(status, run.node, code or 0, stop, run.agent_left)
+    names = ", ".join(sorted(peers))
+    if stop.fatal_error:
+        return "failed", f"{stop.fatal_error}; the job may continue on {names}"
+    if not code and (status.stop_reason or (stop.signal and await _are_all_stopping(run, peers))):
+        return "stopped", stop.reason or status.stop_reason
+    return "failed" if code else "drained", f"the job continues on {names}"
 
 
 def local_outcome(
-    status: Status,
-    failures: Failures,
-    *,
-    node: str,
-    code: int,
-    stop_reason: str | None = None,
-    fatal_error: str | None = None,
-    agent_left: AgentLeft | None = None,
-) -> LocalOutcome:
-    """Derive the outcome from this node's view of the run.
-
-    Args:
-        status: The job's status.
-        failures: The worker failures of the run.
-        node: The name of this node.
-        code: The exit code of this node's agent.
-        stop_reason: The signal name or preemption notice that stopped this launcher.
-        fatal_error: The description of a fatal error in the launcher.
-        agent_left: The event with which the agent left.
-    """
-    if stop_reason:
-        return LocalOutcome("stopped", stop_reason)
-    if reason := _failure_reason(status, failures, code, fatal_error):
-        return LocalOutcome("failed", reason)
-    # In restart mode, only the membership service knows if all ranks finished.
-    if code == 0 and status.mode == "ring" and _has_finished_work(status, failures, node):
-        return LocalOutcome("completed", "all scripts exited")
-    detail = f": {agent_left.reason}" if agent_left is not None else ""
-    return LocalOutcome("stopped", f"the last node has left{detail}")
+    status: Status, node: str, code: int, stop: StopCauses, agent_left: AgentLeft | None
+) -> tuple[NodeOutcome, str]:
+    """Derive the outcome of an unfinished run in which no other node responds."""
+    if stop.reason:
+        return "stopped", stop.reason
+    # A node that has missed a ping may only be busy or reconnecting.
+    others = ", ".join(
+        sorted(name for name, each in status.nodes.items() if each.up and name != node)
+    )
+    caveat = f"; the job may continue on {others}, which did not respond" if others else ""
+    if reason := _failure_reason(status, code, stop.fatal_error):
+        return "failed", reason + caveat
+    # In restart mode, only the membership service knows whether all ranks have finished.
+    if code == 0 and status.mode == "ring" and _has_finished_work(status, node):
+        is_work_shared = status.terms or status.leases.current_leases
+        if others and not is_work_shared:
+            return "drained", f"all scripts exited{caveat}"
+        return "completed", "all scripts exited"
+    detail = f": {agent_left.reason}" if agent_left else ""
+    return "stopped", f"the last node has left{detail}"
 
 
-def _failure_reason(
-    status: Status, failures: Failures, code: int, fatal_error: str | None
-) -> str | None:
-    """Return the most specific reason why the run has failed on this node, or None."""
+def _failure_reason(status: Status, code: int, fatal_error: str | None) -> str | None:
+    failures = status.failures
     if failures.nan_parameter:
-        return lifecycle.describe_nan_weights(failures.nan_parameter)
+        return describe_nan_weights(failures.nan_parameter)
     if fatal_error:
         return fatal_error
     if failures.unsaved_result and not status.stop_reason:
         return failures.unsaved_result
-
-    was_signaled = code > 128  # A stop signal made the agent exit without a grace period.
-    if code == 0 or was_signaled:
+    if code == 0 or code > 128:  # A stop signal can make the agent exit without a grace period.
         return None
-    if root := failures.root:
-        return f"{root.worker}: {root.description}"
-    return f"the agent exited with code {code}"
+    root = failures.root
+    return f"{root.worker}: {root.description}" if root else f"the agent exited with code {code}"
 
 
-def _has_finished_work(status: Status, failures: Failures, node: str) -> bool:
-    """Return whether all workers of a node have exited cleanly, with no work left to do."""
-    workers = [worker for worker in status.workers.values() if worker.node == node]
-    exits = [worker.exit for worker in workers if worker.exit is not None]
-    if not workers or len(exits) < len(workers):
-        return False
-    if not all(_succeeded_or_left(exit_) for exit_ in exits):
-        return False
-    if status.terms is None:
-        # The script never joined a ring, so there is no step count to compare. It is done if a
-        # worker exited without a request to leave.
-        return any(not exit_.asked_to_leave for exit_ in exits)
-    return 0 < status.steps <= status.committed and failures.unsaved_result is None
+def _has_finished_work(status: Status, node: str) -> bool:
+    exits = [worker.exit for worker in status.workers.values() if worker.node == node]
+    for end in exits:
+        # A worker that leaves on request before it has registered exits through SIGTERM.
+        if not end or (end.code and not (end.asked_to_leave and end.code == 128 + signal.SIGTERM)):
+            return False
+    if not exits or not status.terms:  # Without a ring, there is no step count to compare.
+        return any(end and not end.asked_to_leave for end in exits)
+    return 0 < status.steps <= status.committed and not status.failures.unsaved_result
 
 
-def _succeeded_or_left(exit_: WorkerExited) -> bool:
-    """Return whether a worker exited with code 0, or left on request before it had registered."""
-    if exit_.code == 0:
-        return True
-    return exit_.asked_to_leave and exit_.code == 128 + signal.SIGTERM
+async def wait_for_peers(run: Participation, outcome: NodeOutcome, grace: float) -> None:
+    """Wait while other nodes are exiting, because they need this node's broker."""
+    may_be_saving = outcome in ("drained", "stopped")
+    deadline = time.monotonic() + max(_LINGER_SECONDS, grace if may_be_saving else 0)
+    while time.monotonic() < deadline and (peers := await responding_peers(run)):
+        if outcome == "drained" and not _are_workers_leaving(run.status, peers):
+            return  # The other nodes wait for a replacement of this node.
+        await asyncio.sleep(_POLL_INTERVAL)
 
 
-def nodes_that_may_continue(status: Status, end: LocalOutcome, node: str) -> list[str]:
-    """Return the other nodes that may continue the run, so that `end` applies only to `node`.
-
-    A node that misses a ping may only be busy or reconnecting, so it counts until the event log
-    shows that it has left. The result is empty if `end` is reported for the whole run: after a
-    stop, or after the completion of work that all nodes share (ring steps or leased work items).
-    """
-    has_shared_work = status.terms is not None or bool(status.leases.current_leases)
-    is_work_done = end.outcome == "completed" and has_shared_work
-    if end.outcome == "stopped" or is_work_done:
-        return []
-    return sorted(name for name, other in status.nodes.items() if other.up and name != node)
+async def responding_peers(run: Participation) -> set[str]:
+    """Return the other nodes whose launchers reply to a ping."""
+    # Only `worker.started` shows that a lost node has returned, so a launcher that does not
+    # receive that event must ping the lost nodes too.
+    pings_lost = not run.hosts_broker and run.spec.mode != "ring"
+    names = {
+        name for name, node in run.status.nodes.items() if node.up or (pings_lost and node.lost)
+    }
+    return await responding_nodes(run.bus, run.job, sorted(names - {run.node}))
 
 
-async def verify_ledger(bus: Bus, job: str, notify: Notify) -> Proof | None:
-    """Verify from the event log that the run used each sample exactly once per epoch.
+async def _are_all_stopping(run: Participation, peers: set[str]) -> bool:
+    """Return whether a scheduler has signaled the other nodes too."""
+    if run.spec.mode == "ring":
+        return _are_workers_leaving(run.status, peers)
 
-    Returns None if the event log is unreadable or the check times out.
-    """
-    try:
-        async with asyncio.timeout(_LEDGER_TIMEOUT):
-            log = functools.partial(bus.read, job=job, areas=LEDGER_AREAS)
-            return await asyncio.to_thread(prove, await read_history(log))
-    except TimeoutError:
-        notify(
-            "skipped verifying the sample ledger because the event log is long; run `reknit "
-            f"ledger verify --job {job}`"
-        )
-    except ReknitError:
-        pass
-    return None
+    # The ranks' states do not show this, because all ranks exit when one node leaves.
+    async def active_run(node: str) -> bytes:
+        try:
+            return await run.bus.request(run_service(run.job), node, timeout=1.0)
+        except ControlPlaneUnreachable:
+            return b""  # The node has exited in the meantime.
+
+    return not any(await asyncio.gather(*map(active_run, peers)))
+
+
+def _are_workers_leaving(status: Status, nodes: set[str]) -> bool:
+    states = {worker.state for worker in status.workers.values() if worker.node in nodes}
+    return bool(states) and states <= {"leaving", "finished", *GONE}
+
+
+async def wait_until(condition: Callable[[], object], seconds: float) -> bool:
+    """Return whether a condition becomes true in time."""
+    deadline = time.monotonic() + seconds
+    while not condition():
+        if time.monotonic() > deadline:
+            return False
+        await asyncio.sleep(0.02)
+    return True

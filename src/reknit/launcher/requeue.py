@@ -8,15 +8,13 @@ Each invocation therefore leaves a *claim*, which assigns it a job number and re
 flags and environment. Here, the claims for jobs 1 and 2 differ in `SEED`. After a requeue, the
 invocation with `SEED=2` resumes job 2, even if variables such as `HOSTNAME` have changed.
 
-A *job* is a reknit job, unless it is called a Slurm job. `claim_files` stores the claims.
-All functions in this module are pure.
+A *job* is a reknit job, unless it is called a Slurm job. `job_name` stores the claims.
 
 See docs/design/job-names.md.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import hashlib
 import itertools
 import os
@@ -38,33 +36,6 @@ _PLACEMENT = re.compile(
     r"|GPU_DEVICE_ORDINAL|ZE_AFFINITY_MASK|HOSTNAME|TMPDIR|REKNIT_SECRET",
     re.IGNORECASE,
 )
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Allocation:
-    """The Slurm job in which a command runs."""
-
-    cluster: str | None
-    job_id: str
-    requeues: int
-    step: str | None
-    task: str | None
-
-
-def find_allocation(env: Mapping[str, str], *, at_terminal: bool) -> Allocation | None:
-    """Return the Slurm job of this process, if any.
-
-    The result is None for a command that is typed at a terminal, because Slurm never repeats it.
-    """
-    if at_terminal or not env.get("SLURM_JOB_ID"):
-        return None
-    return Allocation(
-        cluster=env.get("SLURM_CLUSTER_NAME"),
-        job_id=env["SLURM_JOB_ID"],
-        requeues=int(env.get("SLURM_RESTART_COUNT") or 0),
-        step=env.get("SLURM_STEP_ID"),
-        task=env.get("SLURM_PROCID"),
-    )
 
 
 class Invocation(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,9 +1,7 @@
-"""Turns the settings of `reknit run` into a validated description of the run.
+"""Turns the settings of `reknit run` into a description of the run, and into the agent's command.
 
-Settings are copied by name. `build_launch_spec` copies the job-wide settings into the
-`JobSubmitted` event, and `agent_command` copies that event and this node's settings into the
-`AgentContext`. A new setting needs code here only if its value must be converted or combined with
-other settings.
+The settings are copied to the fields of the same names in `JobSubmitted` and `AgentContext`. A new
+setting needs code here only if its value must be converted or combined with other settings.
 """
 
 from __future__ import annotations
@@ -12,83 +10,63 @@ import dataclasses
 import os
 import secrets
 import socket
-import sys
 import time
+from pathlib import Path
 
-import msgspec
+from msgspec.structs import replace
 
-from reknit._utils.errors import UsageError
+from reknit._utils import output
+from reknit._utils.errors import Unauthorized, UsageError
 from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT, storage_path
 from reknit.config import child_process_env, labels
-from reknit.config.child_process_env import RankOptions
-from reknit.config.home import JobDirectory, secret_check
+from reknit.config.child_process_env import (
+    AgentContext,
+    Endpoint,
+    RankOptions,
+    matching_fields,
+    to_env,
+)
+from reknit.config.home import Home, JobDirectory, read_secret, secret_check, write_private
 from reknit.config.host_discovery import HostSource, source_of
+from reknit.config.resolve import MEMORY_LIMIT, SECRET_ENV
 from reknit.config.settings import NodeSettings, Settings
 from reknit.config.torchrun_flags import TorchrunConfig
-from reknit.deploy.local_addresses import WILDCARDS, check_host, node_name
+from reknit.deploy.broker_lookup import READ_ONLY_HOLDER, parse_endpoint, store_directory
+from reknit.deploy.local_addresses import WILDCARDS, check_host, is_loopback, node_name
+from reknit.deploy.process_supervisor import Program, module
 from reknit.deploy.rendezvous import RendezvousRole, derive
 from reknit.events import JobSubmitted
 from reknit.job.run.lifecycle import scheduler_run_id
-from reknit.security.key_file import Key
+from reknit.security.key_file import Key, key_path, read_key
 
-from .credentials import job_secret
-from .history_options import create_request
-from .preflight import count_workers
+from .job_name import is_at_terminal
+from .preflight import Script, count_workers
+from .starting_point import create_request
 from .storage_checks import check_checkpoint_dir, check_data_dir, default_checkpoint_fault
-from .user_script import Script
 
-_CONVERTED_SETTINGS = (
-    "checkpoint_dir",
-    "gossip",
-    "last_call",
-    "nproc_per_node",
-    "resume",
-)
-"""The settings whose values must be converted before they are stored in the `JobSubmitted`
-event.
-"""
+AGENT = "agent"
+_MAX_ENV_BYTES = 100_000  # Linux limits a variable to 128 KiB.
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass
 class LaunchSpec:
-    """The validated configuration of one `reknit run` command.
-
-    Attributes:
-        job: The name of the job.
-        spec: The event that describes the run if this command starts a new one.
-        node_settings: The settings that apply only to this node.
-        node: The preferred name of this node. Joining a run can assign a different one.
-        identity: The scheduler's ID of the run; empty if there is none.
-        labels: This node's labels.
-        hosts: The source of the host list from `--discover`, if any.
-        secret: The job's secret, which all of its nodes share.
-        module: Whether `script` is a module name.
-        script: The script as the user typed it.
-        ranks: The options for starting and stopping the ranks.
-        rendezvous: Whether the nodes meet through torchrun's rendezvous flags.
-        auto_resume: Whether `job` identifies the training, so that its unfinished run is resumed.
-        secured: Whether this node uses a credentials file from `reknit secure`.
-    """
+    """The validated configuration of one `reknit run` command."""
 
     job: str
-    spec: JobSubmitted
-    node_settings: NodeSettings
-    node: str
-    identity: str
+    directory: JobDirectory
+    settings: Settings
+    script: Script
+    spec: JobSubmitted  # The requested run. The node may join one with different settings.
+    node: str  # The preferred name. Joining a run can assign a different one.
+    identity: str  # The scheduler's ID of the run, if there is one.
     labels: dict[str, str]
     hosts: HostSource | None
     secret: str
-    module: bool
-    script: str
+    secured: bool  # Whether this node uses credentials from `reknit secure`.
     ranks: RankOptions
-    rendezvous: bool
-    auto_resume: bool = False
-    secured: bool = False
-
-
-def new_run_id() -> str:
-    """Return a unique ID that sorts by the local time of submission."""
-    return f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(3)}"
+    rendezvous: RendezvousRole | None
+    external_broker: Endpoint | None  # The broker of `--nats` or `reknit up`.
+    auto_resume: bool  # Whether `job` identifies the training, so that its unfinished run resumes.
 
 
 def build_launch_spec(
@@ -97,151 +75,160 @@ def build_launch_spec(
     script: Script,
     directory: JobDirectory,
     *,
-    secret: str,
-    key: Key | None,
-    rendezvous_role: RendezvousRole | None,
+    rendezvous: RendezvousRole | None = None,
+    secret: str = "",
+    resumes: bool = False,
+    has_slurm_claim: bool = False,
 ) -> LaunchSpec:
-    """Build and validate the configuration of a `reknit run` command from its settings and script.
+    """Validate a command, and create its job's directory. `secret` is from `take_secret`."""
+    job, node, home = directory.name, settings.node, Home(directory.home)
+    external_broker = None if rendezvous else _find_external_broker(settings, home, directory)
+    key = key_for(home, external_broker, job)
+    if key:
+        os.umask(0o077)  # Make checkpoints, cached data and logs private, also in child processes.
+    directory.make()
 
-    The job's directory must exist. If ``secret`` is empty, a default secret is used.
-    """
-    job = directory.name
-    node = settings.node
-    has_name = bool(flags.job or rendezvous_role)
     if node.host:
         check_node_address(node.host)
-    _check_resume(settings, has_name=has_name)
-    _check_node_counts(settings)
-    _check_reduction(settings)
-    _check_rollback(settings, has_name=has_name)
-
-    if rendezvous_role is None:
-        secret = job_secret(settings, secret, directory, key)
-        default_node = node_name()
-        at_terminal = sys.stdin is not None and sys.stdin.isatty()
-        identity = scheduler_run_id(settings.job.run_id, os.environ, at_terminal=at_terminal)
-    else:
-        secret = derive(rendezvous_role.secret, job, "job")
-        default_node = rendezvous_role.node
-        # As with torchrun, a rendezvous command starts a new run even if it is repeated within one
-        # Slurm step.
-        identity = settings.job.run_id
-
+    _check_combinations(settings, flags)
     if node.data_dir:
         check_data_dir(node.data_dir)
-    spec = _build_submission(
-        settings, flags, script, directory, secret_hash=secret_check(secret, job)
-    )
-    if key is not None:
+    if rendezvous:
+        secret = derive(rendezvous.secret, job, "job")
+    else:
+        secret = job_secret(settings, secret, directory, key)
+    spec = _describe_run(settings, flags, script, directory, secret)
+    if key:
         check_torch_connections(node, spec)
 
-    hosts = source_of(node.discover) if node.discover else None
-    allow_remote_ranks = key is None or node.trust_network
+    identity = settings.job.run_id
+    # Slurm's ID would skip this command if an identical one has completed in the same step. A claim
+    # already identifies the job, and as with torchrun, a rendezvous command starts a new run.
+    if not rendezvous and not has_slurm_claim:
+        identity = scheduler_run_id(identity, os.environ, at_terminal=is_at_terminal())
     return LaunchSpec(
-        job=job,
-        spec=spec,
-        node_settings=node,
-        node=node.node or default_node,
+        job,
+        directory,
+        settings,
+        script,
+        spec,
+        node=node.node or (rendezvous.node if rendezvous else node_name()),
         identity=identity,
         labels={labels.HOSTNAME: socket.gethostname(), **labels.parse(node.labels)},
-        hosts=hosts,
+        hosts=source_of(node.discover) if node.discover else None,
         secret=secret,
         secured=key is not None,
-        module=bool(script.module),
-        script=script.typed,
-        ranks=msgspec.structs.replace(flags.ranks, allow_remote_ranks=allow_remote_ranks),
-        rendezvous=rendezvous_role is not None,
-        # Only `--job` counts here, whereas `flags.job` may also be derived from `--rdzv-id`.
-        auto_resume=bool(settings.job.job),
+        ranks=replace(flags.ranks, allow_remote_ranks=not key or node.trust_network),
+        rendezvous=rendezvous,
+        external_broker=external_broker,
+        auto_resume=resumes or bool(settings.job.job),
     )
 
 
-def _build_submission(
-    settings: Settings,
-    flags: TorchrunConfig,
-    script: Script,
-    directory: JobDirectory,
-    *,
-    secret_hash: str,
-) -> JobSubmitted:
-    """Return the event that describes the run if this command starts a new one."""
-    job_settings = settings.job
-    checkpointing = settings.checkpoint
-    if job_settings.attach and (flags.ranks.no_python or os.environ.get("PYTHON_EXEC")):
+def _find_external_broker(
+    settings: Settings, home: Home, directory: JobDirectory
+) -> Endpoint | None:
+    """Return the broker of `--nats`, or else that of `reknit up` unless the job has its own."""
+    standalone = settings.torchrun.standalone
+    if nats := settings.control.nats:
+        if standalone:
+            raise _conflict("--standalone", "--nats")
+        return parse_endpoint(nats, settings.control.nats_replicas)
+    if directory.is_broker_locked and not directory.holder().startswith(READ_ONLY_HOLDER):
+        return None  # Another launcher on this machine runs the job's broker.
+    shared = home.up.endpoint() if home.up.is_broker_locked else None
+    if shared and not standalone and store_directory(home, directory) != directory:
+        return shared
+    if settings.job.nnodes.maximum > 1 and is_loopback(settings.node.host or "127.0.0.1"):
+        output.note(
+            "the broker listens only on 127.0.0.1; to let other machines join, add --host with "
+            "this machine's address"
+        )
+    return None
+
+
+def _check_combinations(settings: Settings, flags: TorchrunConfig) -> None:
+    job, resume = settings.job, settings.checkpoint.resume
+    resumes = resume not in ("auto", "never")
+    rolls_back = settings.checkpoint.rollback_to is not None
+    if (resumes or rolls_back) and not (flags.job or flags.rendezvous):
+        flag = "--resume" if resumes else "--rollback-to"
+        raise UsageError(
+            f"{flag} needs a job name, because each unnamed run is a new job",
+            hint="add --job NAME (`reknit status --all` lists the jobs on this machine)",
+        )
+    if rolls_back and resume == "never":
+        raise _conflict("--rollback-to", "--resume never")
+    if job.nnodes.counts and settings.mode == "ring":
+        raise _conflict(
+            f"--nnodes {job.nnodes}",
+            "--ring, which trains on any number of nodes in a range",
+            f"use --nnodes {job.nnodes.minimum}:{job.nnodes.maximum}; in ring mode, the global "
+            "batch is the same at every size",
+        )
+    if settings.node.reduction_servers and job.transport != "tcp":
+        raise _conflict("reduction servers", f"--transport {job.transport}", "use --transport tcp")
+    if job.attach and (flags.ranks.no_python or os.getenv("PYTHON_EXEC")):
         raise UsageError(
             "--attach cannot reach the Trainer of a program that --no-python or PYTHON_EXEC starts",
             hint="run the program's training module with -m; see docs/how-to/training-tools.md",
         )
-    checkpoint_dir, checkpoint_fault = _locate_checkpoints(settings, directory)
-    resumes = _requests_resume(settings)
-    names_run = resumes and checkpointing.resume != "latest"
-    resume_run = checkpointing.resume if names_run else ""
-    gossip = job_settings.gossip if job_settings.nnodes.maximum > 1 else "off"
-    requests_restarts = settings.given("max_restarts") and job_settings.max_restarts > 0
 
+
+def _conflict(first: str, second: str, hint: str = "remove one of the two flags") -> UsageError:
+    return UsageError(f"{first} cannot be combined with {second}", hint=hint)
+
+
+def _describe_run(
+    settings: Settings, flags: TorchrunConfig, script: Script, directory: JobDirectory, secret: str
+) -> JobSubmitted:
+    job, saving, nodes = settings.job, settings.checkpoint, settings.job.nnodes
+    resume = saving.resume
+    resumes = resume not in ("auto", "never")
+    checkpoint_dir = str(storage_path(saving.checkpoint_dir or str(directory.checkpoints)))
+    fault = ""
+    if saving.checkpoint_dir:
+        check_checkpoint_dir(checkpoint_dir, directory.name)
+    elif fault := default_checkpoint_fault(directory):
+        if resumes:
+            raise UsageError(fault, hint=CHECKPOINT_DIR_HINT)
+        # A script without `State` saves nothing, but its run still needs a place for its records.
+        checkpoint_dir = str(directory.records)
+
+    converted = ("checkpoint_dir", "gossip", "last_call", "nproc_per_node", "resume")
     return JobSubmitted(
-        **child_process_env.matching_fields(
-            JobSubmitted, job_settings, checkpointing, without=_CONVERTED_SETTINGS
-        ),
+        **matching_fields(JobSubmitted, job, saving, without=converted),
         run=new_run_id(),
         script=script.target,
         args=script.args,
-        min_nodes=job_settings.nnodes.minimum,
-        max_nodes=job_settings.nnodes.maximum,
-        node_counts=job_settings.nnodes.counts,
-        nproc_per_node=count_workers(job_settings.nproc_per_node),
-        secret_check=secret_hash,
+        min_nodes=nodes.minimum,
+        max_nodes=nodes.maximum,
+        node_counts=nodes.counts,
+        nproc_per_node=count_workers(job.nproc_per_node),
+        secret_check=secret_check(secret, directory.name),
         checkpoint_dir=checkpoint_dir,
-        checkpoint_fault=checkpoint_fault,
-        checkpoint_keep=checkpointing.keep,
+        checkpoint_fault=fault,
+        checkpoint_keep=saving.keep,
         mode=settings.mode,
         # An explicit `--max-restarts` replaces the rule that a persistent failure ends the run.
         stop_on_repeat=not settings.given("max_restarts"),
-        known_to_resume=job_settings.ring or requests_restarts,
+        known_to_resume=job.ring or (settings.given("max_restarts") and job.max_restarts > 0),
         # If the user has set a hang timeout, the run must not continue without enforcing it.
-        require_hang_detection=job_settings.stuck_after > 0 or settings.given("hang_alert_after"),
+        require_hang_detection=job.stuck_after > 0 or settings.given("hang_alert_after"),
         last_call=flags.last_call,
         join_timeout=flags.join_timeout,
-        fresh=checkpointing.resume == "never",
+        fresh=resume == "never",
         resume=resumes,
-        resume_run=resume_run,
-        history_request=create_request(
-            checkpointing.rollback_to, checkpointing.skip_steps, resume=checkpointing.resume
-        ),
-        chaos=job_settings.allow_chaos,
-        gossip=gossip,
+        resume_run=resume if resumes and resume != "latest" else "",
+        history_request=create_request(saving.rollback_to, saving.skip_steps, resume=resume),
+        chaos=job.allow_chaos,
+        gossip=job.gossip if nodes.maximum > 1 else "off",
     )
 
 
-def _requests_resume(settings: Settings) -> bool:
-    return settings.checkpoint.resume not in ("auto", "never")
-
-
-def _check_resume(settings: Settings, *, has_name: bool) -> None:
-    if _requests_resume(settings) and not has_name:
-        raise UsageError(
-            "--resume needs a job name, because each unnamed run is a new job",
-            hint="add --job NAME (`reknit status --all` lists the jobs on this machine)",
-        )
-
-
-def _locate_checkpoints(settings: Settings, directory: JobDirectory) -> tuple[str, str]:
-    """Return the run's `checkpoint_dir` and `checkpoint_fault`.
-
-    Raises:
-        UsageError: If the location is unusable, and the command shows that the job needs it.
-    """
-    if settings.checkpoint.checkpoint_dir:
-        location = str(storage_path(settings.checkpoint.checkpoint_dir))
-        check_checkpoint_dir(location, directory.name)
-        return location, ""
-    fault = default_checkpoint_fault(directory)
-    if not fault:
-        return str(storage_path(str(directory.checkpoints))), ""
-    if _requests_resume(settings):
-        raise UsageError(fault, hint=CHECKPOINT_DIR_HINT)
-    # A script without `State` saves nothing, but its run still needs a place for its records.
-    return str(directory.records), fault
+def new_run_id() -> str:
+    """Return a unique ID that sorts by the local time of submission."""
+    return f"{time.strftime('%Y%m%d-%H%M%S')}-{secrets.token_hex(3)}"
 
 
 def check_node_address(host: str) -> None:
@@ -255,60 +242,102 @@ def check_node_address(host: str) -> None:
 
 
 def check_torch_connections(node: NodeSettings, spec: JobSubmitted) -> None:
-    """Raise `UsageError` if a secured run would use PyTorch's unauthenticated connections.
-
-    `--trust-network` disables this check.
-    """
-    if node.trust_network:
-        return
+    """Raise `UsageError` if a secured run would use PyTorch's unauthenticated connections."""
     if spec.transport != "tcp":
         feature = f"--transport {spec.transport}"
     elif spec.mode == "restart" and spec.max_nodes > 1:
         feature = "restart mode on several nodes"
     else:
         return
-    raise UsageError(
-        f"this cluster is secured, but {feature} uses torch's own connections, which are not "
-        "authenticated",
-        hint=(
-            "if you trust the network and all users of these machines, add --trust-network on "
-            "every node"
-        ),
+    if not node.trust_network:
+        raise UsageError(
+            f"this cluster is secured, but {feature} uses torch's own connections, which are not "
+            "authenticated",
+            hint="if you trust the network and all users of these machines, add --trust-network "
+            "on every node",
+        )
+
+
+def take_secret(settings: Settings) -> str:
+    """Return the user's shared secret, if any, and hide `REKNIT_SECRET` from child processes."""
+    os.environ.pop("REKNIT_SECRET", None)
+    file = settings.control.secret_file
+    return read_secret(Path(file)) if file else settings.control.secret.strip()
+
+
+def job_secret(settings: Settings, secret: str, directory: JobDirectory, key: Key | None) -> str:
+    """Return a job's secret, given the result of `take_secret`. This may store a new secret."""
+    if secret:
+        # Workers must not receive REKNIT_SECRET itself, which other jobs may use.
+        return secret if settings.control.secret_file else derive(secret, directory.name, "job")
+    # A job created before `secure init` keeps its secret.
+    if not key or (directory.path / "secret").exists():
+        return directory.secret()
+    return key.for_job(key.secret, directory.name)
+
+
+def key_for(home: Home, endpoint: Endpoint | None, job: str) -> Key | None:
+    """Return the validated credentials for running `job`, or None in an unsecured cluster.
+
+    `endpoint` is the external broker, or None if a launcher of the job starts the broker.
+    """
+    local_key = str(key_path(home.secure)) if home.secure.exists() else None
+    path = local_key if endpoint is None else endpoint.key
+    if not path:
+        if local_key:
+            output.warn("this run is not secured, because --nats is not a credentials file")
+        return None
+
+    key = read_key(path)
+    if key.role == "reader":
+        hint = "create credentials that can train with `reknit secure node NAME`"
+        raise Unauthorized(f"the credentials {key.name!r} are read-only", hint=hint)
+    if warning := key.check(job):
+        output.warn(warning)
+    return key
+
+
+def count_node_workers(spec: JobSubmitted, nproc: int) -> int:
+    """Return the number of workers of a node, which includes the spares in a single-node job."""
+    return nproc + spec.spares if spec.max_nodes == 1 else nproc
+
+
+def agent_program(
+    launch: LaunchSpec, run: JobSubmitted, node: str, endpoint: Endpoint, host: str
+) -> Program:
+    """Return the command and environment of the agent for the run that this node has joined."""
+    directory, settings, script = launch.directory, launch.settings.node, launch.script
+    mebibytes = os.getenv(MEMORY_LIMIT, "").strip() or "0"
+    if not mebibytes.isdecimal():
+        raise UsageError(f"invalid {MEMORY_LIMIT}={mebibytes}: expected a whole number of MiB")
+    console = tuple(map(os.dup, range(3)))  # The CLI guarantees that these descriptors are open.
+    # The script can read whatever the agent receives, and only services need the system account.
+    endpoint = replace(endpoint, system_user="", system_password="")
+    converted = ("node", "host", "data_dir", "script", "args", "labels", "mode")
+    context = AgentContext(
+        **matching_fields(AgentContext, run, settings, without=converted),
+        endpoint=endpoint.acting_as("agent", launch.job, node),
+        job=launch.job,
+        mode=run.mode,
+        node=node,
+        secret=launch.secret,
+        host=host,
+        data_dir=str(Path(settings.data_dir or directory.home / "data").expanduser().absolute()),
+        nproc=count_node_workers(run, launch.spec.nproc_per_node),
+        script=script.typed,
+        args=script.args,
+        module=bool(script.module),
+        identity=launch.identity,
+        labels=launch.labels,
+        log_dir=str(directory.logs),
+        memory_bytes=int(mebibytes) << 20,
+        ranks=replace(launch.ranks, console=console),
     )
-
-
-def _check_node_counts(settings: Settings) -> None:
-    nodes = settings.job.nnodes
-    if nodes.counts and settings.mode == "ring":
-        raise UsageError(
-            f"--nnodes {nodes} cannot be combined with --ring, which trains on any number of "
-            "nodes in a range",
-            hint=(
-                f"use --nnodes {nodes.minimum}:{nodes.maximum}; in ring mode, the global batch is "
-                "the same at every size"
-            ),
-        )
-
-
-def _check_rollback(settings: Settings, *, has_name: bool) -> None:
-    if settings.checkpoint.rollback_to is None:
-        return
-    if not has_name:
-        raise UsageError(
-            "--rollback-to needs a job name, because each unnamed run is a new job",
-            hint="add --job NAME (`reknit status --all` lists the jobs on this machine)",
-        )
-    if settings.checkpoint.resume == "never":
-        raise UsageError(
-            "--rollback-to cannot be combined with --resume never",
-            hint="remove one of the two flags",
-        )
-
-
-def _check_reduction(settings: Settings) -> None:
-    job = settings.job
-    if settings.node.reduction_servers and job.transport != "tcp":
-        raise UsageError(
-            f"reduction servers cannot be combined with --transport {job.transport}",
-            hint="use --transport tcp",
-        )
+    text = to_env(context)
+    if len(text) > _MAX_ENV_BYTES:
+        file = directory.path / f"agent-{node}.json"
+        write_private(file, text.encode())
+        text = f"@{file}"
+    env = {child_process_env.AGENT: text, "REKNIT_TRACE_DIR": str(directory.traces)}
+    program = module(AGENT, "reknit.worker.agent", env)
+    return dataclasses.replace(program, pass_fds=console, unset=SECRET_ENV)

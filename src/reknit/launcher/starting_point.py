@@ -1,34 +1,54 @@
-"""Decides whether a new run starts at step 0 or resumes from a checkpoint."""
+"""Decides whether a new run starts at step 0, resumes from a checkpoint or rolls back.
+
+A scheduler repeats a command with the same options after a requeue. For example:
+
+1. Run A reaches step 900, and the user submits a command with `--rollback-to 500`.
+2. That command starts run B, which records the rollback, saves step 700, and is preempted.
+3. The scheduler repeats the command, which starts run C.
+
+C must resume B at step 700, because a second rollback would discard 200 steps. The options are
+therefore compared with the changes that are recorded for the lineage. To roll back to step 500
+again, the user adds `--resume B`.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import secrets
+from collections.abc import Collection, Sequence
 
-import msgspec
+from msgspec.structs import replace
 
 from reknit._utils.errors import CheckpointError, StoreUnreachable, UsageError
 from reknit._utils.formatting import format_count, format_names
+from reknit.checkpoint.directory import read_changes
 from reknit.checkpoint.lineage import (
     Lineage,
     Listed,
+    Resume,
     RunSelection,
     candidates,
     check_formats,
     group_lineages,
     readable_manifests,
+    rollback_target,
     run_of_listed,
     select_lineage,
     usable_manifests,
 )
 from reknit.checkpoint.local_cache import list_checkpoints, list_within
-from reknit.checkpoint.storage import call_with_retries
-from reknit.events import JobSubmitted
-from reknit.job.run import resume
-from reknit.job.run.resume import RunRecord
+from reknit.checkpoint.storage import call_with_retries, storage_path
+from reknit.events import History, HistoryRequest, JobSubmitted, StepRanges
+from reknit.job.run.history import (
+    RecordedChange,
+    check_skips,
+    has_same_options,
+    of_lineage,
+    with_records,
+    without_repeated_rollback,
+)
+from reknit.job.run.resume import RunRecord, run_to_resume
 from reknit.job.sampling.sample_order import schedule_of
 from reknit.job.status.text import format_worker_counts
-
-from . import history_options
 
 FRESH_START_HINT = "add --resume never to start at step 0"
 
@@ -36,67 +56,172 @@ FRESH_START_HINT = "add --resume never to start at step 0"
 def choose_starting_point(
     spec: JobSubmitted, job: str, last: RunRecord | None = None, *, automatic: bool = False
 ) -> tuple[JobSubmitted, str]:
-    """Decide whether a new run starts from scratch or resumes from a checkpoint.
+    """Return `spec` with its starting point, and a message for the user, which may be empty.
 
-    `--rollback-to` first sets `spec.resume` and selects the run (`history_options.select_run`).
-    Then the first rule that matches applies:
-
-    1. With `spec.resume`, the run resumes. `spec.resume_run` optionally selects the earlier run.
-    2. With `automatic`, it resumes the previous run if that is unfinished and has a checkpoint.
-    3. It starts at step 0. Unless `spec.fresh` is set, the message lists the unused checkpoints.
-
-    Finally, `history_options.with_history` adds any rollback and the steps to skip.
-
-    Args:
-        spec: The `JobSubmitted` event of the new run.
-        job: The name of the job.
-        last: The job's previous run.
-        automatic: Whether to resume ``last`` if it is unfinished and has a checkpoint. It overrides
-            `spec.fresh`, for a repeated command whose `--resume never` has already been applied.
-
-    Returns:
-        The updated event, and a message for the user, which may be empty.
+    With `automatic`, the run resumes the job's `last` run if that is unfinished. This overrides
+    `spec.fresh`, for a repeated command whose `--resume never` has already been applied.
     """
-    all_checkpoints = call_with_retries(
-        lambda: list_checkpoints(spec.checkpoint_dir, job), spec.checkpoint_dir
-    )
+    directory = spec.checkpoint_dir
+    listed = call_with_retries(lambda: list_checkpoints(directory, job), directory)
     # Checkpoints that a rollback has abandoned are visible, so their run can still be selected.
-    runs_with_checkpoints = {
-        run_of_listed(checkpoint) for checkpoint in all_checkpoints if checkpoint.is_visible
-    }
-    spec = history_options.select_run(spec, job, last, runs_with_checkpoints)
-
+    saved_runs = {run_of_listed(each) for each in listed if each.is_visible}
+    spec = _select_rollback_run(spec, job, last, saved_runs)
     # These are not abandoned, but may be damaged, which a resume must report.
-    eligible = [checkpoint for checkpoint in all_checkpoints if not checkpoint.is_excluded]
-    # Check the formats first, so that an unsupported format is not mistaken for damage.
-    check_formats(_possible_sources(eligible, spec, last, automatic=automatic))
-    if automatic and not spec.resume and not spec.fresh:
-        _refuse_copied_checkpoints(spec, job, eligible)
-
-    def find_unfinished_run() -> str:
-        previous = resume.run_to_resume(job, spec, last, runs_with_checkpoints)
-        return _run_after_rollback(all_checkpoints, previous)
-
-    if spec.resume:
-        run = _run_after_rollback(all_checkpoints, spec.resume_run)
-        spec, notice = _resume_on_request(spec, job, run, eligible, last)
-    elif automatic and (run := find_unfinished_run()):
-        spec, notice = _resume_unfinished(spec, job, run, eligible, last)
-    elif spec.fresh:
-        notice = ""
-    else:
-        notice = _unused_checkpoints_message(all_checkpoints)
-    return history_options.with_history(spec, job, all_checkpoints, notice)
-
-
-def _refuse_copied_checkpoints(spec: JobSubmitted, job: str, eligible: Sequence[Listed]) -> None:
+    eligible = [each for each in listed if not each.is_excluded]
     manifests = readable_manifests(eligible)
-    if manifests and all(manifest.job != job for manifest in manifests):
+    problems = [each.problem for each in eligible if not each.manifest]
+
+    # Check the formats first, so that an unsupported format is not mistaken for damage.
+    if spec.resume_run:
+        check_formats([each for each in eligible if run_of_listed(each) == spec.resume_run])
+    elif spec.resume or (automatic and not (last and last.completed)):
+        check_formats([each for each in eligible if not last or run_of_listed(each) in last.runs])
+    is_copy = manifests and all(manifest.job != job for manifest in manifests)
+    if is_copy and automatic and not spec.resume and not spec.fresh:
         raise UsageError(
-            f"{spec.checkpoint_dir}/{job} contains checkpoints of job {manifests[0].job!r}, the "
-            f"latest at step {manifests[0].step}",
+            f"{directory}/{job} contains checkpoints of job {manifests[0].job!r}, the latest at "
+            f"step {manifests[0].step}",
             hint=f"add --resume latest to resume from that checkpoint, or {FRESH_START_HINT}",
         )
+
+    lineage, notice = None, ""
+    if spec.resume:
+        lineage = select_lineage(job, manifests, _run_after_rollback(listed, spec.resume_run))
+        if lineage:
+            notice = _describe_requested_resume(spec, lineage, last, problems)
+        elif not problems:  # With only unreadable checkpoints, the workers report the cause.
+            request = spec.history_request
+            flag = "--rollback-to" if request and request.rollback_to is not None else "--resume"
+            raise UsageError(
+                f"there is nothing to resume: job {job!r} has no checkpoint in {directory}",
+                hint=f"remove {flag}; with --job, the same command resumes an unfinished run if "
+                "there is one",
+            )
+    elif automatic and (run := run_to_resume(job, spec, last, saved_runs)):
+        run = _run_after_rollback(listed, run)
+        if all(manifest.run != run for manifest in manifests):
+            raise CheckpointError(
+                f"failed to resume run {run}: {'; '.join(problems)}",
+                hint=f"repair or remove the damaged checkpoints, or {FRESH_START_HINT}",
+            )
+        lineage = select_lineage(job, manifests, run)
+        assert lineage
+        end = (
+            "left its training loop early" if last and last.left_loop_early else "did not complete"
+        )
+        notice = (
+            f"the previous run {end}; resuming from {lineage}, checkpoint "
+            f"{lineage.latest.checkpoint}; {FRESH_START_HINT}"
+        )
+    elif listed and not spec.fresh:
+        notice = _describe_unused_checkpoints(listed)
+
+    if lineage:
+        spec = _with_lineage(spec, lineage, last)
+    return _with_history(spec, job, listed, notice)
+
+
+def _select_rollback_run(
+    spec: JobSubmitted, job: str, last: RunRecord | None, saved_runs: Collection[str]
+) -> JobSubmitted:
+    """Select the run to which `--rollback-to` refers. A repeated command inherits its request."""
+    request = spec.history_request
+    if not request:
+        return spec
+    is_repetition = False
+    if last and not last.completed and has_same_options(last.history_request, request):
+        is_repetition = True
+        spec = replace(spec, history_request=last.history_request)
+    if request.rollback_to is None:
+        return spec
+    spec = replace(spec, resume=True)
+    if not last:
+        return spec
+    if spec.resume_run and not is_repetition:
+        # The new run has no lineage until its checkpoint is chosen, so use that of the last run.
+        changes = _read_changes(spec, job, last.first_run, *last.runs)
+        if without_repeated_rollback(request, changes) == request:
+            return spec
+    # This overrides `--resume`. If `--resume A --rollback-to 500` has already started run B,
+    # resuming A again would lose the progress of B.
+    return replace(spec, resume_run=next((run for run in last.runs if run in saved_runs), ""))
+
+
+def _run_after_rollback(listed: Sequence[Listed], run: str) -> str:
+    """Return `run`, or its predecessor if a rollback has abandoned all of its checkpoints."""
+    if not any(each.is_abandoned and run_of_listed(each) == run for each in listed):
+        return run
+    usable = candidates(listed, RunSelection(resume_from=run))
+    return run_of_listed(usable[0]) if usable else run
+
+
+def _with_lineage(spec: JobSubmitted, lineage: Lineage, last: RunRecord | None) -> JobSubmitted:
+    if last and lineage.runs.intersection(last.runs):
+        first_run = last.first_run or last.run  # That run's checkpoints may have been deleted.
+    else:
+        first_run = min(lineage.runs)  # A generated run ID starts with its time of submission.
+    return replace(
+        spec,
+        resume=True,
+        resume_run=lineage.run,
+        resume_size=lineage.latest.workers or None,
+        first_run=first_run,
+        known_to_resume=True,  # Only a script with `State` has a lineage of checkpoints.
+    )
+
+
+def _with_history(
+    spec: JobSubmitted, job: str, listed: Sequence[Listed], notice: str
+) -> tuple[JobSubmitted, str]:
+    """Add the recorded skips and the command's request, unless the ranks would refuse it."""
+    request, run = spec.history_request, spec.resume_run
+    # A run from scratch has no lineage, and only restart mode records rollbacks and skips.
+    if not spec.resume or spec.mode == "ring":
+        return replace(spec, history=History(pending=(request,) if request else ())), notice
+
+    changes = _read_changes(spec, job, spec.first_run, run)
+    unapplied = without_repeated_rollback(request, changes) if request else None
+    history = with_records(History(pending=(unapplied,) if unapplied else ()), spec.run, changes)
+    repetition = ""
+    if request and unapplied != request:
+        repetition = (
+            f"an earlier run has already applied --rollback-to {request.rollback_to} (to roll "
+            f"back again, pass --resume {run})"
+        )
+        notice += f"; {repetition}"
+    for pending in history.pending:
+        usable = candidates(listed, RunSelection(resume_from=run or Resume.LATEST))
+        if pending.rollback_to is not None:
+            target = rollback_target(usable, pending.rollback_to)
+            notice = f"rolling back run {run} to step {target.step}, checkpoint {target.checkpoint}"
+        finite_steps = (each.step for each in readable_manifests(usable) if each.finite)
+        try:
+            check_skips(pending, history.skipped_steps, next(finite_steps, 0))
+        except UsageError as error:
+            raise UsageError(str(error), hint=repetition or error.hint) from None
+    if history.skipped_steps:
+        notice += f"; recorded steps to skip: {history.skipped_steps}"
+    return replace(spec, history=history), notice
+
+
+def _read_changes(spec: JobSubmitted, job: str, *runs: str) -> list[RecordedChange]:
+    root = spec.checkpoint_dir
+    return of_lineage(call_with_retries(lambda: read_changes(storage_path(root) / job), root), runs)
+
+
+def create_request(
+    rollback_to: int | None, skip_steps: str | None, *, resume: str | None = None
+) -> HistoryRequest | None:
+    """Return the request for the options of a command, or None if it has neither.
+
+    `resume` is the value of `--resume` for `reknit run`, and None for `reknit restart`.
+    """
+    if rollback_to is None and not skip_steps:
+        return None
+    steps = StepRanges.parse(skip_steps) if skip_steps else None
+    return HistoryRequest(
+        id=secrets.token_hex(8), rollback_to=rollback_to, skip_steps=steps, resume=resume
+    )
 
 
 def check_previous_directory(
@@ -128,140 +253,37 @@ def check_previous_directory(
     return f"starting at step 0; {message}"
 
 
-def _run_after_rollback(all_checkpoints: Sequence[Listed], run: str) -> str:
-    """Return `run`, or its predecessor if a rollback has abandoned all of its checkpoints.
-
-    For example, run B resumes run A at step 500, saves step 600, and is rolled back to step 400.
-    If B stops before it saves again, the checkpoint to resume from belongs to A.
-
-    An empty `run` means that no run has been selected.
-    """
-    abandoned_runs = {
-        run_of_listed(checkpoint) for checkpoint in all_checkpoints if checkpoint.is_abandoned
-    }
-    if run not in abandoned_runs:
-        return run
-    usable = candidates(all_checkpoints, RunSelection(resume_from=run))
-    return run_of_listed(usable[0]) if usable else run
-
-
-def _manifest_errors(eligible: Sequence[Listed]) -> list[str]:
-    return [checkpoint.problem for checkpoint in eligible if checkpoint.manifest is None]
-
-
-def _resume_unfinished(
-    spec: JobSubmitted, job: str, run: str, eligible: Sequence[Listed], last: RunRecord | None
-) -> tuple[JobSubmitted, str]:
-    """Resume the unfinished run of a named job."""
-    manifests = readable_manifests(eligible)
-    if not any(manifest.run == run for manifest in manifests):
-        raise CheckpointError(
-            f"failed to resume run {run}: {'; '.join(_manifest_errors(eligible))}",
-            hint=f"repair or remove the damaged checkpoints, or {FRESH_START_HINT}",
-        )
-
-    lineage = select_lineage(job, manifests, run)
-    assert lineage is not None
-    left_loop_early = last is not None and last.left_loop_early
-    ending = "left its training loop early" if left_loop_early else "did not complete"
-    message = (
-        f"the previous run {ending}; resuming from {lineage}, checkpoint "
-        f"{lineage.latest.checkpoint}; {FRESH_START_HINT}"
-    )
-    return _with_lineage(spec, lineage, last), message
-
-
-def _resume_on_request(
-    spec: JobSubmitted, job: str, run: str, eligible: Sequence[Listed], last: RunRecord | None
-) -> tuple[JobSubmitted, str]:
-    """Resume the run that `--resume` or `--rollback-to` has selected."""
-    lineage = select_lineage(job, readable_manifests(eligible), run)
-    problems = _manifest_errors(eligible)
-    if lineage is None:
-        if problems:
-            # Only unreadable checkpoints exist. The workers will fail and report the cause.
-            return spec, ""
-        request = spec.history_request
-        rolls_back = request is not None and request.rollback_to is not None
-        flag = "--rollback-to" if rolls_back else "--resume"
-        raise UsageError(
-            f"there is nothing to resume: job {job!r} has no checkpoint in {spec.checkpoint_dir}",
-            hint=(
-                f"remove {flag}; with --job, the same command resumes an unfinished run if there "
-                "is one"
-            ),
-        )
-
-    message = f"resuming from {lineage}, checkpoint {lineage.latest.checkpoint}"
+def _describe_requested_resume(
+    spec: JobSubmitted, lineage: Lineage, last: RunRecord | None, problems: Sequence[str]
+) -> str:
+    latest = lineage.latest
+    message = f"resuming from {lineage}, checkpoint {latest.checkpoint}"
     for problem in problems:
         message += f"; skipped an unreadable checkpoint: {problem}"
-    terms = lineage.latest.terms
-    if terms is not None and lineage.latest.step >= schedule_of(terms).steps:
+    if latest.terms and latest.step >= schedule_of(latest.terms).steps:
         message += (
-            f"; all {terms.epochs} epochs are complete, so training continues only if the script "
-            "requests more"
+            f"; all {latest.terms.epochs} epochs are complete, so training continues only if the "
+            "script requests more"
         )
-    if lineage.latest.workers:
-        workers = format_worker_counts(lineage.latest.workers)
+    if latest.workers:
+        workers = format_worker_counts(latest.workers)
         message += f"; saved with {workers}, resuming with {describe_size(spec)}"
-    if last is not None and last.run == lineage.run:
-        difference = last.difference_from(spec)
-        if difference:
-            message += f"; that run had a different {difference}"
-    return _with_lineage(spec, lineage, last), message
+    if last and last.run == lineage.run and (difference := last.difference_from(spec)):
+        message += f"; that run had a different {difference}"
+    return message
 
 
-def _possible_sources(
-    eligible: Sequence[Listed], spec: JobSubmitted, last: RunRecord | None, *, automatic: bool
-) -> Sequence[Listed]:
-    """Return the checkpoints of the runs that the command is expected to resume, if any."""
-    if spec.resume_run:
-        return [item for item in eligible if run_of_listed(item) == spec.resume_run]
-    has_completed = last is not None and last.completed
-    resumes_automatically = automatic and not has_completed
-    if not spec.resume and not resumes_automatically:
-        return []
-    if last is None:  # Without a record, any run may be the latest.
-        return eligible
-    # `last.runs` holds the previous run, and the run that it had resumed.
-    return [item for item in eligible if run_of_listed(item) in last.runs]
-
-
-def _with_lineage(spec: JobSubmitted, lineage: Lineage, last: RunRecord | None) -> JobSubmitted:
-    """Return a copy of `spec` that resumes from the latest checkpoint of a lineage.
-
-    The ID of the original run is taken from `last` if possible, because that run's checkpoints may
-    have been deleted.
-    """
-    if last is not None and lineage.runs.intersection(last.runs):
-        first_run = last.first_run or last.run
-    else:
-        first_run = min(lineage.runs)  # A generated run ID starts with its time of submission.
-    saved_size = lineage.latest.workers or None
-    return msgspec.structs.replace(
-        spec,
-        resume=True,
-        resume_run=lineage.run,
-        resume_size=saved_size,
-        first_run=first_run,
-        known_to_resume=True,  # Only a script with `State` has a lineage of checkpoints.
-    )
-
-
-def _unused_checkpoints_message(listed: Sequence[Listed]) -> str:
-    """List the checkpoints that a run from step 0 ignores. The text may be empty."""
-    if not listed:
-        return ""
+def _describe_unused_checkpoints(listed: Sequence[Listed]) -> str:
     lineages = group_lineages(usable_manifests(listed))
     if not lineages:
-        problems = format_names([checkpoint.problem for checkpoint in listed], 3)
+        problems = format_names([each.problem for each in listed], 3)
         return f"starting at step 0, because no checkpoint is usable: {problems}"
     if len(lineages) == 1:
-        step = lineages[0].latest.step
         return (
-            f"starting at step 0; add --resume latest to resume from the checkpoint at step {step}"
+            "starting at step 0; add --resume latest to resume from the checkpoint at step "
+            f"{lineages[0].latest.step}"
         )
-    runs = "; ".join(str(lineage) for lineage in lineages)
+    runs = "; ".join(map(str, lineages))
     return f"starting at step 0; add --resume RUN to resume an earlier run: {runs}"
 
 

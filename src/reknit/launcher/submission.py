@@ -1,11 +1,7 @@
-"""Requests a new run of a job from the membership service, or joins the current run.
+"""Requests a new run from the membership service, or joins the job's current run.
 
-If several nodes request a run at the same time, the service opens one of them, and the other nodes
-join it. A run is *interrupted* if it has not finished but has no nodes left. Joining resumes it.
-
-Only one run at a time may write a job's checkpoints, and that period is its *term*. Its launchers
-keep the term alive by renewing *lease* files, so a new run must wait for those to expire. See
-`term_lease`.
+If several nodes request a run at the same time, the service opens one of them, and all nodes join
+it. `join_policy` has the rules, and this module supplies the facts from pings and the storage.
 """
 
 from __future__ import annotations
@@ -13,362 +9,341 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import enum
 import time
 from collections.abc import Callable, Coroutine
-from typing import Any, Generic, TypeVar
+from typing import Any, NamedTuple, TypeVar
+
+from msgspec.structs import replace
 
 from reknit._utils import log
-from reknit._utils.errors import LogReplaced, StoreUnreachable, UsageError
-from reknit._utils.output import Screen
+from reknit._utils.errors import (
+    CheckpointError,
+    ControlPlaneUnreachable,
+    LogReplaced,
+    StoreUnreachable,
+    UsageError,
+)
 from reknit.bus.bus import Bus, Received
 from reknit.checkpoint.commit import RunRecords
-from reknit.checkpoint.lineage import RunSelection, candidates
+from reknit.checkpoint.lineage import RunSelection, candidates, readable_manifests
 from reknit.checkpoint.local_cache import list_within
-from reknit.checkpoint.storage import call_within, in_thread
-from reknit.config.home import JobDirectory
+from reknit.checkpoint.storage import call_with_retries, call_within, in_thread
+from reknit.deploy.control_plane import Notify
+from reknit.deploy.service_health import ACTIVE_RUN, responding_nodes, run_service
 from reknit.events import JobFinished, JobScaled, JobSubmitted, RunRequested, subscriptions
-from reknit.job.run import history, lifecycle
-from reknit.job.run.join_policy import ExitDecision, JoinDecision, StartDecision
+from reknit.job.run.history import format_flags, has_same_options
+from reknit.job.run.join_policy import (
+    ExitDecision,
+    JoinDecision,
+    JoiningNode,
+    StartDecision,
+    decide_join,
+)
+from reknit.job.run.lifecycle import RunState, apply_event
+from reknit.job.run.resume import RunRecord, is_log_outdated, previous_run
 from reknit.job.status.text import format_worker_counts
 
-from .entry_decision import EntryDecider
-from .run_preparation import PreparedRun, prepare_run
 from .run_spec import LaunchSpec, check_torch_connections
-from .starting_point import FRESH_START_HINT, describe_size
-from .storage_checks import probe_lasting_fault
+from .starting_point import (
+    FRESH_START_HINT,
+    check_previous_directory,
+    choose_starting_point,
+    describe_size,
+)
+from .storage_checks import probe_lasting_fault, wait_for_checkpoint_dir
 from .term_lease import wait_for_next_term
 
 _RETRY_INTERVAL = 0.2
-# Seconds after which a launcher that waits for a new run checks the old one again.
-_RECONSIDER_INTERVAL = 2.0
-# Seconds of waiting for another launcher after which a notice is printed.
+_RECONSIDER_INTERVAL = 2.0  # Seconds after which a waiting launcher decides again.
+_LIVENESS_TIMEOUT = 3.0  # Seconds that a run's launchers have to reply before it is replaced.
 _NOTICE_DELAY = 3.0
 
-_log = log.get("launcher")
 _T = TypeVar("_T")
 
 
-class _Retry(enum.Enum):
-    """Why an attempt to enter a run must be repeated."""
-
-    OUTDATED = enum.auto()  # A run has opened, or the event log was replaced, during the decision.
-    LEASES_ALIVE = enum.auto()  # The interrupted run may still be training.
-    NAME_IN_USE = enum.auto()  # Another local launcher holds this node's name.
-    REQUESTING = enum.auto()  # A new run is being prepared, or has been requested.
-
-
-class _SlowTask(Generic[_T]):
-    """A task that spans several attempts, and keeps its result until it is reset."""
-
-    def __init__(self) -> None:
-        self._task: asyncio.Task[_T] | None = None
-
-    async def poll(self, start: Callable[[], Coroutine[Any, Any, _T]]) -> _T | None:
-        """Start the task if necessary, and wait briefly for its result.
-
-        Returns None if the task is still running, or was reset during the wait.
-        """
-        if self._task is None:
-            self._task = asyncio.create_task(start())
-        task = self._task
-        await asyncio.wait({task}, timeout=_RECONSIDER_INTERVAL)
-        if self._task is not task or not task.done():
-            return None
-        return task.result()
-
-    def reset(self) -> None:
-        """Cancel the task, and discard its result."""
-        if self._task is not None:
-            self._task.cancel()
-        self._task = None
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class JoinedRun:
-    """The run that this launcher belongs to, and its node name.
-
-    Attributes:
-        spec: The event that opened the run, which another node may have requested.
-        node: This node's name in the run.
-        event_log: The ID of the event log that has opened the run.
-        finished: The run's final event, if it finished before this node could join.
-    """
+class JoinedRun(NamedTuple):
+    """The run to which this node belongs."""
 
     spec: JobSubmitted
     node: str
-    event_log: str
-    finished: JobFinished | None = None
+    event_log: str  # The ID of the event log that has opened the run.
+    finished: JobFinished | None = None  # Set if the run finished before this node could join.
 
 
+@dataclasses.dataclass
 class Submission:
-    """Enters one launcher into a run, which it either requests or joins.
+    """Enters one launcher into a run. A decision is valid until a run opens or the log is lost."""
 
-    `enter` follows the job's events, and repeatedly decides whether to start a run, join the
-    current one, or exit. Starting only publishes a request. A later attempt then finds the run that
-    the membership service has opened, and joins it, whichever node requested it.
+    bus: Bus
+    launch: LaunchSpec
+    notify: Notify
+    name_lock: contextlib.ExitStack  # Receives the lock on this node's name.
+    broker: str  # The result of `broker_key`.
+    hosts_broker: bool
 
-    Work that depends on the checkpoint storage can be slow, so preparing a request and waiting for
-    leases are tasks that span several attempts. Both are canceled when a run opens or the event
-    log is replaced, because the decision that started them is then outdated.
-
-    Args:
-        bus: The connection to the job's broker.
-        launch: This launcher's command.
-        directory: The job's local state directory.
-        node_name_lock: Receives the file lock that reserves this node's name, which outlives
-            `enter`.
-        screen: Prints notices.
-        broker: A hash of the broker's location, which is equal for all launchers that use it.
-        hosts_broker: Whether this launcher runs the broker.
-    """
-
-    def __init__(
-        self,
-        bus: Bus,
-        launch: LaunchSpec,
-        directory: JobDirectory,
-        node_name_lock: contextlib.ExitStack,
-        screen: Screen,
-        *,
-        broker: str,
-        hosts_broker: bool,
-    ) -> None:
-        self._bus = bus
-        self._launch = launch
-        self._directory = directory
-        self._node_name_lock = node_name_lock
-        self._screen = screen
-        self._broker = broker
-        self._decider = EntryDecider(bus, launch, directory, hosts_broker=hosts_broker)
-        self._run_state = lifecycle.RunState()
-        # Set when a run is opened, or the event log is replaced.
-        self._decision_outdated = asyncio.Event()
-        self._preparation: _SlowTask[PreparedRun] = _SlowTask()
-        self._lease_expiry: _SlowTask[int | None] = _SlowTask()
-        # Describes the starting point of the requested run. It outlives `_preparation`, which is
-        # reset when that run opens.
-        self._starting_point_notice: str | None = None
+    def __post_init__(self) -> None:
+        self._run = RunState()
+        self._outdated = asyncio.Event()
+        self._slow_work: dict[object, asyncio.Task[Any]] = {}
+        self._starting_point_notice = ""
+        self._name_notice_at: float | None = time.monotonic() + _NOTICE_DELAY
 
     async def enter(self) -> JoinedRun:
-        """Wait until this node belongs to a run."""
-        self._bus.add_new_log_callback(self._on_new_log)
-        subscription = await self._bus.follow(
-            self._on_event,
-            job=self._launch.job,
-            areas=subscriptions.for_submission(),
-            abridged=True,
-        )
-        started = time.monotonic()
-        has_notified = False
+        """Decide and act repeatedly, until this node belongs to a run."""
+        bus, launch = self.bus, self.launch
+        bus.add_new_log_callback(self._on_new_log)
+        areas = subscriptions.for_submission()
+        subscription = await bus.follow(self._on_event, job=launch.job, areas=areas, abridged=True)
         try:
             while True:
-                self._node_name_lock.close()  # The previous attempt may have reserved a name.
+                self.name_lock.close()  # The previous attempt may have reserved a name.
                 await subscription.caught_up.wait()
-                self._decision_outdated.clear()
-                entry = await self._try_to_enter()
-                if isinstance(entry, JoinedRun):
-                    return entry
-
-                is_notice_due = time.monotonic() - started > _NOTICE_DELAY
-                if entry is _Retry.NAME_IN_USE and is_notice_due and not has_notified:
-                    self._screen.note(
-                        f"waiting for the previous launcher of node {self._launch.node} to exit"
-                    )
-                    has_notified = True
+                self._outdated.clear()
+                run, event_log = self._run, bus.event_log_id
+                decision = await self._decide(run)
+                if self._outdated.is_set():
+                    continue
+                match decision:
+                    case StartDecision():
+                        if await self._lock_name(launch.node):
+                            await self._request(run, decision)
+                    case JoinDecision():
+                        # A ring may only look interrupted, because it can train without a broker.
+                        if decision.interrupted and not await self._poll(self._next_term):
+                            continue
+                        if await self._lock_name(decision.node):
+                            await self._join(run, decision)
+                            return JoinedRun(decision.spec, decision.node, event_log)
+                    case ExitDecision():
+                        assert run.spec
+                        return JoinedRun(run.spec, launch.node, event_log, decision.end)
         finally:
-            self._bus.remove_new_log_callback(self._on_new_log)
+            bus.remove_new_log_callback(self._on_new_log)
             self._invalidate()
             await subscription.stop()
 
     def _on_event(self, received: Received) -> None:
-        self._run_state = lifecycle.apply_event(self._run_state, received.event, received.seq)
+        self._run = apply_event(self._run, received.event, received.seq)
         if isinstance(received.event, JobSubmitted):
             self._invalidate()
 
     def _on_new_log(self) -> None:
-        self._run_state = lifecycle.RunState()
+        self._run = RunState()
         self._invalidate()
 
     def _invalidate(self) -> None:
-        """Mark the current decision as outdated, and cancel the tasks that depend on it."""
-        self._decision_outdated.set()
-        self._preparation.reset()
-        self._lease_expiry.reset()
+        self._outdated.set()
+        for task in self._slow_work.values():
+            task.cancel()
+        self._slow_work.clear()
 
-    async def _try_to_enter(self) -> JoinedRun | _Retry:
-        """Make one decision and act on it. Return the run, or the reason for another attempt.
+    async def _poll(self, work: Callable[..., Coroutine[Any, Any, _T]], *args: object) -> _T | None:
+        """Wait briefly for work that spans several attempts, and return None if it is not done.
 
-        The caller may retry immediately, because each reason except `OUTDATED` follows a wait.
+        The next attempt can thus join another node's run, even while this node's storage hangs.
         """
-        run_state = self._run_state
-        event_log = self._bus.event_log_id
-        decision = await self._decider.decide(run_state)
-        if self._decision_outdated.is_set():
-            return _Retry.OUTDATED
-        match decision:
-            case StartDecision():
-                return await self._try_to_start(run_state, decision)
-            case JoinDecision():
-                return await self._try_to_join(run_state, decision, event_log)
-            case ExitDecision():
-                assert run_state.spec is not None
-                return JoinedRun(run_state.spec, self._launch.node, event_log, decision.end)
+        if work not in self._slow_work:
+            self._slow_work[work] = asyncio.create_task(work(*args))
+        task: asyncio.Task[_T] = self._slow_work[work]
+        await asyncio.wait({task}, timeout=_RECONSIDER_INTERVAL)
+        return task.result() if work in self._slow_work and task.done() else None
 
-    async def _try_to_start(self, run_state: lifecycle.RunState, decision: StartDecision) -> _Retry:
-        if not await self._lock_name_or_back_off(self._launch.node):
-            return _Retry.NAME_IN_USE
-        await self._request(run_state, decision)
-        return _Retry.REQUESTING
+    async def _decide(self, run: RunState) -> StartDecision | JoinDecision | ExitDecision:
+        bus, launch, job, spec = self.bus, self.launch, self.launch.job, self.launch.spec
+        if run.spec and run.run == spec.run:  # The service has opened the requested run.
+            return JoinDecision(run.spec, launch.node, interrupted=False)
 
-    async def _try_to_join(
-        self, run_state: lifecycle.RunState, decision: JoinDecision, event_log: str
-    ) -> JoinedRun | _Retry:
-        if decision.interrupted and not await self._wait_for_lease_expiry():
-            return _Retry.LEASES_ALIVE
-        if not await self._lock_name_or_back_off(decision.node):
-            return _Retry.NAME_IN_USE
-
-        launch = self._launch
-        if decision.spec.run == launch.spec.run:
-            self._screen.note(f"job {launch.job}: {describe_size(decision.spec)}")
-            if self._starting_point_notice:
-                self._screen.note(self._starting_point_notice, "yellow")
+        has_launcher = True
+        alive: set[str] = set()
+        if run.open:
+            has_launcher = run.can_be_rejoined or await has_live_launcher(
+                bus, job, launch.node, run
+            )
+            alive = await responding_nodes(bus, job, run.nodes)
+        alive |= launch.directory.claimed()
+        node = JoiningNode(
+            spec,
+            launch.node,
+            is_name_explicit=bool(launch.settings.node.node),
+            identity=launch.identity,
+            rendezvous=bool(launch.rendezvous),
+            hosts_broker=self.hosts_broker,
+        )
+        decision: StartDecision | JoinDecision | ExitDecision
+        if run.open and run.participants and not alive and await self._is_obsolete(run):
+            decision = StartDecision(spec, run.seq, canceled_run=run.run)
         else:
-            await self._join_existing_run(run_state, decision)
-        return JoinedRun(decision.spec, decision.node, event_log)
+            decision = decide_join(job, run, node, alive, has_launcher=has_launcher)
 
-    async def _lock_name_or_back_off(self, node: str) -> bool:
-        """Lock a node name on this machine. If it is taken, pause and return False."""
-        if self._node_name_lock.enter_context(self._directory.lock_node_name(node)):
+        if isinstance(decision, StartDecision) and decision.canceled_run and has_launcher:
+            # A busy launcher may have missed the first ping. The leases do not protect its run if
+            # this node uses a different checkpoint directory.
+            alive = await responding_nodes(bus, job, run.nodes, timeout=_LIVENESS_TIMEOUT)
+            if alive:
+                return decide_join(job, run, node, alive, has_launcher=True)
+        return decision
+
+    async def _is_obsolete(self, run: RunState) -> bool:
+        """Return whether the storage records a completed run, or a later one than the event log."""
+        if not run.spec or run.spec.checkpoint_dir != self.launch.spec.checkpoint_dir:
+            return False
+        record = await in_thread(_read_latest_record, self.launch)
+        return record is not None and (record.has_succeeded or is_log_outdated(run, record))
+
+    async def _lock_name(self, node: str) -> bool:
+        """Lock a node name. If another launcher on this machine has it, pause and return False."""
+        if self.name_lock.enter_context(self.launch.directory.lock_node_name(node)):
             return True
-        # Another local launcher holds this node name for a run that is starting or stopping.
         await asyncio.sleep(_RETRY_INTERVAL)
+        if self._name_notice_at and time.monotonic() > self._name_notice_at:
+            self._name_notice_at = None
+            self.notify(f"waiting for the previous launcher of node {node} to exit")
         return False
 
-    async def _wait_for_lease_expiry(self) -> bool:
-        """Wait briefly for the leases of an interrupted ring, and return whether they expired.
-
-        The ring may only look interrupted, because it can train without the broker.
-        """
-        # Only an independent command, which resumes nothing, may run without a term. This task thus
-        # returns a term or raises an error, and None means that it has not finished.
-        term = await self._lease_expiry.poll(
-            lambda: wait_for_next_term(
-                self._launch, self._broker, self._screen.note, is_independent=False
-            )
+    async def _next_term(self, *, is_optional: bool = False) -> int | None:
+        return await wait_for_next_term(
+            self.launch.spec, self.launch.job, self.broker, self.notify, is_optional=is_optional
         )
-        return term is not None
 
-    async def _join_existing_run(
-        self, run_state: lifecycle.RunState, decision: JoinDecision
-    ) -> None:
-        """Check that this node can join another command's run, and print the notices for it.
+    async def _request(self, run: RunState, decision: StartDecision) -> None:
+        if prepared := await self._poll(self._prepare, run, decision):
+            spec, self._starting_point_notice = prepared
+            request = RunRequested(spec=spec, after=decision.expect_last)
+            with contextlib.suppress(LogReplaced, TimeoutError):
+                await self.bus.publish(self.launch.job, request)
+                await asyncio.wait_for(self._outdated.wait(), _RECONSIDER_INTERVAL)
 
-        When it resumes an interrupted run, also request the size that `decision` specifies.
-        """
-        launch = self._launch
+    async def _prepare(self, run: RunState, decision: StartDecision) -> tuple[JobSubmitted, str]:
+        """Return the run to request, and a notice about its starting point."""
+        launch, job = self.launch, self.launch.job
+        await in_thread(wait_for_checkpoint_dir, launch.spec.checkpoint_dir, job)
+        needs_term = launch.auto_resume or launch.spec.resume or decision.canceled_run
+        term = await self._next_term(is_optional=not needs_term)
+
+        # The previous run may commit checkpoints during that wait, so they are read only now.
+        last = previous_run(run, await in_thread(_read_latest_record, launch))
+        # `--resume never` applies only to a command's first start, and not after a requeue.
+        may_resume = decision.is_fresh_already_applied or not decision.spec.fresh
+        automatic = launch.auto_resume and may_resume
+        spec, notice = await in_thread(
+            choose_starting_point, decision.spec, job, last, automatic=automatic
+        )
+        logged = previous_run(run, None)
+        if run.spec and logged and not logged.completed:
+            moved = await in_thread(
+                check_previous_directory, spec, job, run.spec, automatic=automatic
+            )
+            notice = moved or notice
+
+        def mark() -> None:
+            RunRecords.of(spec, job).mark(spec.run, has_term=term is not None)
+
+        with contextlib.suppress(OSError):  # The renewal of the lease retries, and reports it.
+            await in_thread(call_with_retries, mark, spec.checkpoint_dir)
+        return replace(spec, term=term), notice
+
+    async def _join(self, run: RunState, decision: JoinDecision) -> None:
+        """Check that this node can join the run, and print what that means for its command."""
+        launch, job, spec, notify = self.launch, self.launch.job, decision.spec, self.notify
+        if spec.run == launch.spec.run:
+            notify(f"job {job}: {describe_size(spec)}")
+            if self._starting_point_notice:
+                notify(self._starting_point_notice, warning=True)
+            return
+
         if launch.secured:
-            check_torch_connections(launch.node_settings, decision.spec)
-        warning = await in_thread(check_shared_checkpoint_dir, decision.spec, launch.job)
+            check_torch_connections(launch.settings.node, spec)
+        warning = await in_thread(check_shared_checkpoint_dir, spec, job)
         if decision.interrupted:
-            notice = await in_thread(resume_message, decision.spec, launch.job)
-            if decision.scale:
-                await self._bus.publish(launch.job, JobScaled(workers=decision.scale))
-                workers = format_worker_counts(decision.scale)
-                notice += f"; using {workers}, as this command requests"
-            elif run_state.requested_workers:
-                workers = format_worker_counts(run_state.requested_workers)
-                notice += f"; using {workers}, as set by `reknit scale`"
-            self._screen.note(notice, "yellow")
+            notice = await in_thread(_describe_rejoin, spec, job)
+            if workers := decision.scale:
+                await self.bus.publish(job, JobScaled(workers=workers))
+                notice += f"; using {format_worker_counts(workers)}, as this command requests"
+            elif requested := run.requested_workers:
+                notice += f"; using {format_worker_counts(requested)}, as set by `reknit scale`"
+            notify(notice, warning=True)
         else:
-            self._screen.note(f"node {decision.node} is joining job {launch.job}")
-
+            notify(f"node {decision.node} is joining job {job}")
         request = launch.spec.history_request
-        active_request = decision.spec.history_request
-        if request is not None and not history.has_same_options(request, active_request):
-            flags = history.format_flags(request)
-            command = f"reknit restart --job {launch.job} {flags}"
-            self._screen.note(
-                f"ignoring {flags}, because the job is already running; use `{command}`", "yellow"
+        if request and not has_same_options(request, spec.history_request):
+            flags = format_flags(request)
+            notify(
+                f"ignoring {flags}, because the job is already running; use `reknit restart --job "
+                f"{job} {flags}`",
+                warning=True,
             )
         if warning:
-            self._screen.note(warning, "yellow")
+            notify(warning, warning=True)
 
-    async def _request(self, run_state: lifecycle.RunState, decision: StartDecision) -> None:
-        """Request a new run, and wait briefly for it.
 
-        If the preparation is not done, return without a request. The next attempt can then join
-        another node's run, even while this node's storage hangs.
-        """
-        prepared = await self._preparation.poll(
-            lambda: prepare_run(
-                self._launch, run_state, decision, broker=self._broker, notify=self._screen.note
-            )
+async def has_live_launcher(bus: Bus, job: str, node: str, run: RunState) -> bool:
+    """Return whether any launcher takes part in the run, even if its node has not joined yet.
+
+    A launcher cannot reply just after it has submitted the run, or while it reconnects. The request
+    is therefore repeated, unless the event log shows that all other nodes have left.
+    """
+    have_peers_left = run.participants and set(run.nodes) <= {node}
+    deadline = time.monotonic() + _LIVENESS_TIMEOUT
+    # This error means that a launcher is subscribed, but did not reply in time.
+    with contextlib.suppress(ControlPlaneUnreachable):
+        # Another node may replace the run in the meantime, so launchers of other runs do not count.
+        while await bus.request_once(run_service(job), ACTIVE_RUN) != run.run.encode():
+            if have_peers_left or time.monotonic() >= deadline:
+                return False
+            await asyncio.sleep(_RETRY_INTERVAL)
+    return True
+
+
+def _read_latest_record(launch: LaunchSpec) -> RunRecord | None:
+    spec = launch.spec
+    try:
+        return call_with_retries(
+            lambda: RunRecords.of(spec, launch.job).latest(), spec.checkpoint_dir
         )
-        if prepared is None:
-            return
-        self._starting_point_notice = prepared.notice
-        with contextlib.suppress(LogReplaced, TimeoutError):
-            await self._bus.publish(
-                self._launch.job, RunRequested(spec=prepared.spec, after=decision.expect_last)
-            )
-            await asyncio.wait_for(self._decision_outdated.wait(), _RECONSIDER_INTERVAL)
+    except CheckpointError:
+        if launch.auto_resume and not (spec.fresh or spec.resume):
+            raise  # The damaged record is needed to decide whether to resume.
+        return None
 
 
-def resume_message(spec: JobSubmitted, job: str) -> str:
-    """Return a message that names the step from which an interrupted run resumes."""
+def _describe_rejoin(spec: JobSubmitted, job: str) -> str:
     message = f"job {job} was interrupted; resuming run {spec.run}"
     try:
         listed = list_within(spec.checkpoint_dir, job) if spec.checkpoint_dir else []
     except StoreUnreachable:
         return message  # The worker that restores the checkpoint reports the error.
-
-    usable = candidates(listed, RunSelection.of(spec))
-    steps = [checkpoint.manifest.step for checkpoint in usable if checkpoint.manifest is not None]
-    if steps and steps[0] > 0:
-        return f"{message} from step {steps[0]}; {FRESH_START_HINT}"
+    usable = readable_manifests(candidates(listed, RunSelection.of(spec)))
+    if usable and usable[0].step:
+        return f"{message} from step {usable[0].step}; {FRESH_START_HINT}"
     return f"{message} from step 0, because it has no checkpoint"
 
 
 def check_shared_checkpoint_dir(spec: JobSubmitted, job: str) -> str | None:
-    """Return a warning if a joining node cannot write the run's checkpoints.
-
-    Raises:
-        UsageError: If the directory is not writable and the run saves checkpoints regularly.
-    """
+    """Return a warning, or raise `UsageError`, if a joining node cannot write checkpoints."""
     directory = spec.checkpoint_dir
     if not directory:
         return None
+
+    def is_shared() -> bool:
+        return RunRecords.of(spec, job).is_marked(spec.run, has_term=spec.term is not None)
+
     try:
-        fault = probe_lasting_fault(directory, job)
-        if fault is None:
-            return _unshared_directory_warning(spec, job, directory)
+        if fault := probe_lasting_fault(directory, job):
+            message = (
+                f"this node cannot write to {directory}, the checkpoint directory of job {job}: "
+                f"{fault}"
+            )
+            if spec.checkpoint_every_steps or spec.checkpoint_every_seconds:
+                raise UsageError(message, hint="mount the same directory at that path on all nodes")
+            return f"{message}; a graceful stop will not save a final checkpoint"
+        if not call_within(is_shared, directory):
+            return (
+                f"this node does not share the checkpoint directory {directory} with the node "
+                "that submitted the job, so reknit.State cannot save checkpoints; set "
+                "--checkpoint-dir to a directory that all nodes mount, or to an object store"
+            )
     except (StoreUnreachable, OSError) as error:
-        _log.warning(
+        log.get("launcher").warning(
             "the checkpoint directory is unavailable; joining without checking it", error=str(error)
         )
-        return None
-
-    message = (
-        f"this node cannot write to {directory}, the checkpoint directory of job {job}: "
-        f"{fault.problem}"
-    )
-    if spec.checkpoint_every_steps or spec.checkpoint_every_seconds:
-        raise UsageError(message, hint="mount the same directory at that path on all nodes")
-    return f"{message}; a graceful stop will not save a final checkpoint"
-
-
-def _unshared_directory_warning(spec: JobSubmitted, job: str, directory: str) -> str | None:
-    """Return a warning if this node cannot see the record that the submitting node has written."""
-    has_term = spec.term is not None
-    is_shared = call_within(
-        lambda: RunRecords.of(spec, job).is_marked(spec.run, has_term=has_term), directory
-    )
-    if is_shared:
-        return None
-    return (
-        f"this node does not share the checkpoint directory {directory} with the node "
-        "that submitted the job, so reknit.State cannot save checkpoints; set "
-        "--checkpoint-dir to a directory that all nodes mount, or to an object store"
-    )
+    return None

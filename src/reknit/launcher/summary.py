@@ -1,259 +1,378 @@
-"""Formats the summary and the advice that `reknit run` prints on exit."""
+"""The last lines of `reknit run`: the outcome, advice on what to do next, and the goodput."""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import dataclasses
+import functools
+import shlex
+import sys
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
 
-from reknit._utils.formatting import format_count, format_duration, format_names
+from reknit._utils.errors import ReknitError
+from reknit._utils.formatting import format_bytes, format_count, format_duration, format_names
 from reknit._utils.output import Color
-from reknit.checkpoint.manifest import run_of
-from reknit.events import HistoryRequest, StepRanges
+from reknit.checkpoint.lineage import Listed, RunSelection, candidates, readable_manifests
+from reknit.checkpoint.local_cache import list_within
+from reknit.checkpoint.manifest import base_bytes, run_of
+from reknit.checkpoint.storage import in_thread
+from reknit.config.settings import masked
+from reknit.deploy.job_reader import read_timeline
+from reknit.events import HistoryRequest, JobFinished, StepRanges
 from reknit.job.leases.progress import progress_of, summary_lines
-from reknit.job.ledger.exactly_once import Proof
+from reknit.job.status.failures import WorkerFailure
 from reknit.job.status.goodput import describe_goodput, summarize, upper_bound_caveat
 from reknit.job.status.json_report import decisive_test, summarize_checks
-from reknit.job.status.model import SavingStatus, Status
+from reknit.job.status.model import Status
 from reknit.job.status.text import advise_rollback, describe_spike, most_important
-from reknit.job.status.timeline import Timeline
 
-from .outcome import Failures, WorkerFailure
+if TYPE_CHECKING:
+    from reknit.job.ledger.exactly_once import Proof
 
+    from .console import Console
+    from .participation import Participation
+    from .preflight import Script
+
+Line = tuple[str, Color]
+
+_LEDGER_TIMEOUT = 30.0
+_FLUSH_TIMEOUT = 2.0
+_TIMELINE_TIMEOUT = 3.0
 _MAX_FOLLOW_UPS = 5
+_OUTCOME_COLORS: dict[str, Color] = {"completed": "green", "failed": "red"}
+# These have selected the starting point of the current run, and must not apply to a later one.
+_REPLACED_FLAGS = ("--job", "-j", "--resume", "--rollback-to", "--skip-steps")
 _NEVER_JOINED = (
-    "each worker ran the whole script independently; to train together, the script must loop "
+    "  each worker ran the whole script independently; to train together, the script must loop "
     "over ring.steps(…) inside reknit.join()"
 )
-_OUTCOME_COLORS: dict[str, Color] = {"completed": "green", "failed": "red"}
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class RunSummary:
-    """The information from which the final summary of a run is built.
+async def print_summary(
+    run: Participation, summary: RunSummary, script: Script, console: Console
+) -> None:
+    """Replace the progress bar with the summary."""
+    bus, job, status = run.bus, run.job, summary.status
+    if status.mode == "ring" and summary.outcome != "drained" and bus.connected:
+        summary.proof = await _verify_ledger(run, console)
+    await bus.flush(_FLUSH_TIMEOUT)
+    # The goodput needs the whole event log. To limit the broker's load, only one node reads it.
+    if status.is_abridged and (run.hosts_broker or run.spec.max_nodes == 1):
+        with contextlib.suppress(TimeoutError, ReknitError):
+            complete = await asyncio.wait_for(read_timeline(bus, job), _TIMELINE_TIMEOUT)
+            if complete.run == status.run:
+                status.adopt_history(complete)
 
-    Attributes:
-        outcome: `completed`, `failed`, `stopped`, or `drained` if only this node has left.
-        reason: The cause of the outcome.
-        seconds: The run time of this launcher; 0 if it had nothing to run.
-        status: The job's final status.
-        failures: The worker failures of the run.
-        proof: The result of the ledger verification, or None if it was not done.
-        code: The exit code of this node's agent. After a completed run, 1 means that the script
-            failed after its last step.
-        fatal_error: The description of a fatal error in the launcher.
-    """
-
-    outcome: str
-    reason: str
-    seconds: float
-    status: Status
-    failures: Failures
-    proof: Proof | None = None
-    code: int = 0
-    fatal_error: str | None = None
-
-    @property
-    def color(self) -> Color:
-        """The color of the line that states the outcome."""
-        return _OUTCOME_COLORS.get(self.outcome, "yellow")
+    words = (script.typed, *script.args)
+    options = sys.argv[2 : -len(words)]  # The words between `reknit run` and the script.
+    advice = summary.advice(lambda flags: format_command(options, {"--job": job, **flags}, words))
+    lines = [*summary.lines(), *advice]
+    if goodput := goodput_line(status):
+        # People and schedulers look for the cause of a failure at the end of the output.
+        lines.insert(0 if summary.outcome == "failed" else len(lines), (goodput, ""))
+    console.status("")
+    for line in lines:
+        console.note(*line)
 
 
-def final_summary(summary: RunSummary) -> list[tuple[str, Color]]:
-    """Return the summary that `reknit run` prints on exit, as `(text, color)` pairs.
-
-    In ring mode, a root cause is listed first. The line with the outcome looks like this::
-
-        completed: demo (300 steps, 12.5 s, 1 membership change, latest checkpoint at step 300)
-    """
-    if summary.status.mode == "ring":
-        lines = _ring_mode_lines(summary)
-    else:
-        lines = _restart_mode_lines(summary)
-    if summary.outcome != "failed":
-        lines += [(f"  {line}", "yellow") for line in summary.status.numerical_faults.summarize()]
-    if warning := summary.status.saving.non_finite_warning:
-        lines.append((f"  {warning}", "red"))
-    return lines
-
-
-def _ring_mode_lines(summary: RunSummary) -> list[tuple[str, Color]]:
-    """Return the summary lines for a run in ring mode."""
-    lines: list[tuple[str, Color]] = []
-    status = summary.status
-    is_completed = summary.outcome == "completed"
-    failed_after_training = is_completed and summary.code == 1
-    if summary.outcome == "failed" or failed_after_training:
-        lines += _root_cause_lines(summary)
-
-    color = summary.color
-    job = _with_facts(status.job, _ring_mode_facts(summary))
-    message = f"{summary.outcome}: {job}"
-    if summary.reason and not is_completed:
-        message += f": {summary.reason}"
-    if failed_after_training:
-        message = f"training completed, but the script failed afterwards: {job}"
-        color = "red"
-
-    leases = summary_lines(progress_of(status.leases))
-    # The first worker that registers for training provides the run configuration (`terms`).
-    has_registered_worker = status.terms is not None
-    if is_completed and not has_registered_worker and not leases:
-        message += ": the script exited, but no step was trained in the ring"
-        lines.append(_with_resume_checks(summary, message, "yellow"))
-        lines.append((f"  {_NEVER_JOINED}", "yellow"))
-    else:
-        lines.append(_with_resume_checks(summary, message, color))
-
-    lines += [(f"  {line}", "") for line in leases]
-    if warning := checkpoint_warning(status, summary.outcome):
-        lines.append((f"  {warning}", "yellow"))
-    return lines + _verification_lines(summary)
-
-
-def _verification_lines(summary: RunSummary) -> list[tuple[str, Color]]:
-    """Return the line with the result of the ledger verification and the hash of the state."""
-    checks = []
-    color: Color = ""
-    proof = summary.proof
-    if proof is not None and proof.steps:
-        checks.append(f"ledger: {proof.text().splitlines()[0]}")
-        if proof.problems:
-            color = "red"
-
-    finished = summary.status.finished
-    if finished is not None and finished.state_hash:
-        checks.append(f"state hash {finished.state_hash}")
-    if not checks:
-        return []
-    return [(f"  {'; '.join(checks)}", color)]
-
-
-def _with_facts(job: str, facts: list[str]) -> str:
-    if not facts:
-        return job
-    return f"{job} ({', '.join(facts)})"
-
-
-def _restart_mode_lines(summary: RunSummary) -> list[tuple[str, Color]]:
-    """Return the summary lines for a run in restart mode.
-
-    Tracebacks are omitted, because they were printed earlier.
-    """
-    status = summary.status
-    facts = []
-    if summary.seconds:
-        facts.append(f"{summary.seconds:.1f} s")
-    if status.world is not None and status.world.restarts:
-        facts.append(format_count(status.world.restarts, "restart"))
-    if rollbacks := status.numerical_faults.rollbacks:
-        facts.append(format_count(rollbacks, "rollback"))
-
-    text = f"{summary.outcome}: {_with_facts(status.job, facts)}"
-    saved = _describe_saved_steps(summary)
-    if summary.outcome == "completed":
-        text, color = _with_resume_checks(summary, text, summary.color)
-        if saved is not None:
-            text += f"; {saved}"
-        return [(text, color)]
-
-    lines = [_with_resume_checks(summary, f"{text}: {summary.reason}", summary.color)]
-    if saved is not None:
-        lines.append((f"  {saved}", ""))
-    if status.saving.failures:
-        lines.append((f"  {_describe_failed_saves(status.saving)}", "yellow"))
-    return lines
-
-
-def _with_resume_checks(summary: RunSummary, text: str, color: Color) -> tuple[str, Color]:
-    """Append any inexact resume and the coverage of `--test-resume` to the outcome's line."""
-    status = summary.status
-    ended = summary.outcome in {"completed", "failed", "stopped"}
-    # Omit the details unless the run completed, because the reason in `text` often describes the
-    # same mismatch.
-    checks = summarize_checks(
-        status, ended=ended, detail=summary.outcome == "completed", verified=False
+async def report_finished_run(run: Participation, end: JobFinished, console: Console) -> None:
+    """Print the outcome of a run that finished before this node joined it."""
+    areas = ("job", "node", "worker", "world", "checkpoint")
+    await run.bus.read(run.on_event, job=run.job, areas=areas, abridged=True)
+    verb = "completed" if end.outcome == "completed" else "finished"
+    console.note(
+        f"run {end.run} of job {run.job} {verb} before this node joined, so there is nothing to "
+        "do; add --resume never to train again from step 0"
     )
-    test = decisive_test(status)
-    is_verified = test is not None and test.verdict == "verified"
-    if status.resumes.mismatch is not None:
-        color = "red"
-    elif checks and color == "green" and (status.resumes.inconclusive or not is_verified):
-        color = "yellow"
-    return "; ".join([text, *checks]), color
+    for line in RunSummary(run.status, end.outcome, end.reason).lines():
+        console.note(*line)
 
 
-def next_steps(status: Status, outcome: str) -> list[tuple[str, Color]]:
-    """Return a line that suggests commands to run after training, such as exporting the weights."""
-    commands = []
-    has_registered_worker = status.terms is not None
-    if has_registered_worker:
-        commands.append(f"`reknit dashboard --job {status.job}`")
-    if _is_worth_exporting(status, outcome):
-        commands.append(f"`reknit checkpoints export --job {status.job} --to model.safetensors`")
-    if not commands:
-        return []
-    return [(f"  next: {' or '.join(commands)}", "")]
-
-
-def _is_worth_exporting(status: Status, outcome: str) -> bool:
-    """Return whether a stopped run has a finite checkpoint, or a completed run a final one."""
-    if status.saving.step is None or not status.saving.finite:
-        return False
-    if status.finished is not None and status.finished.left_loop_early:
-        return False
-    if outcome == "completed":
-        reached = _reached_step(status)
-        return reached is None or status.saving.step >= reached
-    return outcome == "stopped"
-
-
-def numerical_fault_advice(
-    status: Status, command: Callable[[Mapping[str, str]], str]
-) -> list[tuple[str, Color]]:
-    """Return the ways to continue a run that a numerical fault has ended.
-
-    `command` adds flags to the run's command.
-    """
-    fault = None if status.finished is None else status.finished.numerical_fault
-    if fault is None:
-        return []
-    lines = []
-    if fault.skip_steps is not None:
-        # Include the steps that are already skipped. Without a checkpoint, the next run starts at
-        # step 0 and does not inherit them.
-        steps = str(status.history.skipped_steps | StepRanges.of([fault.skip_steps]))
-        lines.append(
-            f"to skip the data that leads to the fault: `{command({'--skip-steps': steps})}`"
+async def update_status_from_storage(run: Participation, console: Console) -> None:
+    """Add the latest checkpoint to the status, because the broker may have missed it."""
+    spec, status = run.spec, run.status
+    is_ring = spec.mode == "ring"
+    if not is_ring and not spec.resume and status.reported.step is None:
+        return  # The script does not use `State`.
+    try:
+        listed = await in_thread(list_within, spec.checkpoint_dir, run.job)
+    except ReknitError as error:
+        console.warn(f"failed to list the checkpoints, so the summary may be out of date: {error}")
+        return
+    usable = candidates(listed, RunSelection(spec.run) if is_ring else RunSelection.of(spec))
+    if not usable or not (latest := usable[0].manifest):
+        return
+    if latest.run != spec.run:  # This run has resumed from the checkpoint, and saved nothing.
+        status.saving = dataclasses.replace(status.saving, restored=latest.step)
+    elif not status.saving.covers(latest.step):
+        status.saving = status.saving.after_commit(
+            latest.step, latest.checkpoint, str(usable[0].path), None, finite=latest.finite
         )
-        lines.append(
-            "a bad sample returns in each epoch; to avoid that, replace it and keep the "
-            "dataset's length"
+        status.committed = max(status.committed, latest.step)
+    if status.finished and status.finished.outcome == "completed":
+        console.note(describe_stored(listed))
+
+
+async def _verify_ledger(run: Participation, console: Console) -> Proof | None:
+    from reknit.job.ledger.exactly_once import prove
+    from reknit.job.ledger.history import LEDGER_AREAS, read_history
+
+    try:
+        async with asyncio.timeout(_LEDGER_TIMEOUT):
+            log = functools.partial(run.bus.read, job=run.job, areas=LEDGER_AREAS)
+            return await asyncio.to_thread(prove, await read_history(log))
+    except TimeoutError:
+        console.note(
+            "skipped verifying the sample ledger because the event log is long; run `reknit "
+            f"ledger verify --job {run.job}`"
         )
-    if fault.good_step:  # 0 means that no good state was saved.
-        lines.append(f"to resume from the last good state after a correction: `{command({})}`")
-        lines.append(
-            "to go back further, add --rollback-to with a step from `reknit checkpoints ls --job "
-            f"{status.job}`"
+    except ReknitError:
+        pass
+    return None
+
+
+@dataclasses.dataclass
+class RunSummary:
+    """How a run has ended for this node."""
+
+    status: Status
+    outcome: str  # `drained` means that only this node has left.
+    reason: str
+    seconds: float = 0.0
+    code: int | None = None  # The agent's exit code.
+    fatal_error: str | None = None
+    proof: Proof | None = None
+
+    def brief(self) -> str:
+        """Describe the outcome for the list of jobs, as in `interrupted at step 40 of 300`."""
+        status, text = self.status, self.outcome
+        if text == "drained":
+            text = "left"
+        elif not status.finished and (text == "stopped" or self.fatal_error):
+            text = "interrupted"
+        if text != "completed" and status.committed:
+            text += f" at step {status.committed}"
+            if status.steps:
+                text += f" of {status.steps}"
+        return text
+
+    def lines(self) -> Iterator[Line]:
+        """Describe the outcome, as in `completed: demo (300 steps, 12.5 s)`, and any problems."""
+        status = self.status
+        yield from self._ring_mode_lines() if status.mode == "ring" else self._restart_mode_lines()
+        if self.outcome != "failed":
+            for line in status.numerical_faults.summarize():
+                yield f"  {line}", "yellow"
+        if warning := status.saving.non_finite_warning:
+            yield f"  {warning}", "red"
+
+    def _restart_mode_lines(self) -> Iterator[Line]:
+        # The console has already printed the root cause.
+        text, color = self._headline(self.outcome)
+        saved = self._describe_saved_steps()
+        if self.outcome == "completed":
+            yield f"{text}; {saved}" if saved else text, color
+            return
+        yield text, color
+        if saved:
+            yield f"  {saved}", ""
+        if warning := checkpoint_warning(self.status, self.outcome):
+            yield f"  {warning}", "yellow"
+
+    def _ring_mode_lines(self) -> Iterator[Line]:
+        status, outcome = self.status, self.outcome
+        failed_afterwards = outcome == "completed" and self.code == 1
+        # If a fatal error has interrupted the run, earlier worker failures are not its cause.
+        if (outcome == "failed" or failed_afterwards) and (status.finished or not self.fatal_error):
+            yield from _root_cause_lines(status)
+        text, color = self._headline(outcome)
+        if failed_afterwards:
+            text, _ = self._headline("training completed, but the script failed afterwards")
+            color = "red"
+        leases = summary_lines(progress_of(status.leases))
+        if outcome == "completed" and not status.terms and not leases:  # No worker has registered.
+            yield f"{text}: the script exited, but no step was trained in the ring", "yellow"
+            yield _NEVER_JOINED, "yellow"
+        else:
+            yield text, color
+        for line in leases:
+            yield f"  {line}", ""
+        if warning := checkpoint_warning(status, outcome):
+            yield f"  {warning}", "yellow"
+
+        proof = self.proof if self.proof and self.proof.steps else None
+        checks = [f"ledger: {proof.text().splitlines()[0]}"] if proof else []
+        if status.finished and status.finished.state_hash:
+            checks.append(f"state hash {status.finished.state_hash}")
+        if checks:
+            yield f"  {'; '.join(checks)}", "red" if proof and proof.problems else ""
+
+    def _headline(self, verdict: str) -> Line:
+        status, is_completed = self.status, self.outcome == "completed"
+        text = f"{verdict}: {status.job}"
+        if facts := ", ".join(self._facts()):
+            text += f" ({facts})"
+        if self.reason and not is_completed:
+            text += f": {self.reason}"
+        # The reason of a run that has not completed often describes the same mismatch.
+        checks = summarize_checks(
+            status, ended=self.outcome != "drained", detail=is_completed, verified=False
         )
-    lines.append("if the script handles non-finite values itself, add --on-numerical-fault alert")
-    return [(f"  {line}", "") for line in lines]
+        test = decisive_test(status)
+        is_verified = test and test.verdict == "verified" and not status.resumes.inconclusive
+        color = _OUTCOME_COLORS.get(self.outcome, "yellow")
+        if status.resumes.mismatch:
+            color = "red"
+        elif checks and is_completed and not is_verified:
+            color = "yellow"
+        return "; ".join([text, *checks]), color
+
+    def _facts(self) -> Iterator[str]:
+        status = self.status
+        is_ring = status.mode == "ring"
+        if is_ring and (steps := status.reached_step):
+            total = f" of {status.steps}" if steps < status.steps else ""
+            yield format_count(steps, "step") + total
+        if self.seconds:
+            yield f"{self.seconds:.1f} s"
+        if is_ring and status.membership_changes > 0:
+            yield format_count(status.membership_changes, "membership change")
+        if status.world and status.world.restarts:
+            yield format_count(status.world.restarts, "restart")
+        if rollbacks := status.numerical_faults.rollbacks:
+            yield format_count(rollbacks, "rollback")
+        if is_ring and (saved := self._describe_saved_steps()):
+            yield saved
+
+    def _describe_saved_steps(self) -> str | None:
+        status = self.status
+        saved = status.saving.restored if status.saving.step is None else status.saving.step
+        unsaved = status.unsaved_steps(self.outcome)
+        # The step in which a script leaves its loop is not counted, but it may have been completed.
+        bound = "at least " if status.finished and status.finished.left_loop_early else ""
+        if saved is None:
+            if unsaved:
+                return f"no checkpoint; {bound}{format_count(unsaved, 'step')} not saved"
+            return "no checkpoint" if unsaved is None and status.reported.step is not None else None
+        text = f"latest checkpoint at step {saved}"
+        if unsaved is None:
+            text += "; the ranks could not report their last step"
+        elif unsaved:
+            text += f"; {bound}{format_count(unsaved, 'later step')} not saved"
+        if self.outcome == "stopped":
+            text += f"; to resume, repeat the command with --job {status.job}"
+        return text
+
+    def advice(self, command: Callable[[Mapping[str, str]], str]) -> Iterator[Line]:
+        """Suggest what to do next. `command` adds flags to the run's command."""
+        status, job, finished = self.status, self.status.job, self.status.finished
+        commands = [f"`reknit dashboard --job {job}`"] if status.terms else []
+        is_final = self.outcome == "completed" and not status.unsaved_steps(self.outcome)
+        has_weights = status.saving.step is not None and status.saving.finite
+        left_loop_early = finished and finished.left_loop_early
+        if has_weights and (is_final or self.outcome == "stopped") and not left_loop_early:
+            commands.append(f"`reknit checkpoints export --job {job} --to model.safetensors`")
+        if commands:
+            yield f"  next: {' or '.join(commands)}", ""
+
+        for spike in most_important(status.loss_spikes):
+            advice = advise_rollback(spike, job, command(rollback_flags(status, spike.good_step)))
+            yield f"  {describe_spike(spike)}; {advice}", "" if spike.has_recovered else "yellow"
+
+        if not finished or not (fault := finished.numerical_fault):
+            return
+        if fault.skip_steps:
+            # Without a checkpoint, the next run does not inherit the steps that this run skips.
+            steps = status.history.skipped_steps | StepRanges.of([fault.skip_steps])
+            skipping = command({"--skip-steps": str(steps)})
+            yield f"  to skip the data that leads to the fault: `{skipping}`", ""
+            remedy = "replace it and keep the dataset's length"
+            yield f"  a bad sample returns in each epoch; to avoid that, {remedy}", ""
+        if fault.good_step:  # 0 means that no good state was saved.
+            yield f"  to resume from the last good state after a correction: `{command({})}`", ""
+            listing = f"`reknit checkpoints ls --job {job}`"
+            yield f"  to go back further, add --rollback-to with a step from {listing}", ""
+        yield "  if the script handles non-finite values itself, add --on-numerical-fault alert", ""
 
 
-def loss_spike_advice(
-    status: Status, command: Callable[[Mapping[str, str]], str]
-) -> list[tuple[str, Color]]:
-    """Return the loss spikes of a run and how to undo them.
+def _root_cause_lines(status: Status) -> Iterator[Line]:
+    """Describe the root cause with its traceback, and then the other failures in groups."""
+    root = status.failures.root
+    if not root:
+        return
+    yield f"root cause: {_describe_failure(root)}", "red"
+    for text in root.traceback.rstrip().splitlines():
+        yield f"  {text}", ""
+    if root.log:
+        yield f"  log: {root.log}", ""
+    workers = Counter([root.worker])
+    follow_ups: Counter[str] = Counter()
+    for failure in status.failures.other_failures:
+        if failure.description == root.description:
+            workers[failure.worker] += 1
+        else:
+            follow_ups[_describe_failure(failure)] += 1
+    if workers.total() > 1:
+        counts = [f"{worker} ({times})" for worker, times in workers.most_common()]
+        yield f"  occurred {workers.total()} times: {format_names(counts, _MAX_FOLLOW_UPS)}", ""
+    for text, times in list(follow_ups.items())[:_MAX_FOLLOW_UPS]:
+        yield f"  then: {text} ({times} times)" if times > 1 else f"  then: {text}", "dim"
+    if (omitted := len(follow_ups) - _MAX_FOLLOW_UPS) > 0:
+        yield f"  and {omitted} more, see reknit events --job {status.job}", "dim"
 
-    `command` adds flags to the run's command.
-    """
-    lines: list[tuple[str, Color]] = []
-    for spike in most_important(status.loss_spikes):
-        flags = rollback_flags(status, spike.good_step)
-        advice = advise_rollback(spike, status.job, command(flags))
-        color: Color = "" if spike.has_recovered else "yellow"
-        lines.append((f"  {describe_spike(spike)}; {advice}", color))
-    return lines
+
+def _describe_failure(failure: WorkerFailure) -> str:
+    node = f" on {failure.node}" if failure.node else ""
+    step = "" if failure.step is None else f" in step {failure.step}"
+    return f"worker {failure.worker}{node}{step}: {failure.description}"
+
+
+def checkpoint_warning(status: Status, outcome: str) -> str | None:
+    """Return a warning if checkpoints have failed, or if a ring has stopped without one."""
+    saving = status.saving
+    if count := saving.failures:
+        reason = saving.failure_reason
+        if saving.step is None:
+            return f"no checkpoint was written: {count} failed; last error: {reason}"
+        later = "a later checkpoint" if count == 1 else f"{count} later checkpoints"
+        return f"the latest checkpoint is at step {saving.step}; {later} failed: {reason}"
+    unsaved = status.unsaved_steps(outcome)
+    if status.mode == "ring" and outcome == "stopped" and saving.step is None and unsaved:
+        effect = f"--resume latest will resume from step {saving.restored} again"
+        if saving.restored is None:
+            effect = f"the {format_count(unsaved, 'step')} of this run cannot be resumed"
+        return f"no checkpoint was written: {effect}"
+    return None
+
+
+def goodput_line(status: Status) -> str | None:
+    """Describe the goodput, unless the job has not trained."""
+    command = f"`reknit report --job {status.job}`"
+    if status.is_abridged:
+        return f"  goodput: see {command}"
+    if status.timeline.has_lost_events:
+        return "  goodput: unknown, because the event log was lost during the job"
+    report = summarize(status)
+    if not report["goodput"]:
+        return None
+    total = format_duration(report["wall_seconds"])
+    if (runs := len(report["runs"])) > 1:
+        total += f" in {runs} runs"
+    return (
+        f"  goodput: {describe_goodput(report)} of {total}{upper_bound_caveat(report)} ({command})"
+    )
+
+
+def describe_stored(listed: Sequence[Listed]) -> str:
+    """Return the number, size and location of a job's checkpoints. There must be at least one."""
+    manifests = readable_manifests(listed)
+    size = format_bytes(sum(manifest.bytes for manifest in manifests) + base_bytes(*manifests))
+    return (
+        f"keeping {format_count(len(manifests), 'checkpoint')} ({size}) in {listed[0].path.parent}"
+    )
 
 
 def rollback_flags(status: Status, step: int) -> dict[str, str]:
@@ -277,183 +396,24 @@ def advise_resubmission(status: Status, request: HistoryRequest) -> str:
     return f"repeat its `reknit run --job {status.job} …` command with {options}"
 
 
-def goodput_line(timeline: Timeline | None, status: Status) -> list[tuple[str, Color]]:
-    """Return the goodput for the summary of `reknit run`, unless the job has not trained."""
-    if timeline is None:
-        return [(f"  goodput: see `reknit report --job {status.job}`", "")]
-    if timeline.has_lost_events:
-        return [("  goodput: unknown, because the event log was lost during the job", "")]
-    report = summarize(dataclasses.replace(status, timeline=timeline))
-    if not report["goodput"]:
-        return []
+def format_command(options: Sequence[str], flags: Mapping[str, str], script: Sequence[str]) -> str:
+    """Return a `reknit run` command with new `flags` and the `options` that still apply.
 
-    total = format_duration(report["wall_seconds"])
-    if len(report["runs"]) > 1:
-        total += f" in {len(report['runs'])} runs"
-    total += upper_bound_caveat(report)
-    text = f"  goodput: {describe_goodput(report)} of {total} (`reknit report --job {status.job}`)"
-    return [(text, "")]
-
-
-def summarize_outcome(status: Status, outcome: str) -> str:
-    """Describe this node's outcome for the list of jobs, as in `interrupted at step 40 of 300`."""
-    message = outcome
-    if outcome == "drained":
-        message = "left"
-    elif outcome == "stopped" and status.finished is None:
-        message = "interrupted"
-    if outcome == "completed" or not status.committed:
-        return message
-
-    message += f" at step {status.committed}"
-    if status.steps:
-        message += f" of {status.steps}"
-    return message
-
-
-def _committed_steps(status: Status) -> int:
-    if status.finished is None:
-        return status.committed
-    return max(status.committed, status.finished.step)
-
-
-def _ring_mode_facts(summary: RunSummary) -> list[str]:
-    status = summary.status
-    facts = []
-    steps = _committed_steps(status)
-    if 0 < steps < status.steps:
-        facts.append(f"{format_count(steps, 'step')} of {status.steps}")
-    elif steps:
-        facts.append(format_count(steps, "step"))
-    if summary.seconds:
-        facts.append(f"{summary.seconds:.1f} s")
-    # The initial formation of the ring adds workers too, but is not counted as a change.
-    changes = sum(1 for world in status.worlds if world.removed or world.added) - 1
-    if changes > 0:
-        facts.append(format_count(changes, "membership change"))
-    if status.world is not None and status.world.restarts:
-        facts.append(format_count(status.world.restarts, "restart"))
-    if saved := _describe_saved_steps(summary):
-        facts.append(saved)
-    return facts
-
-
-def _describe_saved_steps(summary: RunSummary) -> str | None:
-    """Describe which step is saved, how many are not, and how to resume.
-
-    Returns None if no step is known.
+    Options that `flags` or `_REPLACED_FLAGS` name are dropped with their values, in both the
+    `--flag value` and `--flag=value` forms. Credentials in `--nats` are masked for printing.
     """
-    status = summary.status
-    saved = status.saving.step if status.saving.step is not None else status.saving.restored
-    reached = _reached_step(status)
-    # The step in which a script leaves its loop is not counted, but it may have been completed.
-    bound = "at least " if status.finished and status.finished.left_loop_early else ""
-    if saved is None:
-        if reached:
-            return f"no checkpoint; {bound}{format_count(reached, 'step')} not saved"
-        if reached is None and status.reported.step is not None:
-            return "no checkpoint"
-        return None
+    words = ["reknit", "run"]
+    for flag, value in flags.items():
+        words += [flag, value]
 
-    parts = [f"latest checkpoint at step {saved}"]
-    if reached is None:
-        parts.append("the ranks could not report their last step")
-    elif reached > saved:
-        parts.append(f"{bound}{format_count(reached - saved, 'later step')} not saved")
-    if summary.outcome == "stopped":
-        parts.append(f"to resume, repeat the command with --job {status.job}")
-    return "; ".join(parts)
-
-
-def _reached_step(status: Status) -> int | None:
-    """Return the number of completed steps, or None if it is unknown, as after a broker outage."""
-    if status.mode == "ring":
-        return _committed_steps(status)
-
-    world = status.world
-    if world is not None and world.members:
-        # A rank reports its last step when it exits.
-        has_reported = status.restart.last_step_generation == world.generation
-        if status.finished is None and not has_reported:
-            return None
-    return status.reported.step or 0
-
-
-def _root_cause_lines(summary: RunSummary) -> list[tuple[str, Color]]:
-    """Return the root cause with its traceback, followed by the other failures in groups."""
-    root = summary.failures.root
-    # If a fatal error interrupted the run, earlier worker failures are not its cause.
-    was_interrupted = bool(summary.fatal_error) and summary.status.finished is None
-    if root is None or was_interrupted:
-        return []
-
-    lines: list[tuple[str, Color]] = [
-        (f"root cause: {_describe_worker(root)}: {root.description}", "red")
-    ]
-    lines += [(f"  {text}", "") for text in root.traceback.rstrip().splitlines()]
-    if root.log:
-        lines.append((f"  log: {root.log}", ""))
-
-    workers = Counter([root.worker])
-    follow_ups: Counter[str] = Counter()
-    for failure in summary.failures.other_failures:
-        if failure.description == root.description:
-            workers[failure.worker] += 1
-        else:
-            follow_ups[f"{_describe_worker(failure)}: {failure.description}"] += 1
-
-    if workers.total() > 1:
-        counts = [f"{worker} ({times})" for worker, times in workers.most_common()]
-        names = format_names(counts, _MAX_FOLLOW_UPS)
-        lines.append((f"  occurred {workers.total()} times: {names}", ""))
-    for message, times in list(follow_ups.items())[:_MAX_FOLLOW_UPS]:
-        repetitions = f" ({times} times)" if times > 1 else ""
-        lines.append((f"  then: {message}{repetitions}", "dim"))
-    omitted = len(follow_ups) - _MAX_FOLLOW_UPS
-    if omitted > 0:
-        lines.append((f"  and {omitted} more, see reknit events --job {summary.status.job}", "dim"))
-    return lines
-
-
-def _describe_worker(failure: WorkerFailure) -> str:
-    text = f"worker {failure.worker}"
-    if failure.node:
-        text += f" on {failure.node}"
-    if failure.step is not None:
-        text += f" in step {failure.step}"
-    return text
-
-
-def checkpoint_warning(status: Status, outcome: str) -> str | None:
-    """Return a warning if the run's checkpoints have failed or are missing."""
-    saving = status.saving
-    if saving.failures:
-        return _describe_failed_saves(saving)
-
-    steps = _committed_steps(status)
-    has_trained = steps > (saving.restored or 0)
-    if outcome == "stopped" and has_trained and saving.step is None:
-        return _no_checkpoint_warning(saving, steps)
-    return None
-
-
-def _describe_failed_saves(saving: SavingStatus) -> str:
-    if saving.step is None:
-        return (
-            f"no checkpoint was written: {saving.failures} failed; last error: "
-            f"{saving.failure_reason}"
-        )
-    later = "a later checkpoint" if saving.failures == 1 else f"{saving.failures} later checkpoints"
-    return (
-        f"the latest checkpoint is at step {saving.step}; {later} failed: {saving.failure_reason}"
-    )
-
-
-def _no_checkpoint_warning(saving: SavingStatus, steps: int) -> str:
-    if saving.restored is not None:
-        return (
-            f"no checkpoint was written: --resume latest will resume from step {saving.restored} "
-            "again"
-        )
-    unsaved = format_count(steps, "step")
-    return f"no checkpoint was written: the {unsaved} of this run cannot be resumed"
+    remaining = iter(options)
+    for option in remaining:
+        flag, separator, value = option.partition("=")
+        if flag.replace("_", "-") not in {*_REPLACED_FLAGS, *flags, "--nats"}:
+            words.append(option)
+            continue
+        if not separator:
+            value = next(remaining, "")
+        if flag == "--nats":
+            words += [flag, masked("nats", value)]
+    return shlex.join([*words, *script])

@@ -12,10 +12,10 @@ from reknit.config.child_process_env import Endpoint
 from reknit.deploy import local_addresses
 from reknit.deploy.broker_lookup import parse_endpoint
 from reknit.events import JobSubmitted
-from reknit.launcher.agent_command import count_node_workers
 from reknit.launcher.job_name import random_name
+from reknit.launcher.preflight import find
+from reknit.launcher.run_spec import count_node_workers
 from reknit.launcher.starting_point import describe_size
-from reknit.launcher.user_script import find
 
 
 @pytest.mark.parametrize(
@@ -127,7 +127,7 @@ def test_module_is_found_in_working_directory(
     (tmp_path / "pack/train.py").write_text("")
     monkeypatch.chdir(tmp_path)
     found = find("pack.train", ("-x",), module=True)
-    assert (found.path, found.name, found.stem, found.target) == (
+    assert (found.path, found.module, found.stem, found.target) == (
         tmp_path / "pack/train.py",
         "pack.train",
         "train",

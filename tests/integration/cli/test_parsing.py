@@ -206,7 +206,7 @@ def test_status_rejects_conflicting_options(flags: str) -> None:
 
 def test_loading_all_commands_does_not_import_torch() -> None:
     code = (
-        "import sys, reknit.cli.app, reknit.launcher.run_command; reknit.cli.app.application(); "
+        "import sys, reknit.cli.app, reknit.launcher.launcher; reknit.cli.app.application(); "
         "print(*sys.modules)"
     )
     assert "torch" not in subprocess.check_output([sys.executable, "-c", code], text=True).split()
@@ -326,12 +326,12 @@ def test_doctor_recommends_matching_torch_build(
         device.touch()
     monkeypatch.setattr("reknit.launcher.doctor._GPUS", str(device).lstrip("/"))
     monkeypatch.setattr("importlib.metadata.version", lambda _: build)
-    found = doctor._check_torch()
+    found = doctor._run_check("torch", doctor._check_torch)
     assert (found.state, found.found) == (state, build + note)
 
 
 def test_doctor_reports_unwritable_state_directory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(doctor, "_check_torch_features", list)  # Its subprocess imports torch.
+    monkeypatch.setattr(doctor, "_check_torch_features", str)  # Its subprocess imports torch.
     monkeypatch.setenv("REKNIT_HOME", "/proc/none")
     result = call("doctor")
     assert result.exit_code == 1

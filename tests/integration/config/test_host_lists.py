@@ -219,13 +219,23 @@ def test_overlong_host_name_raises_usage_error() -> None:
 # --- Watch ---
 
 
+class Watcher(HostListWatcher):
+    def __init__(self, source: HostSource, own_address: str = "") -> None:
+        self.messages: list[str] = []
+        super().__init__(source, lambda text, **_: self.messages.append(text), own_address)
+
+    def take_messages(self) -> list[str]:
+        messages, self.messages = self.messages, []
+        return messages
+
+
 def host(name: str, slots: int = 0, *addresses: str) -> ListedHost:
     return ListedHost(host=name, slots=slots, addresses=addresses)
 
 
 def test_poll_returns_list_only_when_it_changes(tmp_path: Path) -> None:
     async def scenario() -> None:
-        watch = HostListWatcher(listing(tmp_path, "10.0.0.1:2\n"))
+        watch = Watcher(listing(tmp_path, "10.0.0.1:2\n"))
         assert await watch.poll() == (host("10.0.0.1", 2, "10.0.0.1"),)
         assert await watch.poll() is None
         listing(tmp_path, "10.0.0.1:2\n10.0.0.2\n")
@@ -241,7 +251,7 @@ def test_poll_returns_list_only_when_it_changes(tmp_path: Path) -> None:
 
 def test_last_valid_list_is_kept_and_error_is_reported_once(tmp_path: Path) -> None:
     async def scenario() -> None:
-        watch = HostListWatcher(script(tmp_path, "echo 10.0.0.1"))
+        watch = Watcher(script(tmp_path, "echo 10.0.0.1"))
         good = await watch.poll()
         script(tmp_path, "echo at $$ >&2; exit 1")
         for _ in range(3):
@@ -266,7 +276,7 @@ def test_last_valid_list_is_kept_and_error_is_reported_once(tmp_path: Path) -> N
 
 def test_unresolvable_host_is_reported_and_kept(tmp_path: Path) -> None:
     async def scenario() -> None:
-        watch = HostListWatcher(listing(tmp_path, "localhost\nno-such-host.invalid\n"))
+        watch = Watcher(listing(tmp_path, "localhost\nno-such-host.invalid\n"))
         hosts = await watch.poll()
         assert hosts is not None
         assert hosts[1] == host("no-such-host.invalid")
@@ -285,7 +295,7 @@ def test_previous_addresses_are_kept_while_resolution_fails(
     """The first lookup uses the real resolver. Only the later failure is simulated."""
 
     async def scenario() -> None:
-        watch = HostListWatcher(listing(tmp_path, "localhost\n"), own_address="10.0.0.7")
+        watch = Watcher(listing(tmp_path, "localhost\n"), own_address="10.0.0.7")
         hosts = await watch.poll()
 
         def fails(*_args: object, **_named: object) -> None:
@@ -304,7 +314,7 @@ def test_previous_addresses_are_kept_while_resolution_fails(
 
 def test_localhost_entry_includes_own_address(tmp_path: Path) -> None:
     async def scenario() -> None:
-        hosts = await HostListWatcher(
+        hosts = await Watcher(
             listing(tmp_path, "localhost\n10.0.0.9\n"), own_address="10.0.0.7"
         ).poll()
         assert hosts is not None

@@ -58,7 +58,7 @@ def test_home_without_locks_falls_back_unless_secured(
 ) -> None:
     disable(monkeypatch, home, "flock")
     disable(monkeypatch, home, "fcntl")
-    assert "failed to lock" in doctor._check_home(home).found
+    assert "failed to lock" in doctor._run_check("home", lambda: doctor._check_home(home)).found
     assert usable_home(home) == home.fallback
     home.secure.mkdir()
     with pytest.raises(UsageError, match="failed to lock"):

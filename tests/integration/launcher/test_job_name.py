@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -15,9 +15,8 @@ from reknit.checkpoint.manifest import Manifest, StoredFile
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
 from reknit.config.torchrun_flags import interpret
-from reknit.launcher.command_records import CommandRecords
 from reknit.launcher.job_name import JobNamer
-from reknit.launcher.user_script import Script
+from reknit.launcher.preflight import Script
 
 
 @pytest.fixture(autouse=True)
@@ -30,9 +29,7 @@ def batch_job(monkeypatch: pytest.MonkeyPatch) -> None:
 def namer(home: Path, *args: str, **flags: str) -> JobNamer:
     settings = resolve(flags, {}, home)
     script = Script(Path("/train.py"), "", args, "train.py")
-    return JobNamer(
-        settings, interpret(settings, unique_id="id"), script, Home(home), contextlib.ExitStack()
-    )
+    return JobNamer(settings, interpret(settings, unique_id="id"), script, Home(home))
 
 
 @pytest.mark.parametrize("scheme", ["", "memory:/"])
@@ -43,12 +40,11 @@ def test_requeued_job_keeps_its_name_with_another_host_id_and_state_directory(
     first, second = (
         namer(tmp_path / host, rdzv_endpoint=host, rdzv_id=host, **flags) for host in "ab"
     )
-    original = first.reserve()
+    name, resumes = first.reserve()
     monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
-    assert namer(tmp_path, "--other", rdzv_endpoint="b", **flags).reserve().name != original.name
-    requeued = second.reserve()
-    assert requeued.name == original.name
-    assert (original.resumes, requeued.resumes) == (False, True)
+    assert namer(tmp_path, "--other", rdzv_endpoint="b", **flags).reserve()[0] != name
+    assert not resumes
+    assert second.reserve() == (name, True)
 
 
 def test_resume_reports_changed_variables_but_not_changed_endpoints(
@@ -81,7 +77,7 @@ def test_concurrent_commands_receive_different_names(tmp_path: Path) -> None:
             len(
                 set(
                     pool.map(
-                        lambda each: each.reserve().name,
+                        lambda each: each.reserve()[0],
                         [namer(tmp_path, node=node) for node in "abcd"],
                     )
                 )
@@ -93,16 +89,12 @@ def test_concurrent_commands_receive_different_names(tmp_path: Path) -> None:
 def test_unfinished_run_is_reported_until_it_completes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    def records(*args: str) -> CommandRecords:
-        script = Script(Path("/train.py"), "", args, "train.py")
-        return CommandRecords(resolve({}, {}, tmp_path), script, Home(tmp_path))
-
     def notice(*args: str) -> str:
-        records(*args).suggest_resume(namer(tmp_path, *args).reserve())
+        namer(tmp_path, *args).reserve()
         return capfd.readouterr().err
 
     monkeypatch.delenv("SLURM_JOB_ID")
-    first = records()
+    first = namer(tmp_path)
     job = Home(tmp_path).job("earlier")
     job.make()
     first.record_start(job)
@@ -114,10 +106,18 @@ def test_unfinished_run_is_reported_until_it_completes(
     write_manifest(path, manifest)
     with job.lock_node_name("node"):
         assert not notice(), "the job is running"
-    first.record_exit(job, 143, slurm_claim=None)
+    first.record_exit(job, 143, left_loop_early=False)
     assert "step 134; to resume that run, add --job earlier" in notice()
     assert not notice("--other")
-    first.record_exit(job, 0, slurm_claim=None, left_loop_early=True)
+    first.record_exit(job, 0, left_loop_early=True)
     assert "add --job earlier" in notice()
-    first.record_exit(job, 0, slurm_claim=None)
+    first.record_exit(job, 0, left_loop_early=False)
     assert not notice()
+
+
+def test_command_at_a_terminal_makes_no_claim(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "stdin", SimpleNamespace(isatty=lambda: True))
+    namer(tmp_path).reserve()
+    assert not list(tmp_path.rglob("1.json"))

@@ -71,9 +71,9 @@ async def test_requests_follow_each_provider_protocol(
     monkeypatch.setenv("http_proxy", "http://127.0.0.1:9")
     warnings: list[str] = []
 
-    async def poll_notice(path: str, file: str = "") -> str | None:
+    async def poll_notice(path: str) -> str | None:
         return await PreemptionWatcher(
-            file, service.url + path, lambda text, **_: warnings.append(text)
+            "", service.url + path, lambda text, **_: warnings.append(text)
         ).poll()
 
     aws, google = "/latest/meta-data/spot/instance-action", "/computeMetadata/v1/instance/preempted"
@@ -91,8 +91,9 @@ async def test_requests_follow_each_provider_protocol(
         "Azure will preempt this machine",
         f"preemption notice from {service.url}/plain: soon",
     ]
+    watcher = PreemptionWatcher(str(tmp_path / "notice"), f"{service.url}/plain", print)
     (tmp_path / "notice").write_text("scheduled maintenance\n")
-    assert await poll_notice("/plain", str(tmp_path / "notice")) == "scheduled maintenance"
+    assert await watcher.poll() == "scheduled maintenance"
 
 
 async def test_failing_service_is_reported_once(service: MetadataService) -> None:

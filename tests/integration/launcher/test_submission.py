@@ -12,61 +12,58 @@ import pytest
 
 from harness.waiting import TIMEOUT
 from reknit._utils.errors import UsageError
-from reknit._utils.output import Screen
 from reknit.checkpoint.commit import RunRecords
 from reknit.config.child_process_env import Endpoint
-from reknit.config.home import Home, JobDirectory
+from reknit.config.home import Home
 from reknit.config.resolve import resolve
 from reknit.config.torchrun_flags import interpret
 from reknit.deploy.service_health import ACTIVE_RUN, run_service
 from reknit.events import AgentJoined, AgentLeft, JobSubmitted
 from reknit.job.run.lifecycle import Participation, RunState
-from reknit.launcher import entry_decision, submission, term_lease
-from reknit.launcher.entry_decision import has_live_launcher
+from reknit.launcher import participation, submission, term_lease
+from reknit.launcher.preflight import Script
 from reknit.launcher.run_spec import LaunchSpec, build_launch_spec
-from reknit.launcher.user_script import Script
+from reknit.launcher.submission import has_live_launcher
 from support.buses import joined, until
+from support.launcher_output import RecordingConsole
 
 
-def command(directory: Path, *, ring: bool = False) -> tuple[LaunchSpec, JobDirectory]:
+def command(directory: Path, *, ring: bool = False) -> LaunchSpec:
     settings = resolve({"ring": ring}, {}, directory)
     job = Home(directory).job("job")
     job.make()
     script = Script(Path("/train.py"), None, (), "train.py")
     flags = interpret(settings, unique_id="id")
-    return build_launch_spec(
-        settings, flags, script, job, secret="", key=None, rendezvous_role=None
-    ), job
+    return build_launch_spec(settings, flags, script, job)
 
 
 @contextlib.asynccontextmanager
-async def running(launch: LaunchSpec) -> AsyncIterator[JobSubmitted]:
+async def running(endpoint: Endpoint, launch: LaunchSpec) -> AsyncIterator[JobSubmitted]:
     """Hold the first term of the job, as a launcher with another broker does."""
     spec = msgspec.structs.replace(launch.spec, term=1)
-    lease = term_lease.TermLease(
-        launch,
-        "a",
-        "theirs",
-        observe=lambda: term_lease.RunView(spec, "log", "running"),
-        on_superseded=bool,
-        notify=lambda text, **_: print(text),
-    )
-    try:
-        await until(lambda: RunRecords.of(spec, "job").latest())
-        yield spec
-    finally:
-        await lease.release()
+    async with joined(endpoint) as bus:
+        entry = submission.JoinedRun(spec, "a", bus.event_log_id)
+        stop = participation.StopCauses()
+        run = participation.Participation(
+            bus, "job", entry, RecordingConsole(), stop, hosts_broker=True
+        )
+        try:
+            await run.start(term_lease.TermLease("job", "a", "theirs", is_submitter=True))
+            yield spec
+        finally:
+            await run.tasks.stop()
+            await run.release_lease()
 
 
 @pytest.fixture(autouse=True)
 def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(term_lease, "RENEW_SECONDS", 0.02)
+    monkeypatch.setattr(participation, "RENEW_SECONDS", 0.02)
     monkeypatch.setattr(term_lease, "_POLL_INTERVAL", 0.05)
-    monkeypatch.setattr(entry_decision, "_LIVENESS_TIMEOUT", 0.0)
+    monkeypatch.setattr(submission, "_LIVENESS_TIMEOUT", 0.0)
 
 
-async def test_launcher_restores_a_purged_mark(tmp_path: Path) -> None:
-    async with running(command(tmp_path)[0]) as spec:
+async def test_launcher_restores_a_purged_mark(endpoint: Endpoint, tmp_path: Path) -> None:
+    async with running(endpoint, command(tmp_path)) as spec:
         Path(spec.checkpoint_dir, "job/run-records/marks", spec.run).unlink()
         await until(lambda: RunRecords.of(spec, "job").is_marked(spec.run))
 
@@ -75,14 +72,14 @@ async def test_launcher_restores_a_purged_mark(tmp_path: Path) -> None:
 async def test_unnamed_command_is_refused_when_a_disconnected_run_renews_its_leases(
     endpoint: Endpoint, tmp_path: Path, ring: bool
 ) -> None:
-    launch, directory = command(tmp_path, ring=ring)
-    async with joined(endpoint) as bus, running(command(tmp_path, ring=ring)[0]) as spec:
+    launch = command(tmp_path, ring=ring)
+    async with joined(endpoint) as bus, running(endpoint, command(tmp_path, ring=ring)) as spec:
         await bus.publish("job", spec)
         await bus.publish("job", AgentJoined(node="a", run=spec.run, host="a", pid=1, nproc=1))
         await bus.publish("job", AgentLeft(node="a"))
-        with contextlib.ExitStack() as claims, contextlib.closing(Screen()) as screen:
+        with contextlib.ExitStack() as claims:
             second = submission.Submission(
-                bus, launch, directory, claims, screen, broker="ours", hosts_broker=False
+                bus, launch, RecordingConsole().notify, claims, broker="ours", hosts_broker=False
             )
             with pytest.raises(UsageError, match="already running on a"):
                 await asyncio.wait_for(second.enter(), TIMEOUT)
@@ -105,8 +102,8 @@ async def test_run_has_no_live_launcher_when_only_a_launcher_of_another_run_repl
             assert await has_live_launcher(bus, "job", "a", run_state) == is_live
 
 
-async def test_term_is_live_until_its_lease_is_released(tmp_path: Path) -> None:
-    launch, _ = command(tmp_path)
-    async with running(launch) as spec:
+async def test_term_is_live_until_its_lease_is_released(endpoint: Endpoint, tmp_path: Path) -> None:
+    launch = command(tmp_path)
+    async with running(endpoint, launch) as spec:
         assert await asyncio.to_thread(term_lease.has_live_term, spec.checkpoint_dir, "job", print)
     assert not term_lease.has_live_term(spec.checkpoint_dir, "job", print)

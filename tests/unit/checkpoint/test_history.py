@@ -31,8 +31,7 @@ from reknit.job.run.memory import remember
 from reknit.job.run.resume import RunRecord
 from reknit.job.status import requests
 from reknit.job.status.model import SavingStatus, Status
-from reknit.launcher.history_options import create_request
-from reknit.launcher.starting_point import choose_starting_point
+from reknit.launcher.starting_point import choose_starting_point, create_request
 from reknit.launcher.summary import advise_resubmission, rollback_flags
 from reknit.services.checkpoint.app import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog

@@ -23,8 +23,8 @@ from reknit.checkpoint.lookup import find, find_listed, read_latest
 from reknit.checkpoint.manifest import Manifest, StoredFile
 from reknit.events import JobSubmitted
 from reknit.job.run.resume import RunRecord
-from reknit.launcher.final_report import describe_stored
 from reknit.launcher.starting_point import check_previous_directory, choose_starting_point
+from reknit.launcher.summary import describe_stored
 from reknit.services.checkpoint.app import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog
 

@@ -5,7 +5,6 @@ resumed.
 from __future__ import annotations
 
 import pytest
-from reknit.job.status.reducer import apply_event
 
 from reknit.events import (
     Alert,
@@ -17,11 +16,12 @@ from reknit.events import (
     JobFinished,
     JobSubmitted,
     LastStepReported,
+    StepsCommitted,
 )
+from reknit.job.sampling.micro_batch_assignment import split
 from reknit.job.status.model import Status
-from reknit.launcher.outcome import Failures
-from reknit.launcher.progress import event_line, grace_warning
-from reknit.launcher.summary import RunSummary, checkpoint_warning, final_summary
+from reknit.launcher.summary import checkpoint_warning
+from support.launcher_output import console_lines, summary_lines
 
 FULL = "w0 cannot write to /ck: No space left on device"
 
@@ -29,7 +29,7 @@ FULL = "w0 cannot write to /ck: No space left on device"
 def status(*events: Event) -> Status:
     found = Status("j")
     for event in (JobSubmitted(run="r", script="t.py"), *events):
-        found = apply_event(found, event, 0.0)
+        found.apply(event, 0.0)
     return found
 
 
@@ -105,17 +105,17 @@ def test_late_failure_does_not_revert_committed_checkpoint() -> None:
 def test_request_is_shown_until_a_checkpoint_ends() -> None:
     found = status(CheckpointRequested(at_step=20))
     assert found.saving.requested
-    assert not apply_event(found, failed("b"), 1.0).saving.requested
-    assert not apply_event(found, committed("b", 20), 1.0).saving.requested
+    assert not status(CheckpointRequested(at_step=20), failed("b")).saving.requested
+    assert not status(CheckpointRequested(at_step=20), committed("b", 20)).saving.requested
 
 
 def test_failure_is_printed_once_and_its_alert_is_suppressed() -> None:
-    assert event_line(failed("a")) == (f"checkpoint failed: {FULL}", "yellow")
+    assert console_lines(failed("a"), failed("a")) == [f"checkpoint failed: {FULL}"]
     for state in ("raised", "cleared"):
         alert = Alert(
             alert="checkpoint-failed", subject="j", state=state, severity="warning", reason=FULL
         )  # type: ignore[arg-type]
-        assert event_line(alert) is None
+        assert not console_lines(alert)
 
 
 @pytest.mark.parametrize("mode", ["ring", "restart"])
@@ -139,22 +139,20 @@ def test_summary_counts_the_unsaved_steps(
         exited,
         finished(50, "stopped"),
     ):
-        found = apply_event(found, event, 0.0)
-    assert any(
-        expected in text
-        for text, _ in final_summary(RunSummary("stopped", "SIGTERM", 1.0, found, Failures()))
-    )
+        found.apply(event, 0.0)
+    assert any(expected in text for text in summary_lines(found, "stopped", "SIGTERM"))
 
 
 def test_checkpoint_that_exceeds_the_grace_period_causes_a_warning() -> None:
-    assert grace_warning(committed("a", 20), grace=30) is None
-    assert "--grace" in grace_warning(committed("a", 20), grace=0.05)
+    assert not console_lines(committed("a", 20), grace=30)
+    (warning,) = console_lines(committed("a", 20), committed("b", 30), grace=0.05)
+    assert "--grace" in warning
 
 
 def test_summary_uses_the_singular_for_one_step() -> None:
     stopped = status(finished(1, "stopped"))
-    lines = final_summary(RunSummary("stopped", "SIGTERM", 1.0, stopped, Failures()))
-    text = "\n".join(line for line, _ in lines)
+    lines = summary_lines(stopped, "stopped", "SIGTERM")
+    text = "\n".join(lines)
     assert "1 step" in text
     assert "1 steps" not in text
     assert checkpoint_warning(stopped, "stopped") == (
@@ -171,8 +169,22 @@ def test_count_of_unsaved_steps_is_a_lower_bound_after_an_early_exit() -> None:
         LastStepReported("r", 1, 19),
         JobFinished(run="r", outcome="completed", left_loop_early=True),
     ):
-        found = apply_event(found, event, 0.0)
-    assert any(
-        expected in text
-        for text, _ in final_summary(RunSummary("completed", "SIGTERM", 1.0, found, Failures()))
-    )
+        found.apply(event, 0.0)
+    assert any(expected in text for text in summary_lines(found, "completed", "SIGTERM"))
+
+
+@pytest.mark.parametrize("mode", ["ring", "restart"])
+@pytest.mark.parametrize("saves", [(), (committed("a", 33),)])
+def test_drained_node_reports_no_unsaved_steps(mode: str, saves: tuple[Event, ...]) -> None:
+    found = Status("j")
+    progress: Event = LastStepReported("r", 1, 50)
+    if mode == "ring":
+        progress = StepsCommitted(
+            run="r", first=0, last=49, generation=1, ranges=split(1, ["w"]), slots=1
+        )
+    for event in (JobSubmitted(run="r", script="t.py", mode=mode), *saves, progress):
+        found.apply(event, 0.0)
+    assert "steps not saved" in str(summary_lines(found, "stopped", "SIGTERM"))
+    drained = str(summary_lines(found, "drained", "the job continues on b"))
+    assert "not saved" not in drained
+    assert "no checkpoint" not in drained

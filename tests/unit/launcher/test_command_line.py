@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reknit.launcher.command_line import format_command
+from reknit.launcher.summary import format_command
 
 
 def test_command_replaces_the_starting_point_and_keeps_the_arguments_of_the_script() -> None:

@@ -13,7 +13,7 @@ from reknit.launcher.doctor import CheckResult, _run_check
 
 
 def test_timeout_is_a_failed_check() -> None:
-    def check() -> CheckResult:
+    def check() -> str:
         raise subprocess.TimeoutExpired("nats-server", 10)
 
     assert _run_check("nats-server", check).state == "fail"
@@ -21,18 +21,18 @@ def test_timeout_is_a_failed_check() -> None:
 
 def test_torch_probe_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(doctor, "_TORCH_PROBE_TIMEOUT", 0.0)
-    assert doctor._check_torch_features() == [
+    assert _run_check("torch features", doctor._check_torch_features) == (
         CheckResult("torch features", "fail", "the probes timed out after 0 s")
-    ]
+    )
 
 
 def test_inaccessible_home_is_a_failed_check(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def deny(_home: object) -> CheckResult:
+    def deny(_home: object) -> str:
         raise PermissionError("denied")
 
-    monkeypatch.setattr(doctor, "_check_torch_features", list)
+    monkeypatch.setattr(doctor, "_check_torch_features", str)
     monkeypatch.setattr(doctor, "_check_home", deny)
     monkeypatch.setattr(doctor, "_check_disk", deny)
     results = doctor.check_machine(lambda: resolve({}, {}, tmp_path))

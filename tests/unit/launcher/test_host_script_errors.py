@@ -23,9 +23,9 @@ async def test_signal_without_a_name_is_reported_by_number(tmp_path: Path) -> No
 async def test_slow_host_file_does_not_block_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     loop_has_run = threading.Event()
 
-    def read_slowly(_path: str) -> str:
+    def read_slowly(_path: str) -> bytes:
         assert loop_has_run.wait(TIMEOUT)
-        return "a:2"
+        return b"a:2"
 
     monkeypatch.setattr("reknit.launcher.host_list_watcher._read_file", read_slowly)
     asyncio.get_running_loop().call_soon(loop_has_run.set)

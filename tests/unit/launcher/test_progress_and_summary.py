@@ -4,11 +4,13 @@ cause.
 
 from __future__ import annotations
 
+import copy
 import dataclasses
+import time
+from types import SimpleNamespace
 
 import msgspec
 import pytest
-from reknit.job.status.reducer import apply_event, apply_heartbeat
 
 from reknit.events import (
     AgentJoined,
@@ -33,17 +35,20 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.sampling.micro_batch_assignment import split
+from reknit.job.status.failures import Failures
 from reknit.job.status.model import Status
 from reknit.job.status.text import ADD_WORKERS_HINT
-from reknit.launcher.outcome import Failures, LocalOutcome, local_outcome, nodes_that_may_continue
-from reknit.launcher.progress import (
-    event_line,
+from reknit.launcher.console import (
+    REPEAT_INTERVAL,
     is_in_progress,
     live_line,
     progress_bar,
     progress_key,
 )
-from reknit.launcher.summary import RunSummary, final_summary, next_steps
+from reknit.launcher.outcome import local_outcome
+from reknit.launcher.participation import StopCauses
+from reknit.launcher.summary import RunSummary
+from support.launcher_output import RecordingConsole, console_lines, summary_lines
 
 TERMS = RunConfiguration(slots=4, micro_batch=8, samples=320, epochs=2, seed=0)
 
@@ -76,10 +81,10 @@ def exited(
 
 
 def failures(*events: Event) -> Failures:
-    found = Failures()
+    found = Status("j")
     for event in events:
-        found.observe(event)
-    return found
+        found.apply(event, 0.0)
+    return found.failures
 
 
 def test_root_cause_is_first_failure_not_resulting_ring_errors() -> None:
@@ -163,18 +168,12 @@ def test_failure_description(event: Event, what: str) -> None:
 
 
 def test_failure_summary_starts_with_root_cause() -> None:
-    found = failures(
-        submitted(),
+    found = status(
         failed("w3"),
         exited("w3"),
         *(exited("w1", -9, incarnation=i) for i in range(3)),
     )
-    printed = [
-        text
-        for text, _ in final_summary(
-            RunSummary("failed", "restart limit reached", 12.34, Status("j"), found)
-        )
-    ]
+    printed = summary_lines(found, "failed", "restart limit reached", 12.34)
     assert printed == [
         "root cause: worker w3 on n in step 7: ValueError: boom",
         "  Traceback",
@@ -190,13 +189,8 @@ def test_identical_failures_are_grouped() -> None:
         msgspec.structs.replace(failed(w), incarnation=i)
         for w, i in (("w3", 2), ("w1", 1), ("w3", 3))
     ]
-    found = failures(submitted(), failed("w3"), exited("w3"), *again, exited("w2", -9))
-    printed = [
-        text
-        for text, _ in final_summary(
-            RunSummary("failed", "repeated failure", 1.0, Status("j"), found)
-        )
-    ]
+    found = status(failed("w3"), exited("w3"), *again, exited("w2", -9))
+    printed = summary_lines(found, "failed", "repeated failure")
     assert printed[4:6] == [
         "  occurred 4 times: w3 (3), w1 (1)",
         "  then: worker w2 on n: killed by signal 9 (SIGKILL)",
@@ -204,40 +198,42 @@ def test_identical_failures_are_grouped() -> None:
 
 
 def test_failure_summary_omits_root_cause_when_unknown() -> None:
-    printed = [
-        text
-        for text, _ in final_summary(
-            RunSummary("failed", "the agent exited", 1.0, Status("j"), Failures())
-        )
-    ]
+    printed = summary_lines(Status("j"), "failed", "the agent exited")
     assert printed == ["failed: j (1.0 s): the agent exited"]
 
 
 def test_summary_warns_when_no_step_was_trained_in_ring() -> None:
     end = JobFinished(run="r", outcome="completed", reason="all scripts ended")
-    printed = [
-        text
-        for text, _ in final_summary(
-            RunSummary("completed", end.reason, 1.0, status(end), Failures())
-        )
-    ]
+    printed = summary_lines(status(end), "completed", end.reason)
     assert (
         printed[0] == "completed: j (1.0 s): the script exited, but no step was trained in the ring"
     )
     assert "each worker ran the whole script independently" in printed[1]
     trained = status(registered("w1"), world("w1"), end)
-    printed = [
-        text
-        for text, _ in final_summary(RunSummary("completed", end.reason, 1.0, trained, Failures()))
-    ]
+    printed = summary_lines(trained, "completed", end.reason)
     assert printed[0] == "completed: j (1.0 s)"
 
 
 def status(*events: Event) -> Status:
     found = Status("j")
     for event in (submitted(), *events):
-        found = apply_event(found, event, 0.0)
+        found.apply(event, 0.0)
     return found
+
+
+def after(before: Status, message: Event | WorkerHeartbeat, now: float) -> Status:
+    found = copy.deepcopy(before)
+    if isinstance(message, WorkerHeartbeat):
+        found.apply_heartbeat(message, now)
+    else:
+        found.apply(message, now)
+    return found
+
+
+def derive(found: Status, code: int = 0, fatal_error: str = "") -> tuple[str, str]:
+    stop = StopCauses()
+    stop.fatal_error = fatal_error
+    return local_outcome(found, "n", code, stop, None)
 
 
 def world(
@@ -281,19 +277,19 @@ def test_live_line_shows_job_state() -> None:
         world("w1", "w2"), members=(*world("w1").members, *spares("w2"))
     )
     assert (
-        live_line(apply_event(running, msgspec.structs.replace(spare, generation=4), 1.0))
+        live_line(after(running, msgspec.structs.replace(spare, generation=4), 1.0))
         == "step 0/20  1 worker and 1 spare"
     )
     admitted = msgspec.structs.replace(world("w1", "w2", "w3"), generation=4)
-    joining = apply_event(apply_event(running, registered("w3"), 1.0), admitted, 1.0)
+    joining = after(after(running, registered("w3"), 1.0), admitted, 1.0)
     assert live_line(joining) == "step 0/20  3 workers, 1 syncing"
     early = WorkerHeartbeat(worker="w1", incarnation=1, generation=3, step=0, committed=0)
-    ten = apply_event(apply_heartbeat(running, early, 1.0), steps(14), 1.0)
+    ten = after(after(running, early, 1.0), steps(14), 1.0)
     assert live_line(ten) == "step 15/20  epoch 2/2  2 workers", (
         "the heartbeat of a worker that has not restored yet must be ignored"
     )
     left = msgspec.structs.replace(world("w1", removed=("w2",)), generation=4)
-    gone = apply_event(dataclasses.replace(running, requested_workers=2), left, 1.0)
+    gone = after(dataclasses.replace(running, requested_workers=2), left, 1.0)
     assert live_line(gone).endswith("  1 worker  degraded: w2 is missing")
     heartbeat = WorkerHeartbeat(
         worker="w1",
@@ -305,7 +301,7 @@ def test_live_line_shows_job_state() -> None:
         rate=1234.5,
         current=True,
     )
-    assert live_line(apply_heartbeat(running, heartbeat, 1.0)) == (
+    assert live_line(after(running, heartbeat, 1.0)) == (
         "step 12/20  epoch 2/2  loss 0.25  1,234 samples/s  2 workers"
     )
 
@@ -319,7 +315,7 @@ def test_job_is_not_shown_as_running_before_workers_report_progress() -> None:
     assert live_line(before, started=False) == "starting; 5 of 20 steps already committed"
     restarted = WorkerStarted(worker="w1", incarnation=2, node="n", pid=7)
     heartbeat = WorkerHeartbeat(worker="w1", incarnation=2, generation=0, step=0, committed=0)
-    restarting = apply_heartbeat(apply_event(before, restarted, 1.0), heartbeat, 1.0)
+    restarting = after(after(before, restarted, 1.0), heartbeat, 1.0)
     assert not is_in_progress(restarting), "the heartbeat is from a new incarnation"
     assert (
         live_line(restarting, started=False)
@@ -329,22 +325,22 @@ def test_job_is_not_shown_as_running_before_workers_report_progress() -> None:
         world(status="paused", awaiting="a worker", removed=("w1", "w2")), generation=4
     )
     expected = "starting: 1 worker, 0 ready; 5 of 20 steps already committed"
-    assert live_line(apply_event(restarting, paused, 2.0), started=False) == expected
-    paused_line = live_line(apply_event(before, paused, 2.0), started=False)
+    assert live_line(after(restarting, paused, 2.0), started=False) == expected
+    paused_line = live_line(after(before, paused, 2.0), started=False)
     assert paused_line == f"step 5/20  0 workers  paused: waiting for a worker ({ADD_WORKERS_HINT})"
     assert (
         progress_key(before, started=False)
         != progress_key(restarting, started=False)
         != progress_key(restarting)
     )
-    with_heartbeat = apply_heartbeat(
+    with_heartbeat = after(
         before, msgspec.structs.replace(heartbeat, incarnation=1, generation=3), 1.0
     )
     assert not is_in_progress(with_heartbeat), "the worker may not find a checkpoint to restore"
     restored = CheckpointRestored(run="r", checkpoint="", step=0, worker="w1", generation=3)
-    assert is_in_progress(apply_event(with_heartbeat, restored, 2.0))
+    assert is_in_progress(after(with_heartbeat, restored, 2.0))
     assert is_in_progress(
-        apply_heartbeat(
+        after(
             before,
             msgspec.structs.replace(heartbeat, incarnation=1, generation=3, committed=5),
             1.0,
@@ -410,14 +406,13 @@ def steps(last: int) -> StepsCommitted:
     ],
 )
 def test_event_lines(event: Event, line: str | None) -> None:
-    printed = event_line(event)
-    assert (printed[0] if printed else None) == line
+    assert console_lines(event) == ([line] if line else [])
 
 
 def test_steps_lost_without_checkpoint_are_reported() -> None:
-    event = CheckpointRestored(run="r", checkpoint="", step=0, worker="w1", generation=1)
+    event = CheckpointRestored(run="r", checkpoint="", step=0, worker="w1", generation=4)
     expected = "no checkpoint was written; starting at step 0 and discarding 57 earlier steps"
-    assert event_line(event, committed=57) == (expected, "yellow")
+    assert console_lines(steps(56), event) == [expected]
 
 
 @pytest.mark.parametrize(
@@ -445,9 +440,7 @@ def test_progress_bar_adapts_to_the_terminal_width(width: int, expected: str) ->
         rate=1234.5,
         step_seconds=10.0,
     )
-    running = apply_heartbeat(
-        status(registered("w1"), registered("w2"), world("w1", "w2")), heartbeat, 1.0
-    )
+    running = after(status(registered("w1"), registered("w2"), world("w1", "w2")), heartbeat, 1.0)
     assert progress_bar(running, width, unicode=False) == expected
 
 
@@ -465,12 +458,12 @@ def test_summary_names_last_good_checkpoint_when_weights_are_not_finite(mode: st
         for step in range(1, 5)
     ]
     found = dataclasses.replace(status(*commits), mode=mode)
-    text, _ = final_summary(RunSummary("stopped", "SIGINT", 1.0, found, Failures()))[-1]
+    text = summary_lines(found, "stopped", "SIGINT")[-1]
     assert text == (
         "  the checkpoint of step 4 contains NaN or Inf; the last good checkpoint is at step "
         "2: /c/2"
     )
-    assert next_steps(found, "stopped") == []
+    assert not list(RunSummary(found, "stopped", "SIGINT").advice(str))
 
 
 @pytest.mark.parametrize(
@@ -484,31 +477,25 @@ def test_run_stays_resumable_when_a_second_signal_stops_the_agent(
 
     It also sends SIGTERM to the agent after a fatal error of its own.
     """
-    assert (
-        local_outcome(status(), failures(), node="n", code=code, fatal_error=fatal).outcome
-        == outcome
-    )
+    assert derive(status(), code, fatal)[0] == outcome
 
 
 def test_summary_does_not_blame_an_earlier_worker_failure_when_the_agent_keeps_failing() -> None:
     fatal = "agent keeps failing"
-    ending = RunSummary(
-        "failed", fatal, 1.0, status(), failures(submitted(), exited("w1", -9)), fatal_error=fatal
-    )
-    assert [text for text, _ in final_summary(ending)] == ["failed: j (1.0 s): agent keeps failing"]
+    ending = RunSummary(status(exited("w1", -9)), "failed", fatal, 1.0, fatal_error=fatal)
+    assert [text for text, _ in ending.lines()] == ["failed: j (1.0 s): agent keeps failing"]
 
 
 def test_launcher_fails_run_with_nan_weights_without_blaming_an_earlier_failure() -> None:
     finished = WorkerFinished(
         worker="w1", incarnation=1, generation=2, step=20, nan_parameter="model.bias"
     )
-    found = failures(submitted(), exited("w2", -9), finished)
-    end = local_outcome(status(), found, node="n", code=0)
-    assert (end.outcome, end.reason) == (
+    found = status(exited("w2", -9), finished)
+    assert derive(found) == (
         "failed",
         "the final weights contain NaN, first in model.bias",
     )
-    assert found.root is None
+    assert found.failures.root is None
 
 
 @pytest.mark.parametrize(
@@ -523,17 +510,21 @@ def test_run_stopped_after_last_step_completes_only_when_saved(
     finished = WorkerFinished(
         worker="w1", incarnation=1, generation=1, step=ended.steps, save_error=error
     )
-    assert (
-        local_outcome(ended, failures(submitted(), finished), node="n", code=0).outcome == outcome
-    )
+    assert derive(after(ended, finished, 0.0))[0] == outcome
 
 
-@pytest.mark.parametrize("outcome", ["failed", "completed"])
-def test_launcher_does_not_end_run_when_another_node_has_not_left(outcome: str) -> None:
-    end = LocalOutcome(outcome, "")
+@pytest.mark.parametrize(
+    ("code", "own", "alone"), [(1, "failed", "failed"), (0, "drained", "completed")]
+)
+def test_run_may_continue_until_the_other_nodes_have_left(code: int, own: str, alone: str) -> None:
     joined = [AgentJoined(node=node, run="r", host="h", pid=1, nproc=1) for node in ("n", "peer")]
-    assert nodes_that_may_continue(status(*joined), end, "n") == ["peer"]
-    assert nodes_that_may_continue(status(*joined, AgentLeft(node="peer")), end, "n") == []
+    found = status(*joined, exited("w1", 0, expected=True))
+    outcome, reason = derive(after(found, AgentLeft(node="peer"), 0.0), code)
+    assert outcome == alone
+    assert derive(found, code) == (
+        own,
+        f"{reason}; the job may continue on peer, which did not respond",
+    )
 
 
 @pytest.mark.parametrize(("asked_to_leave", "outcome"), [(False, "completed"), (True, "stopped")])
@@ -541,7 +532,7 @@ def test_launcher_completes_run_without_ring_only_when_a_script_ran_to_its_end(
     *, asked_to_leave: bool, outcome: str
 ) -> None:
     end = msgspec.structs.replace(exited("w1", 0, expected=True), asked_to_leave=asked_to_leave)
-    assert local_outcome(status(end), Failures(), node="n", code=0).outcome == outcome
+    assert derive(status(end))[0] == outcome
 
 
 @pytest.mark.parametrize(("asked_to_leave", "outcome"), [(True, "completed"), (False, "stopped")])
@@ -552,4 +543,13 @@ def test_launcher_completes_run_despite_exit_code_143_only_when_the_worker_was_d
         exited("w1", 143, expected=asked_to_leave), asked_to_leave=asked_to_leave
     )
     found = status(terminated, exited("w2", 0, expected=True))
-    assert local_outcome(found, Failures(), node="n", code=0).outcome == outcome
+    assert derive(found)[0] == outcome
+
+
+def test_unchanged_wait_is_repeated_only_after_a_minute() -> None:
+    console, start = RecordingConsole(), time.monotonic() + REPEAT_INTERVAL
+    plane = SimpleNamespace(poll_dashboard_message=lambda: None)
+    for minutes, nodes, count in [(0, 2, 1), (0.6, 2, 1), (0.7, 1, 2), (1.3, 1, 2), (1.8, 1, 3)]:
+        paused = status(world(status="paused", awaiting=f"{nodes} more"))
+        console.refresh(paused, plane, start + minutes * REPEAT_INTERVAL)
+        assert (len(console.lines), console.lines[-1]) == (count, f"waiting for {nodes} more")

@@ -15,7 +15,6 @@ from reknit.launcher.requeue import (
     Invocation,
     choose_claim,
     describe_uncertainty,
-    find_allocation,
     fingerprint,
 )
 
@@ -133,10 +132,6 @@ def test_only_an_exact_repetition_of_an_interrupted_command_resumes_without_a_re
     job.running.clear()
     job.claims[-1] = msgspec.structs.replace(job.claims[-1], has_ended=True)
     assert job.start() == (4, False)
-
-
-def test_command_at_a_terminal_has_no_allocation() -> None:
-    assert find_allocation({"SLURM_JOB_ID": "7"}, at_terminal=True) is None
 
 
 def test_rdzv_id_is_scoped_to_its_endpoint() -> None:

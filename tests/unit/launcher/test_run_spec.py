@@ -16,9 +16,8 @@ from reknit.config.home import Home
 from reknit.config.resolve import resolve
 from reknit.deploy.process_supervisor import Program
 from reknit.events import JobSubmitted
-from reknit.launcher.agent_command import agent_program
-from reknit.launcher.run_spec import build_launch_spec
-from reknit.launcher.user_script import find
+from reknit.launcher.preflight import find
+from reknit.launcher.run_spec import agent_program, build_launch_spec
 
 
 def prepare(directory: Path, **flags: Any) -> tuple[JobSubmitted, Program]:
@@ -29,13 +28,9 @@ def prepare(directory: Path, **flags: Any) -> tuple[JobSubmitted, Program]:
     job_dir.make()
     script = find(str(directory / "train.py"), (), module=False, no_python=False)
     interpreted = torchrun_flags.interpret(settings, unique_id="id")
-    order = build_launch_spec(
-        settings, interpreted, script, job_dir, secret="", key=None, rendezvous_role=None
-    )
+    order = build_launch_spec(settings, interpreted, script, job_dir)
     endpoint = Endpoint(url="nats://127.0.0.1:1", system_user="system", system_password="hunter2")
-    program = agent_program(
-        order, order.spec, node="n", endpoint=endpoint, host="127.0.0.1", directory=job_dir
-    )
+    program = agent_program(order, order.spec, node="n", endpoint=endpoint, host="127.0.0.1")
     for descriptor in program.pass_fds:
         os.close(descriptor)
     return order.spec, program

@@ -6,8 +6,7 @@ from signal import SIGHUP, SIGINT, SIGTERM
 
 import pytest
 
-from reknit.launcher.stop_causes import StopCauses
-from reknit.launcher.stop_signals import SignalAction, action_for
+from reknit.launcher.participation import StopCauses
 
 STOP_SIGNALS = (SIGTERM, SIGINT, SIGHUP)
 
@@ -15,8 +14,9 @@ STOP_SIGNALS = (SIGTERM, SIGINT, SIGHUP)
 @pytest.mark.parametrize("first", STOP_SIGNALS)
 def test_only_ctrl_c_shortens_the_grace_period(first: int) -> None:
     causes = StopCauses()
-    assert action_for(first, "restart", STOP_SIGNALS, causes) is SignalAction.STOP
-    causes.add_signal(first)
-    assert action_for(SIGTERM, "restart", STOP_SIGNALS, causes) is SignalAction.IGNORE
-    assert action_for(SIGHUP, "restart", STOP_SIGNALS, causes) is SignalAction.IGNORE
-    assert action_for(SIGINT, "restart", STOP_SIGNALS, causes) is SignalAction.STOP
+    for number in (first, SIGTERM, SIGHUP):
+        causes.add_signal(number)
+    assert causes.requested.is_set()
+    assert (causes.signal, causes.is_forced) == (first, False)
+    causes.add_signal(SIGINT)
+    assert causes.is_forced

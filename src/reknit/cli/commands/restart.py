@@ -32,7 +32,7 @@ from reknit.events import (
 )
 from reknit.job.run import history
 from reknit.job.status import requests
-from reknit.launcher.history_options import create_request
+from reknit.launcher.starting_point import create_request
 from reknit.launcher.summary import advise_resubmission
 
 

@@ -20,7 +20,7 @@ from reknit.deploy.process_supervisor import Program
 from reknit.deploy.service_health import SERVICES
 from reknit.events.subjects import valid_name
 from reknit.launcher import run_spec
-from reknit.launcher.credentials import job_secret, key_for, take_secret
+from reknit.launcher.run_spec import job_secret, key_for, take_secret
 
 REDUCTION = "reduction"
 _NAMES = (*SERVICES, REDUCTION)

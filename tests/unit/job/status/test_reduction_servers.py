@@ -5,6 +5,7 @@ run`.
 from __future__ import annotations
 
 import pytest
+from reknit.launcher.progress import event_line
 
 from reknit._utils.errors import UsageError
 from reknit.bus.service_runner.reducer_types import Decision, ReducerInput
@@ -21,7 +22,6 @@ from reknit.events import (
 from reknit.job.status import requests
 from reknit.job.status.json_report import report
 from reknit.job.status.model import Status
-from reknit.launcher.progress import event_line
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state import MembershipState
 from reknit.services.monitor.dashboard.snapshot import snapshot

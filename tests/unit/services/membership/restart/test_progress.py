@@ -9,6 +9,7 @@ import math
 from typing import Any
 
 import pytest
+from reknit.launcher.progress import restart_mode_line
 
 from reknit.cli import status_lines
 from reknit.events import (
@@ -24,7 +25,6 @@ from reknit.events import (
 )
 from reknit.job.status.json_report import report
 from reknit.job.status.model import Status
-from reknit.launcher.progress import restart_mode_line
 from reknit.services.monitor.history import JobHistory
 from reknit.services.monitor.metrics import MetricSet, add_job
 from reknit.services.monitor.state import View

@@ -1,0 +1,432 @@
+"""The output of `reknit run` during a run: a line for each notable event, and the progress."""
+
+from __future__ import annotations
+
+import time
+
+from reknit._utils.formatting import format_count
+from reknit._utils.output import Screen
+from reknit.checkpoint.manifest import run_of
+from reknit.deploy.control_plane import ControlPlane
+from reknit.events import (
+    Alert,
+    CheckpointCommitted,
+    CheckpointFailed,
+    CheckpointRestored,
+    Event,
+    JobScaled,
+    JobSubmitted,
+    LeaseLoopChanged,
+    ReductionSelected,
+    SizeLimited,
+    StepsCommitted,
+    WorkerFailed,
+    WorkerHeartbeat,
+    WorldChanged,
+)
+from reknit.job.leases.progress import describe_resumed, progress_of, short_summaries
+from reknit.job.status.cluster import GONE
+from reknit.job.status.json_report import metrics_of
+from reknit.job.status.model import Status
+from reknit.job.status.text import (
+    ADD_WORKERS_HINT,
+    describe_group_size,
+    describe_reduction,
+    format_collective_rate,
+    format_metric,
+    format_step_time,
+    format_worker_counts,
+)
+
+REPEAT_INTERVAL = 60.0  # Seconds after which an unchanged "waiting for" notice is repeated.
+_LOG_INTERVAL = 30.0  # Seconds between a ring's progress lines when there is no progress bar.
+_STARTUP_NOTICE_DELAY = 10.0
+_DASHBOARD_CHECK_INTERVAL = 5.0
+_MAX_METRICS_IN_LINE = 4
+_BAR_INCREMENT = 10  # Large increments keep the bar still when the numbers change in width.
+_MAX_BAR_WIDTH = 30
+# Another message, a traceback or the summary has the same information as these alerts.
+_REDUNDANT_ALERTS = {
+    "job-failed",
+    "worker-failed",
+    "insufficient-workers",
+    "checkpoint-failed",
+    "resume-differs",
+}
+
+
+class Console(Screen):
+    """Displays the model of a job. Its own state only records what it has already printed."""
+
+    def __init__(self, grace: float) -> None:
+        super().__init__()
+        self.is_leaving = False  # This node waits for no other node.
+        self._grace = grace
+        self._has_shown_mode = self._has_shown_throughput = False
+        self._have_workers_started = self._has_trained = self._was_save_slow = False
+        self._awaited = self._dashboard = ""
+        self._awaited_at = self._next_dashboard_check = 0.0
+        self._progress: object = None
+        self._next_progress_at = time.monotonic() + _STARTUP_NOTICE_DELAY
+
+    def notify(self, text: str, /, *, warning: bool = False) -> None:
+        """Print a message."""
+        self.note(text, "yellow" if warning else "")
+
+    def warn(self, text: str) -> None:
+        """Print a highlighted message."""
+        self.note(text, "yellow")
+
+    def on_agent_output(self, _name: str, is_stderr: bool, lines: list[str]) -> None:
+        """Print the agent's lines above the progress bar."""
+        write = self.err if is_stderr else self.out
+        for line in lines:
+            write(line)
+
+    # --- Events ---
+
+    def on_event(self, event: Event, spec: JobSubmitted, before: Status, status: Status) -> None:  # noqa: C901, PLR0912 - one case per event
+        """Print a new event unless it is routine. `before` is a shallow copy of the old status."""
+        if not self._has_shown_mode and status.run == spec.run:
+            self._has_shown_mode = True
+            self.note(mode_line(spec))
+        match event:
+            # An earlier generation predates the loss of the event log.
+            case WorldChanged() if event.generation >= spec.generation_base:
+                self._show_membership(event, spec, status)
+            case WorkerFailed(is_root_cause=True):
+                self.note(f"root cause: {event.error}{_indented(event.traceback)}", "red")
+            case StepsCommitted():
+                self._has_trained = True
+            case CheckpointCommitted():
+                self._warn_of_slow_save(event)
+                if before.saving.failures:
+                    self.note(f"saved a checkpoint at step {event.step}: {event.path}")
+            # Another writer may have reported this failure, or it may not be a real failure.
+            case CheckpointFailed() if status.saving.failures != before.saving.failures:
+                self.warn(f"checkpoint failed: {event.reason}")
+            case CheckpointRestored():
+                self._show_restore(event, before.committed)
+            case LeaseLoopChanged() if text := describe_resumed(before.leases, status.leases):
+                self.warn(text)
+            case ReductionSelected(run=spec.run):
+                self.note(describe_reduction(len(event.servers), event.reason))
+            case SizeLimited(reason=str(reason)):
+                self.warn(reason)
+            case JobScaled():
+                self.note(f"received a request to scale to {format_worker_counts(event.workers)}")
+            case Alert() if event.alert not in _REDUNDANT_ALERTS:
+                self._show_alert(event)
+
+    def _show_membership(self, world: WorldChanged, spec: JobSubmitted, status: Status) -> None:
+        if not self._have_workers_started:
+            self._have_workers_started = world.status == "running"
+            if spec.max_nodes == 1 and not world.removed and not world.restarts:
+                return  # A single-node job is starting without failures.
+        if world.mode == "ring":
+            self._show_ring(world, status.slots)
+        elif world.awaiting and self.is_leaving:
+            return
+        elif world.status == "running":
+            if fault := world.numerical_checks.replay:
+                action = f"rolling back to step {fault.good_step} and checking each repeated step"
+                self.warn(f"{world.reason}; {action}")
+            else:
+                self.notify(world.reason, warning=bool(world.removed))
+        elif world.retry_at is not None:
+            self.warn(world.reason)
+        elif world.awaiting:
+            self.warn(f"waiting for {world.awaiting}")
+
+    def _show_ring(self, world: WorldChanged, slots: int) -> None:
+        shows_wait = self._record_wait(world.awaiting, time.monotonic())
+        if world.status == "running":  # The reason already ends with the number of workers.
+            self.note(world.reason, "yellow" if world.removed else "cyan")
+        elif world.status == "finished":
+            return  # The summary reports this.
+        elif world.members or world.removed:
+            size = f" with {describe_group_size(world.members, slots)}" if world.members else ""
+            wait = f", waiting for {world.awaiting}" if shows_wait else ""
+            self.warn(f"{world.reason}; paused{size}{wait}")
+        elif shows_wait:
+            self.note(f"waiting for {world.awaiting}")
+
+    def _record_wait(self, awaited: str, now: float) -> bool:
+        """Return whether a "waiting for" notice is new or due to be repeated."""
+        if not awaited or (awaited == self._awaited and now < self._awaited_at + REPEAT_INTERVAL):
+            return False
+        self._awaited, self._awaited_at = awaited, now
+        return True
+
+    def _warn_of_slow_save(self, save: CheckpointCommitted) -> None:
+        is_slow = save.seconds > self._grace
+        if is_slow and not self._was_save_slow:
+            self.warn(
+                f"warning: the checkpoint of step {save.step} took {save.seconds:.1f} s, but "
+                f"--grace is {self._grace:g} s, so a stop or preemption could not save; raise "
+                "--grace and your scheduler's grace period"
+            )
+        self._was_save_slow = is_slow
+
+    def _show_restore(self, event: CheckpointRestored, committed: int) -> None:
+        skipped = "".join(f"; skipped {reason}" for reason in event.skipped)
+        if event.checkpoint:
+            text = f"restored from checkpoint {event.checkpoint} (step {event.step}"
+            if (run := run_of(event.checkpoint)) and run != event.run:
+                text += f", from run {run}"
+            if event.counted >= 0:
+                text += f", saved as step {event.counted} with a different batch size"
+            self.note(f"{text}){skipped}", "yellow" if skipped else "cyan")
+        elif event.memory or event.step:
+            source = "a state that the script loaded"
+            if event.memory:
+                source = f"an in-memory snapshot that {event.worker} loaded{skipped}"
+            self.note(f"resumed at step {event.step} from {source}", "cyan")
+        elif skipped or committed:
+            cause = "is usable" if skipped else "was written"
+            loss = f" and discarding {committed} earlier steps" if committed else ""
+            self.warn(f"no checkpoint {cause}; starting at step 0{loss}{skipped}")
+
+    def _show_alert(self, alert: Alert) -> None:
+        if alert.severity == "info" and alert.alert != "straggler":
+            return
+        if alert.state == "cleared":
+            self.note(f"resolved: {alert.alert} ({alert.subject})")
+            return
+        hint = f" ({alert.suggestion})" if alert.suggestion else ""
+        text = f"{alert.severity}: {alert.alert}: {alert.reason}{hint}{_indented(alert.details)}"
+        self.note(text, "red" if alert.severity == "critical" else "yellow")
+
+    def announce_stop(
+        self,
+        spec: JobSubmitted,
+        reason: str | None,
+        peers: set[str],
+        key: str,
+        *,
+        hosts_broker: bool,
+    ) -> None:
+        """Print what a stop signal means for this node and for the other nodes that respond."""
+        if spec.mode != "ring":
+            text = (
+                f"{reason}: stopping the ranks on this node (they have {self._grace:g} s to save "
+                "and exit; pressing Ctrl-C now kills them)"
+            )
+            if peers and spec.may_resize:
+                text += (
+                    "; any nodes that remain restart their ranks when enough nodes are available"
+                )
+                if hosts_broker:
+                    text += " and the broker, which runs on this node, is reachable"
+            self.note(text)
+            return
+        names = ", ".join(sorted(peers))
+        action = "saving a checkpoint and stopping"
+        if len(peers) >= spec.min_nodes:
+            action = f"draining this node; training continues on {names}"
+            if hosts_broker:
+                self.warn(
+                    "this node runs the broker, so no other node can join until it is started again"
+                )
+        elif peers:
+            action += f"; training pauses on {names} until more nodes join"
+        self.note(f"{reason}: {action} (up to {self._grace:g} s; press {key} to stop immediately)")
+
+    # --- Progress ---
+
+    def refresh(self, status: Status, plane: ControlPlane, now: float) -> None:
+        """Show a ring's progress, and the dashboard's address whenever it changes."""
+        if now >= self._next_dashboard_check and (message := plane.poll_dashboard_message()):
+            self._next_dashboard_check = now + _DASHBOARD_CHECK_INTERVAL
+            if message.text != self._dashboard:
+                self._dashboard = message.text
+                self.notify(message.text, warning=not message.is_available)
+        bar = ""
+        # In restart mode, the ranks own the terminal, and may draw bars or run a debugger.
+        if status.mode == "ring" and not status.finished:
+            started = self._has_trained or is_in_progress(status)
+            if self.live:
+                bar = progress_bar(status, self.width, started=started, unicode=self.unicode)
+            else:
+                self._log_ring_progress(status, now, started=started)
+        self.status(bar)
+
+    def _log_ring_progress(self, status: Status, now: float, *, started: bool) -> None:
+        """Print a line as soon as training has started, and then at intervals if it has changed."""
+        leader, _ = _leader(status)
+        is_first = not self._has_shown_throughput and leader is not None and leader.rate > 0
+        if now < self._next_progress_at and not is_first:
+            return
+        world, progress = status.world, progress_key(status, started=started)
+        if world and world.status == "paused" and world.awaiting and not status.ringless:
+            is_due = self._record_wait(world.awaiting, now)
+        else:
+            is_due = progress != self._progress
+        if is_due:
+            self._progress, self._next_progress_at = progress, now + _LOG_INTERVAL
+            self._has_shown_throughput |= is_first
+            self.note(live_line(status, started=started))
+
+    def show_rank_progress(self, status: Status) -> None:
+        """Print the progress in restart mode, if it has changed."""
+        line = restart_mode_line(status)
+        if line and line != self._progress:
+            self._progress = line
+            self.note(line)
+
+
+def mode_line(spec: JobSubmitted) -> str:
+    """Return the first message of a run, which says what follows a failure."""
+    if spec.mode == "ring":
+        return (
+            "ring mode: after a failure, the other workers finish the current step, and no step "
+            "is lost"
+        )
+    if spec.max_restarts == 0:
+        line = "restart mode: a failure ends the job (--max-restarts 0)"
+    elif spec.known_to_resume:
+        line = "restart mode: after a failure, all ranks restart, and the script resumes"
+    else:
+        condition = "a Trainer is attached" if spec.attach else "the script uses reknit.State"
+        line = (
+            f"restart mode: once {condition}, it resumes after a failure; until "
+            "then, a failure ends the job (see --max-restarts)"
+        )
+    if spec.may_resize and not spec.known_to_resume:
+        line += "; the ranks restart when nodes join or leave"
+    return line
+
+
+def restart_mode_line(status: Status) -> str:
+    """Describe the progress of a run in restart mode. The line is empty if nothing is known."""
+    reported = status.reported
+    parts = []
+    if reported.step is not None:
+        parts.append(f"step {reported.step}")
+    loss_first = sorted(metrics_of(status).items(), key=lambda metric: metric[0] != "loss")
+    metrics = loss_first[:_MAX_METRICS_IN_LINE]
+    parts += [format_metric(name, value) for name, value in metrics]
+    if reported.step_seconds is not None:
+        parts.append(format_step_time(reported.step_seconds))
+    if reported.step is None and reported.collective_rate is not None:
+        parts.append(format_collective_rate(reported.collective_rate))
+    if reported.snapshot_step is not None:
+        parts.append(f"snapshot of step {reported.snapshot_step}")
+    return "  ".join(parts)
+
+
+def is_in_progress(status: Status) -> bool:
+    """Return whether the heartbeats of a ring's current members show that it is training.
+
+    A worker that has not restored its state does not count, because it may find no checkpoint.
+    """
+    members = status.world.members if status.world else ()
+    incarnations = {member.worker: member.incarnation for member in members}
+    return any(
+        worker.heartbeat.committed > 0 or not status.committed
+        for worker in status.members
+        if worker.heartbeat and incarnations.get(worker.worker) == worker.incarnation
+    )
+
+
+def progress_bar(status: Status, width: int, *, started: bool = True, unicode: bool = True) -> str:
+    """Format a ring's progress line, with a bar if the total is known and the bar fits."""
+    text = live_line(status, started=started)
+    if width - len(text) <= _BAR_INCREMENT:
+        text = live_line(status, started=started, compact=True)
+    _, done = _leader(status)
+    total = status.steps if started else 0
+    if status.ringless:
+        leases = progress_of(status.leases)
+        done = sum(lease["done"] for lease in leases)
+        total = sum(lease["shards"] for lease in leases)
+    length = min(_MAX_BAR_WIDTH, (width - len(text) - 1) // _BAR_INCREMENT * _BAR_INCREMENT)
+    if not total or length <= 0:
+        return text
+    full, empty = "█░" if unicode else "#-"
+    bar = full * (length * min(done, total) // total)
+    return f"{bar.ljust(length, empty)} {text}"
+
+
+def live_line(status: Status, *, started: bool = True, compact: bool = False) -> str:
+    """Describe a ring's progress. Until it has `started`, the status may list earlier workers."""
+    world = status.world
+    states = [worker.state for worker in status.workers.values() if worker.state not in GONE]
+    present = format_worker_counts(len(states))
+    if status.ringless:  # The job only processes leased work items.
+        return "  ".join([*short_summaries(progress_of(status.leases)), present])
+    if not world:
+        ready = states.count("ready") + states.count("active")
+        return f"{status.state}: {present}, {ready} ready" if states else status.state
+
+    ready = states.count("ready") + states.count("syncing")
+    joining = ready + states.count("starting")
+    # The membership is published as running before its workers have completed a step.
+    if not started and not status.finished and (world.status == "running" or "starting" in states):
+        line = (
+            f"starting: {format_worker_counts(joining)}, {ready} ready" if joining else "starting"
+        )
+        if status.committed:
+            part = f"{status.committed} of " if status.steps else ""
+            steps = format_count(status.steps or status.committed, "step")
+            line += f"; {part}{steps} already committed"
+        return line
+    waiting = f"waiting for {world.awaiting or 'workers'}"
+    if status.workers and not joining:
+        waiting += f" ({ADD_WORKERS_HINT})"
+    if not world.members and not status.committed:
+        return waiting
+
+    size = describe_group_size(world.members, status.slots)
+    if syncing := states.count("syncing"):
+        size += f", {syncing} syncing"
+    line, state = _training_line(status, size, compact=compact), status.state
+    if state == "paused" and world.awaiting:
+        line += f"  paused: {waiting}"
+    elif state == "degraded" and status.degraded_reason:
+        line += f"  degraded: {status.degraded_reason}"
+    elif state not in ("running", "starting"):
+        line += f"  {state}"
+    return line
+
+
+def _training_line(status: Status, size: str, *, compact: bool) -> str:
+    leader, step = _leader(status)
+    total = status.steps
+    line = f"step {step}/{total}" if total else f"step {step}"
+    epochs = status.terms.epochs if status.terms else 0
+    if leader and not compact and epochs > 1 and status.steps_per_epoch:
+        epoch = min(max(step - 1, 0) // status.steps_per_epoch + 1, epochs)
+        line += f"  epoch {epoch}/{epochs}" if total else f"  epoch {epoch}"
+    loss = leader.loss if leader and leader.loss is not None else status.losses.latest
+    if loss is not None:
+        line += f"  loss {loss:.4g}"
+    if leader and leader.rate > 0:
+        line += f"  {leader.rate:,.0f} samples/s"
+    line += f"  {size}"
+    if total and leader and leader.step_seconds > 0 and status.state in ("running", "degraded"):
+        minutes, seconds = divmod(round(max(total - step, 0) * leader.step_seconds), 60)
+        clock = f"{minutes // 60}:{minutes % 60:02}" if minutes >= 60 else minutes
+        line += f"  {clock}:{seconds:02} left"
+    return line
+
+
+def progress_key(status: Status, *, started: bool = True) -> tuple[object, ...]:
+    """Return the values whose change is worth a new progress line."""
+    startup = None
+    if not status.members or not started:
+        startup = sorted(worker.state == "starting" for worker in status.workers.values())
+    _, step = _leader(status)
+    tenths = [10 * lease["done"] // lease["shards"] for lease in progress_of(status.leases)]
+    return status.state, status.world and status.world.generation, step, startup, started, tenths
+
+
+def _leader(status: Status) -> tuple[WorkerHeartbeat | None, int]:
+    """Return the most advanced heartbeat and the committed steps, which it reports first."""
+    heartbeats = [worker.heartbeat for worker in status.members if worker.heartbeat]
+    leader = max(heartbeats, key=lambda heartbeat: heartbeat.committed, default=None)
+    return leader, max(status.committed, leader.committed if leader else 0)
+
+
+def _indented(text: str) -> str:
+    return "".join(f"\n  {line}" for line in text.splitlines())

@@ -1,0 +1,335 @@
+"""A node's part in one run: its view of the run, its lease, and its recovery from a lost log.
+
+See docs/design/runs.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import copy
+import signal
+import time
+
+from reknit._utils.background_tasks import Tasks
+from reknit._utils.errors import ReknitError
+from reknit.bus.bus import Bus, Received
+from reknit.checkpoint.commit import RunRecords
+from reknit.checkpoint.storage import LISTING_TIMEOUT, RETRY_PAUSE, call_with_retries, in_thread
+from reknit.events import (
+    AgentJoined,
+    AgentLeft,
+    AnyHeartbeat,
+    CheckpointFailed,
+    DrainRequested,
+    Event,
+    JobFinished,
+    JobStopRequested,
+    JobSubmitted,
+    NodeHeartbeat,
+    RunEndRequested,
+    RunRefused,
+    RunRemembered,
+    subscriptions,
+)
+from reknit.events.job import JOIN_TIMEOUT
+from reknit.job.run.memory import remember
+from reknit.job.run.terms import RENEW_SECONDS, SUPERSEDED, LeaseState, decide_registration
+from reknit.job.status.model import Status
+
+from .console import Console
+from .submission import JoinedRun
+from .term_lease import TermLease
+
+_RELEASE_TIMEOUT = 2.0  # This can be short, because a lease that is not removed expires.
+_RECORD_TIMEOUT = 15.0
+_RECOVERY_READ_TIMEOUT = 2.0  # An outage of the storage delays the recovery by this much.
+_SMALL_JOB_WORKERS = 64  # In larger rings, a launcher receives only its own workers' heartbeats.
+_PROGRESS_INTERVAL = 60.0  # In restart mode, a progress line interrupts the script's output.
+
+
+class StopCauses:
+    """The reasons for which a launcher must stop."""
+
+    def __init__(self) -> None:
+        self.requested = asyncio.Event()
+        self.signal: int | None = None  # The first one. A preemption notice counts as SIGTERM.
+        self.notice: str | None = None  # The text of the preemption notice.
+        self.is_forced = False  # A SIGINT during the stop has canceled the grace period.
+        self.fatal_error: str | None = None
+        self.has_lost_broker = False
+
+    @property
+    def reason(self) -> str | None:
+        """The preemption notice, or the name of the signal."""
+        return self.notice or (signal.Signals(self.signal).name if self.signal else None)
+
+    def add_signal(self, number: int) -> None:
+        """Request a stop because of a signal."""
+        # Schedulers and wrappers repeat SIGTERM, and a closing terminal sends SIGHUP twice. That
+        # must not shorten the grace period.
+        if not self.signal:
+            self.signal = number
+        elif number == signal.SIGINT:
+            self.is_forced = True
+        self.requested.set()
+
+    def fail(self, error: str) -> None:
+        """Request a stop because of a fatal error."""
+        self.fatal_error = error
+        self.requested.set()
+
+
+async def wait_up_to(seconds: float, event: asyncio.Event) -> None:
+    """Wait for an event, and return normally after a timeout."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
+
+
+class Participation:
+    """Follows the run that this node has joined, and keeps the run's term alive."""
+
+    def __init__(
+        self,
+        bus: Bus,
+        job: str,
+        joined: JoinedRun,
+        console: Console,
+        stop: StopCauses,
+        *,
+        hosts_broker: bool,
+    ) -> None:
+        self.bus = bus
+        self.job = job
+        self.node = joined.node
+        self.stop = stop
+        self.hosts_broker = hosts_broker
+        self.tasks = Tasks()
+        self.status = Status(job)
+        self.finished = asyncio.Event()
+        self.is_superseded = False  # The latest renewal found that the run has lost its term.
+        self.has_agent_joined = False
+        self.agent_left: AgentLeft | None = None
+        self.was_removed = False  # The latest drain was deliberate, and needs no replacement.
+
+        self._console = console
+        self._event_log = joined.event_log  # The latest log that has opened this run.
+        self._memory = RunRemembered(spec=joined.spec)  # What a new log needs to continue the run.
+        self._log_has_run = asyncio.Event()
+        self._is_live = False  # The stored events have been replayed.
+        self._has_successor = False
+        self._renewal_due = asyncio.Event()
+        self._renewals: asyncio.Task[None] | None = None
+
+    @property
+    def spec(self) -> JobSubmitted:
+        """The run's submission, whose term changes when a new log continues the run."""
+        return self._memory.spec
+
+    @property
+    def _is_leaving(self) -> bool:
+        return self.stop.requested.is_set() or self.finished.is_set()
+
+    async def start(self, lease: TermLease) -> None:
+        """Follow the events, and try to claim the term. A storage outage only delays the claim."""
+        bus = self.bus
+        attempted = asyncio.Event()
+        self._renewals = asyncio.create_task(self._hold_lease(lease, attempted))
+        bus.add_connection_lost_callback(self.renew_lease)
+        bus.add_new_log_callback(self.on_new_log)
+        if bus.event_log_id != self._event_log:
+            self.on_new_log()  # The log was replaced before the callback was installed.
+        # The broker's host must know whether the workers of other nodes are still leaving.
+        areas = None if self.hosts_broker else subscriptions.for_launcher(self.spec.mode)
+        self.subscription = await bus.follow(
+            self.on_event, job=self.job, areas=areas, abridged=True
+        )
+        self.status.is_abridged = self.subscription.is_abridged
+        self._is_live = True
+        self.tasks.start(self._follow_ring() if self.spec.mode == "ring" else self._sample_ranks())
+        await wait_up_to(LISTING_TIMEOUT, attempted)
+
+    # --- Events and heartbeats ---
+
+    def on_event(self, received: Received) -> None:
+        """Apply an event to the status, and print it if it is new."""
+        event, run = received.event, self.spec.run
+        if self._is_live and isinstance(
+            event, JobSubmitted | JobFinished | JobStopRequested | CheckpointFailed
+        ):
+            self.renew_lease()  # The term or the lease's state may have changed.
+        if isinstance(event, RunRefused) and event.run == run:
+            self.stop.fail(event.reason)
+        elif isinstance(event, JobSubmitted):
+            self._log_has_run.set()
+            if self.finished.is_set():
+                self._has_successor = True  # The summary and the exit code are those of this run.
+            elif event.run == run and received.event_log != self._event_log:
+                self._event_log, self.status = received.event_log, Status(self.job)
+                self._console.notify(
+                    f"the broker has a new event log; run {run} continues without its history"
+                )
+        if self._has_successor or received.event_log != self._event_log:
+            return
+
+        status = self.status
+        before = copy.copy(status) if self._is_live else None
+        status.apply(event, time.monotonic(), received.time, received.seq, stored=received.stored)
+        if status.run == run:
+            self._memory = remember(self._memory, event)
+            if status.finished:
+                self.finished.set()
+        if before:
+            self._track_own_node(event)
+            self._console.on_event(event, self.spec, before, status)
+
+    def _track_own_node(self, event: Event) -> None:
+        match event:
+            case AgentJoined(node=self.node):
+                self.has_agent_joined = True
+            case AgentLeft(node=self.node, is_third_party_report=False):
+                self.agent_left = event
+            case DrainRequested(target=target):
+                # A worker's ID consists of its node's name and a number.
+                node = target if target in self.status.nodes else target.rpartition("-")[0]
+                if self.node in (target, node):
+                    self.was_removed = not (event.alert or event.replace)
+
+    async def _follow_ring(self) -> None:
+        """Subscribe to the heartbeats from which the progress bar is drawn."""
+
+        def apply(_job: str, heartbeat: AnyHeartbeat) -> None:
+            self.status.apply_heartbeat(heartbeat, time.monotonic())
+
+        if self.spec.max_nodes * self.spec.nproc_per_node <= _SMALL_JOB_WORKERS:
+            await self.bus.subscribe_heartbeats(apply, job=self.job)
+            return
+        subscribed = set()
+        while True:
+            for name, worker in list(self.status.workers.items()):
+                if worker.node == self.node and name not in subscribed:
+                    subscribed.add(name)
+                    await self.bus.subscribe_heartbeats(apply, job=self.job, member=name)
+            await asyncio.sleep(1.0)
+
+    async def _sample_ranks(self) -> None:
+        """Receive this node's heartbeats only while a progress line is due, to save wakeups."""
+        sampled = asyncio.Event()
+
+        def show(_job: str, heartbeat: AnyHeartbeat) -> None:
+            sampled.set()
+            if isinstance(heartbeat, NodeHeartbeat) and heartbeat.progress:
+                # The model ignores the progress of ranks that are being stopped.
+                status = copy.copy(self.status)
+                status.reported = heartbeat.progress
+                self._console.show_rank_progress(status)
+
+        while True:
+            await asyncio.sleep(_PROGRESS_INTERVAL)
+            if self.bus.connected:
+                sampled.clear()
+                listener = await self.bus.subscribe_heartbeats(show, job=self.job, member=self.node)
+                await sampled.wait()
+                await listener.stop()
+
+    # --- The term ---
+
+    def renew_lease(self) -> None:
+        """Renew the lease early, because the run's term or this node's state has changed."""
+        self._renewal_due.set()
+
+    async def release_lease(self) -> None:
+        """Stop the renewals, and remove the lease."""
+        if task := self._renewals:
+            self._renewals = None
+            self.renew_lease()
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(task, _RELEASE_TIMEOUT)
+
+    async def _hold_lease(self, lease: TermLease, attempted: asyncio.Event) -> None:
+        is_failing = False
+        while self._renewals:
+            self._renewal_due.clear()
+            event_log, run = self._event_log, self.spec.run
+            state: LeaseState = "running" if self._is_connected() else "disconnected"
+            if self._is_leaving or self.status.stop_reason:
+                state = "stopping"
+            try:
+                is_held = await in_thread(lease.renew, self.spec, event_log, state)
+            except (ReknitError, OSError) as error:
+                if not is_failing and lease.claimed_event_log != event_log:
+                    self._console.warn(
+                        f"failed to record the run, which its checkpoints need; retrying: {error}"
+                    )
+                is_failing = True
+            else:
+                is_failing = False
+                # A new log may have continued the run in the next term during the renewal. A result
+                # about the old term must not end the run.
+                self.is_superseded = not is_held and self._event_log == event_log
+                if self.is_superseded and self._is_connected() and not self.finished.is_set():
+                    request = RunEndRequested(run, "failed", SUPERSEDED, superseded=True)
+                    self.bus.post(self.job, request, id=f"superseded/{run}")
+            attempted.set()
+            await wait_up_to(RETRY_PAUSE if is_failing else RENEW_SECONDS, self._renewal_due)
+        with contextlib.suppress(ReknitError, OSError):  # The lease then expires.
+            await in_thread(lease.remove, self.spec)
+
+    def _is_connected(self) -> bool:
+        return self.bus.connected and self.bus.event_log_id == self._event_log
+
+    @property
+    def left_loop_early(self) -> bool:
+        """Whether the run has completed with a training that may be unfinished."""
+        return bool(self.status.finished and self.status.finished.left_loop_early)
+
+    async def record_completion(self) -> None:
+        """Record in the checkpoint directory that the run has completed."""
+        spec = self.spec
+
+        def record() -> None:
+            RunRecords.of(spec, self.job).record_completion(
+                spec.run, self._event_log, left_loop_early=self.left_loop_early
+            )
+
+        try:
+            await in_thread(call_with_retries, record, spec.checkpoint_dir, _RECORD_TIMEOUT)
+        except (ReknitError, OSError) as error:
+            self._console.warn(
+                f"failed to mark the run as completed, so the same command may resume it: {error}"
+            )
+
+    # --- A lost event log ---
+
+    def on_new_log(self) -> None:
+        """Register the run with a log that has replaced a lost one.
+
+        The old status stays until that log continues the run.
+        """
+        self.bus.discard_unsent()
+        self._log_has_run.clear()
+        self.tasks.start(self._register(self._memory, self.bus.event_log_id))
+
+    async def _register(self, memory: RunRemembered, event_log: str) -> None:
+        spec, record = memory.spec, None
+        with contextlib.suppress(ReknitError, OSError):
+            async with asyncio.timeout(_RECOVERY_READ_TIMEOUT):
+                record = await in_thread(lambda: RunRecords.of(spec, self.job).latest_of(spec))
+        decision = decide_registration(record, spec)
+        if decision == "defer" and not self._log_has_run.is_set():
+            # The membership service continues the run from the memory that it receives first.
+            self._console.notify(
+                f"waiting for a node with a more recent state of run {spec.run} to reconnect"
+            )
+            await wait_up_to(spec.join_timeout or JOIN_TIMEOUT, self._log_has_run)
+
+        # A leaving node does not register, so that a resubmitted command can open a new run.
+        if self._is_leaving or self.bus.event_log_id != event_log:
+            return
+        if decision != "completed":
+            self.bus.post(self.job, memory)
+        elif self._event_log != event_log:  # Otherwise, the new log delivers the run's end.
+            self.stop.fail(
+                f"the other nodes completed run {spec.run} while this node was disconnected"
+            )
