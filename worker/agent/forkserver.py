@@ -1,308 +1,186 @@
-"""Starts worker processes through a forkserver, so that a new worker does not have to import torch.
+"""The agent's side of the forkservers, from which a new process inherits its imports.
 
-The base forkserver is the one from `multiprocessing`. This module adds a parent process that kills
-orphaned workers (see `orphan_guard`), pipes for stdout and stderr, and an exit status that remains
-correct if the forkserver is killed.
-
-In ring mode, the base forkserver imports torch and forks all workers. In restart mode, a script may
-set environment variables before it imports torch, so the base forkserver must not import it.
-*Shared* forkservers (see `shared_forkserver`) import torch for the scripts that can inherit it::
-
-    agent
-      orphan guard
-        base forkserver                    forks the ranks that import torch themselves
-          shared forkserver for `TORCH`    forks the ranks that inherit torch
-            further shared forkservers     one for each larger set of inherited modules
+The base forkserver is the one of `multiprocessing`. It forks the shared forkserver for `TORCH`,
+which forks another one for each larger set of modules.
 """
 
 from __future__ import annotations
 
-import functools
+import json
 import multiprocessing
 import os
 import shutil
 import signal
 import socket
+import time
+import weakref
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
-from multiprocessing.connection import Connection, wait
+from functools import partial
+from multiprocessing.connection import Connection
 from multiprocessing.context import ForkServerProcess
-from time import monotonic, sleep
+from pathlib import Path
+from typing import NamedTuple
 
 from reknit._compat import stdlib_internals
-from reknit._utils import memfd
 from reknit.config import socket_directory
 from reknit.events import Mode
 from reknit.worker.process.preloading.record import TORCH
-from reknit.worker.process.script_runner import WorkerSpec
-from reknit.worker.restart import rank_process, store
-from reknit.worker.ring import process as ring_process
 
-from .last_will import LastWill
-from .orphan_guard import AGENT_PID, AGENT_SCRATCH, AGENT_WILL, sweep
-from .preload import HIDDEN_NAMES_VARIABLE, MODULES_VARIABLE
-from .shared_forkserver import SharedForkservers, SocketFile
+from . import guard, preload, procfs
 
-_PRELOAD_MODULE = "reknit.worker.agent.preload"
-_GUARD_EXIT_TIMEOUT = 10.0
+Modules = tuple[str, ...]
+"""Identifies a shared forkserver by what it imports. The empty tuple selects the base one."""
 
 
-@dataclass(slots=True)
-class ProcessHandle:
-    """A running worker process and the agent's ends of its output pipes.
+class _SocketFile:
+    """Keeps the file of a Unix socket open, so that a cleanup of TMPDIR cannot make it unreachable.
 
-    Attributes:
-        stdout: Non-blocking pipe of raw bytes.
-        stderr: Non-blocking pipe of raw bytes.
-        process: Its `sentinel` becomes readable when it is reaped or the forkserver dies.
+    An abstract socket would need no file, but every user of the machine could connect to it.
     """
 
+    def __init__(self, path: str) -> None:
+        descriptor = os.open(path, os.O_PATH)
+        weakref.finalize(self, os.close, descriptor)
+        self.address = f"/proc/self/fd/{descriptor}"
+
+
+class _Shared(NamedTuple):
     pid: int
-    stdout: Connection
-    stderr: Connection
-    process: ForkServerProcess
+    listener: _SocketFile  # Accepts connections immediately, and serves them after the imports.
+    status: Connection  # Becomes readable after the imports. Closing it stops the forkserver.
 
 
 class Forkserver:
-    """Controls the forkserver, which starts the workers, and its parent, the orphan guard.
+    """Starts the guard and the forkservers, and forks processes from them.
 
-    Call `ensure_running` first and `stop` last. Forks block, and must not run concurrently (see
-    `ProcessFactory`). `fork`, `check_not_lost` and `take_exit_code` set `lost` when they find that
-    a forkserver has died, and `recover_if_lost` replaces it.
+    `fork` and `share` block until the imports are complete, and must not run concurrently. They
+    raise `EOFError` if a forkserver has exited, and `OSError` if no process can be created. Call
+    the constructor and `recover` in the main thread, because the guard exits with that thread.
 
-    Args:
-        will: The message that the guard publishes if the agent dies.
-        mode: The training mode. Only in ring mode does the base forkserver import torch.
+    Attributes:
+        lost: Whether a forkserver has died, so that forks fail until `recover` is called.
     """
 
-    def __init__(self, will: LastWill | None = None, *, mode: Mode) -> None:
-        self.will = will
+    def __init__(self, mode: Mode, will: str = "") -> None:
+        self.lost = False
         self._mode = mode
-        self._context = multiprocessing.get_context("forkserver")
-        self._context.set_forkserver_preload([_PRELOAD_MODULE])
-        self._stopped = False
-        self._listener: SocketFile | None = None
-        self._sources = memfd.create("reknit-sources")
-        self._shared = SharedForkservers(self._context)
-        self._lost = False
+        self._will = will
+        multiprocessing.set_forkserver_preload([preload.__name__])
+        self._start()
 
-    @property
-    def lost(self) -> bool:
-        """Whether a forkserver has exited unexpectedly, and has not been replaced yet."""
-        return self._lost
-
-    @property
-    def guard_pid(self) -> int | None:
-        """PID of the orphan guard, or None if it has not been started."""
-        return stdlib_internals.forkserver_pid()
-
-    @property
-    def sources(self) -> str:
-        """Path of the snapshot of the script's source, which is a file in the agent's memory."""
-        return f"/proc/{os.getpid()}/fd/{self._sources}"
-
-    def ensure_running(self) -> None:
-        """Start the orphan guard and the forkserver if necessary, without waiting for them.
-
-        Call this from the agent's main thread, because the guard exits with the thread that started
-        it.
-        """
-        variables = self._startup_environment()
+    def _start(self) -> None:
+        # A fixed seed makes the order of sets identical on all nodes and after a resume. A ring
+        # worker passes it on to its subprocesses, but a rank gets the environment of torchrun.
+        variables = {} if "PYTHONHASHSEED" in os.environ else {"PYTHONHASHSEED": "0"}
+        hides_hash_seed = bool(variables) and self._mode != "ring"
+        setup = os.getpid(), self._mode, self._will, socket_directory.restore(), hides_hash_seed
+        variables[preload.SETUP_VARIABLE] = json.dumps(setup)
         os.environ.update(variables)
         try:
             stdlib_internals.start_forkserver()
         finally:
             for name in variables:
                 del os.environ[name]
-        self._listener = SocketFile(stdlib_internals.forkserver_address())
-        stdlib_internals.switch_forkserver(self._listener.address)
 
-    def _startup_environment(self) -> dict[str, str]:
-        """Return the variables that configure the orphan guard and the base forkserver."""
-        will = "" if self.will is None else self.will.text
-        variables = {
-            AGENT_PID: str(os.getpid()),
-            AGENT_WILL: will,
-            AGENT_SCRATCH: socket_directory.restore(),
-        }
-        if self._mode != "ring" and MODULES_VARIABLE not in os.environ:
-            # A script may set environment variables before it imports torch, so its first start
-            # imports torch itself.
-            variables[MODULES_VARIABLE] = f"{rank_process.__name__},{store.__name__}"
-        if "PYTHONHASHSEED" not in os.environ:
-            # Make `hash()` of strings, and thus set order, identical on all nodes and after a
-            # resume.
-            variables["PYTHONHASHSEED"] = "0"
-        hidden_from_scripts = set(variables)
-        if self._mode == "ring":
-            # A ring worker passes the seed on to its subprocesses. A rank gets the environment
-            # that it would have under torchrun.
-            hidden_from_scripts.discard("PYTHONHASHSEED")
-        variables[HIDDEN_NAMES_VARIABLE] = ",".join(hidden_from_scripts)
-        return variables
+        pid = stdlib_internals.forkserver_pid()
+        assert pid
+        self.guard_pid = pid
+        self._listener = _SocketFile(stdlib_internals.forkserver_address())
+        self._shared: dict[Modules, _Shared] = {}
+        self._base_pid = 0  # It is known once a shared forkserver has been forked.
 
-    def fork(
-        self,
-        spec: WorkerSpec,
-        channel: socket.socket | None = None,
-        *,
-        imports: socket.socket | None = None,
-        shared: tuple[str, ...] = (),
-        no_python: bool = False,
-    ) -> ProcessHandle:
-        """Fork a ring worker or a rank process, depending on the mode.
-
-        Waits until the forkserver is ready.
-
-        Args:
-            spec: What the process runs.
-            channel: In restart mode, the rank's end of its channel to the agent.
-            imports: The socket on which the process reports the script's imports to the agent.
-            shared: The modules that the process inherits from a shared forkserver.
-            no_python: In restart mode, whether the script is a program to execute directly.
-
-        Raises:
-            EOFError: If the forkserver has exited.
-            OSError: If no process can be created.
-        """
-        out, out_end = self._context.Pipe(duplex=False)
-        err, err_end = self._context.Pipe(duplex=False)
-        try:
-            if self._mode == "ring":
-                process = self._context.Process(
-                    target=ring_process.main, args=(spec, out_end, err_end, imports)
-                )
-            else:
-                target = functools.partial(rank_process.main, no_python=no_python)
-                process = self._context.Process(
-                    target=target, args=(spec, out_end, err_end, channel, imports)
-                )
-            self._shared.start_process(process, shared)
-        except BaseException as error:
-            # A standby is a process that is forked ahead of a restart. Its failed fork is retried
-            # later, and must not trigger a recovery, because the workers may still be running.
-            if spec.standby is None and isinstance(error, EOFError | ConnectionError):
-                self._lost = True
-            out.close()
-            err.close()
-            raise
-        finally:
-            out_end.close()
-            err_end.close()
-        # The exit status can be read only once, and `take_exit_code` would mistake its absence for
-        # a dead forkserver.
-        stdlib_internals.reserve_exit_code(process)
-        for end in (out, err):
-            os.set_blocking(end.fileno(), False)
-        assert process.pid is not None
-        return ProcessHandle(process.pid, out, err, process)
-
-    def fork_with_torch(self, main: Callable[[], None]) -> ForkServerProcess:
-        """Fork a process that needs torch, but does not run the script.
-
-        Raises the same errors as ``fork``.
-        """
-        process = self._context.Process(target=main)
-        shared = () if self._mode == "ring" else TORCH
-        self._shared.start_process(process, shared)
+    def fork(self, main: Callable[[], object], modules: Modules) -> ForkServerProcess:
+        """Run a function in a new process that inherits `modules`."""
+        # `multiprocessing` would replace a dead forkserver with one that has no guard.
+        self.lost |= not self._is_guard_alive()
+        if self.lost:
+            raise EOFError("the forkserver has exited")
+        self.share(modules)
+        listener = self._shared[modules].listener if modules else self._listener
+        stdlib_internals.switch_forkserver(listener.address)
+        process = ForkServerProcess(target=main)
+        process.start()
         return process
 
-    def ensure_shared_running(self, modules: tuple[str, ...]) -> None:
-        """Start the forkserver for ``modules`` if necessary. Raises the same errors as ``fork``."""
-        self._shared.ensure_running(modules)
-
-    def is_shared_running(self, modules: tuple[str, ...]) -> bool:
-        """Return whether a forkserver for ``modules`` runs. It may still be importing them."""
-        return self._shared.is_running(modules)
-
-    def is_shared_ready(self, modules: tuple[str, ...]) -> bool:
-        """Return whether a forkserver for ``modules`` runs and has imported them."""
-        return self._shared.is_ready(modules)
-
-    def check_not_lost(self) -> None:
-        """Raise ``EOFError`` if `lost` is set, and set it first if the orphan guard has died."""
-        if not self.is_guard_alive():
-            self._lost = True
-        if self._lost:
-            raise EOFError("the forkserver has exited")
-
-    async def recover_if_lost(self) -> None:
-        """Make forks possible again if `lost` is set. Call this from the main thread."""
-        import asyncio  # noqa: PLC0415 - The agent starts the forkserver before this slow import.
-
-        if not self._lost:
+    def share(self, modules: Modules) -> None:
+        """Start the forkserver that imports `modules`, unless it is running."""
+        if self.is_running(modules):
             return
-        if self._shared.has_dead_server() and self._shared.is_base_alive():
-            # Only shared forkservers have died, and they start again on demand.
-            self._shared.forget_dead_servers()
-        else:
-            # A new base forkserver can start only after the previous orphan guard has exited.
-            await asyncio.to_thread(self._wait_for_guard_exit, _GUARD_EXIT_TIMEOUT)
-            self._restart_base()
-        self._lost = False
+        address = f"{socket_directory.restore()}/sock-{os.urandom(6).hex()}"
+        status, child_status = multiprocessing.Pipe()
+        with socket.socket(socket.AF_UNIX) as listener, child_status:
+            listener.bind(address)
+            Path(address).chmod(0o600)
+            socket_file = _SocketFile(address)
+            listener.listen()
+            key = stdlib_internals.forkserver_key()
+            main = partial(preload.serve_shared, modules, listener, child_status, key)
+            pid = self.fork(main, () if modules == TORCH else TORCH).pid
+        assert pid
+        if modules == TORCH and (entry := procfs.entry(pid)):
+            self._base_pid = entry.parent
+        self._shared[modules] = _Shared(pid, socket_file, status)
 
-    def take_exit_code(self, handle: ProcessHandle) -> int | None:
-        """Return a worker's exit status or negated signal number, or None if it is running.
+    def is_running(self, modules: Modules) -> bool:
+        """Return whether the forkserver for `modules` exists. It may still be importing them."""
+        if modules in self._shared:
+            return not procfs.is_ending(self._shared[modules].pid)
+        return not modules
 
-        The exit status can be read only once. If the worker's forkserver has died, this sets
-        `lost` and reports SIGKILL.
-        """
-        if not wait([handle.process.sentinel], 0):
-            return None
+    def is_ready(self, modules: Modules) -> bool:
+        """Return whether the forkserver for `modules` has imported them."""
+        return not modules or (self.is_running(modules) and self._shared[modules].status.poll())
+
+    def take_exit_code(self, process: ForkServerProcess) -> int:
+        """Return the reserved exit status or negated signal, once the sentinel is readable."""
         try:
-            code = stdlib_internals.read_exit_code(handle.process.sentinel)
+            code = stdlib_internals.read_exit_code(process.sentinel)
         except (OSError, EOFError):
-            # The forkserver was killed, and the kernel killed its workers with it.
-            self._lost = True
+            # The forkserver was killed, and the kernel has killed its children with it.
+            self.lost = True
             code = -signal.SIGKILL
-        # The forkserver closes the pipe after it has written the status. Until then, the handle
-        # cannot be closed.
-        handle.process.join(timeout=1.0)
+        # The process cannot be closed until the forkserver has closed the pipe of the status.
+        process.join(timeout=1.0)
         return code
 
-    def _restart_base(self) -> None:
-        """Restart the orphan guard and the base forkserver."""
-        tracker = stdlib_internals.resource_tracker_pid()
-        if not self.is_guard_alive():
-            # A guard that was killed did not clean up, and its orphans have been reparented to the
-            # agent.
-            sweep(frozenset(pid for pid in (tracker, self.guard_pid) if pid), seconds=1.0)
-        self.ensure_running()
-        self._shared = SharedForkservers(self._context)
+    async def recover(self) -> None:
+        """Make forks possible again if `lost` is set."""
+        import asyncio  # noqa: PLC0415 - The agent starts the forkserver before this slow import.
 
-    def stop(self, seconds: float) -> bool:
-        """Stop the orphan guard, the forkserver and their descendants. Returns False on timeout."""
-        if self._stopped:
-            return not self.is_guard_alive()
-        self._stopped = True
-        os.close(self._sources)
-        if self.guard_pid:
-            with suppress(ProcessLookupError):
-                os.kill(self.guard_pid, signal.SIGUSR1)
-        ended = self._wait_for_guard_exit(seconds)
-        # The agent exits with `os._exit`, which skips multiprocessing's own cleanup of this
-        # directory.
+        if not self.lost:
+            return
+        dead = [modules for modules in self._shared if not self.is_running(modules)]
+        if dead and not procfs.is_ending(self._base_pid):
+            for modules in dead:  # Shared forkservers start again on demand.
+                del self._shared[modules]
+        elif await asyncio.to_thread(self._wait_for_guard, seconds=10.0):
+            # A guard that was killed has not cleaned up, and the agent has adopted its orphans.
+            spared = {stdlib_internals.resource_tracker_pid(), self.guard_pid}
+            guard.kill_descendants(seconds=1.0, spared=spared)
+            self._start()
+        self.lost = False
+
+    def stop(self) -> bool:
+        """Stop the guard and all of its descendants. Return False after a timeout."""
+        with suppress(ProcessLookupError):
+            os.kill(self.guard_pid, guard.STOP_SIGNAL)
+        has_exited = self._wait_for_guard(seconds=2.0)
+        # The agent's `os._exit` skips the cleanup of `multiprocessing`.
         shutil.rmtree(stdlib_internals.temp_dir(), ignore_errors=True)
-        return ended
+        return has_exited
 
-    def _wait_for_guard_exit(self, seconds: float) -> bool:
-        """Wait up to `seconds` for the orphan guard to exit. Returns False on timeout."""
-        deadline = monotonic() + seconds
-        while self.is_guard_alive():
-            if monotonic() > deadline:
+    def _wait_for_guard(self, seconds: float) -> bool:
+        deadline = time.monotonic() + seconds
+        while self._is_guard_alive():
+            if time.monotonic() > deadline:
                 return False
-            sleep(0.002)
+            time.sleep(0.002)
         return True
 
-    def is_guard_alive(self) -> bool:
-        """Return whether the orphan guard has started and has not exited."""
-        if not self.guard_pid:
-            return False
+    def _is_guard_alive(self) -> bool:
         try:
-            # Do not reap the guard. The standard library does that when it starts the next
-            # forkserver.
-            ended = os.waitid(os.P_PID, self.guard_pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            # `multiprocessing` reaps the guard when it starts the next forkserver.
+            return not os.waitid(os.P_PID, self.guard_pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         except ChildProcessError:
             return False
-        return ended is None

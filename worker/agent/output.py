@@ -1,271 +1,267 @@
-"""Shows the output of workers on the console, writes it to logs, and keeps its last lines."""
+"""Shows the output of workers on the console, copies it to log files, and keeps its last lines.
+
+Nothing here blocks, because a paused terminal or a hung disk must not delay heartbeats or training.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import errno
 import os
 import re
+import shutil
 import sys
+import time
 from collections import deque
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
-from typing import TYPE_CHECKING, BinaryIO
+from functools import partial
+from pathlib import Path
+from typing import BinaryIO
 
+from reknit._utils import state_files
 from reknit._utils.background_writer import BackgroundWriter
 from reknit._utils.non_utf8_text import BYTES
+from reknit._utils.state_files import LogFile, read_tail
+from reknit.events.subjects import valid_name
 
-if TYPE_CHECKING:  # The agent imports asyncio only after it has started the forkserver.
-    from .worker_logs import WorkerLogs
+from .decision import outages
+from .decision.outages import Fault
 
-# --- The console ---
-# A blocked reader (Ctrl-S, a full pipe) must not delay heartbeats or training. Lines that do not
-# fit in the buffer are dropped and counted. The workers' log files still contain all lines.
-
-
-_MAX_QUEUED_BYTES = 16 << 20
+_MAX_TRACEBACKS = 1000  # The number that the console remembers.
+_MAX_TRACEBACK_LINES = 2000  # A longer traceback is printed even if it is a repetition.
+_TAIL_LINES = 40
+_MAX_TAIL_LINE_BYTES = 500
+_MAX_LINE_BYTES = 64 << 10
+_MAX_PIPE_BYTES = 1 << 20  # One read of this size empties any pipe.
+_CONGESTION_PAUSE = 0.05
+_MAX_BLOCKED_SECONDS = 5.0  # No log is read if the file system has hung for longer.
 
 
 class Console:
-    """Writes prefixed lines to stdout and stderr, in order, from a background thread."""
+    """Writes prefixed lines in order. If its queue is full, it drops and counts them."""
 
-    def __init__(self, out: BinaryIO | None = None, err: BinaryIO | None = None) -> None:
+    def __init__(self, node: str, out: BinaryIO | None = None, err: BinaryIO | None = None) -> None:
+        self.writer = BackgroundWriter("console", max_bytes=16 << 20)
+        self._node = node
         self._stdout = out or sys.stdout.buffer
         self._stderr = err or sys.stderr.buffer
-        self._writer = BackgroundWriter("console", _MAX_QUEUED_BYTES)
-        self._dropped = 0
-        self._reported_dropped = 0
+        self._dropped = self._reported_dropped = 0
+        self._seen: dict[bytes, bool] = {}  # An ordered set, with the most recent text last.
+
+    def report(self, text: str) -> None:
+        """Print a message of the agent."""
+        for line in text.splitlines():
+            self.line(self._node, line.encode(errors=BYTES), error=True)
 
     def line(self, source: str, text: bytes, *, error: bool) -> None:
-        """Queue a line, prefixed with the name of the worker or node that produced it."""
+        """Print a line after the name of the worker or node that has produced it."""
         data = b"[%s] %s\n" % (source.encode(), text)
-        file = self._stderr if error else self._stdout
-        if not self._writer.offer(lambda: self._write(file, data), len(data)):
+        write = partial(self._write, self._stderr if error else self._stdout, data)
+        if not self.writer.offer(write, len(data)):
             self._dropped += 1
 
-    def report(self, source: str, text: str) -> None:
-        """Print a message from the agent on stderr, with a prefix on each line."""
-        for line in text.splitlines():
-            self.line(source, line.encode(errors=BYTES), error=True)
-
-    def close(self, seconds: float) -> None:
-        """Wait up to `seconds` for the queued output to be written."""
-        self._writer.flush(seconds)
-
     def _write(self, file: BinaryIO, data: bytes) -> None:
-        self._write_one(file, data)
-        if unreported := self._dropped - self._reported_dropped:
-            self._reported_dropped += unreported
-            notice = b"[reknit] %d lines not shown, see the logs\n" % unreported
-            self._write_one(self._stderr, notice)
-
-    def _write_one(self, file: BinaryIO, data: bytes) -> None:
-        try:
+        with suppress(OSError, ValueError):  # The terminal was closed or the launcher was killed.
             file.write(data)
             file.flush()
-        except (OSError, ValueError):
-            # The terminal was closed or the launcher was killed. Training continues, and the log
-            # files have the output.
+        if unreported := self._dropped - self._reported_dropped:
+            self._reported_dropped += unreported
+            self._stderr.write(b"[reknit] %d lines not shown, see the logs\n" % unreported)
+            self._stderr.flush()
+
+    def is_repetition(self, text: bytes) -> bool:
+        """Remember a text, and return whether it was known, ignoring memory addresses."""
+        key = re.sub(rb"0x[0-9a-fA-F]+", b"0x", text)
+        was_seen = self._seen.pop(key, False)
+        self._seen[key] = True
+        if len(self._seen) > _MAX_TRACEBACKS:
+            del self._seen[next(iter(self._seen))]
+        return was_seen
+
+
+class WorkerLogs:
+    """The files `<directory>/<worker>.log`, which only the thread of `state_files.writer` touches.
+
+    When the disk fills up, the files are deleted to leave space for the job. Copying resumes once
+    `refresh` has cleared the fault.
+    """
+
+    def __init__(self, directory: Path, max_bytes: int = 100 << 20) -> None:
+        self.free_bytes: int | None = None
+        self._directory = directory
+        self._max_bytes = max_bytes  # The size at which a file is rotated.
+        self._files: dict[str, LogFile] = {}
+        self._fault: Fault | None = None
+        self._probing: Future[None] | None = None
+
+    @property
+    def problem(self) -> str | None:
+        """What is wrong with the state directory, if anything."""
+        blocked_seconds = state_files.writer.blocked_seconds
+        return outages.describe_fault(str(self._directory), self._fault, blocked_seconds)
+
+    @property
+    def _is_full(self) -> bool:
+        fault = self._fault
+        return fault is not None and fault.is_full
+
+    def path(self, worker: str) -> str:
+        """Return the path of a worker's file, or "" if its output is not being copied."""
+        file = self._files.get(worker)
+        return str(file.path) if file and not self._is_full else ""
+
+    def write(self, worker: str, data: bytes) -> None:
+        """Append to the file that all processes of a worker share."""
+        if self._is_full:
             return
+        if worker not in self._files:
+            path = self._directory / f"{worker}.log"
+            self._files[worker] = LogFile(path, self._max_bytes, self._on_error)
+        self._files[worker].write(data)
 
+    def close(self, worker: str) -> None:
+        """Close a worker's file until the next write."""
+        if file := self._files.get(worker):
+            file.close()
 
-# --- Deduplication of tracebacks ---
-# Repeated tracebacks are shortened on the console. Repeated "reknit: " warnings are dropped,
-# because every worker and every replacement prints them. The workers' log files contain everything.
-# A node has one `SeenTracebacks`, and each output stream has one `TracebackFilter`.
+    async def tail(self, request: bytes) -> bytes:
+        """Reply to the dashboard's request for the last lines of a worker."""
+        worker = valid_name(request.decode(errors="replace"), "worker")
+        if state_files.writer.blocked_seconds > _MAX_BLOCKED_SECONDS:
+            return b""
+        reading = state_files.writer.call(partial(read_tail, self._directory, worker))
+        return await asyncio.wrap_future(reading)
 
+    def refresh(self) -> None:
+        """Start to test the directory and to measure its free space."""
+        if not self._probing or self._probing.done():
+            self._probing = state_files.writer.call(self._probe)
 
-_TRACEBACK_HEADER = b"Traceback (most recent call last):"
-_REKNIT_PREFIX = b"reknit: "
-_MAX_TRACEBACK_LINES = 2000
-"""Maximum number of traceback lines to buffer.
+    def _probe(self) -> None:
+        try:
+            self._directory.mkdir(0o700, parents=True, exist_ok=True)
+            total, _, free = shutil.disk_usage(self._directory)
+            self.free_bytes = free if total else None  # Some FUSE file systems report only zeros.
+            state_files.probe(self._directory)
+            if outages.is_nearly_full(free, total):
+                raise OSError(errno.ENOSPC, "almost no space left on device")
+            self._fault = outages.after_successful_probe(self._fault, time.monotonic())
+        except OSError as error:
+            self._on_error(error)
 
-Longer tracebacks are printed without deduplication.
-"""
-_MAX_TRACEBACKS = 1000
-"""Number of tracebacks to remember for deduplication. The oldest is evicted first."""
-_ADDRESS = re.compile(rb"0x[0-9a-fA-F]+")
-
-
-class SeenTracebacks:
-    """The tracebacks and reknit warnings that have been printed, ignoring memory addresses."""
-
-    def __init__(self) -> None:
-        self._tracebacks: dict[bytes, None] = {}  # An ordered set, with the most recent last.
-
-    def note(self, data: bytes) -> bool:
-        """Record a traceback or a warning, and return whether it is new."""
-        key = _ADDRESS.sub(b"0x", data)
-        is_new = key not in self._tracebacks
-        self._tracebacks.pop(key, None)
-        self._tracebacks[key] = None
-        if len(self._tracebacks) > _MAX_TRACEBACKS:
-            least_recent = next(iter(self._tracebacks))
-            del self._tracebacks[least_recent]
-        return is_new
-
-
-class TracebackFilter:
-    """Filters one output stream, replacing each repeated traceback with a single line."""
-
-    def __init__(self, seen: SeenTracebacks) -> None:
-        self._seen = seen
-        self._buffered: list[bytes] = []
-
-    def take(self, line: bytes) -> list[bytes]:
-        """Process the next line of a worker's output, and return the lines to print.
-
-        The lines of a traceback are buffered until the traceback is complete.
-        """
-        if line == _TRACEBACK_HEADER:
-            incomplete = self.flush()
-            self._buffered = [line]
-            return incomplete
-        if not self._buffered:
-            is_repeated_warning = line.startswith(_REKNIT_PREFIX) and not self._seen.note(line)
-            return [] if is_repeated_warning else [line]
-
-        self._buffered.append(line)
-        # Stack frames are indented. The exception line is not, and it ends the traceback.
-        if line and not line.startswith(b" "):
-            return self._deduplicate(line)
-        if len(self._buffered) >= _MAX_TRACEBACK_LINES:
-            return self.flush()
-        return []
-
-    def flush(self) -> list[bytes]:
-        """Return and clear the buffered lines of an incomplete traceback."""
-        buffered = self._buffered
-        self._buffered = []
-        return buffered
-
-    def _deduplicate(self, error: bytes) -> list[bytes]:
-        lines = self.flush()
-        if self._seen.note(b"\n".join(lines)):
-            return lines
-        # The summary at the end of the run reports the number of occurrences across all nodes.
-        return [error + b" (same error again; see the log)"]
-
-
-# --- Pipes ---
-
-
-TAIL_LINES = 40
-_MAX_TAIL_LINE_BYTES = 500
-"""Maximum length in bytes of a line in the stderr tail."""
-_MAX_LINE_BYTES = 64 * 1024
-_MAX_READ_BYTES = 256 * 1024
-"""Maximum number of bytes to read from one pipe before returning to the event loop."""
-_MAX_PIPE_BYTES = 1024 * 1024
-"""Maximum capacity of a pipe in bytes, which bounds the unread output of a process that has
-exited.
-"""
-
-
-class _LineSplitter:
-    """Splits a stream that arrives in arbitrary chunks into lines."""
-
-    def __init__(self) -> None:
-        self._partial_line = b""
-        self._is_after_carriage_return = False
-
-    def feed(self, data: bytes) -> list[bytes]:
-        """Return the lines that a chunk completes."""
-        if self._is_after_carriage_return:
-            data = data.removeprefix(b"\n")
-        self._is_after_carriage_return = data.endswith(b"\r")
-        # Treat \r as a line break. Otherwise a progress bar would not appear until it has finished.
-        data = data.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
-        lines = (self._partial_line + data).split(b"\n")
-        self._partial_line = lines.pop()
-        if len(self._partial_line) > _MAX_LINE_BYTES:
-            lines += self.flush()
-        return lines
-
-    def flush(self) -> list[bytes]:
-        """Return and clear the incomplete line, if there is one."""
-        rest = self._partial_line
-        self._partial_line = b""
-        return [rest] if rest else []
+    def _on_error(self, error: OSError) -> None:
+        was_full = self._is_full
+        is_full = state_files.is_out_of_space(error)
+        self._fault = Fault(error.strerror or str(error), is_full, time.monotonic())
+        if is_full and not was_full:
+            for file in list(self._files.values()):
+                file.delete()
 
 
 class OutputPipe:
-    """Reads one output stream of a worker process from a non-blocking pipe."""
+    """Reads a worker's stdout or stderr on the event loop, until EOF or `finish`.
+
+    The console shows each traceback and each warning of reknit only once, because every worker and
+    every replacement prints them. The log file contains everything.
+
+    Attributes:
+        forward: If set, this receives the raw output instead of the console, and `b""` at its end.
+        is_congested: While this returns True, the output stays in the pipe.
+    """
 
     def __init__(
-        self,
-        fd: int,
-        source: str,
-        logs: WorkerLogs,
-        console: Console,
-        *,
-        error: bool,
-        seen: SeenTracebacks | None = None,
+        self, fd: int, worker: str, logs: WorkerLogs, console: Console, *, error: bool
     ) -> None:
-        self.fd = fd
-        self.ended = False
         self.forward: Callable[[bytes], None] | None = None
-        """If set, a callback that receives the worker's output instead of the console.
-
-        It receives `b""` at EOF, and again in `finish`.
-        """
-        self._source = source
-        self._logs = logs
+        self.is_congested: Callable[[], bool] = lambda: False
+        self._fd = fd
+        self._copy = partial(logs.write, worker)
+        self._show = partial(console.line, worker, error=error)
         self._console = console
-        self._is_stderr = error
-        self._lines = _LineSplitter()
-        if seen is None:
-            seen = SeenTracebacks()
-        self._tracebacks = TracebackFilter(seen)
-        self._tail: deque[bytes] = deque(maxlen=TAIL_LINES)
+        self._partial_line = b""
+        self._is_after_carriage_return = False
+        self._traceback: list[bytes] = []  # The lines of an incomplete traceback.
+        self._tail: deque[bytes] = deque(maxlen=_TAIL_LINES)
+        self._loop = asyncio.get_running_loop()
+        os.set_blocking(fd, False)
+        self._listen_after(0.0)
 
     @property
     def tail(self) -> str:
-        """The last lines that the worker wrote to stderr, for error reports."""
+        """The last lines, for error reports."""
         return b"\n".join(self._tail).decode(errors=BYTES)
 
-    def read(self, *, everything: bool = False) -> None:
-        """Read the available output from the worker's pipe.
+    def _listen_after(self, seconds: float) -> None:
+        loop = self._loop
+        loop.remove_reader(self._fd)
+        self._timer = loop.call_later(seconds, loop.add_reader, self._fd, self._on_readable)
 
-        Set `everything` to drain it after the worker has exited.
-        """
-        bytes_read = 0
-        limit = _MAX_PIPE_BYTES if everything else _MAX_READ_BYTES
-        while not self.ended and bytes_read < limit:
-            try:
-                data = os.read(self.fd, 64 * 1024)
-            except BlockingIOError:
-                return
-            except OSError:
-                data = b""
-            if not data:
-                self.ended = True
-                self._end()
-                return
-            bytes_read += len(data)
-            self._logs.write(self._source, data)
-            if self.forward is not None:
-                self.forward(data)
-            for line in self._lines.feed(data):
-                self._on_line(line)
+    def _on_readable(self) -> None:
+        if self.is_congested():
+            self._listen_after(_CONGESTION_PAUSE)
+        elif not self.read():
+            self.finish()
+
+    def read(self) -> bool:
+        """Process the available output, and return False at EOF."""
+        try:
+            data = os.read(self._fd, _MAX_PIPE_BYTES)
+        except BlockingIOError:
+            return True
+        if not data:
+            return False
+        self._copy(data)
+        if self.forward:
+            self.forward(data)
+
+        if self._is_after_carriage_return:
+            data = data.removeprefix(b"\n")
+        self._is_after_carriage_return = data.endswith(b"\r")
+        # Unless \r breaks lines, a progress bar does not appear before it has finished.
+        data = data.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+        *lines, self._partial_line = (self._partial_line + data).split(b"\n")
+        for line in lines:
+            self._on_line(line)
+        if len(self._partial_line) > _MAX_LINE_BYTES:
+            self._end_line()
+        return True
 
     def finish(self) -> None:
-        """Read the worker's remaining output, including a final line without a newline."""
-        with suppress(OSError):
-            self.read(everything=True)
-        self._end()
-
-    def _end(self) -> None:
-        for line in self._lines.flush():
-            self._on_line(line)
-        self._show(self._tracebacks.flush())
-        if self.forward is not None:
+        """Leave the event loop, and process the rest, including a line without a newline."""
+        self._timer.cancel()
+        self._loop.remove_reader(self._fd)
+        self.read()
+        self._end_line()
+        self._show_traceback()
+        if self.forward:
             self.forward(b"")
 
-    def _on_line(self, line: bytes) -> None:
-        if self.forward is None:
-            self._show(self._tracebacks.take(line))
-        if self._is_stderr:
-            self._tail.append(line[:_MAX_TAIL_LINE_BYTES])
+    def _end_line(self) -> None:
+        if self._partial_line:
+            self._on_line(self._partial_line)
+            self._partial_line = b""
 
-    def _show(self, lines: list[bytes]) -> None:
-        for line in lines:
-            self._console.line(self._source, line, error=self._is_stderr)
+    def _on_line(self, line: bytes) -> None:
+        self._tail.append(line[:_MAX_TAIL_LINE_BYTES])
+        if self.forward:
+            return
+        if line == b"Traceback (most recent call last):":
+            self._show_traceback()
+            self._traceback.append(line)
+        elif self._traceback:
+            self._traceback.append(line)
+            # Stack frames are indented. The exception is not, and it ends the traceback.
+            is_complete = line and not line.startswith(b" ")
+            if is_complete and self._console.is_repetition(b"\n".join(self._traceback)):
+                self._traceback = [line + b" (same error again; see the log)"]
+            if is_complete or len(self._traceback) >= _MAX_TRACEBACK_LINES:
+                self._show_traceback()
+        elif not (line.startswith(b"reknit: ") and self._console.is_repetition(line)):
+            self._show(line)
+
+    def _show_traceback(self) -> None:
+        for line in self._traceback:
+            self._show(line)
+        self._traceback = []

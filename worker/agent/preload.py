@@ -1,35 +1,31 @@
-"""The first module that the forkserver imports.
+"""What runs inside a forkserver. The base forkserver sets itself up by importing this module.
 
-It starts the orphan guard and preloads the workers' modules.
-
-This module must not start threads, because a fork copies only the calling thread and never releases
-the locks of other threads. NumPy's BLAS starts its thread pool on import, so the agent sets a
-default of `OPENBLAS_NUM_THREADS=1` in `startup.py`.
+A forkserver must not start threads, because a fork copies only the calling thread and never
+releases the locks of other threads.
 """
 
 from __future__ import annotations
 
 import gc
+import json
 import os
+import socket
 import sys
+from collections.abc import Sequence
 from importlib import import_module
+from multiprocessing.connection import Connection
+from typing import NoReturn
 
-from reknit._compat import torch_internals
-from reknit._utils import process_title
+from reknit._compat import stdlib_internals, torch_internals
+from reknit._utils.prctl import die_with_parent
+from reknit._utils.process_title import set_title
 from reknit.worker.process import sigterm
 from reknit.worker.process.script_misuse import print_notice
 
-from .orphan_guard import AGENT_PID, AGENT_SCRATCH, AGENT_WILL, start_guard
+from .guard import become_guard
 
-MODULES_VARIABLE = "REKNIT_PRELOAD_MODULES"
-"""Environment variable with a comma-separated list of modules to preload instead of the default
-ones.
-"""
-HIDDEN_NAMES_VARIABLE = "REKNIT_FORKSERVER_VARIABLES"
-"""Environment variable that lists the variables that are set for the forkserver only and hidden
-from scripts.
-"""
-DEFAULT_MODULES = (
+SETUP_VARIABLE = "REKNIT_FORKSERVER"  # The arguments of `_set_up_base` as JSON.
+RING_MODULES = (
     "numpy",
     "torch",
     # The first optimizer imports this, which would delay every worker.
@@ -42,50 +38,59 @@ DEFAULT_MODULES = (
     "reknit.worker.ring.api",
     "reknit.worker.ring.process",
 )
+# A script may set environment variables before it imports torch, so the first ranks import it.
+RESTART_MODULES = ("reknit.worker.restart.rank_process",)
 
 
-def _set_up_forkserver() -> None:
-    agent = os.getppid()
-    if os.environ.get(AGENT_PID) != str(agent):
-        return  # This process is not an agent's forkserver.
+def _set_up_base(agent: int, mode: str, will: str, temp_dir: str, hides_hash_seed: bool) -> None:
+    if os.getppid() != agent:
+        return  # The agent has died, so the forkserver exits.
     if sys.path and sys.path[0] == "":
         # `python -c` searches the working directory first, where a user's queue.py would shadow the
         # standard library.
         del sys.path[0]
+    set_title("reknit guard: cleans up after the agent")
+    become_guard(agent, will, temp_dir)
 
-    # This process becomes the guard. `start_guard` returns only in its child, the forkserver.
-    process_title.set_title("reknit guard: cleans up after the agent")
-    start_guard(agent, os.environ.get(AGENT_WILL), os.environ.get(AGENT_SCRATCH))
+    if hides_hash_seed:
+        del os.environ["PYTHONHASHSEED"]
+    default = " ".join(RING_MODULES if mode == "ring" else RESTART_MODULES)
+    _preload(os.environ.get("REKNIT_PRELOAD_MODULES", default).replace(",", " ").split())
+    set_title("reknit forkserver: parent of this node's workers")
+    if threads := len(os.listdir("/proc/self/task")) - 1:  # noqa: PTH208
+        print_notice(f"{threads} extra threads are running in the forkserver; workers may hang")
+
+
+def serve_shared(
+    modules: Sequence[str], listener: socket.socket, status: Connection, key: bytes
+) -> NoReturn:
+    """Run a shared forkserver: import `modules`, report that on `status`, and serve `listener`."""
+    os.setsid()
+    die_with_parent(os.getppid())
+    _preload(modules)
+    set_title("reknit forkserver: preloaded torch")
+    status.send_bytes(b"ready")
+    # EOF on this pipe means that the agent has exited. Pass a copy, because each child closes it.
+    alive = os.dup(status.fileno())
+    status.close()
+    stdlib_internals.serve_forks(listener.detach(), alive, key)
+    os._exit(0)
+
+
+def _preload(modules: Sequence[str]) -> None:
     sigterm.ignore_in_parent()
-
-    process_title.set_title("reknit forkserver: importing modules")
-    modules = list(DEFAULT_MODULES)
-    if MODULES_VARIABLE in os.environ:
-        modules = os.environ[MODULES_VARIABLE].replace(",", " ").split()
-    for name in os.environ.pop(HIDDEN_NAMES_VARIABLE, "").split(","):
-        os.environ.pop(name, None)
-
+    set_title("reknit forkserver: importing modules")
     gc.disable()  # Imports create little garbage, and collecting it repeatedly slows them down.
     for name in modules:
-        _preload_module(name)
-    # Freeze the imported objects, so that garbage collection in workers does not trigger
-    # copy-on-write.
-    gc.freeze()
+        try:
+            import_module(name)
+        except Exception as error:  # noqa: BLE001 - A worker that needs the module raises it too.
+            is_not_installed = isinstance(error, ModuleNotFoundError) and error.name == name
+            if not is_not_installed:
+                print_notice(f"failed to preload {name}: {error}")
+    gc.freeze()  # Garbage collection in the children must not trigger copy-on-write.
     gc.enable()
 
-    process_title.set_title("reknit forkserver: parent of this node's workers")
-    threads = len(os.listdir("/proc/self/task"))  # noqa: PTH208
-    if threads > 1:
-        print_notice(f"{threads - 1} extra threads are running in the forkserver; workers may hang")
 
-
-def _preload_module(name: str) -> None:
-    try:
-        import_module(name)
-    except Exception as error:  # noqa: BLE001 - A worker that needs the module raises the same error.
-        is_not_installed = isinstance(error, ModuleNotFoundError) and error.name == name
-        if not is_not_installed:
-            print_notice(f"failed to preload {name}: {error}")
-
-
-_set_up_forkserver()
+if SETUP_VARIABLE in os.environ:
+    _set_up_base(*json.loads(os.environ.pop(SETUP_VARIABLE)))

@@ -81,7 +81,7 @@ def failure(
         slot=_NO_POSITION if slot is None else slot,
         samples=samples,
         error_type=type(error).__name__,
-        usage_error=isinstance(error, UsageError),
+        usage_error=isinstance(error, (UsageError, class_if_imported("bdb", "BdbQuit"))),
     )
 
 

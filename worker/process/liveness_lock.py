@@ -2,7 +2,7 @@
 
 The agent creates the lock and passes it to the worker, which calls `hold`. A thread of the agent
 then blocks in `wait_for_release`, without holding the GIL, until the worker's main thread exits.
-The agent itself holds a second lock, on which its guard process waits (see `agent/last_will.py`).
+The agent itself holds a second lock, on which its guard process waits (see `agent/guard.py`).
 
 The lock is a robust, process-shared pthread mutex in a shared memory page. When a process dies, the
 kernel first releases its robust locks. It then frees the memory (tens of milliseconds for hundreds

@@ -11,6 +11,7 @@ import faulthandler
 import fcntl
 import hashlib
 import importlib
+import io
 import os
 import signal
 import socket
@@ -58,11 +59,16 @@ _MALLOC_OPTIONS = {"MALLOC_MMAP_THRESHOLD_": (-3, 32 << 20), "MALLOC_TRIM_THRESH
 
 
 def main(
-    spec: WorkerSpec, stdout: Connection, stderr: Connection, imports: socket.socket | None
+    spec: WorkerSpec,
+    stdout: Connection,
+    stderr: Connection,
+    imports: socket.socket | None,
+    terminal: Connection | None,
 ) -> NoReturn:
     """Run the script in this newly forked process, and exit with its status.
 
     On ``imports``, the agent learns the script's imports and activates a standby, if it preloads.
+    ``terminal`` is the launcher's standard input, if that is a terminal.
     """
     context = script_runner.set_up_process(spec)
     _set_up_worker(spec, stdout, stderr)
@@ -87,6 +93,9 @@ def main(
             print_notice(
                 f"{name} has changed since the run started; this worker runs the original version"
             )
+    if terminal:
+        os.set_inheritable(terminal.fileno(), False)
+        sys.stdin = _TerminalInput(io.FileIO(terminal.fileno(), closefd=False))
     if imports:
         imports.set_inheritable(False)
         recorder.start(imports, directory)
@@ -96,6 +105,14 @@ def main(
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # `_drain` could interrupt the cleanup.
     atexit.register(_flush_events)  # The script may have called `join` without a `with` statement.
     script_runner.exit_interpreter(code)
+
+
+class _TerminalInput(io.TextIOWrapper):
+    """Ends the prompt of a debugger before reading, because the agent shows only whole lines."""
+
+    def readline(self, size: int = -1, /) -> str:  # type: ignore[override]
+        sys.stdout.write("\n")
+        return super().readline(size)
 
 
 def _set_up_worker(spec: WorkerSpec, stdout: Connection, stderr: Connection) -> None:

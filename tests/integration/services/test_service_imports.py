@@ -22,7 +22,7 @@ def test_services_and_agent_import_neither_numpy_nor_torch() -> None:
 
 def test_agent_starts_forkserver_before_importing_event_loop_and_broker_client() -> None:
     program = (
-        "import sys, reknit.worker.agent.startup; print(*{'asyncio', 'nats'} & set(sys.modules))"
+        "import sys, reknit.worker.agent.__main__; print(*{'asyncio', 'nats'} & set(sys.modules))"
     )
     done = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, check=True

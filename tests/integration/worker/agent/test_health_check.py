@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from harness.waiting import TIMEOUT, until
-from reknit.worker.agent.health_check import HealthCheck
+from reknit.worker.agent.health import HealthCheck
 from support.agents import alive
 
 

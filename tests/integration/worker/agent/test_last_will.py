@@ -17,7 +17,7 @@ from reknit.bus.bus import Received
 from reknit.config.child_process_env import Endpoint
 from reknit.events import AgentJoined, AgentLeft, WorkerExited
 from reknit.worker.agent import last_will
-from reknit.worker.agent.last_will import LastWill
+from reknit.worker.agent.guard import LastWill
 from support.agents import AgentUnderTest, alive
 
 Make = Callable[..., AgentUnderTest]

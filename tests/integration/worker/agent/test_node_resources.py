@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from reknit.worker.agent.node_resources import measure_resources, pressure, worker_capacity
+from reknit.worker.agent.node_resources import measure_resources
+
+from reknit.worker.agent.health import pressure, worker_capacity
 from reknit.worker.process.memory import free_memory
 
 MIB = 1 << 20

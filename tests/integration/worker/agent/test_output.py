@@ -7,8 +7,7 @@ from pathlib import Path
 
 from harness.waiting import until
 from reknit._utils import state_files
-from reknit.worker.agent.output import Console, OutputPipe
-from reknit.worker.agent.worker_logs import WorkerLogs
+from reknit.worker.agent.output import Console, OutputPipe, WorkerLogs
 
 
 class Blocked(io.BytesIO):

@@ -37,8 +37,8 @@ from reknit.events import (
     WorkerStarted,
     WorldChanged,
 )
+from reknit.job.status.failures import Failures
 from reknit.job.status.json_report import describe_nodes, report
-from reknit.launcher.outcome import Failures
 from reknit.launcher.summary import RunSummary, final_summary
 from reknit.services.monitor.decide import decide
 from reknit.services.monitor.rules.failures import RECOVERED_AFTER

@@ -3,8 +3,8 @@
 import asyncio
 from unittest import mock
 
-from reknit.worker.agent.group_saver import GroupSaver
 from reknit.worker.agent.ranks import Ranks
+from reknit.worker.agent.saver import GroupSaver
 from reknit.worker.agent.snapshot_store import SnapshotStore
 from reknit.worker.state.save_requests import SaverGroup
 

@@ -9,8 +9,13 @@ import os
 from pathlib import Path
 
 from reknit._utils import state_files
-from reknit.worker.agent.output import Console, OutputPipe, SeenTracebacks, TracebackFilter
-from reknit.worker.agent.worker_logs import WorkerLogs
+from reknit.worker.agent.output import (
+    Console,
+    OutputPipe,
+    SeenTracebacks,
+    TracebackFilter,
+    WorkerLogs,
+)
 
 BOOM = (
     b"Traceback (most recent call last):\n"

@@ -7,7 +7,7 @@ import pytest
 from reknit._compat.flight_recorder import Counters
 from reknit.events import Stall
 from reknit.job.run.hangs import NO_SUSPECT_TEXT, find_hang
-from reknit.worker.agent.final_stall import FinalStall
+from reknit.worker.agent.rank import FinalStall
 from reknit.worker.process.agent_channel import Progress
 
 ABSENT = Stall(seconds=40)

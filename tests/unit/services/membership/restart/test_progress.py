@@ -9,7 +9,7 @@ import math
 from typing import Any
 
 import pytest
-from reknit.launcher.progress import restart_mode_line
+from reknit.worker.agent.progress import node_progress
 
 from reknit.cli import status_lines
 from reknit.events import (
@@ -25,10 +25,11 @@ from reknit.events import (
 )
 from reknit.job.status.json_report import report
 from reknit.job.status.model import Status
+from reknit.launcher.console import restart_mode_line
 from reknit.services.monitor.history import JobHistory
 from reknit.services.monitor.metrics import MetricSet, add_job
 from reknit.services.monitor.state import View
-from reknit.worker.agent.progress import RankProgress, RateMeter, node_progress
+from reknit.worker.agent.rank import RankProgress, RateMeter
 from reknit.worker.process.step_counter import CounterReading
 from support.status import after_heartbeat
 

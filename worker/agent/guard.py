@@ -1,0 +1,145 @@
+"""The guard: the forkserver's parent, which cleans up when the agent or the forkserver dies.
+
+It adopts and reaps orphans, finally kills all of its descendants, and publishes the agent's last
+will. It is forked before torch is imported, and is idle most of the time.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import threading
+import time
+from collections.abc import Set
+from contextlib import suppress
+
+import msgspec
+
+from reknit._utils.errors import ReknitError, Unauthorized
+from reknit._utils.imports import import_nats_without_websockets
+from reknit._utils.prctl import adopt_orphans, die_with_parent
+from reknit.config.child_process_env import AgentContext, Endpoint
+from reknit.events import AgentLeft
+from reknit.worker.process.liveness_lock import LivenessLock
+
+from . import procfs
+
+STOP_SIGNAL = signal.SIGUSR1
+# The guard ignores the usual stop signals, which Slurm sends to every process of a job.
+_SIGNALS = {
+    STOP_SIGNAL,
+    signal.SIGCHLD,
+    signal.SIGINT,
+    signal.SIGTERM,
+    signal.SIGHUP,
+    signal.SIGQUIT,
+}
+_PUBLISH_TIMEOUT = 1.0
+_FIRST_PAUSE = 0.2  # Seconds between attempts to connect to the broker.
+_LONGEST_PAUSE = 5.0
+
+
+def become_guard(agent: int, will: str, temp_dir: str) -> None:
+    """Fork, and return only in the child. The parent guards it for the agent with the given PID."""
+    with suppress(PermissionError):  # The process is already a session leader.
+        os.setsid()
+    signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+    adopt_orphans()
+    guard = os.getpid()
+    forkserver = os.fork()
+    if forkserver == 0:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+        die_with_parent(guard)
+        return
+
+    try:
+        # Inherited descriptors would keep the forkserver's sockets and the agent's pipes open after
+        # their owners exit.
+        os.closerange(3, os.sysconf("SC_OPEN_MAX"))
+        publisher = threading.Thread(target=_publish_will, args=(agent, will), daemon=True)
+        publisher.start()
+        die_with_parent(agent, STOP_SIGNAL)
+        while signal.sigwait(_SIGNALS) != STOP_SIGNAL and forkserver not in _reap():
+            pass
+        kill_descendants(seconds=10.0)
+        if procfs.is_ending(agent):
+            publisher.join(_PUBLISH_TIMEOUT)
+            shutil.rmtree(temp_dir, ignore_errors=True)
+    finally:
+        os._exit(0)
+
+
+def _reap() -> set[int]:
+    reaped = set()
+    with suppress(ChildProcessError):
+        while pid := os.waitpid(-1, os.WNOHANG)[0]:
+            reaped.add(pid)
+    return reaped
+
+
+def kill_descendants(seconds: float, spared: Set[int | None] = frozenset()) -> None:
+    """Kill and reap the descendants of this process, except for the trees of `spared`."""
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline:
+        remaining = procfs.descendants(procfs.table(procfs.pids() - spared), [os.getpid()])
+        if not remaining:
+            return
+        for pid in remaining:
+            with suppress(ProcessLookupError, ChildProcessError):
+                os.kill(pid, signal.SIGKILL)
+                os.waitpid(pid, os.WNOHANG)
+        time.sleep(0.002)
+
+
+class LastWill:
+    """The `node.left` event that the guard publishes if the agent dies, as in MQTT.
+
+    The kernel closes the sockets of a killed process only after freeing its memory, so the guard
+    waits on a liveness lock instead. Create this object in the main thread, which holds that lock.
+    """
+
+    def __init__(self, context: AgentContext) -> None:
+        self.text = ""  # What the guard needs to know. It is empty if such locks are unsupported.
+        with suppress(OSError):
+            self._lock = LivenessLock.make()
+            self._lock.hold()
+            fields = context.endpoint, context.job, context.node, self._lock.fileno()
+            self.text = msgspec.json.encode(fields).decode()
+
+    def enable(self, joined_seq: int) -> None:
+        """Leave the position of `node.joined` in the lock's memory, where the guard reads it."""
+        if self.text:
+            self._lock.joined_seq = joined_seq
+
+
+def _publish_will(agent: int, will: str) -> None:
+    """Connect to the broker, wait for the agent's death, and publish it.
+
+    This need not wait until the workers are dead, because they cannot survive: if the guard is
+    killed too, the kernel kills each descendant when its parent dies.
+    """
+    with suppress(Exception):  # Without the will, the other failure detectors notice the death.
+        endpoint, job, node, fd = msgspec.json.decode(will, type=tuple[Endpoint, str, str, int])
+        lock = LivenessLock(os.open(f"/proc/{agent}/fd/{fd}", os.O_RDWR))
+        import_nats_without_websockets()
+        from reknit.bus.bus_thread import BusThread  # noqa: PLC0415 - It would delay the forkserver.
+
+        pause = _FIRST_PAUSE
+        while True:
+            bus = BusThread(endpoint, source=f"guard/{node}")
+            try:
+                bus.start(timeout=2.0)
+                break
+            except ReknitError as error:
+                if isinstance(error, Unauthorized) or lock.wait_for_release(pause):
+                    return
+                pause = min(2 * pause, _LONGEST_PAUSE)
+
+        while not lock.wait_for_release(10.0):
+            pass
+        if joined := lock.joined_seq:
+            reason = f"its agent (pid {agent}) died"
+            left = AgentLeft(node=node, reason=reason, lost_join_seq=joined, is_from_subreaper=True)
+            # The agent's own `node.left` has the same ID, so only the first of the two is stored.
+            bus.publish(job, left, id=f"left/{node}/{joined}", timeout=_PUBLISH_TIMEOUT)
