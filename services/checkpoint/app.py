@@ -14,7 +14,7 @@ from functools import cache
 from reknit._utils import log
 from reknit._utils.errors import CheckpointError, StoreUnreachable
 from reknit.bus.bus import Bus
-from reknit.bus.service_runner.service import Service, run_process, run_service
+from reknit.bus.service import Service, run_process, run_service
 from reknit.checkpoint.commit import Fenced, RunRecords, sync_and_clean
 from reknit.checkpoint.directory import (
     delete,

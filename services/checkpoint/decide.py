@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from dataclasses import replace
 
-from reknit.bus.service_runner.reducer_types import Decision, Publication, ReducerInput
+from reknit.bus.reducer_types import Decision, Publication, ReducerInput
 from reknit.checkpoint.manifest import (
     generation_of,
     is_final_checkpoint,

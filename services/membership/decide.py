@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from reknit.bus.service_runner.reducer_types import Decision, Disconnected, ReducerInput, Tick
+from reknit.bus.reducer_types import Decision, Disconnected, ReducerInput, Tick
 from reknit.events import Event, JobFinished, NodeHeartbeat, ServerHeartbeat, WorkerHeartbeat
 
 from . import runs, tracing

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection
 
-from reknit.bus.service_runner.reducer_types import Publication
+from reknit.bus.reducer_types import Publication
 from reknit.events import WorkerUnreachable
 
 from .local_state import PendingProbe, node_key

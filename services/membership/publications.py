@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import xxhash
 
-from reknit.bus.service_runner.reducer_types import (
+from reknit.bus.reducer_types import (
     Decision,
     Publication,
     TraceStart,

@@ -26,7 +26,7 @@ from dataclasses import replace
 
 import msgspec
 
-from reknit.bus.service_runner.reducer_types import Publication
+from reknit.bus.reducer_types import Publication
 from reknit.events import (
     Continuation,
     Event,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from reknit._utils import frozen
-from reknit.bus.service_runner.reducer_types import TraceStart
+from reknit.bus.reducer_types import TraceStart
 from reknit.events import (
     AgentLeft,
     Event,

@@ -27,7 +27,7 @@ from typing import Literal
 
 from msgspec import structs
 
-from reknit.bus.service_runner.reducer_types import Publication, not_yet_requested
+from reknit.bus.reducer_types import Publication, not_yet_requested
 from reknit.events import Alert
 from reknit.job.status.alerts import AlertType
 from reknit.job.status.model import AlertKey, Status

@@ -18,7 +18,7 @@ from reknit._utils import log
 from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import UsageError
 from reknit.bus.bus import Bus
-from reknit.bus.service_runner.service import (
+from reknit.bus.service import (
     HistoryHooks,
     Runner,
     Service,

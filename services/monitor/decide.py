@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
-from reknit.bus.service_runner.reducer_types import Decision, Publication, ReducerInput
+from reknit.bus.reducer_types import Decision, Publication, ReducerInput
 from reknit.events import Alert, Event, Heartbeat
 from reknit.job.status.alerts import AlertType
 from reknit.job.status.model import AlertKey

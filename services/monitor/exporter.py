@@ -46,7 +46,9 @@ class ProcessStatsPoller:
         """Request the statistics periodically, until the task is canceled."""
         while True:
             try:
-                self.services = services_in((await bus.micro.ask(REPLY_TIMEOUT, "STATS")).values())
+                self.services = services_in(
+                    (await bus.discover_services(REPLY_TIMEOUT, "STATS")).values()
+                )
                 self.brokers = await bus.broker_statistics(REPLY_TIMEOUT)
             except ReknitError:
                 pass  # The next iteration retries.

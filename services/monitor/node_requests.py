@@ -7,7 +7,7 @@
 from __future__ import annotations
 
 from reknit._utils.formatting import format_count
-from reknit.bus.service_runner.reducer_types import Publication
+from reknit.bus.reducer_types import Publication
 from reknit.config.scaling_goal import Goal
 from reknit.events import NodesRequested
 

@@ -16,7 +16,7 @@ import dataclasses
 from collections.abc import Mapping
 from typing import Any
 
-from reknit.bus.service_runner.reducer_types import ReducerInput
+from reknit.bus.reducer_types import ReducerInput
 from reknit.events import (
     Alert,
     AnyHeartbeat,

@@ -18,7 +18,7 @@ from reknit._utils import log
 from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import ReknitError, Unauthorized, UsageError
 from reknit.bus.bus import Bus, Received
-from reknit.bus.service_runner.service import run_process
+from reknit.bus.service import run_process
 from reknit.config.child_process_env import REDUCTION_SERVER, ServerContext, from_env
 from reknit.config.home import secret_check
 from reknit.events import (

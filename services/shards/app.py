@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reknit.bus.service_runner.service import Service, run_process, run_service
+from reknit.bus.service import Service, run_process, run_service
 from reknit.job.leases.state import LEASE_AREAS
 
 from .decide import ShardsState

@@ -16,7 +16,7 @@ from collections.abc import Mapping, Sequence
 import xxhash
 
 from reknit._utils.formatting import format_count
-from reknit.bus.service_runner.reducer_types import (
+from reknit.bus.reducer_types import (
     Decision,
     Publication,
     ReducerInput,

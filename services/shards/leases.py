@@ -11,7 +11,7 @@ import itertools
 import math
 from collections.abc import Iterator
 
-from reknit.bus.service_runner.reducer_types import Publication
+from reknit.bus.reducer_types import Publication
 from reknit.events import FailedShard, Grant, LeaseGranted, RunEndRequested, Spans
 from reknit.job.leases import ranges
 from reknit.job.leases.state import Leases, LeaseState

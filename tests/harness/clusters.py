@@ -18,7 +18,6 @@ from typing import Any, Self
 
 from reknit._utils.errors import ReknitError
 from reknit.bus.connection import Connection
-from reknit.bus.key_login import KeyLogin
 from reknit.config.child_process_env import Endpoint
 from reknit.deploy.embedded_broker import binary
 from reknit.security import authority
@@ -187,10 +186,7 @@ class Cluster:
         deadline = asyncio.get_running_loop().time() + 60.0
         while True:
             with contextlib.suppress(ReknitError):
-                login = KeyLogin(end) if end.key else None
-                connection = await Connection.open(
-                    end.url, end.user, end.password, name="look", timeout=5.0, login=login
-                )
+                connection = await Connection.open(end, name="look", timeout=5.0)
                 try:
                     found: dict[str, Any] = json.loads(
                         (await connection.request(subject, timeout=2.0)).data

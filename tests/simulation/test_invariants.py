@@ -8,7 +8,7 @@ from collections.abc import Callable
 import msgspec
 import pytest
 
-from reknit.bus.service_runner.reducer_types import Decision, Publication, ReducerInput, Tick
+from reknit.bus.reducer_types import Decision, Publication, ReducerInput, Tick
 from reknit.deploy.embedded_broker import MAX_PAYLOAD
 from reknit.events import WorldChanged
 from reknit.network.gossip import members

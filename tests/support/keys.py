@@ -10,7 +10,6 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 from reknit.bus.connection import Connection
-from reknit.bus.key_login import KeyLogin
 from reknit.config.address import split
 from reknit.config.child_process_env import Endpoint
 from reknit.security import authority
@@ -48,8 +47,7 @@ class Keys:
 
 @contextlib.asynccontextmanager
 async def connected(endpoint: Endpoint) -> AsyncIterator[Connection]:
-    login = KeyLogin(endpoint) if endpoint.key else None
-    connection = await Connection.open(endpoint.url, "", "", name="test", timeout=30, login=login)
+    connection = await Connection.open(endpoint, name="test", timeout=30)
     try:
         yield connection
     finally:

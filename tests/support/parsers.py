@@ -46,7 +46,7 @@ with (
     from reknit._utils import msgpack_codec as codec
     from reknit._utils.errors import MALFORMED, ReknitError
     from reknit.bus import jetstream
-    from reknit.bus.envelope import decode_event
+    from reknit.bus.envelope import StoredMessage, decode_event
     from reknit.checkpoint import chunks, export, manifest
     from reknit.checkpoint.description import Description
     from reknit.config import address, home, host_list, labels, resolve, scaling_goal
@@ -134,7 +134,7 @@ EVENTS = [codec.encode(sample) for sample in SAMPLES]
 
 def event(data: bytes) -> None:
     area = next((area for area in AREAS if f"{area}.".encode() in data[:24]), "heartbeat")
-    decode_event(jetstream.StoredMessage(f"reknit.j.{area}.changed", 1, {}, data))
+    decode_event(StoredMessage(f"reknit.j.{area}.changed", 1, {}, data))
 
 
 def headers(data: bytes) -> None:

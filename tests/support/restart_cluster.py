@@ -6,7 +6,7 @@ import dataclasses
 import itertools
 from typing import Any
 
-from reknit.bus.service_runner.service import Decision, ReducerInput
+from reknit.bus.reducer_types import Decision, ReducerInput
 from reknit.events import (
     AgentJoined,
     JobFinished,

@@ -9,8 +9,7 @@ from collections.abc import Iterable, Iterator
 import nats
 
 from reknit import events as ev
-from reknit.bus.envelope import encode_event
-from reknit.bus.event_log import MSG_ID
+from reknit.bus.envelope import MSG_ID, encode_event
 from reknit.bus.jetstream import parse_reply
 from reknit.config.child_process_env import Endpoint
 from reknit.deploy.embedded_broker import Broker, BrokerCredentials

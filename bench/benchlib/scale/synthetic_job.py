@@ -11,9 +11,8 @@ from typing import Any
 
 from reknit import events
 from reknit._utils import msgpack_codec
-from reknit.bus.envelope import decode_event, encode_event
-from reknit.bus.jetstream import StoredMessage
-from reknit.bus.service_runner.reducer_types import Decision, ReducerInput, Tick
+from reknit.bus.envelope import StoredMessage, decode_event, encode_event
+from reknit.bus.reducer_types import Decision, ReducerInput, Tick
 from reknit.events import subscriptions
 from reknit.events.heartbeats import RESTART_MODE_INTERVAL
 from reknit.job.status.model import Status

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from reknit.bus.service_runner.reducer_types import Decision, Disconnected, Publication
+from reknit.bus.reducer_types import Decision, Disconnected, Publication
 from reknit.events import (
     GrowthDeferred,
     JobFinished,

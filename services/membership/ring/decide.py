@@ -15,7 +15,7 @@ from typing import TypeAlias
 import msgspec
 
 from reknit._utils.formatting import format_count, format_names
-from reknit.bus.service_runner.reducer_types import Decision, Publication
+from reknit.bus.reducer_types import Decision, Publication
 from reknit.events import (
     Alert,
     Evidence,

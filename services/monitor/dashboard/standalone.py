@@ -17,7 +17,7 @@ import time
 from reknit._utils import log
 from reknit._utils.background_tasks import Tasks
 from reknit.bus.bus import Bus, Received
-from reknit.bus.service_runner.service import run_process, to_reducer_input
+from reknit.bus.service import run_process, to_reducer_input
 from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
 from reknit.config.resolve import from_environment
 from reknit.config.settings import MonitorSettings

@@ -59,3 +59,23 @@ def until_next_period(now: float, interval: float) -> float:
     A multiple that is less than half an interval away is skipped.
     """
     return 1.5 * interval - (now + interval / 2) % interval
+
+
+async def wait_for_event(event: asyncio.Event, timeout: float) -> bool:
+    """Return whether an event is set within `timeout` seconds."""
+    try:
+        async with asyncio.timeout(timeout):
+            return await event.wait()
+    except TimeoutError:
+        return False
+
+
+async def wait_for_first(*futures: asyncio.Future[Any], timeout: float | None = None) -> None:
+    """Wait until one of the futures is done, or for `timeout` seconds."""
+    await asyncio.wait(futures, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+
+
+def resolve(future: asyncio.Future[Any], result: object = None) -> None:
+    """Set the result of a future, unless it is done."""
+    if not future.done():
+        future.set_result(result)

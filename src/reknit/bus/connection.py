@@ -1,29 +1,28 @@
 """A NATS connection that reconnects indefinitely and reports failures promptly.
 
-Open it with `Connection.open`, then use `request`, `publish` and `subscribe`. It adds the following
-to nats-py:
+It adds the following to nats-py:
 
 * A pending request fails immediately when the connection breaks or the broker denies its subject.
   nats-py waits for the timeout in both cases.
 * `subscribe` raises if the broker denies the subject. nats-py only calls an error callback.
 * The first connection attempt has a timeout and reports why it failed. It does not retry rejected
   credentials.
-* After some errors nats-py closes its client permanently. This module creates a new client and
-  subscribes again.
-* Messages that a slow subscriber dropped are counted by subject, and the subscriber is notified.
+* After some errors nats-py closes its client, or stops reconnecting. The connection then creates a
+  new client and subscribes again.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import json
 import random
 import re
 import secrets
 import time
 import zlib
-from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, Literal
 
 import nats.errors
@@ -32,53 +31,34 @@ from nats.aio.msg import Msg
 from nats.aio.subscription import Subscription
 
 from reknit._utils import log
+from reknit._utils.background_tasks import Tasks, resolve, wait_for_event, wait_for_first
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, Unauthorized
+from reknit.config.child_process_env import Endpoint
 
 from ._compat import server_info
-from .inbox import Inbox
 from .key_login import KeyLogin, Refusal, refusal
-from .reconnect_supervisor import ReconnectSupervisor
-from .subscriber import Subscriber
 
-# Seconds between the first connection attempts, before random jitter is applied.
-RECONNECT_WAIT = 0.1
-# The wait grows by `RECONNECT_WAIT` over this many failed attempts, up to `_MAX_WAIT_FACTOR` times.
-_ATTEMPTS_PER_WAIT_STEP = 20
-_MAX_WAIT_FACTOR = 5.0
-# Seconds for one connection attempt.
-CONNECT_TIMEOUT = 2
-# Seconds between pings, and the number of unanswered pings that the client tolerates.
-PING_INTERVAL = 2
-PINGS_OUTSTANDING = 2
-_PERMISSION_VIOLATION = re.compile(r'permissions violation for (publish|subscription) to "([^"]+)"')
+# A subscription drops the messages beyond these two limits, unless it is to an inbox.
+PENDING_MESSAGES = 64 * 1024
+PENDING_BYTES = 64 << 20
+INBOX = "_INBOX"
 
-# Seconds between two checks of the connection's state in `wait_connected`.
-_RECHECK_INTERVAL = 0.25
-# Seconds to wait for a callback that nats-py is about to run.
-_CALLBACK_WAIT = 0.005
-# Seconds within which a replacement client must connect.
-_NEW_CLIENT_TIMEOUT = 30.0
-# The pause between two replacement clients doubles up to this many seconds.
+_RECONNECT_WAIT = 0.1  # Seconds between the first connection attempts, without the jitter.
+# Seconds without a reconnect attempt after which nats-py's reconnect task is presumed dead.
+_RECONNECT_STALL_TIMEOUT = 15.0
 _MAX_NEW_CLIENT_PAUSE = 5.0
-# Seconds for the broker to accept or deny a subscription.
-_SUBSCRIBE_TIMEOUT = 2.0
-# Seconds for nats-py to abandon a connection attempt, and to close a client.
-_CANCEL_TIMEOUT = 1.0
-_CLOSE_TIMEOUT = 2.0
-# Seconds for confirming a connection, even if its deadline has passed.
-_MIN_CONFIRM_TIMEOUT = 0.1
+_PERMISSION_VIOLATION = re.compile(r'permissions violation for (publish|subscription) to "([^"]+)"')
 
 _log = log.get("bus")
 
 
 class RequestError(ControlPlaneUnreachable):
-    """Raised when a NATS request receives no reply.
-
-    The broker may have received the request, unless `cause` is `"no_responders"`.
-    """
+    """A temporary failure. The broker may have the request, unless it had no responders."""
 
     def __init__(
-        self, message: str, cause: Literal["disconnected", "timeout", "no_responders"]
+        self,
+        message: str,
+        cause: Literal["interrupted", "timeout", "no_responders"] = "interrupted",
     ) -> None:
         super().__init__(message)
         self.cause = cause
@@ -88,65 +68,90 @@ class Forbidden(Unauthorized):
     """Raised when the broker accepts the credentials but denies access to a subject."""
 
 
+@dataclass(eq=False)
+class Subscriber:
+    """A subscription that moves from one nats-py client to its replacement."""
+
+    subject: str
+    callback: Callable[[Msg], None]
+    active: set[Subscriber]  # The connection's subscribers, which include this one until `stop`.
+    queue: str = ""
+    on_drop: Callable[[], None] | None = None
+    dropped: int = 0
+    is_denied: bool = False
+    subscription: Subscription | None = None
+
+    async def activate(self, client: Client) -> None:
+        """Subscribe on a client, in place of any earlier subscription."""
+        # Even on the same client, that one cannot be kept: a failed handshake discards it.
+        await self._unsubscribe()
+        is_unlimited = self.subject.startswith(INBOX)
+        self.subscription = await client.subscribe(
+            self.subject,
+            queue=self.queue,
+            cb=self._on_message,
+            pending_msgs_limit=0 if is_unlimited else PENDING_MESSAGES,
+            pending_bytes_limit=0 if is_unlimited else PENDING_BYTES,
+        )
+        if self not in self.active:  # The owner can call `stop` while a new client connects.
+            await self._unsubscribe()
+
+    @property
+    def pending(self) -> int:
+        """The number of received messages that have not been passed to the callback yet."""
+        return self.subscription.pending_msgs if self.subscription else 0
+
+    async def stop(self) -> None:
+        """Cancel the subscription. Its callback receives no further messages."""
+        self.active.discard(self)
+        await self._unsubscribe()
+
+    async def _unsubscribe(self) -> None:
+        if self.subscription:
+            with suppress(nats.errors.Error):  # It or its client is already closed.
+                await self.subscription.unsubscribe()
+
+    async def _on_message(self, message: Msg) -> None:
+        try:
+            if self in self.active:
+                self.callback(message)
+        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - must not end the subscription
+            # A synchronous callback cannot be cancelled, so it has raised a CancelledError itself.
+            _log.error("subscription callback failed", subject=message.subject, exc_info=error)
+
+
 class Connection:
-    """A NATS connection that reconnects automatically.
+    """A connection to the broker, which exists from `open` until `close`."""
 
-    Use it only on the event loop that opened it.
-
-    `_usable` is set while the connection is usable. After a disconnect, nats-py normally reconnects
-    by itself. If it closes its client or stops trying, `ReconnectSupervisor` runs
-    `_recreate_client`. Both paths end by setting `_usable` and calling `on_reconnect`. If the
-    broker rejects the credentials, `_login_refusal` holds the reason for `wait_connected` to raise.
-    `close` is final.
-    """
-
-    def __init__(
-        self, url: str, user: str, password: str, name: str, login: KeyLogin | None = None
-    ) -> None:
-        self.url = redact_url(url)
-        self.name = name
-        # Messages dropped by slow subscribers, by subject.
-        self.dropped: Counter[str] = Counter()
-        # Called when the connection is lost.
+    def __init__(self, endpoint: Endpoint, name: str) -> None:
+        self.url = redact_url(endpoint.url)
+        self.login = KeyLogin(endpoint) if endpoint.key else None
+        self.is_restricted = self.login is not None and self.login.role != "service"
         self.on_lost: list[Callable[[], None]] = []
-        # Called after reconnecting and resubscribing.
         self.on_reconnect: list[Callable[[], None]] = []
-        self._urls = [part.strip() for part in url.split(",")]
-        self._user = user
-        self._password = password
-        # Replaces the user and password on a secured broker.
-        self.login = login
-        self._new_client = login.client if login else Client
+        # The queues of the replays in progress, which `interrupt` ends with None.
+        self.replays: set[asyncio.Queue[Msg | None]] = set()
+        self._endpoint = endpoint
+        self._name = name
+        self._new_client = self.login.client if self.login else Client
         self._client = self._new_client()
-        self._inbox = Inbox(self.new_inbox())
+        self._inbox = self.new_inbox()
+        # The lowercase subject and the future of each pending request, by reply subject.
+        self._requests: dict[str, tuple[str, asyncio.Future[Msg | ReknitError]]] = {}
         self._subscribers: set[Subscriber] = set()
-        # Lowercase subjects that the broker has denied, until `subscribe` reports them.
-        self._denied_subscriptions: set[str] = set()
-        self._usable = asyncio.Event()
+        self._subscribers.add(Subscriber(f"{self._inbox}.*", self._on_reply, self._subscribers))
+        self._usable = asyncio.Event()  # Set while all subscriptions are active.
         self._closing = False
         self._last_error = ""
-        self._login_refusal: asyncio.Future[Refusal] = asyncio.get_running_loop().create_future()
-        self._supervisor = ReconnectSupervisor(self._usable, self._recreate_client)
-
-    # Connecting and closing
+        self._last_error_at = 0.0
+        self._refusal: asyncio.Future[Refusal] = asyncio.Future()
+        # At most one task, because two would keep closing each other's client.
+        self._recovery = Tasks()
 
     @classmethod
-    async def open(
-        cls,
-        url: str,
-        user: str,
-        password: str,
-        *,
-        name: str,
-        timeout: float,
-        login: KeyLogin | None = None,
-    ) -> Connection:
-        """Connect to the broker within `timeout` seconds.
-
-        Rejected credentials raise `Unauthorized` immediately.
-        """
-        connection = cls(url, user, password, name, login)
-        connection._add_inbox_subscriber()
+    async def open(cls, endpoint: Endpoint, *, name: str, timeout: float) -> Connection:
+        """Connect within `timeout` seconds. Rejected credentials raise `Unauthorized` sooner."""
+        connection = cls(endpoint, name)
         try:
             await connection._connect(timeout)
         except BaseException:
@@ -154,184 +159,53 @@ class Connection:
             raise
         return connection
 
-    def _add_inbox_subscriber(self) -> None:
-        inbox = self._inbox
-        self._subscribers.add(
-            Subscriber(inbox.subject, inbox.on_reply, self._subscribers.discard, bounded=False)
-        )
-
-    async def _connect(self, timeout: float) -> None:
-        """Connect the current client, activate all subscriptions on it, and set `_usable`."""
-        client = self._client
-        deadline = time.monotonic() + timeout
-        self._login_refusal = asyncio.get_running_loop().create_future()
-        connecting = asyncio.create_task(self._connect_client(client))
-        outcomes: set[asyncio.Future[Any]] = {connecting, self._login_refusal}
-        try:
-            await asyncio.wait(outcomes, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
-            if self._login_refusal.done():
-                reason, hint = self._login_refusal.result()
-                raise Unauthorized(
-                    f"the broker at {self.url} rejected the credentials: {reason}", hint=hint
-                )
-            if not connecting.done():
-                raise self._unreachable(f"no response within {timeout:g} s")
-            connecting.result()
-        except (OSError, nats.errors.Error, ValueError) as error:
-            raise self._unreachable(str(error)) from error
-        finally:
-            connecting.cancel()
-            await asyncio.wait({connecting}, timeout=_CANCEL_TIMEOUT)
-
-        # `_on_reconnected` may set `_usable` during the confirmation. That is safe, because nats-py
-        # has then restored these subscriptions and completed a round trip.
-        try:
-            for subscriber in list(self._subscribers):
-                await subscriber.activate(client)
-            await self._confirm_connected(deadline)
-        except (RequestError, nats.errors.Error) as error:
-            raise self._unreachable(str(error)) from error
-        self._usable.set()  # Set last, because waiters rely on all subscriptions being active.
-
-    async def _confirm_connected(self, deadline: float) -> None:
-        """Wait for a round trip, because nats-py reports an interrupted handshake as a success."""
-        while True:
-            try:
-                await self.round_trip(max(deadline - time.monotonic(), _MIN_CONFIRM_TIMEOUT))
-                return
-            except RequestError as error:
-                if error.cause != "disconnected" or time.monotonic() + RECONNECT_WAIT > deadline:
-                    raise
-                await asyncio.sleep(RECONNECT_WAIT)  # nats-py reconnects in the meantime.
-
-    async def _connect_client(self, client: Client) -> None:
-        def if_current(callback: Callable[..., Awaitable[None]]) -> Callable[..., Awaitable[None]]:
-            async def call(*args: Any) -> None:
-                if client is self._client:  # Ignore callbacks from a client that has been replaced.
-                    await callback(*args)
-
-            return call
-
-        login_options = self.login.options() if self.login else {}
-        await client.connect(
-            self._urls,
-            name=self.name,
-            user=self._user or None,
-            password=self._password or None,
-            error_cb=if_current(self._on_error),
-            disconnected_cb=if_current(self._on_disconnected),
-            reconnected_cb=if_current(self._on_reconnected),
-            closed_cb=if_current(self._on_closed),
-            connect_timeout=CONNECT_TIMEOUT,
-            reconnect_time_wait=RECONNECT_WAIT,  # type: ignore[arg-type] # seconds; a fraction works
-            max_reconnect_attempts=-1,
-            ping_interval=PING_INTERVAL,
-            max_outstanding_pings=PINGS_OUTSTANDING,
-            reconnect_to_server_handler=choose_server,
-            # Effectively unlimited, because the publishers limit what they send while disconnected.
-            pending_size=1 << 30,
-            **login_options,
-        )
-
     async def close(self) -> None:
         """Close the connection and fail all pending requests."""
         self._closing = True
         self._usable.clear()
-        self._supervisor.close()
-        self._fail_requests("the connection was closed")
+        self._recovery.cancel()
+        self.interrupt("the connection was closed")
         await _close_client(self._client)
 
     @property
     def connected(self) -> bool:
-        """Whether the client is currently connected to the broker."""
+        """Whether the connection is usable now."""
         return self._usable.is_set() and self._client.is_connected
 
     @property
-    def client_id(self) -> int:
-        """The ID that the broker assigned to this connection. It changes on every reconnect."""
-        return connection_id(self.server_id, self._client.client_id or 0)
+    def server(self) -> dict[str, Any]:
+        """The INFO message of the connected broker."""
+        return server_info(self._client)
 
     @property
-    def server_id(self) -> str:
-        """The ID of the connected broker, which changes whenever the broker restarts."""
-        return str(self._server_info.get("server_id", ""))
+    def client_id(self) -> int:
+        """The `connection_id` of this connection."""
+        return connection_id(self.server.get("server_id", ""), self._client.client_id or 0)
 
     @property
     def clustered(self) -> bool:
         """Whether the connected broker is part of a cluster."""
-        return bool(self._server_info.get("cluster"))
-
-    @property
-    def version(self) -> tuple[int, ...]:
-        """The connected broker's version as a tuple of up to three integers."""
-        parts = re.findall(r"\d+", str(self._server_info.get("version", "")))
-        return tuple(int(part) for part in parts[:3])
-
-    @property
-    def has_jetstream(self) -> bool:
-        """Whether the connected broker has JetStream enabled.
-
-        Other brokers in its cluster may differ.
-        """
-        return bool(self._server_info.get("jetstream"))
-
-    @property
-    def _server_info(self) -> dict[str, Any]:
-        return server_info(self._client)
+        return bool(self.server.get("cluster"))
 
     async def wait_connected(self, deadline: float) -> None:
-        """Wait until the client is connected.
-
-        Raise if the monotonic `deadline` passes or the login is rejected.
-        """
+        """Wait for the connection. Raise if the deadline passes or the login is rejected."""
         while not self.connected:
             if self._closing:
                 raise self._unreachable("the connection was closed")
-            if self._login_refusal.done():
-                reason = self._login_refusal.result().reason
-                raise Unauthorized(f"the broker at {self.url} rejected the credentials: {reason}")
+            self._raise_if_refused()
             remaining = deadline - time.monotonic()
             if remaining <= 0:
                 raise self._unreachable("the connection is down")
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._usable.wait(), min(remaining, _RECHECK_INTERVAL))
-            if self._usable.is_set() and not self._client.is_connected:
+            if self._usable.is_set():
                 # nats-py has seen the disconnect, and its callback is about to run.
-                await asyncio.sleep(_CALLBACK_WAIT)
+                await asyncio.sleep(0.005)
+            await wait_for_event(self._usable, timeout=min(remaining, 0.25))
 
-    # Messaging
+    # Messages
 
     def new_inbox(self) -> str:
-        """Return a new, unique NATS subject on which to receive replies."""
-        prefix = self.login.inbox if self.login else "_INBOX"
-        return f"{prefix}.{secrets.token_hex(11)}"
-
-    async def request(
-        self,
-        subject: str,
-        payload: bytes = b"",
-        *,
-        headers: dict[str, str] | None = None,
-        timeout: float = 2.0,
-    ) -> Msg:
-        """Send a NATS request and return the first reply.
-
-        Raises:
-            RequestError: If no reply arrives.
-            Forbidden: If the broker denies permission to publish to the subject.
-        """
-        try:
-            with self._inbox.pending_request(subject) as (reply, future):
-                if not self.connected:
-                    raise RequestError(f"the connection to {self.url} is down", "disconnected")
-                await self.publish(subject, payload, reply=reply, headers=headers)
-                async with asyncio.timeout(timeout):
-                    response = await future
-        except TimeoutError:
-            raise RequestError(f"no reply on {subject} within {timeout:g} s", "timeout") from None
-        if response.headers and response.headers.get("Status") == "503":
-            raise RequestError(f"no responders on {subject}", "no_responders")
-        return response
+        """Return a new, unique subject on which to receive replies."""
+        return f"{self.login.inbox if self.login else INBOX}.{random_token()}"
 
     async def publish(
         self,
@@ -342,134 +216,225 @@ class Connection:
         headers: dict[str, str] | None = None,
     ) -> None:
         """Publish a message without waiting for an acknowledgment."""
-        # Copy the headers, because nats-py may modify them.
-        headers = dict(headers) if headers else None
         try:
-            await self._client.publish(subject, payload, reply=reply, headers=headers)
+            # Copy the headers, because nats-py may modify them.
+            await self._client.publish(subject, payload, reply, dict(headers) if headers else None)
         except nats.errors.MaxPayloadError as error:
-            limit = self._client.max_payload
             raise ReknitError(
                 f"a message of {len(payload)} bytes on {subject} exceeds the broker's limit of "
-                f"{limit} bytes"
+                f"{self._client.max_payload} bytes"
             ) from error
         except nats.errors.Error as error:
-            raise RequestError(
-                f"the connection to {self.url} is down: {error}", "disconnected"
-            ) from error
+            raise RequestError(f"the connection to {self.url} is down: {error}") from error
 
-    async def subscribe(
+    async def request(
         self,
         subject: str,
-        callback: Callable[[Msg], None],
+        payload: bytes = b"",
         *,
-        queue: str = "",
-        bounded: bool = True,
-    ) -> Subscriber:
-        """Call `callback` for each message on a subject, in order.
-
-        The subscription survives reconnects. See `Subscriber` for `queue` and `bounded`.
-
-        Raises:
-            Forbidden: If the broker is connected and denies permission to subscribe.
-        """
-        subscriber = Subscriber(
-            subject, callback, self._subscribers.discard, queue=queue, bounded=bounded
-        )
-        self._subscribers.add(subscriber)
+        headers: dict[str, str] | None = None,
+        timeout: float = 2.0,
+    ) -> Msg:
+        """Return the first reply to a request, or raise `RequestError` or `Forbidden`."""
+        if subject and not self.connected:
+            raise RequestError(f"the connection to {self.url} is down")
+        inbox = f"{self._inbox}.{random_token()}"
+        future: asyncio.Future[Msg | ReknitError] = asyncio.Future()
+        self._requests[inbox] = (subject.lower(), future)
         try:
-            await subscriber.activate(self._client)
-            if self.connected:
-                # Afterward, the broker has accepted or denied the subscription.
-                await self.round_trip(_SUBSCRIBE_TIMEOUT)
-        except (RequestError, nats.errors.Error):
-            pass  # The connection broke. nats-py or `_recreate_client` will resubscribe.
-        except asyncio.CancelledError:
-            await subscriber.stop()
-            raise
-        if subject.lower() in self._denied_subscriptions:
-            self._denied_subscriptions.remove(subject.lower())
-            await subscriber.stop()
-            raise Forbidden(f"the broker at {self.url} denied permission to subscribe to {subject}")
-        return subscriber
+            await self.publish(subject or inbox, payload, reply=inbox, headers=headers)
+            async with asyncio.timeout(timeout):
+                reply = await future
+        except TimeoutError:
+            raise RequestError(
+                f"no reply on {subject or self.url} within {timeout:g} s", "timeout"
+            ) from None
+        finally:
+            del self._requests[inbox]
+        if isinstance(reply, ReknitError):
+            raise reply
+        if status_of(reply) == "503":
+            raise RequestError(f"no responders on {subject}", "no_responders")
+        return reply
 
     async def round_trip(self, timeout: float) -> None:
         """Wait until the broker has processed all messages sent so far."""
+        await self.request("", timeout=timeout)  # Without a subject, a request is its own reply.
+
+    async def survey(self, subject: str, seconds: float) -> list[dict[str, Any]]:
+        """Send a request, and return all JSON objects that arrive as replies within `seconds`."""
+        replies = []
+
+        def on_reply(message: Msg) -> None:
+            with suppress(ValueError, TypeError):  # A status, or a reply in another protocol.
+                replies.append(dict(json.loads(message.data)))
+
+        subscriber = await self.subscribe(self.new_inbox(), on_reply)
         try:
-            # The client sends a message to its own inbox, so there is no request subject.
-            with self._inbox.pending_request("") as (reply, future):
-                await self.publish(reply)
-                async with asyncio.timeout(timeout):
-                    await future
-        except TimeoutError:
-            raise RequestError(
-                f"no reply from {self.url} within {timeout:g} s", "timeout"
-            ) from None
+            await self.publish(subject, reply=subscriber.subject)
+            await asyncio.sleep(seconds)
+        finally:
+            await subscriber.stop()
+        return replies
 
-    def _fail_requests(self, reason: str) -> None:
-        self._inbox.fail(lambda: RequestError(f"{self.url}: {reason}", "disconnected"))
+    async def subscribe(
+        self, subject: str, callback: Callable[[Msg], None], *, queue: str = ""
+    ) -> Subscriber:
+        """Call `callback` for each message on a subject in order, and log its exceptions.
 
-    # nats-py callbacks
+        Of the subscribers with the same `queue`, only one receives each message.
+        """
+        subscriber = Subscriber(subject, callback, self._subscribers, queue)
+        self._subscribers.add(subscriber)
+        try:
+            # If the connection breaks, nats-py or `_replace_client` subscribes again.
+            with suppress(RequestError, nats.errors.Error):
+                await subscriber.activate(self._client)
+                if self.connected:
+                    await self.round_trip(timeout=2.0)  # A denial arrives before the reply.
+            if subscriber.is_denied:
+                raise self._forbidden("subscribe", subject)
+        except BaseException:
+            await subscriber.stop()
+            raise
+        return subscriber
 
-    async def _on_error(self, error: Exception) -> None:
+    def interrupt(self, reason: str, prefixes: str | tuple[str, ...] = "") -> None:
+        """Fail all replays, and the pending requests whose subjects have a lowercase prefix."""
+        for queue in self.replays:
+            queue.put_nowait(None)
+        for subject, future in self._requests.values():
+            if subject.startswith(prefixes):
+                resolve(future, RequestError(f"{self.url}: {reason}"))
+
+    def _on_reply(self, message: Msg) -> None:
+        if message.subject in self._requests:
+            _subject, future = self._requests[message.subject]
+            resolve(future, message)
+
+    # Connecting and reconnecting
+
+    async def _connect(self, timeout: float) -> None:
+        """Connect the current client, and activate all subscriptions on it."""
+        client = self._client
+        deadline = time.monotonic() + timeout
+        self._refusal = asyncio.Future()
+        connecting = asyncio.create_task(self._connect_client(client))
+        try:
+            await wait_for_first(connecting, self._refusal, timeout=timeout)
+            self._raise_if_refused()
+            if not connecting.done():
+                raise RequestError(f"no response within {timeout:g} s")
+            connecting.result()
+            for subscriber in list(self._subscribers):
+                await subscriber.activate(client)
+            await self._confirm_connected(deadline)
+        except (RequestError, OSError, nats.errors.Error, ValueError) as error:
+            raise self._unreachable(str(error)) from error
+        finally:
+            if connecting.cancel():
+                await wait_for_first(connecting, timeout=1.0)
+        self._usable.set()
+
+    async def _connect_client(self, client: Client) -> None:
+        def if_current(callback: Callable[..., None]) -> Callable[..., Awaitable[None]]:
+            async def call(*args: Any) -> None:
+                if client is self._client and not self._closing:
+                    callback(*args)
+
+            return call
+
+        await client.connect(
+            [url.strip() for url in self._endpoint.url.split(",")],
+            name=self._name,
+            user=self._endpoint.user or None,
+            password=self._endpoint.password or None,
+            error_cb=if_current(self._on_error),
+            disconnected_cb=if_current(self._on_disconnected),
+            reconnected_cb=if_current(self._on_reconnected),
+            closed_cb=if_current(self._on_closed),
+            connect_timeout=2,
+            reconnect_time_wait=_RECONNECT_WAIT,  # type: ignore[arg-type] # A fraction works.
+            max_reconnect_attempts=-1,
+            ping_interval=2,
+            max_outstanding_pings=2,
+            reconnect_to_server_handler=choose_server,
+            # Effectively unlimited, because the publishers limit what they send while disconnected.
+            pending_size=1 << 30,
+            **(self.login.options() if self.login else {}),
+        )
+
+    async def _confirm_connected(self, deadline: float) -> None:
+        """Wait for a round trip, because nats-py reports an interrupted handshake as a success."""
+        while True:
+            try:
+                return await self.round_trip(max(deadline - time.monotonic(), _RECONNECT_WAIT))
+            except RequestError:
+                if time.monotonic() + _RECONNECT_WAIT > deadline:
+                    raise
+                await asyncio.sleep(_RECONNECT_WAIT)  # nats-py reconnects in the meantime.
+
+    def _on_error(self, error: Exception) -> None:
         """Route an error that nats-py reports asynchronously to the operation that it concerns."""
-        self._supervisor.record_attempt()
-        text = str(error)
-        denied = _PERMISSION_VIOLATION.search(text.lower())
+        self._last_error_at = time.monotonic()
         if isinstance(error, nats.errors.SlowConsumerError):
-            self._count_drop(error.sub)
-        elif denied:
-            self._deny(operation=denied[1], subject=denied[2])
+            self._on_drop(error.sub)
+        elif denial := _PERMISSION_VIOLATION.search(str(error).lower()):
+            self._on_denial(*denial.groups())
         elif rejection := refusal(error, with_key=self.login is not None):
-            if not self._login_refusal.done():
-                self._login_refusal.set_result(rejection)
-        elif text:
-            self._last_error = f"{type(error).__name__}: {error}"
+            resolve(self._refusal, rejection)
         else:
-            self._last_error = type(error).__name__
+            self._last_error = describe_error(error)
 
-    def _deny(self, operation: str, subject: str) -> None:
-        _log.error("the broker denied permission", what=operation, subject=subject)
-        if operation == "subscription":
-            self._denied_subscriptions.add(subject)
-        else:
-            error = f"the broker at {self.url} denied permission to publish to {subject}"
-            self._inbox.fail(lambda: Forbidden(error), request_subject=subject)
-
-    def _count_drop(self, subscription: Subscription) -> None:
-        self.dropped[subscription.subject] += 1
+    def _on_drop(self, subscription: Subscription) -> None:
         for subscriber in self._subscribers:
-            if subscriber.is_served_by(subscription):
-                if self.dropped[subscription.subject] == 1:
+            if subscriber.subscription is subscription:
+                if not subscriber.dropped:
                     _log.warning(
                         "dropped messages because the subscriber is too slow",
                         subject=subscriber.subject,
                     )
+                subscriber.dropped += 1
                 if subscriber.on_drop:
                     subscriber.on_drop()
 
-    async def _on_disconnected(self) -> None:
-        self._supervisor.record_attempt()
-        was_up = self._usable.is_set()
-        self._usable.clear()
-        self._fail_requests("the connection was lost")
-        if was_up and not self._closing:
-            self._supervisor.watch()
-            for call in self.on_lost:
-                call()
+    def _on_denial(self, operation: str, denied: str) -> None:
+        _log.error("the broker denied permission", what=operation, subject=denied)
+        if operation == "subscription":
+            for subscriber in self._subscribers:
+                subscriber.is_denied |= subscriber.subject.lower() == denied
+        else:
+            for subject, future in self._requests.values():
+                if subject == denied:
+                    resolve(future, self._forbidden(operation, subject))
 
-    async def _on_reconnected(self) -> None:
-        if self._closing:
-            return
-        self._login_refusal = asyncio.get_running_loop().create_future()
+    def _on_disconnected(self) -> None:
+        self._last_error_at = time.monotonic()
+        self.interrupt("the connection was lost")
+        if self._usable.is_set():
+            self._usable.clear()
+            self._recovery.cancel()
+            self._recovery.start(self._watch_reconnect())
+            for callback in self.on_lost:
+                callback()
+
+    def _on_reconnected(self) -> None:
+        self._refusal = asyncio.Future()
         self._usable.set()
-        for call in self.on_reconnect:
-            call()
+        for callback in self.on_reconnect:
+            callback()
 
-    async def _on_closed(self) -> None:
-        if not self._closing:
-            self._supervisor.start_recreation("the client library closed the connection")
+    def _on_closed(self) -> None:
+        self._recovery.cancel()
+        self._recovery.start(self._replace_client("the client library closed the connection"))
 
-    async def _recreate_client(self, reason: str) -> None:
+    async def _watch_reconnect(self) -> None:
+        # nats-py reports an error for each failed attempt.
+        while not await wait_for_event(self._usable, timeout=1.0):
+            if time.monotonic() - self._last_error_at > _RECONNECT_STALL_TIMEOUT:
+                await self._replace_client("the client library stopped reconnecting")
+
+    async def _replace_client(self, reason: str) -> None:
         """Try new nats-py clients with backoff, until one connects or `close` is called."""
         _log.warning(
             "reconnecting with a new NATS client",
@@ -477,33 +442,35 @@ class Connection:
             reason=reason,
             error=self._last_error,
         )
-        self._supervisor.record_attempt()
-        await self._replace_client()
-
-        pause = RECONNECT_WAIT
+        pause = 0.0
         while not self._closing:
+            self._usable.clear()
+            old_client = self._client
+            self._client = self._new_client()
+            await _close_client(old_client)
+            await asyncio.sleep(pause * random.uniform(0.5, 1.5))
             try:
-                await self._connect(_NEW_CLIENT_TIMEOUT)
+                await self._connect(timeout=30.0)
             except ControlPlaneUnreachable as error:
-                # This includes the subclass `Unauthorized`, because the broker may accept the
-                # credentials later. `wait_connected` reports each rejection to its callers.
-                self._usable.clear()
+                # This includes `Unauthorized`, because the broker may accept the credentials later.
                 self._last_error = str(error)
-                await self._replace_client()
-                await asyncio.sleep(pause * random.uniform(0.5, 1.5))
-                pause = min(2 * pause, _MAX_NEW_CLIENT_PAUSE)
-                continue
-            for call in self.on_reconnect:
-                call()
-            return
+                pause = min(2 * pause or _RECONNECT_WAIT, _MAX_NEW_CLIENT_PAUSE)
+            else:
+                self._on_reconnected()
+                return
 
-    async def _replace_client(self) -> None:
-        old_client = self._client
-        self._client = self._new_client()
-        await _close_client(old_client)
+    def _raise_if_refused(self) -> None:
+        if self._refusal.done():
+            reason, hint = self._refusal.result()
+            raise Unauthorized(
+                f"the broker at {self.url} rejected the credentials: {reason}", hint=hint
+            )
+
+    def _forbidden(self, verb: str, subject: str) -> Forbidden:
+        return Forbidden(f"the broker at {self.url} denied permission to {verb} to {subject}")
 
     def _unreachable(self, reason: str) -> ControlPlaneUnreachable:
-        if self._last_error and self._last_error not in reason:
+        if self._last_error not in reason:
             reason += f" ({self._last_error})"
         return ControlPlaneUnreachable(
             f"the broker at {self.url} cannot be reached: {reason}",
@@ -512,19 +479,16 @@ class Connection:
 
 
 async def _close_client(client: Client) -> None:
-    try:
-        await asyncio.wait_for(client.close(), _CLOSE_TIMEOUT)
-    except Exception as error:  # noqa: BLE001 - nats-py fails an assertion if the client never connected
-        _log.debug("failed to close the NATS client", exc_info=error)
+    with suppress(Exception):  # nats-py fails an assertion if the client has never connected.
+        await asyncio.wait_for(client.close(), timeout=2.0)
 
 
-def redact_url(url: str) -> str:
-    """Return a URL, or a comma-separated list of URLs, with the user and password removed."""
-    return ",".join(_without_credentials(part.strip()) for part in url.split(","))
-
-
-def _without_credentials(url: str) -> str:
-    return re.sub(r"^(\w+://)?.*@", r"\1", url)  # The scheme is optional.
+def choose_server(servers: list[Server], _info: dict[str, Any]) -> tuple[Server | None, float]:
+    """Return the server with the fewest failed attempts, and the seconds before the next one."""
+    server = min(servers, key=lambda candidate: candidate.reconnects)
+    slowdown = min(1 + server.reconnects / 20, 5)
+    # The jitter keeps the clients from reconnecting simultaneously.
+    return server, random.uniform(0.2, 1.0) * slowdown * _RECONNECT_WAIT
 
 
 def connection_id(server: str, number: int) -> int:
@@ -535,12 +499,26 @@ def connection_id(server: str, number: int) -> int:
     return (zlib.crc32(server.encode()) << 31) | (number & 0x7FFFFFFF)
 
 
-def choose_server(servers: list[Server], _info: dict[str, Any]) -> tuple[Server | None, float]:
-    """Return the NATS server to reconnect to, and the delay in seconds before the attempt.
+def redact_url(url: str) -> str:
+    """Remove the user and password from a URL, or from a comma-separated list of URLs."""
+    return ",".join(re.sub(r"^(\w+://)?.*@", r"\1", part.strip()) for part in url.split(","))
 
-    The server with the fewest failed attempts is selected. The delay is randomized, so that clients
-    do not all reconnect simultaneously.
-    """
-    server = min(servers, key=lambda candidate: candidate.reconnects)
-    wait = RECONNECT_WAIT * min(1.0 + server.reconnects / _ATTEMPTS_PER_WAIT_STEP, _MAX_WAIT_FACTOR)
-    return server, random.uniform(0.2, 1.0) * wait
+
+def random_token() -> str:
+    """Return a name that no other client can guess, to forge a reply or delete a consumer."""
+    return secrets.token_hex(11)
+
+
+def status_of(message: Msg) -> str | None:
+    """Return the code of a status message from the broker."""
+    return (message.headers or {}).get("Status")
+
+
+def describe_error(error: Exception) -> str:
+    """Return the type of an error, and its message if it has one."""
+    return f"{type(error).__name__}: {error}".removesuffix(": ")
+
+
+def is_worth_logging(count: int) -> bool:
+    """Return whether to log a problem that has now occurred `count` times."""
+    return count % 1000 == 1

@@ -24,7 +24,7 @@ from reknit._utils.background_writer import BackgroundWriter
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError
 from reknit._utils.prctl import with_parent_death_signal
 from reknit.bus.bus import Bus
-from reknit.bus.service_runner.service import JOB
+from reknit.bus.service import JOB
 from reknit.config.address import join
 from reknit.config.address_family import loopback
 from reknit.config.child_process_env import (

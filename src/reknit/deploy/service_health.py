@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus import Bus
-from reknit.bus.service_runner.service import PING
+from reknit.bus.service import PING
 from reknit.job.status.text import describe_missing_service
 
 SERVICES = ("membership", "shards", "checkpoint", "monitor")

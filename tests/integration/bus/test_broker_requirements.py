@@ -39,7 +39,7 @@ async def test_broker_without_jetstream_is_rejected(tmp_path: Path, make: object
 
 async def test_outdated_broker_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     server = PlainServer(tmp_path / "store", without_jetstream)
-    monkeypatch.setattr(Connection, "version", (2, 9, 4))
+    monkeypatch.setattr(Connection, "server", {"version": "2.9.4"})
     try:
         with pytest.raises(UsageError, match=r"2\.9\.4.*2\.10\.0"):
             await Bus.connect(server.start(), source="t", timeout=30.0)

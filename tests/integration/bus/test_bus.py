@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from pathlib import Path
 
@@ -10,7 +11,6 @@ import pytest
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, StaleWorld, UsageError
-from reknit.bus import outbox
 from reknit.bus.bus import Bus, FollowFrom, Received
 from reknit.config.child_process_env import Endpoint
 from reknit.events import (
@@ -50,7 +50,7 @@ async def test_event_is_received_with_its_metadata(endpoint: Endpoint) -> None:
 async def test_headers_follow_cloudevents_spec(endpoint: Endpoint) -> None:
     async with joined(endpoint, "w1") as bus:
         await bus.publish("j", numbered(1), id="x", trace=TRACE)
-        stored = await bus._event_log.last("reknit.j.job.scaled")
+        stored = await bus._event_log.get("reknit.j.job.scaled", math.inf)
         assert stored is not None
         head = stored.headers
         assert (head["ce-id"], head["ce-source"], head["ce-type"]) == ("x", "w1", "job.scaled")
@@ -72,7 +72,7 @@ async def test_large_event_is_compressed_and_round_trips(endpoint: Endpoint) -> 
         await bus.publish("j", event)
         await until(lambda: received, "the event")
         assert [received[0].event] == [r.event for r in await bus.backlog()] == [event]
-        stored = await bus._event_log.last("reknit.j.world.changed")
+        stored = await bus._event_log.get("reknit.j.world.changed", math.inf)
         assert stored is not None
         assert len(stored.data) < len(msgpack_codec.encode(event)) / 4
         assert stored.headers["content-encoding"] == "deflate"
@@ -311,9 +311,9 @@ async def test_disconnects_are_reported_after_broker_restart(broker: Broker) -> 
         expected = (other.client_id, "w7")
         await other.close()
         await until(lambda: expected in disconnects, "the disconnect advisory")
-        assert bus._advisories._system is not None
+        assert bus._system is not None
         reconnects: list[int] = []
-        bus._advisories._system.on_reconnect.append(lambda: reconnects.append(1))
+        bus._system.on_reconnect.append(lambda: reconnects.append(1))
         broker.kill()
         broker.start()
         await until(lambda: reconnects, "the system connection")
@@ -359,7 +359,7 @@ async def test_broker_without_system_account_is_supported(tmp_path: Path) -> Non
 async def test_full_outbox_drops_and_counts_events(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(outbox, "CAPACITY", 10)
+    monkeypatch.setattr("reknit.bus.bus.OUTBOX_CAPACITY", 10)
     async with joined(broker.endpoint) as bus:
         broker.kill()
         for n in range(13):
@@ -383,7 +383,7 @@ async def test_close_cancels_all_tasks(endpoint: Endpoint) -> None:
 
     await bus.serve("x", "y", handler)
     request_task = asyncio.create_task(bus.request("x", "y", timeout=100))
-    await until(lambda: bus._request_server.tasks._running, "the request to be handled")
+    await until(lambda: bus._tasks._running, "the request to be handled")
     await bus.close()
     with pytest.raises(ControlPlaneUnreachable):
         await request_task
@@ -409,7 +409,7 @@ async def test_reads_wait_for_broker_restart(broker: Broker) -> None:
         await asyncio.sleep(0.1)
         broker.start()
         assert (await reading)[0] == await lookup
-        assert (await following).last == 1
+        assert (await following)._events._last == 1
 
 
 async def test_compare_and_set_ignores_undecodable_messages(endpoint: Endpoint) -> None:

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from reknit._utils.errors import ControlPlaneUnreachable, Unauthorized
-from reknit.bus import subscriber as subscriber_module
+from reknit.bus import connection as connection_module
 from reknit.bus.bus import Bus
 from reknit.bus.connection import Connection, Forbidden, RequestError, redact_url
 from reknit.config.child_process_env import Endpoint
@@ -25,9 +25,7 @@ from support.proxy import Proxy
 
 @asynccontextmanager
 async def opened(endpoint: Endpoint, timeout: float = 10.0) -> AsyncIterator[Connection]:
-    connection = await Connection.open(
-        endpoint.url, endpoint.user, endpoint.password, name="test", timeout=timeout
-    )
+    connection = await Connection.open(endpoint, name="test", timeout=timeout)
     try:
         yield connection
     finally:
@@ -149,7 +147,7 @@ async def test_pending_request_fails_immediately_when_server_dies(broker: Broker
         broker.kill()
         with pytest.raises(RequestError) as raised:
             await asyncio.wait_for(request_task, 30.0)
-        assert raised.value.cause == "disconnected"
+        assert raised.value.cause == "interrupted"
 
 
 async def test_request_distinguishes_no_responders_from_timeout(broker: Broker) -> None:
@@ -210,7 +208,7 @@ async def test_closed_nats_client_is_replaced_and_resubscribes(broker: Broker) -
 async def test_nats_client_is_replaced_when_reconnect_stalls(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("reknit.bus.reconnect_supervisor._RECONNECT_STALL_TIMEOUT", 0.5)
+    monkeypatch.setattr("reknit.bus.connection._RECONNECT_STALL_TIMEOUT", 0.5)
     async with joined(broker.endpoint) as bus:
         library = bus._connection._client
         broker.kill()
@@ -243,7 +241,7 @@ async def test_interrupted_handshake_is_not_treated_as_connected(broker: Broker)
 async def test_slow_consumer_drops_are_counted_and_reported(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(subscriber_module, "PENDING_MESSAGES", 5)
+    monkeypatch.setattr(connection_module, "PENDING_MESSAGES", 5)
     async with opened(broker.endpoint) as connection:
         drops: list[int] = []
         received: list[bytes] = []
@@ -254,8 +252,8 @@ async def test_slow_consumer_drops_are_counted_and_reported(
         for n in range(200):
             await connection.publish("flood", b"%d" % n)
         await connection.round_trip(10.0)
-        await until(lambda: len(received) + connection.dropped["flood"] == 200, "all")
-        assert connection.dropped["flood"] == len(drops) > 0
+        await until(lambda: len(received) + subscription.dropped == 200, "all")
+        assert subscription.dropped == len(drops) > 0
 
 
 async def test_subscription_continues_after_callback_raises(broker: Broker) -> None:

@@ -4,19 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+import msgspec
 import pytest
 from nats.aio.msg import Msg
 
 from reknit._utils.errors import ControlPlaneUnreachable, LogReplaced, ReknitError, StaleWorld
 from reknit.bus.connection import Connection, RequestError
-from reknit.bus.event_log import MSG_ID, EventLog
-from reknit.bus.jetstream import StoredMessage, live
+from reknit.bus.envelope import MSG_ID, Message, StoredMessage
+from reknit.bus.jetstream import live
+from reknit.bus.streams import EVENT_LOG, Stream
 from reknit.config.child_process_env import Endpoint
-from reknit.events import EvaluationFinished
 from support.buses import Broker, joined, numbered, until
 from support.proxy import Proxy
 
@@ -28,37 +30,33 @@ def soon(seconds: float = 20.0) -> float:
 
 
 @asynccontextmanager
-async def event_logs(
-    endpoint: Endpoint, proxy: Proxy, *, duplicate_window: float = 120.0
-) -> AsyncIterator[tuple[EventLog, EventLog]]:
+async def event_logs(endpoint: Endpoint, proxy: Proxy) -> AsyncIterator[tuple[Stream, Stream]]:
     """Yield two event log clients: one connected directly, and one through a proxy that can drop
     replies.
     """
     through = f"nats://127.0.0.1:{proxy.port}"
-    direct = await Connection.open(
-        endpoint.url, endpoint.user, endpoint.password, name="direct", timeout=10
-    )
+    direct = await Connection.open(endpoint, name="direct", timeout=10)
     lossy = await Connection.open(
-        through, endpoint.user, endpoint.password, name="lossy", timeout=10
+        msgspec.structs.replace(endpoint, url=through), name="lossy", timeout=10
     )
-    one, other = (EventLog(c, duplicate_window=duplicate_window) for c in (direct, lossy))
+    one, other = (Stream(c, EVENT_LOG) for c in (direct, lossy))
     try:
-        await one.ensure(soon())
-        await other.ensure(soon())
+        await one.find_end(soon())
+        await other.find_end(soon())
         yield one, other
     finally:
         await direct.close()
         await lossy.close()
 
 
-async def read_all(event_log: EventLog, *filters: str) -> list[StoredMessage]:
+async def read_all(event_log: Stream, *filters: str) -> list[StoredMessage]:
     found: list[StoredMessage] = []
     await event_log.replay(filters or ["reknit.>"], 1, found.append)
     return found
 
 
-async def stored(event_log: EventLog) -> None:
-    while await event_log.last(WORLD) is None:  # noqa: ASYNC110 - polls the state of another process
+async def stored(event_log: Stream) -> None:
+    while await event_log.get(WORLD, math.inf) is None:  # noqa: ASYNC110 - polls the state of another process
         await asyncio.sleep(0.005)
 
 
@@ -73,13 +71,13 @@ async def test_compare_and_set_succeeds_when_ack_is_lost(endpoint: Endpoint) -> 
     async with Proxy(port_of(endpoint)) as proxy, event_logs(endpoint, proxy) as (direct, lossy):
         proxy.drop_replies = True
         appending = asyncio.create_task(
-            lossy.append(WORLD, b"mine", {MSG_ID: "w1"}, expect_last=0, deadline=soon())
+            lossy.append(Message(WORLD, b"mine", {MSG_ID: "w1"}), expect_last=0, deadline=soon())
         )
         await stored(direct)
         # Another client appends in the meantime, so checking only the latest message would not be
         # enough.
         theirs = await direct.append(
-            WORLD, b"theirs", {MSG_ID: "w2"}, expect_last=1, deadline=soon()
+            Message(WORLD, b"theirs", {MSG_ID: "w2"}), expect_last=1, deadline=soon()
         )
         proxy.drop_replies = False
         proxy.cut()
@@ -90,10 +88,12 @@ async def test_compare_and_set_succeeds_when_ack_is_lost(endpoint: Endpoint) -> 
 
 async def test_compare_and_set_conflict_is_detected_when_reply_is_lost(endpoint: Endpoint) -> None:
     async with Proxy(port_of(endpoint)) as proxy, event_logs(endpoint, proxy) as (direct, lossy):
-        await direct.append(WORLD, b"theirs", {MSG_ID: "w2"}, expect_last=0, deadline=soon())
+        await direct.append(
+            Message(WORLD, b"theirs", {MSG_ID: "w2"}), expect_last=0, deadline=soon()
+        )
         proxy.drop_replies = True
         appending = asyncio.create_task(
-            lossy.append(WORLD, b"mine", {MSG_ID: "w1"}, expect_last=0, deadline=soon())
+            lossy.append(Message(WORLD, b"mine", {MSG_ID: "w1"}), expect_last=0, deadline=soon())
         )
         await asyncio.sleep(0.1)
         proxy.drop_replies = False
@@ -105,7 +105,9 @@ async def test_compare_and_set_conflict_is_detected_when_reply_is_lost(endpoint:
 async def test_append_is_stored_once_when_ack_is_lost(endpoint: Endpoint) -> None:
     async with Proxy(port_of(endpoint)) as proxy, event_logs(endpoint, proxy) as (direct, lossy):
         proxy.drop_replies = True
-        appending = asyncio.create_task(lossy.append(WORLD, b"x", {MSG_ID: "a"}, deadline=soon()))
+        appending = asyncio.create_task(
+            lossy.append(Message(WORLD, b"x", {MSG_ID: "a"}), deadline=soon())
+        )
         await stored(direct)
         proxy.drop_replies = False
         proxy.cut()
@@ -113,19 +115,24 @@ async def test_append_is_stored_once_when_ack_is_lost(endpoint: Endpoint) -> Non
         assert len(await read_all(direct)) == 1
 
 
-async def test_retry_after_duplicate_window_is_stored_once(endpoint: Endpoint) -> None:
+async def test_retry_after_duplicate_window_is_stored_once(
+    endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An outage can last longer than the broker's deduplication window."""
     window = 0.3
+    monkeypatch.setattr("reknit.bus.streams.DUPLICATE_WINDOW", window)
     async with (
         Proxy(port_of(endpoint)) as proxy,
-        event_logs(endpoint, proxy, duplicate_window=window) as (direct, lossy),
+        event_logs(endpoint, proxy) as (direct, lossy),
     ):
         proxy.drop_replies = True
-        appending = asyncio.create_task(lossy.append(WORLD, b"x", {MSG_ID: "a"}, deadline=soon()))
+        appending = asyncio.create_task(
+            lossy.append(Message(WORLD, b"x", {MSG_ID: "a"}), deadline=soon())
+        )
         await stored(direct)
-        await direct.append(WORLD, b"y", {MSG_ID: "b"}, deadline=soon())
+        await direct.append(Message(WORLD, b"y", {MSG_ID: "b"}), deadline=soon())
         await asyncio.sleep(2 * window)
-        again = await direct._connection.request(WORLD, b"y", headers={MSG_ID: "b"})
+        again = await direct.connection.request(WORLD, b"y", headers={MSG_ID: "b"})
         assert json.loads(again.data)["seq"] == 3  # The broker no longer deduplicates this ID.
         proxy.drop_replies = False
         proxy.cut()
@@ -136,7 +143,7 @@ async def test_retry_after_duplicate_window_is_stored_once(endpoint: Endpoint) -
 async def test_append_does_not_modify_headers(endpoint: Endpoint) -> None:
     async with Proxy(port_of(endpoint)) as proxy, event_logs(endpoint, proxy) as (direct, _):
         headers = {MSG_ID: "a"}
-        await direct.append(WORLD, b"x", headers, expect_last=0, deadline=soon())
+        await direct.append(Message(WORLD, b"x", headers), expect_last=0, deadline=soon())
         assert headers == {MSG_ID: "a"}
 
 
@@ -145,51 +152,33 @@ async def test_append_recreates_deleted_stream(endpoint: Endpoint) -> None:
     stream again.
     """
     async with Proxy(port_of(endpoint)) as proxy, event_logs(endpoint, proxy) as (direct, _):
-        await direct._api.call(f"STREAM.DELETE.{direct.name}")
+        await direct._call(f"DELETE.{direct.name}")
         with pytest.raises(LogReplaced):
-            await direct.append(WORLD, b"x", {MSG_ID: "a"}, deadline=soon())
-        assert await direct.append(WORLD, b"x", {MSG_ID: "a"}, deadline=soon()) == 1
+            await direct.append(Message(WORLD, b"x", {MSG_ID: "a"}), deadline=soon())
+        assert await direct.append(Message(WORLD, b"x", {MSG_ID: "a"}), deadline=soon()) == 1
 
 
 async def test_retryable_error_states_why_the_stream_cannot_be_recreated(broker: Broker) -> None:
     async with joined(broker.endpoint) as bus:
         event_log = bus._event_log
-        await event_log._api.call(f"STREAM.DELETE.{event_log.name}")
+        await event_log._call(f"DELETE.{event_log.name}")
         store = broker.store / "jetstream"
         store.rename(broker.store / "moved")
         store.touch()
-        with pytest.raises(RequestError, match="error creating store"):
-            await event_log._try_ensure(soon())
+        with pytest.raises(ControlPlaneUnreachable, match="error creating store"):
+            await bus.publish("j", numbered(1), timeout=2.0)
 
 
 async def test_concurrent_stream_creation_yields_one_stream(endpoint: Endpoint) -> None:
     async with Proxy(port_of(endpoint)) as proxy, event_logs(endpoint, proxy) as (direct, other):
-        await direct._api.call(f"STREAM.DELETE.{direct.name}")
-        await asyncio.gather(*((direct, other)[n % 2].ensure(soon()) for n in range(20)))
+        await direct._call(f"DELETE.{direct.name}")
+        await asyncio.gather(*((direct, other)[n % 2].find_end(soon()) for n in range(20)))
         assert direct.name == other.name
-
-
-async def test_stream_from_older_version_gets_new_subjects(endpoint: Endpoint) -> None:
-    async with joined(endpoint) as bus:
-        await bus.publish("job", numbered(1))
-        found = json.loads(
-            (await bus._connection.request(f"$JS.API.STREAM.INFO.{bus.event_log_id}")).data
-        )["config"]
-        older = [s for s in found["subjects"] if ".evaluation." not in s]
-        assert len(older) == len(found["subjects"]) - 1
-        await bus._connection.request(
-            f"$JS.API.STREAM.UPDATE.{bus.event_log_id}",
-            json.dumps({**found, "subjects": older}).encode(),
-        )
-    async with joined(endpoint) as bus:
-        event = EvaluationFinished(run="r", evaluation="e", step=1, worker="w")
-        await bus.publish("job", event)
-        assert [r.event for r in await bus.backlog(job="job")] == [numbered(1), event]
 
 
 async def test_incompatible_existing_stream_is_rejected(broker: Broker) -> None:
     end = broker.endpoint
-    connection = await Connection.open(end.url, end.user, end.password, name="t", timeout=10)
+    connection = await Connection.open(end, name="t", timeout=10)
     try:
         config = {
             "name": "REKNIT",
@@ -201,7 +190,7 @@ async def test_incompatible_existing_stream_is_rejected(broker: Broker) -> None:
         with pytest.raises(
             ReknitError, match=r"exists, but does not store .*reknit\.\*\.checkpoint\.>"
         ):
-            await EventLog(connection).ensure(soon())
+            await Stream(connection, EVENT_LOG).find_end(soon())
     finally:
         await connection.close()
 
@@ -237,8 +226,8 @@ async def test_replay_fails_immediately_when_connection_is_lost(endpoint: Endpoi
             proxy.cut()
 
         for _ in range(700):
-            await direct._connection.publish("reknit.j.job.scaled", b"x" * 1000)
-        while (await direct.ensure(soon())).last_seq < 700:  # noqa: ASYNC110 - polls the state of another process
+            await direct.connection.publish("reknit.j.job.scaled", b"x" * 1000)
+        while await direct.find_end(soon()) < 700:  # noqa: ASYNC110 - polls the state of another process
             await asyncio.sleep(0.01)
         with pytest.raises(RequestError):
             await asyncio.wait_for(lossy.replay(["reknit.>"], 1, cut), 20.0)
@@ -251,39 +240,41 @@ async def test_replay_of_large_messages_does_not_trigger_slow_consumer(endpoint:
     async with Proxy(port_of(endpoint)) as proxy, event_logs(endpoint, proxy) as (direct, _):
         big = b"x" * (3 << 20)
         for n in range(12):
-            await direct.append(WORLD, big, {MSG_ID: str(n)}, deadline=soon())
+            await direct.append(Message(WORLD, big, {MSG_ID: str(n)}), deadline=soon())
         lost: list[int] = []
-        direct._connection.on_lost.append(lambda: lost.append(1))
+        direct.connection.on_lost.append(lambda: lost.append(1))
         assert [len(m.data) for m in await read_all(direct)] == [len(big)] * 12
         assert not lost
 
 
 async def test_replay_deletes_its_consumer(endpoint: Endpoint) -> None:
     async with Proxy(port_of(endpoint)) as proxy, event_logs(endpoint, proxy) as (direct, _):
-        await direct.append(WORLD, b"x", {MSG_ID: "a"}, deadline=soon())
+        await direct.append(Message(WORLD, b"x", {MSG_ID: "a"}), deadline=soon())
         for _ in range(5):
             await read_all(direct, WORLD)
         # The broker handles API requests concurrently, so this request can overtake the last
         # deletion. The timeout is far below the 30 seconds after which the broker removes an idle
         # consumer itself.
         async with asyncio.timeout(5.0):
-            while (await direct._api.call(f"STREAM.INFO.{direct.name}"))["state"]["consumer_count"]:  # noqa: ASYNC110
+            while (await direct._call(f"INFO.{direct.name}"))["state"]["consumer_count"]:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
 
 
 async def test_live_message_carries_previous_sequence_of_its_subject(endpoint: Endpoint) -> None:
     async with Proxy(port_of(endpoint)) as proxy, event_logs(endpoint, proxy) as (direct, _):
         received: list[Msg] = []
-        await direct._connection.subscribe("live.>", received.append)
+        await direct.connection.subscribe("live.>", received.append)
         for n, subject in enumerate((WORLD, "reknit.j.job.scaled", WORLD)):
-            await direct.append(subject, b"x", {MSG_ID: str(n)}, deadline=soon())
+            await direct.append(Message(subject, b"x", {MSG_ID: str(n)}), deadline=soon())
         with pytest.raises(StaleWorld):
-            await direct.append(WORLD, b"refused", {MSG_ID: "r"}, expect_last=1, deadline=soon())
-        await direct.append(WORLD, b"x", {MSG_ID: "z"}, deadline=soon())
+            await direct.append(
+                Message(WORLD, b"refused", {MSG_ID: "r"}), expect_last=1, deadline=soon()
+            )
+        await direct.append(Message(WORLD, b"x", {MSG_ID: "z"}), deadline=soon())
         await until(lambda: len(received) == 4, "four messages")
         parsed = [live(message) for message in received]
         assert [(t.seq, t.previous) for t in parsed if t] == [(1, 0), (2, 0), (3, 1), (4, 3)]
-        await direct._connection.publish("live.reknit.j.world.changed", b"forged")
+        await direct.connection.publish("live.reknit.j.world.changed", b"forged")
         await until(lambda: len(received) == 5, "the fifth message")
         assert live(received[4]) is None
 
@@ -291,10 +282,12 @@ async def test_live_message_carries_previous_sequence_of_its_subject(endpoint: E
 async def test_read_fails_if_the_log_is_replaced_meanwhile(endpoint: Endpoint) -> None:
     async with Proxy(port_of(endpoint)) as proxy, event_logs(endpoint, proxy) as (event_log, _):
         for name in ("w1", "w2"):
-            await event_log.append(WORLD, b"", {MSG_ID: name}, expect_last=None, deadline=soon())
+            await event_log.append(
+                Message(WORLD, b"", {MSG_ID: name}), expect_last=None, deadline=soon()
+            )
 
         def adopt_another_log(_stored: StoredMessage) -> None:
-            event_log._verifier.name = "another"
+            event_log.name = "another"
 
         with pytest.raises(LogReplaced):
             await event_log.read([WORLD], adopt_another_log, soon())

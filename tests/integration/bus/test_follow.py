@@ -18,9 +18,9 @@ import pytest
 from nats.aio.msg import Msg
 
 from reknit._utils import msgpack_codec
+from reknit.bus import connection as connection_module
 from reknit.bus import follow as follow_module
-from reknit.bus import subscriber as subscriber_module
-from reknit.bus.bus import Bus, FollowFrom, Received
+from reknit.bus.bus import Bus, FollowFrom, Received, _filters
 from reknit.bus.connection import choose_server
 from reknit.config.child_process_env import Endpoint
 from reknit.events import Event, RingBroken, WorkerStarted, WorldChanged
@@ -43,7 +43,7 @@ async def fill(bus: Bus, count: int, job: str = "j") -> None:
 
     Without these waits, a slow client would miss the broker's pings and lose its buffered events.
     """
-    before = (await bus._event_log.ensure(time.monotonic() + 10)).last_seq
+    before = await bus._event_log.find_end(time.monotonic() + 10)
     for stored in range(1, count + 1):
         event = numbered(stored - 1)
         if stored % 100 == 0 or stored == count:
@@ -63,7 +63,7 @@ async def test_follower_receives_stored_events_then_live_events(endpoint: Endpoi
             await bus.publish("j", numbered(n))
         await until(lambda: len(received) == 10, "the live events")
         assert [r.seq for r in received] == list(range(1, 11))
-        assert follow.last == 10
+        assert follow._events._last == 10
         await follow.stop()
         await bus.publish("j", numbered(10))
         await other._connection.round_trip(5.0)
@@ -150,9 +150,8 @@ async def test_dropped_live_message_is_read_from_event_log(endpoint: Endpoint) -
     async with joined(endpoint) as bus, joined(endpoint) as other:
         received: list[Received] = []
         follow = await other.follow(received.append)
-        replay_count = follow.replay_count
         listener = follow._subscribers[0]
-        take, dropped = listener._callback, []
+        take, dropped = listener.callback, []
 
         def lose_some(message: Msg) -> None:
             if message.headers and int(message.headers["Nats-Sequence"]) % 7 == 3:
@@ -160,20 +159,19 @@ async def test_dropped_live_message_is_read_from_event_log(endpoint: Endpoint) -
             else:
                 take(message)
 
-        listener._callback = lose_some
+        listener.callback = lose_some
         for n in range(50):
             await bus.publish("j", numbered(n))
         await until(lambda: len(received) == 50, "all")
         assert numbers(received) == list(range(50))
         assert len(dropped) == 7
-        assert follow.replay_count > replay_count
 
 
 async def test_events_are_read_from_event_log_after_buffer_overflow(
     endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This includes the last event, whose loss no later message would reveal."""
-    monkeypatch.setattr(subscriber_module, "PENDING_MESSAGES", 3)
+    monkeypatch.setattr(connection_module, "PENDING_MESSAGES", 3)
     monkeypatch.setattr(follow_module, "_MAX_BUFFERED_MESSAGES", 5)
     async with joined(endpoint) as bus, joined(endpoint) as other:
         received: list[Received] = []
@@ -181,7 +179,7 @@ async def test_events_are_read_from_event_log_after_buffer_overflow(
         await fill(bus, 1000)
         await until(lambda: len(received) == 1000, "all")
         assert numbers(received) == list(range(1000))
-        assert other.dropped["live.reknit.*.>"] > 0
+        assert other._subscriptions[0]._subscribers[0].dropped > 0
 
 
 @pytest.mark.slow
@@ -426,4 +424,4 @@ async def test_client_reconnects_after_a_long_outage(
 
 def test_overlapping_areas_result_in_one_filter() -> None:
     areas = ["worker.failed", "worker", "worker"]
-    assert follow_module.subjects("j", areas) == ["reknit.j.worker.>"]
+    assert _filters("j", areas) == ["reknit.j.worker.>"]

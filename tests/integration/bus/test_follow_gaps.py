@@ -13,11 +13,11 @@ import pytest
 from nats.aio.msg import Msg
 
 from reknit.bus import follow as follow_module
-from reknit.bus.connection import Connection, RequestError
-from reknit.bus.event_log import EventLog
+from reknit.bus.backlog import Backlog
+from reknit.bus.connection import RequestError, Subscriber
+from reknit.bus.envelope import StoredMessage
 from reknit.bus.follow import LogSubscription
-from reknit.bus.jetstream import StoredMessage
-from reknit.bus.subscriber import Subscriber
+from reknit.bus.streams import Stream
 from support.buses import until
 
 
@@ -63,6 +63,7 @@ class FakeBroker:
         self.clustered = clustered
         self.name = "log"
         self.login = None
+        self.connection = self
         self.stored: list[StoredMessage] = []
         self.first = 1
         """Sequence number of the first event."""
@@ -77,17 +78,16 @@ class FakeBroker:
         """Starting sequence number of each replay."""
         self.received: list[StoredMessage] = []
 
-    def record_seen(self, seq: int, stored_at: float) -> None:
+    def record_seen(self, stored: StoredMessage) -> None:
         """Do nothing. The real event log uses this call to detect lost events."""
 
     async def follow(self, *filters: str) -> LogSubscription:
-        follow = LogSubscription(
-            cast("Connection", self),
-            cast("EventLog", self),
-            filters or ["reknit.>"],
-            self.received.append,
-        )
-        await follow.start(1)
+        backlog = Backlog(cast("Stream", self), cast("Stream", FakeBroker()), [], 0.0)
+        backlog.events.filters = filters or ["reknit.>"]
+        follow = LogSubscription(backlog, self.received.append)
+        self.on_lost.append(follow.request_replay)
+        self.on_reconnect.append(follow.request_replay)
+        await follow.start()
         return follow
 
     def store(self, subject: str, *, sent: bool = True) -> None:
@@ -125,7 +125,7 @@ class FakeBroker:
     def seqs(self) -> list[int]:
         return [s.seq for s in self.received]
 
-    # The parts of Connection and EventLog that a follower uses.
+    # The parts of Connection and Stream that a follower uses.
 
     async def subscribe(self, subject: str, callback: Callable[[Msg], None]) -> Subscriber:
         self.subscriptions.append(FakeSubscription(subject.removeprefix("live."), callback))
@@ -143,7 +143,7 @@ class FakeBroker:
             if stored.seq >= from_seq and any(matches(one, stored.subject) for one in filters):
                 await asyncio.sleep(0)
                 if not self.up.is_set():
-                    raise RequestError("away", "disconnected")
+                    raise RequestError("away")
                 sink(stored)
 
 
@@ -238,14 +238,9 @@ async def test_replay_starts_after_last_known_complete_sequence(fake_broker: Fak
             fake.store("reknit.j.a")
             await fake.deliver()
         for _ in range(2):
-            replay_count = follow.replay_count
             fake.disconnect()
             fake.connect()
-            await until(
-                lambda replay_count=replay_count, follow=follow: (
-                    follow.replay_count > replay_count and not follow._is_replaying
-                )
-            )
+            await follow._events.is_live.wait()
         assert fake.replay_starts == expected
         assert fake.seqs == list(range(1, 51))
 
@@ -281,9 +276,9 @@ async def test_restart_during_replay_delivers_each_event_once(fake_broker: FakeB
     fake_broker.connect()
     await until(lambda: len(fake_broker.received) > 2, "the replay to start")
     fake_broker.received.clear()  # A subscriber discards its state.
-    follow.restart()
+    follow.restart(cast("Stream", fake_broker))
     await until(lambda: len(fake_broker.received) >= 30)
-    await until(lambda: follow.replay_count > 1)
+    await until(follow.caught_up.is_set)
     assert fake_broker.seqs == list(range(1_000_000, 1_000_030)), (
         "each event must be delivered once"
     )

@@ -14,7 +14,8 @@ import pytest
 from reknit import events as ev
 from reknit.bus import backlog
 from reknit.bus.bus import Bus, Received
-from reknit.bus.service_runner.service import Decision, HistoryHooks, ReducerInput, Runner, Service
+from reknit.bus.reducer_types import Decision, ReducerInput
+from reknit.bus.service import HistoryHooks, Runner, Service
 from reknit.job.run import expiry, lifecycle
 from reknit.services.membership.job_expiry import expire_jobs
 from support.buses import Broker, joined, numbered, until
@@ -133,9 +134,9 @@ async def test_service_loads_the_whole_history_while_events_arrive(broker: Broke
 
 async def test_full_ledger_discards_only_its_oldest_records(broker: Broker) -> None:
     async with joined(broker.endpoint) as bus:
-        config = (await bus._ledger._api.fetch_info(bus._ledger.name))["config"]
+        config = (await bus._ledger._info(bus._ledger.name))["config"]
         assert config["max_bytes"] > 0
-        await bus._ledger._api.call(f"STREAM.UPDATE.{config['name']}", config | {"max_bytes": 900})
+        await bus._ledger._call(f"UPDATE.{config['name']}", config | {"max_bytes": 900})
         await publish(bus, "j", *TRAINING)
         assert events_of(await bus.backlog()) == [
             SUBMITTED,
@@ -151,7 +152,7 @@ async def test_subscription_continues_when_one_stream_is_lost(broker: Broker, lo
         await publish(bus, "j", numbered(0), record(0))
         await other.follow(received.append)
         stream = bus._ledger if lost == "ledger" else bus._event_log
-        await stream._api.call(f"STREAM.DELETE.{stream.name}")
+        await stream._call(f"DELETE.{stream.name}")
         later = [numbered(1), record(1)]
         for event in later:
             bus.post("j", event)

@@ -9,13 +9,13 @@ import shutil
 import time
 from pathlib import Path
 
-import nats
 import pytest
 
 from harness.clusters import Cluster
 from harness.waiting import TIMEOUT
-from reknit._utils.errors import ControlPlaneUnreachable, LogReplaced, UsageError
+from reknit._utils.errors import ControlPlaneUnreachable, LogReplaced
 from reknit.bus.bus import Bus, Received
+from reknit.bus.envelope import StoredMessage
 from reknit.config.child_process_env import Endpoint
 from support.buses import Broker, joined, numbered, numbers, until
 
@@ -54,12 +54,16 @@ async def test_broker_rejects_a_compare_and_set_that_expects_the_lost_log(broker
     """
     async with joined(broker.endpoint) as stale:
         seq = await stale.publish("j", numbered(0))
-        await stale._event_log._api.call(f"STREAM.DELETE.{stale.event_log_id}")
+        await stale._event_log._call(f"DELETE.{stale.event_log_id}")
         async with joined(broker.endpoint) as current:
             assert await current.publish("j", numbered(1)) == seq
             with pytest.raises(LogReplaced):
                 await stale.publish("j", numbered(2), expect_last=seq)
             assert numbers(await stale.backlog()) == [1]
+
+
+def message(seq: int, stored_at: float) -> StoredMessage:
+    return StoredMessage("", seq, {}, b"", stored_at)
 
 
 async def test_outdated_copy_is_replaced_even_if_it_has_grown(broker: Broker) -> None:
@@ -72,10 +76,10 @@ async def test_outdated_copy_is_replaced_even_if_it_has_grown(broker: Broker) ->
         await other.measure_clock_offset()
         assert other.event_log_id == outdated
         # This client has read another event with that number.
-        survivor._event_log.record_seen(1, received[0].stored - 1)
+        survivor._event_log.record_seen(message(1, received[0].stored - 1))
         survivor._event_log.mark_for_check()
         survivor._event_log.record_seen(
-            await other.publish("j", numbered(1)), (await other.backlog())[-1].stored
+            message(await other.publish("j", numbered(1)), (await other.backlog())[-1].stored)
         )
         await survivor.measure_clock_offset()
         assert survivor.event_log_id != outdated
@@ -84,10 +88,10 @@ async def test_outdated_copy_is_replaced_even_if_it_has_grown(broker: Broker) ->
 async def test_leftover_proposal_does_not_repeat_an_incarnation(broker: Broker) -> None:
     async with joined(broker.endpoint) as bus:
         lost = bus.event_log_id
-        await bus._event_log._verifier._setup._create_stream(
-            {"name": "REKNIT-NEXT", "description": lost}
+        await bus._event_log._call(
+            "CREATE.REKNIT-NEXT", {"name": "REKNIT-NEXT", "description": lost}
         )
-        await bus._event_log._api.call(f"STREAM.DELETE.{lost}")
+        await bus._event_log._call(f"DELETE.{lost}")
         await bus.measure_clock_offset()
         assert bus.event_log_id != lost
 
@@ -102,20 +106,10 @@ async def test_failure_to_create_the_directory_of_a_log_is_temporary(broker: Bro
         (streams,) = broker.store.glob("jetstream/*/streams")
         obstacle = streams / "REKNIT-NEXT"
         obstacle.touch()
-        await bus._event_log._api.call(f"STREAM.DELETE.{lost}")
+        await bus._event_log._call(f"DELETE.{lost}")
         await bus.measure_clock_offset()
         assert not obstacle.exists()
         assert bus.event_log_id != lost
-
-
-async def test_log_of_an_older_version_is_rejected(endpoint: Endpoint) -> None:
-    client = await nats.connect(endpoint.url, user=endpoint.user, password=endpoint.password)
-    async with client:
-        await client.jetstream().add_stream(
-            name="REKNIT", subjects=["reknit.*.world.>", "reknit.*.shards.>"]
-        )
-    with pytest.raises(UsageError, match="older version"):
-        await Bus.connect(endpoint, source="test")
 
 
 @pytest.mark.slow
@@ -127,9 +121,9 @@ async def test_outdated_log_of_a_cluster_is_rejected_but_not_deleted(tmp_path: P
             await other.follow(received.append)
             await other.publish("j", numbered(0))
             await until(lambda: received)
-            survivor._event_log.record_seen(1, received[0].stored - 1)
+            survivor._event_log.record_seen(message(1, received[0].stored - 1))
             with pytest.raises(ControlPlaneUnreachable, match="lacks acknowledged events"):
-                await survivor._event_log.ensure(time.monotonic() + 0.1)
+                await survivor._event_log.find_end(time.monotonic() + 0.1)
             await other.measure_clock_offset()
             assert numbers(await other.backlog()) == [0]
 
@@ -140,11 +134,11 @@ async def assert_clients_agree(endpoint: Endpoint) -> None:
             *(Bus.connect(endpoint, source="test", timeout=TIMEOUT) for _ in range(8))
         )
         try:
-            (name,) = (
-                await buses[0]._event_log._api.call("STREAM.NAMES", {"subject": "reknit.*.job.>"})
-            )["streams"]
+            (name,) = (await buses[0]._event_log._call("NAMES", {"subject": "reknit.*.job.>"}))[
+                "streams"
+            ]
             assert {bus.event_log_id for bus in buses} == {name}
-            await buses[0]._event_log._api.call(f"STREAM.DELETE.{name}")
+            await buses[0]._event_log._call(f"DELETE.{name}")
         finally:
             await asyncio.gather(*(bus.close() for bus in buses))
 

@@ -11,7 +11,7 @@ import pytest
 
 from harness.clusters import Cluster
 from harness.waiting import TIMEOUT
-from reknit.bus import jetstream, replay
+from reknit.bus import jetstream
 from reknit.bus.connection import Connection, RequestError
 from support.buses import joined, numbered
 
@@ -29,6 +29,7 @@ async def test_former_leader_is_not_read(tmp_path: Path, monkeypatch: pytest.Mon
             await bus.publish("job", numbered(1), timeout=TIMEOUT)
             await cluster.wait_until_replicated()
             former, lock = await cluster.leader(), asyncio.Lock()
+            create = jetstream._create_consumer
 
             async def change_leader_then_call(
                 connection: Connection, *args: Any, **options: Any
@@ -36,14 +37,12 @@ async def test_former_leader_is_not_read(tmp_path: Path, monkeypatch: pytest.Mon
                 async with lock:
                     while await cluster.leader() == former:
                         await jetstream.call(
-                            connection,
-                            f"STREAM.LEADER.STEPDOWN.{bus.event_log_id}",
-                            timeout=TIMEOUT,
+                            connection, f"STREAM.LEADER.STEPDOWN.{bus.event_log_id}"
                         )
-                return await jetstream.call(connection, *args, **options)
+                return await create(connection, *args, **options)
 
-            monkeypatch.setattr(replay, "call", change_leader_then_call)
+            monkeypatch.setattr(jetstream, "_create_consumer", change_leader_then_call)
             with pytest.raises(RequestError):
-                await replay.replay(
+                await jetstream.replay(
                     bus._connection, bus.event_log_id, ["reknit.job.>"], 1, lambda _: None
                 )

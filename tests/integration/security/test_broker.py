@@ -65,11 +65,12 @@ def user(broker: Broker, key: str, role: str, job: str = JOB) -> Endpoint:
 
 
 async def may_publish(connection: Connection, subject: str) -> bool:
-    with connection._inbox.pending_request(subject) as (_, reply):
-        await connection.publish(subject)
-        # A permission error arrives before the round trip completes.
-        await connection.round_trip(30)
-        return not reply.done()
+    request = asyncio.create_task(connection.request(subject, timeout=30))
+    await asyncio.sleep(0)
+    await connection.round_trip(30)  # A permission error arrives before this completes.
+    request.cancel()
+    (outcome,) = await asyncio.gather(request, return_exceptions=True)
+    return not isinstance(outcome, Forbidden)
 
 
 @pytest.mark.parametrize(("key", "role"), USERS)
@@ -191,7 +192,7 @@ async def test_consumer_cannot_read_other_jobs_or_republish_events(
                 "stream_name": bus.event_log_id,
                 "config": {"name": "c", "ack_policy": "none", **config},
             }
-            await call(client, f"CONSUMER.CREATE.{bus.event_log_id}.c.{own}", body, timeout=30)
+            await call(client, f"CONSUMER.CREATE.{bus.event_log_id}.c.{own}", body)
 
         for config in (
             {},
@@ -256,7 +257,6 @@ async def test_client_cannot_publish_through_reply_subjects_or_headers(
             client,
             f"CONSUMER.CREATE.{bus.event_log_id}.c.{own}",
             {"stream_name": bus.event_log_id, "config": config},
-            timeout=30,
         )
         await until(lambda: len(payloads) == 2)
         last = await bus.publish(OTHER, numbered(2))
@@ -342,10 +342,10 @@ async def test_node_keeps_rejecting_an_outdated_log_after_it_has_grown(
         joined(broker.endpoint) as service,
         joined(user(broker, keys["node"], "agent")) as client,
     ):
-        client._event_log.record_seen(await service.publish(JOB, numbered(0)) + 1)
+        client._event_log.last_seen_seq = await service.publish(JOB, numbered(0)) + 1
         for number in (1, 2):
             with pytest.raises(ControlPlaneUnreachable, match="lacks acknowledged events"):
-                await client._event_log.ensure(deadline=0.0)
+                await client._event_log.find_end(deadline=0.0)
             await service.publish(JOB, numbered(number))
 
 
@@ -414,7 +414,7 @@ async def test_documented_setup_works_on_external_three_server_cluster(
             received = []
             await client.follow(received.append, job=JOB, areas=["job", "world"])
             await client.publish(JOB, numbered(1), timeout=60)
-            cluster.kill(cluster.names.index(client._connection._server_info["server_name"]))
+            cluster.kill(cluster.names.index(client._connection.server["server_name"]))
             await client.publish(JOB, numbered(2), timeout=60)
             await until(lambda: numbers(received) == [1, 2], timeout=90)
             assert (await client.last(JOB, JobScaled, 60)).event == numbered(2)

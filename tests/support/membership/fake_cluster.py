@@ -11,8 +11,7 @@ import dataclasses
 from collections.abc import Callable
 from typing import Any
 
-from reknit.bus.service_runner.reducer_types import TraceStart
-from reknit.bus.service_runner.service import Disconnected, Publication, ReducerInput, Tick
+from reknit.bus.reducer_types import Disconnected, Publication, ReducerInput, Tick, TraceStart
 from reknit.events import (
     Event,
     JobFinished,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable
 
-from reknit.bus.service_runner.reducer_types import ReducerInput
+from reknit.bus.reducer_types import ReducerInput
 from reknit.events import Event, JobFinished, ProcessStateChanged, StepsCommitted, WorldChanged
 from reknit.services.membership.state import MembershipState
 from reknit.services.shards.decide import ShardsState

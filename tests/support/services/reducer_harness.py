@@ -8,7 +8,7 @@ import dataclasses
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
-from reknit.bus.service_runner.service import Decision, Publication, ReducerInput, Tick
+from reknit.bus.reducer_types import Decision, Publication, ReducerInput, Tick
 from reknit.events import AnyHeartbeat, Event, kind_of
 
 S = TypeVar("S")

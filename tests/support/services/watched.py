@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any
 
-from reknit.bus.service_runner.reducer_types import ReducerInput
+from reknit.bus.reducer_types import ReducerInput
 from reknit.events import (
     Alert,
     JobSubmitted,

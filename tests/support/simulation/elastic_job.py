@@ -10,7 +10,7 @@ import itertools
 from typing import Any
 
 from reknit import events
-from reknit.bus.service_runner.reducer_types import Decision, ReducerInput
+from reknit.bus.reducer_types import Decision, ReducerInput
 from reknit.job.status.model import Status
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state import MembershipState

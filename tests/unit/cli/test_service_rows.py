@@ -9,6 +9,6 @@ from reknit.cli.commands.status import _read_services
 
 async def test_foreign_service_with_null_metadata_is_listed() -> None:
     reader = AsyncMock()
-    reader.bus.micro.ask.return_value = {"1": {"name": "other", "metadata": None}}
+    reader.bus.discover_services.return_value = {"1": {"name": "other", "metadata": None}}
     rows = await _read_services(reader)
     assert rows["1"]["name"] == "other"

@@ -399,7 +399,7 @@ async def _follow_services(settings: Settings, *, as_json: bool) -> None:
 
 async def _read_services(reader: JobReader) -> dict[str, dict[str, Any]]:
     """Return the row of each service by instance ID, including those of other applications."""
-    replies = await reader.bus.micro.ask(_SERVICE_TIMEOUT)
+    replies = await reader.bus.discover_services(_SERVICE_TIMEOUT)
     rows = []
     for instance, info in replies.items():
         fields = {**info, **(info.get("metadata") or {})}

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Literal, TypeAlias
 
-from reknit.bus.service_runner.reducer_types import (
+from reknit.bus.reducer_types import (
     Decision,
     Disconnected,
     Publication,

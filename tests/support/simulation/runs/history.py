@@ -8,7 +8,7 @@ import random
 import signal
 from collections.abc import Generator
 
-from reknit.bus.service_runner.reducer_types import Publication, Tick
+from reknit.bus.reducer_types import Publication, Tick
 from reknit.events import JobSubmitted, NodeHeartbeat, UsableSizes
 from reknit.job.run.terms import RENEW_SECONDS
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reknit.bus.service_runner.reducer_types import Publication, ReducerInput, Tick
+from reknit.bus.reducer_types import Publication, ReducerInput, Tick
 from reknit.events import Event, NodeHeartbeat
 from reknit.job.run import lifecycle
 from reknit.services.membership.decide import decide

@@ -8,7 +8,7 @@ import pytest
 from reknit.launcher.progress import event_line
 
 from reknit._utils.errors import UsageError
-from reknit.bus.service_runner.reducer_types import Decision, ReducerInput
+from reknit.bus.reducer_types import Decision, ReducerInput
 from reknit.cli import status_lines
 from reknit.events import (
     Event,

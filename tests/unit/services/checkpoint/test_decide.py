@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.bus.service_runner.reducer_types import ReducerInput, Tick
+from reknit.bus.reducer_types import ReducerInput, Tick
 from reknit.events import (
     CheckpointFailed,
     CheckpointRequested,

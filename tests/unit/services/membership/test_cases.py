@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from reknit.bus.service_runner.reducer_types import ReducerInput
+from reknit.bus.reducer_types import ReducerInput
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state import MembershipState
 from support.membership.fake_cluster import JOB, FakeCluster, FakeService

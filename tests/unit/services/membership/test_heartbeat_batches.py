@@ -4,7 +4,7 @@ the job.
 
 from __future__ import annotations
 
-from reknit.bus.service_runner.service import ReducerInput, Tick
+from reknit.bus.reducer_types import ReducerInput, Tick
 from reknit.events import NodeHeartbeat
 from reknit.services.membership.decide import HEARTBEAT_BATCH, decide
 from reknit.services.membership.local_state import node_key

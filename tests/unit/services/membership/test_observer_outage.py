@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.bus.service_runner.service import Tick
+from reknit.bus.reducer_types import Tick
 from reknit.events import ProcessStateChanged
 from support.membership.fake_cluster import FakeCluster
 

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit._utils.errors import UsageError
-from reknit.bus.service_runner.reducer_types import ReducerInput, Tick
+from reknit.bus.reducer_types import ReducerInput, Tick
 from reknit.config.scaling_goal import Goal, parse, text_of
 from reknit.events import (
     AgentJoined,

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.bus.service_runner.reducer_types import ReducerInput, Tick
+from reknit.bus.reducer_types import ReducerInput, Tick
 from reknit.events import (
     Alert,
     CheckpointFailed,

@@ -353,7 +353,7 @@ def test_only_one_plan_of_two_services_is_accepted() -> None:
 
 
 def _reducer_input(log: ReducerHarness[ShardsState], event: object) -> object:
-    from reknit.bus.service_runner.service import ReducerInput
+    from reknit.bus.reducer_types import ReducerInput
 
     return ReducerInput("j", event, log.now, seq=len(log.log), trace="t")
 

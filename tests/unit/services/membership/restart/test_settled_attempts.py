@@ -9,7 +9,7 @@ import random
 
 import pytest
 
-from reknit.bus.service_runner.reducer_types import Decision, ReducerInput
+from reknit.bus.reducer_types import Decision, ReducerInput
 from reknit.events import (
     AgentLeft,
     Event,

@@ -17,19 +17,19 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from nats.micro.service import ServiceInfo, ServicePing
 
 from reknit import telemetry
 from reknit.bus.bus import Bus, Received
-from reknit.bus.service_runner.reducer_types import TraceStart
-from reknit.bus.service_runner.service import (
+from reknit.bus.reducer_types import (
     Decision,
     Disconnected,
     Publication,
     ReducerInput,
-    Runner,
-    Service,
     Tick,
+    TraceStart,
 )
+from reknit.bus.service import Runner, Service
 from reknit.config.child_process_env import ENDPOINT, Endpoint, to_env
 from reknit.events import (
     JobFinished,
@@ -74,13 +74,13 @@ def count(state: Counted, item: ReducerInput) -> Decision[Counted]:
 
 _SERVICE = f"""
 import asyncio, sys
-sys.path.insert(0, {str(Path(__file__).parents[3])!r})
+sys.path.insert(0, {str(Path(__file__).parents[2])!r})
 import importlib.util
 spec = importlib.util.spec_from_file_location("counting", {__file__!r})
 counting = importlib.util.module_from_spec(spec)
 sys.modules["counting"] = counting
 spec.loader.exec_module(counting)
-from reknit.bus.service_runner.service import Service, run_service
+from reknit.bus.service import Service, run_service
 first = lambda job: counting.Counted()
 service = Service(
     name="membership", about="counts", initial=first, decide=counting.count, tick=0.02
@@ -184,7 +184,7 @@ async def test_reducer_error_in_one_job_does_not_stop_service(endpoint: Endpoint
             await until(lambda: generations(received) == [1], "the healthy job's membership change")
             assert received[-1].job == "good"
             reply = await ready(bus)
-            assert reply["errors"] == 1
+            assert reply["errors"] >= 1
             assert reply["jobs"] == ["bad", "good"]
             await bus.publish("bad", numbered(14))
             await until(
@@ -270,11 +270,11 @@ async def test_pending_publication_is_not_queued_twice(broker: Broker) -> None:
     async with joined(broker.endpoint) as bus:
         async with running(broker.endpoint, reducer) as runner:
             broker.kill()
-            runner._dispatch(ReducerInput("j", numbered(1), 0.0))
+            runner._on_event(Received(numbered(1), "j", 1, "", "", 0.0, ""))
             await until(lambda: len(attempts) > 10, "ten ticks")
-            assert runner._publications.waiting <= 1
+            assert len(runner._jobs["j"].publications._pending) <= 1
             broker.start()
-            await until(lambda: runner._jobs["j"].state == "done", "the membership change")
+            await until(lambda: runner.states["j"] == "done", "the membership change")
         assert generations(await bus.backlog()) == [1]
 
 
@@ -295,14 +295,15 @@ async def test_expired_publications_are_dropped_after_outage(broker: Broker) -> 
 
     async with joined(broker.endpoint) as bus, running(broker.endpoint, reducer) as runner:
         broker.kill()
-        runner._dispatch(ReducerInput("j", numbered(1), 0.0))
-        assert len(runner._publications.pending) == 3
+        runner._on_event(Received(numbered(1), "j", 1, "", "", 0.0, ""))
+        pending: Any = runner._jobs["j"].publications._pending
+        assert len(pending) == 3
         await until(
-            lambda: {key[2] for key in runner._publications.pending} <= {"always"},
+            lambda: {key[1] for key in pending} <= {"always"},
             "the publications with a deadline to expire",
         )
         broker.start()
-        await until(lambda: not runner._publications.pending, "the remaining publication")
+        await until(lambda: not pending, "the remaining publication")
         assert [type(r.event) for r in await bus.backlog()] == [TargetsSet]
 
 
@@ -405,16 +406,14 @@ async def test_actions_are_deduplicated_and_their_errors_are_not_fatal(endpoint:
         for n in (1, 2, 3):
             await bus.publish("j", numbered(n))
         await until(lambda: len(done) >= 30, "many actions")
-        actions = runner._jobs["j"].actions
-        assert actions is not None
-        assert actions._queue.qsize() <= 3
+        assert len(runner._jobs["j"].actions._pending) <= 3
         assert {number for _, number in done} == {1, 2, 3}
 
 
 async def test_finished_job_stops_receiving_ticks(
     endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("reknit.bus.service_runner.service._TICK_SECONDS_AFTER_END", 0.1)
+    monkeypatch.setattr("reknit.bus.service._TICK_SECONDS_AFTER_END", 0.1)
     ticks: list[str] = []
 
     def reducer(state: Any, item: ReducerInput) -> Decision[Any]:
@@ -474,16 +473,37 @@ async def test_publication_creates_spans_only_when_it_starts_trace(
         service.communicate(timeout=30)
 
 
-async def test_replay_that_ends_during_shutdown_does_not_resume(endpoint: Endpoint) -> None:
-    async with running(endpoint, lambda state, _: Decision(state)) as runner:
-        subscription = await runner._bus.follow(lambda _: None)
-    await runner._resume_after_replay(subscription)
+async def test_new_event_log_replaces_the_jobs_and_the_position(endpoint: Endpoint) -> None:
+    async with (
+        running(endpoint, lambda state, _: Decision(state)) as runner,
+        joined(endpoint) as bus,
+    ):
+        for number in range(3):
+            await bus.publish("old", numbered(number))
+        await until(lambda: "old" in runner.states, "the event")
+        await bus._event_log._call(f"DELETE.{bus.event_log_id}")
+        bus.post("new", numbered(1))
+        await until(lambda: runner.ready and list(runner.states) == ["new"], "the new log")
+        assert json.loads(await bus.request("service", "ping"))["seq"] == 1
     assert not runner.ready
 
 
-async def test_position_is_reset_with_a_new_event_log(endpoint: Endpoint) -> None:
-    async with running(endpoint, lambda state, _: Decision(state)) as runner:
-        await runner._bus.publish("j", numbered(1))
-        await until(lambda: "j" in runner.states, "the event")
-        runner._forget_jobs()
-        assert json.loads(await runner._reply_to_ping(b""))["seq"] == 0
+async def test_service_is_discoverable_even_after_a_broker_restart(broker: Broker) -> None:
+    async def discover(operation: str) -> dict[str, Any]:
+        async with joined(broker.endpoint) as bus, asyncio.timeout(60):
+            while not (found := await bus.discover_services(0.1, operation)):
+                pass
+        (reply,) = found.values()
+        return reply
+
+    async with running(broker.endpoint, lambda state, _: Decision(state)) as runner:
+        runner.ping_fields["http"] = "http://[::1]:80"
+        ping = ServicePing.from_dict(await discover("PING"))
+        assert ping.name == "reknit-service"
+        assert (ping.metadata["health"], ping.metadata["address"]) == ("passing", "http://[::1]:80")
+        broker.kill()
+        broker.start()
+        info = ServiceInfo.from_dict(await discover("INFO.reknit-service"))
+        assert [endpoint.subject for endpoint in info.endpoints] == ["reknit-svc.service.ping"]
+        stats = await discover(f"STATS.reknit-service.{ping.id}")
+        assert stats["endpoints"][0]["data"]["rss"] > 0

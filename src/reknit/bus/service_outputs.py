@@ -1,0 +1,100 @@
+"""Publishes the events of a service's decisions, and performs their actions."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Hashable
+
+from reknit import telemetry
+from reknit._utils import log
+from reknit._utils.errors import ControlPlaneUnreachable, LogReplaced, StaleWorld
+from reknit.events import kind_of
+
+from .bus import Bus
+from .reducer_types import Publication, ReducerInput
+
+_PUBLISH_TIMEOUT = 5.0
+
+_log = log.get("service")
+
+
+class OutputQueue:
+    """Performs outputs in order. A failed one is dropped, and the reducer may request it again."""
+
+    def __init__(self, job: str) -> None:
+        self._job = job
+        self._pending: dict[Hashable, Callable[[], Awaitable[None]]] = {}
+        self.task: asyncio.Task[None] | None = None
+
+    def add(self, key: Hashable, perform: Callable[[], Awaitable[None]]) -> bool:
+        """Queue an output unless one with an equal key is pending, and return whether it is new."""
+        if key in self._pending:
+            return False
+        if not self._pending:
+            self.task = asyncio.create_task(self._run())
+        self._pending[key] = perform
+        return True
+
+    async def _run(self) -> None:
+        while self._pending:
+            key = next(iter(self._pending))
+            try:
+                await self._pending[key]()
+            except Exception as error:  # noqa: BLE001 - must not block later outputs
+                _log.error("failed to carry out a decision", job=self._job, exc_info=error)
+            del self._pending[key]
+
+
+async def publish(
+    bus: Bus, publication: Publication, cause: ReducerInput, span: str, reason: str
+) -> None:
+    """Publish an event unless it has expired, and record a span in its trace."""
+    job = cause.job
+    kind = kind_of(publication.event)
+    timeout = _PUBLISH_TIMEOUT
+    if publication.ttl is not None:
+        timeout = min(timeout, cause.now + publication.ttl - time.monotonic())
+    if timeout <= 0:
+        _log.warning("the event could not be published before its deadline", job=job, kind=kind)
+        return
+
+    started = time.time_ns()
+    trace = cause.trace
+    root = None
+    if publication.trace:
+        trace = publication.trace
+    elif publication.trace_name:
+        trace = telemetry.Root("", named=publication.trace_name).trace
+    elif start := publication.new_trace:
+        # The clock of the cause's publisher may be ahead of the local clock.
+        at = min(int(start.since * 1e9), started) or started
+        root = telemetry.Root(start.name, at=at, error=start.error, attributes={"job": job})
+        trace = root.trace
+    error = publication.error
+    try:
+        await bus.publish(
+            job,
+            publication.event,
+            id=publication.id,
+            expect_last=publication.expect_last,
+            trace=trace,
+            timeout=timeout,
+        )
+    except (StaleWorld, LogReplaced) as conflict:
+        # The root is not sent, so that an instance that loses leaves no empty trace.
+        _log.debug("dropped an obsolete decision", job=job, kind=kind, reason=str(conflict))
+        return
+    except ControlPlaneUnreachable as failure:
+        # The event may have been stored anyway, in which case other processes continue the trace.
+        error = str(failure)
+        _log.warning(
+            "failed to publish an event; will retry if it is still needed",
+            job=job,
+            kind=kind,
+            reason=error,
+        )
+    if root:
+        root.send()
+    attributes = {"job": job, "kind": kind, "id": publication.id, "reason": reason}
+    telemetry.add(trace, span, started, time.time_ns(), error=error, attributes=attributes)
