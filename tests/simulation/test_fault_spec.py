@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
-
 import pytest
 
 from reknit.events import NodeQuarantined
@@ -160,7 +158,7 @@ def test_ack_grace_period_reduces_suspicions_of_slow_nodes() -> None:
 
     Otherwise, slow nodes would cause an endless stream of suspicion updates.
     """
-    assert 4 * suspicions(TRAIN) < suspicions(dataclasses.replace(TRAIN, ack_grace=0.0))
+    assert 4 * suspicions(TRAIN) < suspicions(Preset(ack_grace=0.0))
 
 
 def test_views_converge_when_node_restarts_at_new_address_with_clock_set_back() -> None:

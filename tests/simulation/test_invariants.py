@@ -148,9 +148,7 @@ def test_checker_detects_stale_gossip_update_overwriting_newer_one(
     """If any gossip update can overwrite any other, a node is declared dead even after refuting the
     suspicion.
     """
-    monkeypatch.setattr(
-        members, "newer", lambda update, than: than is None or update.precedence != than.precedence
-    )
+    monkeypatch.setattr(members, "newer", lambda update, than: update.precedence != than.precedence)
     outcome = play(
         Scenario.parse("nodes 16\nat 0 loss 5%\nat 0 starve 20% for 30\nat 3 mute 2 for 12"), 3
     )

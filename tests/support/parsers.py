@@ -52,8 +52,7 @@ with (
     from reknit.config import address, home, host_list, labels, resolve, scaling_goal
     from reknit.events import AREAS
     from reknit.launcher import preemption
-    from reknit.network.gossip.codec import PacketCodec
-    from reknit.network.gossip.messages import Packet
+    from reknit.network.gossip.packets import Packet, PacketCodec
     from reknit.network.links import listener, mutual_tls, peer_connection, ring_links
     from reknit.security import authority, key_file
     from reknit.services.monitor.dashboard import actions

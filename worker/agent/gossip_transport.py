@@ -16,9 +16,9 @@ from typing import Any
 from reknit._utils import log
 from reknit._utils.errors import WireError
 from reknit.config.address import Address, join, split
-from reknit.network.gossip.codec import PacketCodec
 from reknit.network.gossip.config import LocalNode, Preset
 from reknit.network.gossip.dissemination import GossipEvent
+from reknit.network.gossip.packets import PacketCodec
 from reknit.network.gossip.protocol import Gossip
 from reknit.security.key_file import read_key
 

@@ -13,8 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from reknit.config.address import split
-from reknit.network.gossip.codec import InvalidDatagramError
-from reknit.network.gossip.messages import Packet
+from reknit.network.gossip.packets import InvalidDatagramError, Packet
 from reknit.network.links import listener, peer_connection
 from reknit.network.links.mutual_tls import MAX_SEND, MutualTls
 from reknit.network.links.ring_links import LinkBroken, RingLinks

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from reknit.config.address import Address
 from reknit.network.gossip.config import TRAIN, LocalNode, Preset
 from reknit.network.gossip.dissemination import GossipEvent
-from reknit.network.gossip.members import MemberUpdate, Roster, get_shared_roster
-from reknit.network.gossip.messages import Packet
+from reknit.network.gossip.members import MemberUpdate
+from reknit.network.gossip.packets import Packet
 from reknit.network.gossip.protocol import Gossip
 from support.simulation.clock import Clock
 from support.simulation.network import Network
@@ -21,15 +21,6 @@ PORT = 7000
 def address(name: str) -> Address:
     """Return a node's gossip address, which uses the node name as the host name."""
     return name, PORT
-
-
-def roster(names: Iterable[str]) -> Roster:
-    """Build a roster in which all the given nodes are alive."""
-    entries = {n: MemberUpdate(n, 1, 0, 0, *address(n), n) for n in names}
-    digest = 0
-    for update in entries.values():
-        digest ^= update.digest()
-    return get_shared_roster(entries, digest)
 
 
 @dataclass
@@ -58,7 +49,12 @@ class Net:
         return self._clock.now
 
     def add(
-        self, name: str, *, epoch: int = 1, known: Roster | None = None, seeds: Iterable[str] = ()
+        self,
+        name: str,
+        *,
+        epoch: int = 1,
+        known: Iterable[MemberUpdate] = (),
+        seeds: Iterable[str] = (),
     ) -> Gossip:
         """Start a gossip node."""
         node = Gossip(
@@ -67,7 +63,7 @@ class Net:
             seed=self._rng.randrange(2**32),
             now=self.now,
             seeds=[address(s) for s in seeds],
-            roster=known,
+            members=known,
         )
         self.nodes[name] = node
         self.stopped.discard(name)
@@ -77,7 +73,7 @@ class Net:
     def add_many(self, size: int) -> list[str]:
         """Start `size` nodes that already know each other."""
         names = [f"n{i}" for i in range(size)]
-        known = roster(names)
+        known = [MemberUpdate(name, 1, 0, 0, *address(name), name) for name in names]
         for name in names:
             self.add(name, known=known)
         return names
@@ -104,7 +100,7 @@ class Net:
         running nodes.
         """
         return len({n.view.digest for n in self.nodes.values()}) == 1 and all(
-            set(n.view.names()) == set(self.nodes) for n in self.nodes.values()
+            set(n.view.names) == set(self.nodes) for n in self.nodes.values()
         )
 
     def events_of(self, kind: str) -> list[tuple[str, str]]:

@@ -36,7 +36,7 @@ async def main(name: str, host: str, seeds: list[str]) -> None:
                 "silent": report["silent"],
                 "isolated": report["isolated"],
                 "rounds": node.core.rounds,
-                "alive": sorted(node.core.view.names()),
+                "alive": sorted(node.core.view.names),
             }
         )
         if line != last_line:

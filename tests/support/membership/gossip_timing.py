@@ -2,6 +2,4 @@
 
 from reknit.network.gossip.config import Preset
 
-FAST = Preset(
-    name="fast", ping_interval=0.25, silence_timeout=0.8, probe_interval=0.25, probe_timeout=0.1
-)
+FAST = Preset(ping_interval=0.25, silence_timeout=0.8, probe_interval=0.25, probe_timeout=0.1)

@@ -20,8 +20,8 @@ from reknit.config.address import Address
 from reknit.events import JobSubmitted, WorldChanged
 from reknit.network.gossip.config import TRAIN, Preset
 from reknit.network.gossip.dissemination import GossipEvent
-from reknit.network.gossip.members import MemberState, MemberUpdate, Roster, get_shared_roster
-from reknit.network.gossip.messages import Packet
+from reknit.network.gossip.members import MemberState, MemberUpdate
+from reknit.network.gossip.packets import Packet
 from reknit.services.membership.decide import decide
 
 from .clock import Clock
@@ -121,16 +121,11 @@ class Cluster:
         if node.boots == 0:
             node.boot()
 
-    def _roster(self) -> Roster:
-        entries = {}
-        digest = 0
-        for node in self.nodes:
-            update = MemberUpdate(
-                node.name, node.boots + 1, 0, int(MemberState.ALIVE), *node.address, node.name
-            )
-            entries[node.name] = update
-            digest ^= update.digest()
-        return get_shared_roster(entries, digest)
+    def _roster(self) -> list[MemberUpdate]:
+        return [
+            MemberUpdate(node.name, node.boots + 1, 0, MemberState.ALIVE, *node.address, node.name)
+            for node in self.nodes
+        ]
 
     def run(self, seconds: float) -> None:
         """Advance the virtual clock."""

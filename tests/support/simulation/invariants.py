@@ -200,7 +200,7 @@ class Invariants:
             return False
         names = {name for name, _ in up}
         for name, gossip in up:
-            alive = set(gossip.view.names())
+            alive = set(gossip.view.names)
             missing, stale = sorted(names - alive), sorted(alive - names)
             if missing or stale:
                 self._report(

@@ -1,84 +1,55 @@
-"""The identity of the local node and the parameters of the gossip protocol.
-
-Durations are in seconds.
-"""
+"""The identity of the local node, and the parameters of the protocol."""
 
 from __future__ import annotations
 
-import dataclasses
+import msgspec
 
 from reknit.config.address import Address
 
+_LARGE_CLUSTER_NODES = 1000
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class LocalNode:
-    """The name, start time and address that identify the local node in the gossip protocol."""
 
-    # The node's name, which is unique in the job.
+class LocalNode(msgspec.Struct, frozen=True):
+    """How other nodes identify and reach this one."""
+
     name: str
-    # Start time of this process in milliseconds since 1970, which orders processes with the same
-    # name.
     epoch: int
-    # The advertised address at which other nodes reach this node.
     address: Address
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Preset:
-    """Parameters of the gossip protocol, which must be the same on all nodes of a job."""
+class Preset(msgspec.Struct, frozen=True):
+    """The parameters, which must be the same on all nodes. `n` is the number of nodes."""
 
-    # The name by which users select the preset.
-    name: str = "train"
-    # K, the number of observers of each node.
-    rings: int = 5
-    # H, the number of observer reports that make a node unreachable.
-    unreachable_reports: int = 4
-    # L, the number of observer reports that make a node unstable.
-    unstable_reports: int = 2
-    # Interval between an observer's pings of a subject.
+    # Observers.
+    rings: int = 5  # Rapid's K, the number of observers of each node.
+    unreachable_reports: int = 4  # H, the high threshold.
+    unstable_reports: int = 2  # L, the low threshold.
     ping_interval: float = 0.5
-    # Time without an acknowledgment after which a subject is reported.
-    silence_timeout: float = 1.5
-    # Fraction of unresponsive subjects above which the local node considers itself isolated.
-    isolation_fraction: float = 0.6
-    # SWIM's probe interval, before scaling by the local health multiplier.
-    probe_interval: float = 0.5
-    # Timeout of a direct probe, after which indirect probes are sent.
-    probe_timeout: float = 0.2
-    # Number of members that are asked to probe indirectly.
+    silence_timeout: float = 1.5  # A subject that has not replied for this long is reported.
+    isolation_fraction: float = 0.6  # With more unresponsive subjects, the observer is at fault.
+
+    # Probes.
+    probe_interval: float = 0.5  # Before scaling by the local health multiplier.
+    probe_timeout: float = 0.2  # After this, the indirect probes start.
     indirect_probes: int = 3
-    # Time after a failed probe during which a late acknowledgment still prevents a suspicion.
-    ack_grace: float = 2.0
-    # Minimum suspicion timeout, as a multiple of log10(n) probe intervals.
-    suspicion_multiplier: float = 4.0
-    # Maximum suspicion timeout, as a multiple of the minimum.
-    max_suspicion_multiplier: float = 6.0
-    # Interval between gossip rounds, which only carry membership updates.
-    gossip_interval: float = 0.1
-    # Number of recipients in each gossip round.
-    fanout: int = 3
-    # Number of transmissions of each update, as a multiple of log10(n + 1).
-    retransmit_multiplier: int = 6
-    # Minimum interval between anti-entropy syncs. Digests are compared on every probe.
-    sync_interval: float = 1.0
-    # Interval between attempts to contact a dead member.
-    reconnect_interval: float = 5.0
-    # How long the update about a dead member is retained.
-    tombstone_seconds: float = 60.0
-    # Maximum local health multiplier.
+    ack_grace: float = 2.0  # After a failed probe, a late reply still prevents a suspicion.
     max_health_multiplier: int = 8
+    suspicion_multiplier: float = 4.0  # The minimum timeout, in log10(n) probe intervals.
+    max_suspicion_multiplier: float = 6.0  # The maximum timeout, as a multiple of the minimum.
+
+    # Dissemination.
+    gossip_interval: float = 0.1
+    fanout: int = 3  # The recipients in each gossip interval.
+    retransmit_multiplier: int = 6  # The transmissions of an update, as a multiple of log10(n + 1).
+    sync_interval: float = 1.0  # The minimum between anti-entropy exchanges.
+    reconnect_interval: float = 5.0  # Between attempts to contact a dead member.
+    tombstone_seconds: float = 60.0  # For which the update about an absent member is kept.
 
     def for_size(self, size: int) -> Preset:
-        """Return the gossip parameters adjusted for a cluster of `size` nodes.
-
-        Above 1,000 nodes, each node is monitored by 10 others, of which 7 must report it as
-        unreachable and 3 as unstable (Suresh et al., 2018).
-        """
-        if size <= LARGE_CLUSTER_NODES or self.rings >= 10:
+        """Return the parameters for `size` nodes. A large cluster uses more observers."""
+        if size <= _LARGE_CLUSTER_NODES or self.rings >= 10:
             return self
-        return dataclasses.replace(self, rings=10, unreachable_reports=7, unstable_reports=3)
+        return msgspec.structs.replace(self, rings=10, unreachable_reports=7, unstable_reports=3)
 
-
-LARGE_CLUSTER_NODES = 1000  # Number of nodes above which more observers are used.
 
 TRAIN = Preset()  # The default, which detects an unreachable host in 1 to 1.5 s.

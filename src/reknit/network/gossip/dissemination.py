@@ -1,22 +1,39 @@
-"""Applies the gossip updates that a node receives, and reports the events to its agent.
+"""Keeps the views of all nodes equal, and declares suspects dead.
 
-An update that is newer than the stored entry is applied and forwarded. If an update marks the local
-node as suspected of failure, the node announces that it is alive. A suspected node that does not do
-so before a timeout is declared dead.
+A new update is applied, piggybacked on all packets, and sent to random members. In case it is still
+lost, two nodes whose digests differ exchange the differing buckets, which is called anti-entropy.
+
+For example, if node B misses a probe, node A spreads "B is a suspect, incarnation 0". B refutes
+this with "B is alive, incarnation 1".
 """
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Callable
+import itertools
+import math
+import random
+from collections.abc import Iterable, Iterator
 from typing import Literal
 
-import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
 
-from .lifeguard import Suspicion, suspect
-from .members import MemberState, MemberUpdate, with_state
-from .outbox import PacketOutbox
+from reknit.config.address import Address
 
+from .config import LocalNode, Preset
+from .members import (
+    BroadcastQueue,
+    LocalHealth,
+    MemberList,
+    MemberState,
+    MemberUpdate,
+    Suspicion,
+    with_state,
+)
+from .packets import MAX_PACKET, Message, Packet, Ping, Sync
+
+_MAX_BATCHES = 64  # The packets in reply to one `Sync`, which a socket buffer must hold.
+_LEAVE_FANOUT_FACTOR = 4  # A leaving node cannot retransmit, so it needs more recipients.
 _DESCRIPTIONS = {
     "gone": "is no longer a member",
     "joined": "joined",
@@ -24,14 +41,11 @@ _DESCRIPTIONS = {
 }
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class GossipEvent:
-    """A notification from the gossip protocol to the node's agent.
+class GossipEvent(Struct, frozen=True):
+    """A notification for the node's agent.
 
-    * `joined`, `gone`: A member joined, or died or left.
-    * `suspected`, `refuted`: A member became a suspect, or refuted the suspicion.
-    * `report`: The local reachability report changed and should be published immediately.
-    * `superseded`: A newer process uses this node's name.
+    `report` means that the local reachability report has changed, and should be published
+    immediately. `superseded` means that a newer process uses this node's name.
     """
 
     what: Literal["joined", "gone", "suspected", "refuted", "report", "superseded"]
@@ -40,192 +54,233 @@ class GossipEvent:
 
     @property
     def message(self) -> str:
-        """The log message for this event, which is empty if the event is not logged."""
+        """The log message, which is empty if the event is not logged."""
         if self.what not in _DESCRIPTIONS:
             return ""
         message = f"{self.name} {_DESCRIPTIONS[self.what]}"
-        if self.detail:
-            message += f" ({self.detail})"
-        return message
+        return f"{message} ({self.detail})" if self.detail else message
 
 
-class UpdateHandler:
-    """Applies and forwards membership updates, and times out suspected nodes.
-
-    An update is ordered by its *epoch*, which identifies a node's process, then by its
-    *incarnation*, and then by its state. For example, if node B misses a ping, node A spreads
-    "B is suspect, incarnation 0". B refutes this with "B is alive, incarnation 1".
-
-    Args:
-        outbox: Provides the member list, and queues the outgoing packets.
-        now: The current monotonic time.
-        is_synced: Whether the member list is already complete. See `mark_synced`.
-        on_event: Receives the notifications for the agent.
-        schedule: Receives each time at which the caller must run `time_out` and `gossip_round`.
-            The handler has no timer.
-        degrade: Called when the local node refutes its own failure, which suggests that it is slow.
-    """
+class Peers:
+    """Owns a node's view, and builds all of its packets, because each of them carries updates."""
 
     def __init__(
-        self,
-        outbox: PacketOutbox,
-        now: float,
-        *,
-        is_synced: bool,
-        on_event: Callable[[GossipEvent], None],
-        schedule: Callable[[float], None],
-        degrade: Callable[[], None],
+        self, me: LocalNode, view: MemberList, preset: Preset, rng: random.Random, now: float
     ) -> None:
-        me = outbox.me
-        host, port = me.address
-        self.own_update = MemberUpdate(
-            me.name,
-            me.epoch,
-            incarnation=0,
-            state=MemberState.ALIVE,
-            host=host,
-            port=port,
-            by=me.name,
-        )
-        self.is_synced = is_synced
-        self.last_update_at = now  # Time of the latest new update.
-        self._me = me.name
-        self._outbox = outbox
-        self._view = outbox.view
-        self._broadcasts = outbox.broadcasts
-        self._preset = outbox.preset
-        self._on_event = on_event
-        self._schedule = schedule
-        self._degrade_health = degrade
-        self._suspicions: dict[str, Suspicion] = {}
-        self._next_gossip = now
-        if self._view.put(self.own_update, now):
-            self._broadcasts.enqueue(self.own_update)
+        self.me = MemberUpdate(me.name, me.epoch, 0, MemberState.ALIVE, *me.address, me.name)
+        self.health = LocalHealth(preset.max_health_multiplier)
+        # What a node receives in its initial sync is new only to itself, and is not forwarded.
+        self.is_synced = view.size > 0
+        self.packets: list[tuple[Address, Packet]] = []
+        self.events: list[GossipEvent] = []
 
-    def mark_synced(self) -> None:
-        """End the initial sync, during which the updates about other members are not forwarded."""
-        self.is_synced = True
+        self._view = view
+        self._preset = preset
+        self._rng = rng
+        self._broadcasts = BroadcastQueue(preset.retransmit_multiplier)
+        self._suspicions: dict[str, Suspicion] = {}
+        self._seeds: list[Address] = []
+        self._next_gossip = now
+        self._updated_at = now
+        self._synced_at = -math.inf
+        self._announce(self.me, now)
+
+    # --- Sending ---
+
+    def send(
+        self,
+        name: str,
+        *messages: Message,
+        address: Address | None = None,
+        first: MemberUpdate | None = None,
+    ) -> None:
+        """Queue a packet, and fill its free space with the update `first` and with queued ones."""
+        if (member := self._view.get(name)) is not None:
+            address = address or member.address
+            if first is None and member.state != MemberState.ALIVE:
+                first = member  # The recipient can refute it.
+        if address is None:
+            return
+        packet = Packet(self.me.name, self.me.epoch, name, messages)
+        if first is not None or self._broadcasts:
+            updates = self._broadcasts.take(MAX_PACKET - packet.size, self._view.size, first)
+            packet = replace(packet, updates=updates)
+        self.packets.append((address, packet))
+
+    def sample(self, number: int, *exclude: str) -> list[str]:
+        """Return up to `number` random present members, other than this node and `exclude`."""
+        excluded = {self.me.name, *exclude}
+        drawn = self._rng.sample(self._view.names, min(number + len(excluded), self._view.size))
+        return [name for name in drawn if name not in excluded][:number]
+
+    def leave(self, now: float) -> None:
+        """Announce that this node has left."""
+        self.me = with_state(self.me, MemberState.LEFT, self.me.name)
+        self._view.put(self.me, now)
+        for name in self.sample(_LEAVE_FANOUT_FACTOR * self._preset.fanout):
+            self.send(name, first=self.me)
+
+    # --- Updates ---
 
     def apply(self, update: MemberUpdate, now: float) -> None:
-        """Apply a membership update, and queue it for broadcast if it is new."""
-        if update.name == self._me:
-            self._handle_own_update(update, now)
+        """Apply an update, and spread it if it is new."""
+        name = update.name
+        if name == self.me.name:
+            self._on_own_update(update, now)
             return
 
-        before = self._view.get(update.name)
-        is_suspect = update.state == MemberState.SUSPECT
-        if is_suspect and before is not None and update.precedence == before.precedence:
+        before = self._view.get(name)
+        if name in self._suspicions and before and update.precedence == before.precedence:
             # The suspicion is already known, but a further node may be confirming it.
-            suspicion = self._suspicions.get(update.name)
-            if suspicion is not None and suspicion.confirm(update.by):
+            if self._suspicions[name].confirm(update.by):
                 self._broadcast(update, now)
-                self._schedule(suspicion.deadline)
             return
 
         if update.present:
             self._retire_previous_owner(update, now)
         if not self._view.put(update, now):
             return
-
-        self._suspicions.pop(update.name, None)
-        if is_suspect:
-            suspicion = suspect(self._preset, self._view.size, update.by, now)
-            self._suspicions[update.name] = suspicion
-            self._schedule(suspicion.deadline)
-        self._emit_event(before, update)
+        self._suspicions.pop(name, None)
+        if update.state == MemberState.SUSPECT:
+            self._suspicions[name] = Suspicion(self._preset, self._view.size, update.by, now)
+        if (event := _describe_change(before, update)) is not None:
+            self.events.append(event)
         self._broadcast(update, now)
 
-    def suspect_member(self, target: MemberUpdate, now: float) -> None:
-        """Suspect a node that did not reply to a ping, unless it has since restarted or died."""
+    def suspect(self, target: MemberUpdate, now: float) -> None:
+        """Suspect a node that has missed a probe, unless it has since restarted or died."""
         member = self._view.get(target.name)
         if member is not None and member.present and member.epoch == target.epoch:
-            self.apply(with_state(member, MemberState.SUSPECT, self._me), now)
-
-    def time_out(self, now: float) -> None:
-        """Mark suspected nodes as dead if they have not proved to be alive before their timeout."""
-        expired = [name for name, timer in self._suspicions.items() if now >= timer.deadline]
-        for name in expired:
-            if (member := self._view.get(name)) is not None:
-                self.apply(with_state(member, MemberState.DEAD, self._me), now)
-
-    def leave(self, now: float) -> None:
-        """Mark the local node as having left the gossip cluster."""
-        self.own_update = with_state(self.own_update, MemberState.LEFT, self._me)
-        self._view.put(self.own_update, now)
-
-    def gossip_round(self, now: float) -> None:
-        """Send the queued updates to a few random nodes, if the gossip interval has elapsed."""
-        if len(self._broadcasts) and now >= self._next_gossip:
-            self._next_gossip = now + self._preset.gossip_interval
-            for name in self._outbox.random_members(self._preset.fanout):
-                self._outbox.send_to_member(name, ())
-
-    def extend(self, seconds: float) -> None:
-        """Give suspected nodes more time to respond, after the local process was suspended."""
-        for suspicion in self._suspicions.values():
-            suspicion.extend(seconds)
-
-    def due(self) -> list[float]:
-        """Return the times at which suspicions expire and queued updates are next sent."""
-        times = [suspicion.deadline for suspicion in self._suspicions.values()]
-        if len(self._broadcasts):
-            times.append(self._next_gossip)
-        return times
+            self.apply(with_state(member, MemberState.SUSPECT, self.me.name), now)
 
     def _retire_previous_owner(self, update: MemberUpdate, now: float) -> None:
-        """Mark a node as dead if `update` shows that a newer process listens at its address."""
-        owner = self._view.named_at(update.address)
-        if owner is None or owner in (update.name, self._me):
+        """Declare a node dead if a newer process listens at its address."""
+        owner = self._view.at_address(update.address)
+        if owner is None or owner.name in {update.name, self.me.name}:
             return
-        member = self._view.get(owner)
-        if member is not None and member.epoch < update.epoch:
-            self.apply(with_state(member, MemberState.DEAD, self._me), now)
+        if owner.epoch < update.epoch:
+            self.apply(with_state(owner, MemberState.DEAD, self.me.name), now)
 
-    def _handle_own_update(self, update: MemberUpdate, now: float) -> None:
-        """Respond to a peer's update about the local node's name.
+    def _on_own_update(self, update: MemberUpdate, now: float) -> None:
+        me = self.me
+        if update.epoch > me.epoch and update.address == me.address:
+            # Only one process can listen at an address, so that epoch belongs to a predecessor.
+            self._announce(replace(me, epoch=update.epoch + 1, incarnation=0), now)
+        elif update.epoch > me.epoch:
+            self.events.append(GossipEvent("superseded", me.name, f"{update.host}:{update.port}"))
+        elif update.epoch < me.epoch:
+            self._broadcast(me, now)
+        elif update.precedence > me.precedence:
+            self.health.adjust(1)  # Having to refute a suspicion suggests that this node is slow.
+            self._announce(replace(me, incarnation=update.incarnation + 1), now)
 
-        A later epoch at another address means that a new process has superseded this one. An
-        earlier epoch is outdated, so this node announces itself again. Within the current epoch,
-        the node refutes a reported failure by raising its incarnation.
-
-        A later epoch at this node's address belongs to a predecessor, so the node raises its epoch.
-        """
-        own = self.own_update
-        if update.epoch > own.epoch and update.address == own.address:
-            # Only one process can listen at an address, so the other one has exited.
-            self._outbox.advance_epoch(update.epoch + 1)
-            self.own_update = msgspec.structs.replace(
-                own, epoch=self._outbox.me.epoch, incarnation=0
-            )
-            self._view.put(self.own_update, now)
-            self._broadcast(self.own_update, now)
-        elif update.epoch > own.epoch:
-            self._on_event(GossipEvent("superseded", update.name, f"{update.host}:{update.port}"))
-        elif update.epoch < own.epoch:
-            self._broadcast(own, now)
-        elif update.precedence > own.precedence:
-            self._degrade_health()
-            self.own_update = msgspec.structs.replace(own, incarnation=update.incarnation + 1)
-            self._view.put(self.own_update, now)
-            self._broadcast(self.own_update, now)
-
-    def _emit_event(self, before: MemberUpdate | None, update: MemberUpdate) -> None:
-        was_present = before is not None and before.present
-        if update.present and not was_present:
-            self._on_event(GossipEvent("joined", update.name))
-        elif was_present and not update.present:
-            reason = "left" if update.state == MemberState.LEFT else f"declared dead by {update.by}"
-            self._on_event(GossipEvent("gone", update.name, reason))
-        elif update.state == MemberState.SUSPECT:
-            self._on_event(GossipEvent("suspected", update.name, update.by))
-        elif before is not None and before.state == MemberState.SUSPECT:
-            self._on_event(GossipEvent("refuted", update.name))
+    def _announce(self, me: MemberUpdate, now: float) -> None:
+        self.me = me
+        if self._view.put(me, now):
+            self._broadcast(me, now)
 
     def _broadcast(self, update: MemberUpdate, now: float) -> None:
-        """Queue an update for gossip, unless it is about a peer and precedes the initial sync."""
-        self.last_update_at = now
-        if self.is_synced or update.name == self._me:
-            if not len(self._broadcasts):
+        self._updated_at = now
+        if self.is_synced or update.name == self.me.name:
+            if not self._broadcasts:
                 self._next_gossip = max(self._next_gossip, now)
             self._broadcasts.enqueue(update)
-            self._schedule(self._next_gossip)
+
+    # --- Timers ---
+
+    def due(self) -> float:
+        """Return when `expire_suspicions` or `gossip` next has work."""
+        times = [suspicion.deadline for suspicion in self._suspicions.values()]
+        if self._broadcasts:
+            times.append(self._next_gossip)
+        return min(times, default=math.inf)
+
+    def expire_suspicions(self, now: float) -> None:
+        """Declare the suspects dead that have not refuted in time."""
+        for name, suspicion in list(self._suspicions.items()):
+            if now >= suspicion.deadline and (member := self._view.get(name)):
+                self.apply(with_state(member, MemberState.DEAD, self.me.name), now)
+
+    def extend_suspicions(self, seconds: float) -> None:
+        """Give the suspects more time, because this process was suspended."""
+        for suspicion in self._suspicions.values():
+            suspicion.since += seconds
+
+    def gossip(self, now: float) -> None:
+        """Send the queued updates to a few random members, if that is due."""
+        if self._broadcasts and now >= self._next_gossip:
+            self._next_gossip = now + self._preset.gossip_interval
+            for name in self.sample(self._preset.fanout):
+                self.send(name)
+
+    # --- Anti-entropy ---
+
+    def add_seed(self, address: Address) -> None:
+        """Contact the node at an address, now and whenever no present member has that address."""
+        if address != self.me.address and address not in self._seeds:
+            self._seeds.append(address)
+            if self._view.at_address(address) is None:
+                self._start_sync(address=address)
+
+    def reconnect(self) -> None:
+        """Contact a random dead node or unreached seed, so that partitions can merge again."""
+        targets = self._view.lost()
+        targets += [seed for seed in self._seeds if self._view.at_address(seed) is None]
+        if not targets:
+            return
+        target = self._rng.choice(targets)
+        if isinstance(target, MemberUpdate):
+            # No probe has sequence number 0, so the reply cannot be mistaken for a probe's.
+            self.send(target.name, Ping(0, self._view.digest))
+        else:
+            self._start_sync(address=target)
+
+    def sync_if_different(self, name: str, digest: int, now: float) -> None:
+        """Start a sync with a peer, unless a recent update may explain a different digest."""
+        interval = self._preset.sync_interval
+        may_be_spreading = self.is_synced and now - self._updated_at < interval
+        if digest == self._view.digest:
+            self.is_synced = True
+        elif now - self._synced_at >= interval and not may_be_spreading:
+            self._synced_at = now
+            self._start_sync(name)
+
+    def _start_sync(self, name: str = "", address: Address | None = None) -> None:
+        self.send(name, Sync(self._view.bucket_digests()), address=address, first=self.me)
+
+    def on_sync(self, name: str, source: Address, sync: Sync) -> None:
+        """Send a peer the buckets that differ, and the local digests so that it does the same."""
+        if not sync.answer:
+            self.send(name, Sync(self._view.bucket_digests(), answer=True), address=source)
+        updates = self._view.differences(sync.sums)
+        if not updates:
+            return
+        start = self._rng.randrange(len(updates))  # One reply may not hold all of them.
+        empty = Packet(self.me.name, self.me.epoch, name)
+        batches = _batches(updates[start:] + updates[:start], MAX_PACKET - empty.size)
+        for batch in itertools.islice(batches, _MAX_BATCHES):
+            self.packets.append((source, replace(empty, updates=tuple(batch))))
+
+
+def _batches(updates: Iterable[MemberUpdate], budget: int) -> Iterator[list[MemberUpdate]]:
+    batch: list[MemberUpdate] = []
+    size = 0
+    for update in updates:
+        if size + update.size > budget:
+            yield batch
+            batch = []
+            size = 0
+        batch.append(update)
+        size += update.size
+    yield batch
+
+
+def _describe_change(before: MemberUpdate | None, update: MemberUpdate) -> GossipEvent | None:
+    if before is None or not before.present:
+        return GossipEvent("joined", update.name) if update.present else None
+    if not update.present:
+        reason = "left" if update.state == MemberState.LEFT else f"declared dead by {update.by}"
+        return GossipEvent("gone", update.name, reason)
+    if update.state == MemberState.SUSPECT:
+        return GossipEvent("suspected", update.name, update.by)
+    return GossipEvent("refuted", update.name) if before.state == MemberState.SUSPECT else None

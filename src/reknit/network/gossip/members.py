@@ -1,41 +1,34 @@
-"""Data structures that store the nodes of a gossip cluster and their liveness states.
+"""What a node stores about the members: its view, its suspicions, and the updates to spread.
 
-Each update has a precedence, the tuple (epoch, incarnation, state), which is compared
-lexicographically. The epoch identifies the node's process. The incarnation is a counter that a node
-increments to announce that it is alive after being suspected of failure. Two lists are merged by
-keeping each node's update with the higher precedence, so merging is commutative and idempotent.
-
-A `MemberList` consists of an immutable snapshot (`Roster`) and the updates received since. Equal
-snapshots are shared within a process, which saves memory and time in simulations of ten thousand
-nodes.
+Two views are merged by keeping each node's update with the higher precedence, so merging is
+commutative and idempotent.
 """
 
 from __future__ import annotations
 
 import bisect
 import enum
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Final
-from weakref import WeakValueDictionary
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import Literal, TypeVar
 
 import msgspec
-import xxhash
+from xxhash import xxh3_64_intdigest
 
 from reknit.config.address import Address
 
-# Number of buckets of a member list, which anti-entropy compares by digest.
-BUCKETS: Final = 64
-# Maximum number of dead members whose addresses are kept for reconnecting.
+from .config import Preset
+
+BUCKETS = 64  # Anti-entropy compares views in this many parts.
 MAX_DEAD_ADDRESSES = 4096
-# The encoded size that is reserved for an update's integers and length prefixes.
-_UPDATE_OVERHEAD_BYTES = 32
+_UPDATE_OVERHEAD_BYTES = 32  # For the integers and length prefixes of an encoded update.
+
+_Item = TypeVar("_Item", str, tuple[int, str])
 
 
 class MemberState(enum.IntEnum):
-    """The liveness of a node in the gossip protocol.
-
-    For the same incarnation, a higher value overrides a lower one.
-    """
+    """The liveness of a node. Within an incarnation, a higher value overrides a lower one."""
 
     ALIVE = 0
     SUSPECT = 1
@@ -44,38 +37,29 @@ class MemberState(enum.IntEnum):
 
 
 class MemberUpdate(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A statement that a node is alive, is suspected of failure, is dead or has left."""
+    """A statement that a node is alive, is a suspect, is dead or has left."""
 
-    # The member's name.
     name: str
-    # Identifies the member's process. A later process with the same name or address has a higher
-    # epoch.
     epoch: int
-    # Incremented each time the process refutes a suspicion.
     incarnation: int
-    # A `MemberState` value.
-    state: int
+    state: int  # A `MemberState`.
     host: str
     port: int
-    # The node that originated the update.
-    by: str = ""
+    by: str = ""  # The node that originated the update.
 
     @property
     def address(self) -> Address:
-        """The host and UDP port at which the node receives gossip packets."""
+        """Where the node receives packets."""
         return self.host, self.port
 
     @property
     def precedence(self) -> tuple[int, int, int]:
-        """The sort key that decides which of two membership updates about a node is newer.
-
-        The higher key wins.
-        """
+        """The key that orders the updates about one node."""
         return self.epoch, self.incarnation, self.state
 
     @property
     def present(self) -> bool:
-        """Whether the node is part of the cluster, because it is alive or only suspected."""
+        """Whether the node is alive or only a suspect."""
         return self.state <= MemberState.SUSPECT
 
     @property
@@ -83,342 +67,238 @@ class MemberUpdate(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """An upper bound on the encoded size in bytes, assuming ASCII node names."""
         return len(self.name) + len(self.host) + len(self.by) + _UPDATE_OVERHEAD_BYTES
 
-    def digest(self) -> int:
-        """Return a 64-bit hash of the node's identity, incarnation and address, or 0 if absent.
-
-        Whether the node is suspected of failure is not hashed, because that is transient and should
-        not trigger a synchronization of member lists.
-        """
-        if not self.present:
-            return 0
-        return xxhash.xxh3_64_intdigest(
-            f"{self.name}/{self.epoch}/{self.incarnation}/{self.host}/{self.port}".encode()
-        )
-
 
 def with_state(update: MemberUpdate, state: MemberState, by: str) -> MemberUpdate:
-    """Return a copy of an update with a new state, attributed to the node named `by`."""
-    return MemberUpdate(
-        update.name, update.epoch, update.incarnation, int(state), update.host, update.port, by
-    )
+    """Return a copy of an update with a new state, attributed to the node `by`."""
+    return msgspec.structs.replace(update, state=state, by=by)
 
 
-def newer(update: MemberUpdate, than: MemberUpdate | None) -> bool:
-    """Return whether a membership update supersedes another update about the same node."""
-    return than is None or update.precedence > than.precedence
-
-
-def _bucket_of(name: str) -> int:
-    """Return the hash bucket of a node's name.
-
-    Nodes compare their member lists bucket by bucket.
-    """
-    return xxhash.xxh3_64_intdigest(name.encode()) % BUCKETS
-
-
-def _ring_position(ring: int, name: str) -> int:
-    """Return a node's position on the hash ring with the given number."""
-    return xxhash.xxh3_64_intdigest(name.encode(), seed=ring + 1)
-
-
-def _ring_distance(start: int, end: int, step: int) -> int:
-    """Return the distance between two positions, forward (`step` 1) or backward (-1).
-
-    From 5 to 3, it is 2 backward, and `2**64 - 2` forward.
-    """
-    return (step * (end - start)) % (1 << 64)
-
-
-class HashRing:
-    """A hash ring of the cluster's nodes, in which each node monitors its successor."""
-
-    __slots__ = ("_indices", "names", "positions")
-
-    def __init__(self, number: int, names: Iterable[str]) -> None:
-        ordered = sorted((_ring_position(number, name), name) for name in names)
-        self.positions = [position for position, _ in ordered]
-        self.names = [name for _, name in ordered]
-        self._indices = {name: i for i, name in enumerate(self.names)}
-
-    def walk(self, position: int, name: str, step: int) -> Iterator[str]:
-        """Yield all nodes except `name` from `position`, forward (`step` 1) or backward (-1)."""
-        if name in self._indices:
-            index = self._indices[name]
-        elif step > 0:
-            index = bisect.bisect_right(self.positions, position) - 1
-        else:
-            index = bisect.bisect_left(self.positions, position)
-
-        for i in range(1, len(self.names) + 1):
-            other = self.names[(index + step * i) % len(self.names)]
-            if other != name:
-                yield other
-
-
-class Roster:
-    """An immutable snapshot of a cluster's live nodes, which member lists can share."""
-
-    __slots__ = (
-        "__weakref__",
-        "_names_by_address",
-        "_rings",
-        "bucket_digests",
-        "digest",
-        "entries",
-        "names",
-    )
-
-    def __init__(self, entries: Mapping[str, MemberUpdate]) -> None:
-        self.entries = dict(entries)  # The latest update about each member.
-        self.names = tuple(sorted(self.entries))
-        digests = [0] * BUCKETS
-        for update in self.entries.values():
-            digests[_bucket_of(update.name)] ^= update.digest()
-        self.bucket_digests = tuple(digests)
-        self.digest = 0  # The digest of all entries.
-        for part in digests:
-            self.digest ^= part
-        self._rings: dict[int, HashRing] = {}
-        self._names_by_address: dict[tuple[str, int], str] | None = None
-
-    def ring(self, number: int) -> HashRing:
-        """Return the hash ring with the given number, building it on first use."""
-        if number not in self._rings:
-            self._rings[number] = HashRing(number, self.names)
-        return self._rings[number]
-
-    def named_at(self, host: str, port: int) -> str | None:
-        """Return the name of the node that listens on this host and port, or ``None``."""
-        if self._names_by_address is None:
-            self._names_by_address = {
-                (update.host, update.port): update.name for update in self.entries.values()
-            }
-        return self._names_by_address.get((host, port))
-
-
-_shared_rosters: WeakValueDictionary[int, Roster] = WeakValueDictionary()
-
-
-def get_shared_roster(entries: Mapping[str, MemberUpdate], digest: int) -> Roster:
-    """Return an immutable snapshot of these nodes, reusing a cached snapshot with the same hash."""
-    cached = _shared_rosters.get(digest)
-    if cached is not None and len(cached.entries) == len(entries):
-        return cached
-    roster = Roster(entries)
-    _shared_rosters[roster.digest] = roster
-    return roster
+def newer(update: MemberUpdate, than: MemberUpdate) -> bool:
+    """Return whether an update supersedes another one about the same node."""
+    return update.precedence > than.precedence
 
 
 class MemberList:
-    """The local node's list of all nodes in the cluster, with the latest known state of each.
+    """The latest update about each node. Digests, rings and addresses cover the present ones."""
 
-    Every method preserves these invariants:
+    def __init__(self, members: Iterable[MemberUpdate] = ()) -> None:
+        self.names: list[str] = []  # Of the present members, sorted.
+        self.digest = 0  # The XOR of their hashes.
+        self.version = 0  # Increases whenever `names` changes.
+        self._updates: dict[str, MemberUpdate] = {}
+        self._bucket_digests = [0] * BUCKETS
+        self._rings: list[list[tuple[int, str]]] = []  # Each is sorted, and built on first use.
+        self._names_at: dict[Address, list[str]] = {}  # A dead process may share its successor's.
+        self._tombstones: dict[str, float] = {}  # When each member died or left, in that order.
+        self._dead_addresses: dict[str, Address] = {}  # What remains after a tombstone.
+        for update in members:
+            self.put(update, 0.0)
 
-    - `size` counts the present (alive or suspect) members, and `digest` is the XOR of their hashes.
-    - Each present member is in either the roster or `_added_names`, and has no tombstone.
-    - An absent member of the roster keeps its entry in `_recent_updates`, even after `forget`.
-      Otherwise its entry in the roster would make it present again.
-    - `_names_by_address` may have stale entries, so `named_at` verifies its result.
-    """
-
-    def __init__(self, roster: Roster | None = None) -> None:
-        self._roster = roster if roster is not None else get_shared_roster({}, 0)
-        # The updates since the roster was built, which take precedence over its entries.
-        self._recent_updates: dict[str, MemberUpdate] = {}
-        # Live members that are not in the roster.
-        self._added_names: list[str] = []
-        # Tombstones: when each member died or left, in that order.
-        self._tombstones: dict[str, float] = {}
-        # Addresses of dead members with expired tombstones, for reconnecting.
-        self._dead_addresses: dict[str, Address] = {}
-        self._names_by_address: dict[Address, str] = {}
-        # A 64-bit hash of the live members.
-        self.digest = self._roster.digest
-        # Number of alive or suspect members.
-        self.size = len(self._roster.names)
-        # Incremented whenever a member is added or removed.
-        self.version = 0
-        self.changed_at = 0.0
+    @property
+    def size(self) -> int:
+        """The number of present members."""
+        return len(self.names)
 
     def get(self, name: str) -> MemberUpdate | None:
-        """Return the latest update about the named node, or ``None`` if it is unknown."""
-        return self._recent_updates.get(name) or self._roster.entries.get(name)
+        """Return the latest update about a node, or None if the node is unknown."""
+        return self._updates.get(name)
 
-    def present(self, name: str) -> bool:
-        """Return whether the named node is alive or only suspected of failure."""
-        update = self.get(name)
-        return update is not None and update.present
+    def at_address(self, address: Address) -> MemberUpdate | None:
+        """Return the present member that was last reported at an address."""
+        names = self._names_at.get(address)
+        return self._updates[names[-1]] if names else None
 
     def put(self, update: MemberUpdate, now: float) -> bool:
-        """Store a membership update.
-
-        Return False if it is stale or reports that an unknown node died or left.
-        """
-        before = self.get(update.name)
-        if not newer(update, before):
-            return False
-        if before is None and not update.present:
+        """Store an update. Return False if it is stale, or if an unknown node has died or left."""
+        name = update.name
+        before = self.get(name)
+        is_relevant = update.present if before is None else newer(update, before)
+        if not is_relevant:
             return False
 
+        self._updates[name] = update
         was_present = False
-        if before is not None:
-            was_present = before.present
-            self.digest ^= before.digest()
-        self._recent_updates[update.name] = update
-        self.digest ^= update.digest()
-
+        if before is not None and before.present:
+            was_present = True
+            self._toggle_digests(before)
+            self._names_at[before.address].remove(name)
+            if not self._names_at[before.address]:
+                del self._names_at[before.address]
         if update.present:
-            self._tombstones.pop(update.name, None)
-            self._dead_addresses.pop(update.name, None)
-            self._names_by_address[update.address] = update.name
+            self._toggle_digests(update)
+            self._names_at.setdefault(update.address, []).append(name)
+            self._tombstones.pop(name, None)
+            self._dead_addresses.pop(name, None)
         else:
-            self._tombstones.setdefault(update.name, now)
-        if was_present != update.present:
-            self._on_presence_changed(update, now)
+            self._tombstones.setdefault(name, now)
+
+        if update.present != was_present:
+            self.version += 1
+            _toggle_sorted(self.names, name)
+            for number, ring in enumerate(self._rings):
+                _toggle_sorted(ring, _ring_entry(number, name))
         return True
 
-    def _on_presence_changed(self, update: MemberUpdate, now: float) -> None:
-        self.version += 1
-        self.changed_at = now
-        is_extra = update.name not in self._roster.entries
-        if update.present:
-            self.size += 1
-            if is_extra:
-                self._added_names.append(update.name)
-        else:
-            self.size -= 1
-            if is_extra and update.name in self._added_names:
-                self._added_names.remove(update.name)
+    def _toggle_digests(self, update: MemberUpdate) -> None:
+        # The state is not hashed, because a suspicion is transient and should not cause a sync.
+        text = f"{update.name}/{update.epoch}/{update.incarnation}/{update.host}/{update.port}"
+        digest = xxh3_64_intdigest(text.encode())
+        self.digest ^= digest
+        self._bucket_digests[_bucket_of(update.name)] ^= digest
 
-    def named_at(self, address: Address) -> str | None:
-        """Return the name of the live node at a network address, or ``None``."""
-        name = self._names_by_address.get(address) or self._roster.named_at(*address)
-        if name is None or not self.present(name):
-            return None
-        update = self.get(name)
-        if update is None or update.address != address:
-            return None
-        return name
-
-    def names(self) -> Iterator[str]:
-        """Yield the names of all nodes that are alive or only suspected of failure."""
-        for name in self._roster.names:
-            update = self._recent_updates.get(name)
-            if update is None or update.present:
-                yield name
-        yield from self._added_names
-
-    def known(self) -> Iterator[MemberUpdate]:
-        """Yield the latest update about each node, including those that recently died or left."""
-        for name, update in self._roster.entries.items():
-            if name not in self._recent_updates:
-                yield update
-        yield from self._recent_updates.values()
-
-    def entry_count(self) -> int:
-        """Return the number of entries that `at` can index, including absent nodes."""
-        return len(self._roster.names) + len(self._added_names)
-
-    def at(self, index: int) -> str:
-        """Return the name of the node at an index of the member list.
-
-        Use `present` to check that it is still alive.
-        """
-        names = self._roster.names
-        return names[index] if index < len(names) else self._added_names[index - len(names)]
-
-    def successors(self, name: str, rings: int) -> tuple[str, ...]:
-        """Return the nodes that a node monitors: its live successors on the hash rings."""
-        return self._neighbors(name, rings, 1)
-
-    def predecessors(self, name: str, rings: int) -> tuple[str, ...]:
-        """Return the nodes that monitor a node: its live predecessors on the hash rings."""
-        return self._neighbors(name, rings, -1)
-
-    def _neighbors(self, name: str, rings: int, step: int) -> tuple[str, ...]:
-        """Return the nearest live node on each ring, forward (`step` 1) or backward (-1).
-
-        The roster's rings lack the nodes in `_added_names`, so these are compared by their
-        distance. A node that is nearest on several rings appears only once.
-        """
-        neighbors: dict[str, None] = {}
-        for number in range(rings):
-            position = _ring_position(number, name)
-            walk = self._roster.ring(number).walk(position, name, step)
-            nearest = next((other for other in walk if self.present(other)), name)
-            candidates = [other for other in (nearest, *self._added_names) if other != name]
-            distances = {
-                _ring_distance(position, _ring_position(number, other), step): other
-                for other in candidates
-            }
-            if distances:
-                neighbors[distances[min(distances)]] = None
+    def neighbors(self, name: str, rings: int, step: Literal[1, -1]) -> tuple[str, ...]:
+        """Return a present member's subjects (`step` 1) or observers (-1) on the hash rings."""
+        for number in range(len(self._rings), rings):
+            self._rings.append(sorted(_ring_entry(number, other) for other in self.names))
+        neighbors = []
+        for number, ring in enumerate(self._rings[:rings]):
+            index = bisect.bisect_left(ring, _ring_entry(number, name))
+            _, neighbor = ring[(index + step) % len(ring)]
+            if neighbor != name and neighbor not in neighbors:
+                neighbors.append(neighbor)
         return tuple(neighbors)
 
     def bucket_digests(self) -> tuple[int, ...]:
-        """Return a checksum of each hash bucket, for comparison with another node's list."""
-        digests = list(self._roster.bucket_digests)
-        for name, update in self._recent_updates.items():
-            before = self._roster.entries.get(name)
-            bucket = _bucket_of(name)
-            digests[bucket] ^= update.digest()
-            if before is not None:
-                digests[bucket] ^= before.digest()
-        return tuple(digests)
+        """Return the digest of each bucket, for comparison with another view."""
+        return tuple(self._bucket_digests)
 
-    def updates_in_buckets(self, buckets: frozenset[int]) -> Iterator[MemberUpdate]:
-        """Yield the updates about the nodes whose names fall into the given hash buckets."""
-        if len(buckets) == BUCKETS:
-            yield from self.known()
-            return
-        for update in self.known():
-            if _bucket_of(update.name) in buckets:
-                yield update
+    def differences(self, peer_digests: Sequence[int]) -> list[MemberUpdate]:
+        """Return the updates in the buckets that differ, or none if the digests are malformed."""
+        if len(peer_digests) != BUCKETS:
+            return []
+        buckets = {i for i in range(BUCKETS) if self._bucket_digests[i] != peer_digests[i]}
+        if not buckets:
+            return []
+        return [update for name, update in self._updates.items() if _bucket_of(name) in buckets]
 
     def forget(self, before: float) -> None:
-        """Remove the entries of nodes that died or left by time `before`.
-
-        The addresses of dead nodes are kept, so that they can be contacted again after a network
-        partition. A node in the roster also keeps its entry until `compact`.
-        """
-        while self._tombstones:
-            name, departed_at = next(iter(self._tombstones.items()))
+        """Remove the nodes that died or left by a given time."""
+        for name, departed_at in list(self._tombstones.items()):
             if departed_at > before:
                 break
             del self._tombstones[name]
-            update = self._recent_updates.get(name)
-            if update is None:
-                continue
-            if update.state == MemberState.DEAD:
+            update = self._updates.pop(name)
+            if update.state == MemberState.DEAD:  # It may only be behind a network partition.
                 self._dead_addresses[name] = update.address
-            if name not in self._roster.entries:
-                del self._recent_updates[name]
-
         while len(self._dead_addresses) > MAX_DEAD_ADDRESSES:
             del self._dead_addresses[next(iter(self._dead_addresses))]
 
-    def lost(self) -> tuple[MemberUpdate | Address, ...]:
+    def lost(self) -> list[MemberUpdate | Address]:
         """Return the last update about each dead node, or its address if that has expired."""
-        dead = []
-        for name in self._tombstones:
-            update = self._recent_updates.get(name)
-            if update is not None and update.state == MemberState.DEAD:
-                dead.append(update)
-        return (*dead, *self._dead_addresses.values())
+        absent = (self._updates[name] for name in self._tombstones)
+        dead = (update for update in absent if update.state == MemberState.DEAD)
+        return [*dead, *self._dead_addresses.values()]
 
-    def compact(self, now: float, quiet: float) -> None:
-        """Build a shared roster once no member has been added or removed for `quiet` seconds.
 
-        A list with tombstones or suspected members is not compacted.
+def _bucket_of(name: str) -> int:
+    return xxh3_64_intdigest(name.encode()) % BUCKETS
+
+
+def _ring_entry(ring: int, name: str) -> tuple[int, str]:
+    return xxh3_64_intdigest(name.encode(), seed=ring + 1), name
+
+
+def _toggle_sorted(items: list[_Item], item: _Item) -> None:
+    """Remove an item from a sorted list, or insert it if it is missing."""
+    index = bisect.bisect_left(items, item)
+    if index < len(items) and items[index] == item:
+        del items[index]
+    else:
+        items.insert(index, item)
+
+
+class LocalHealth:
+    """Lifeguard's factor for the probe timeout, which rises if this node may be slow itself."""
+
+    def __init__(self, limit: int) -> None:
+        self.multiplier = 1
+        self._limit = limit
+
+    def adjust(self, change: int) -> None:
+        """Raise or lower the multiplier, within its bounds."""
+        self.multiplier = max(1, min(self._limit, self.multiplier + change))
+
+
+class Suspicion:
+    """The timer of a suspect, as in Lifeguard (Dadgar, Phillips and Currey, 2018).
+
+    The timeout grows with the cluster, and falls logarithmically as nodes confirm the suspicion.
+    """
+
+    def __init__(self, preset: Preset, size: int, by: str, now: float) -> None:
+        scale = max(1.0, math.log10(size))
+        self._minimum = preset.suspicion_multiplier * scale * preset.probe_interval
+        # As in memberlist, expect one confirmation per probe interval of the base timeout, less two
+        # intervals as a margin. A multiplier of 4 thus needs 2 confirmations.
+        self._needed = int(preset.suspicion_multiplier) - 2
+        if size - 2 < self._needed:  # Neither the suspect nor its first accuser can confirm.
+            self._needed = 0
+        self._maximum = self._minimum * preset.max_suspicion_multiplier
+        self._timeout = self._maximum if self._needed else self._minimum
+        self._accusers = {by}
+        self.since = now
+
+    @property
+    def deadline(self) -> float:
+        """When the suspect is declared dead."""
+        return self.since + self._timeout
+
+    def confirm(self, name: str) -> bool:
+        """Record that a node shares the suspicion, and return whether the timeout shrinks."""
+        if name in self._accusers or len(self._accusers) > self._needed:
+            return False
+        self._accusers.add(name)
+        share = math.log(len(self._accusers), self._needed + 1)
+        self._timeout = self._maximum - (self._maximum - self._minimum) * share
+        return True
+
+
+class BroadcastQueue:
+    """Holds one update per node, as memberlist's `TransmitLimitedQueue` does.
+
+    The updates with the fewest transmissions are sent first, and among those the latest. With n
+    nodes, each is sent `multiple * ceil(log10(n + 1))` times.
+    """
+
+    def __init__(self, multiple: int) -> None:
+        self._multiple = multiple
+        # The updates by their number of transmissions, in increasing order, and then by node.
+        self._levels: defaultdict[int, dict[str, MemberUpdate]] = defaultdict(dict)
+
+    def __bool__(self) -> bool:
+        """Return whether any update is waiting."""
+        return any(self._levels.values())
+
+    def enqueue(self, update: MemberUpdate) -> None:
+        """Queue an update, replacing any earlier update about the same node."""
+        for level in self._levels.values():
+            level.pop(update.name, None)
+        self._levels[0][update.name] = update
+
+    def take(
+        self, budget: int, cluster_size: int, first: MemberUpdate | None = None
+    ) -> tuple[MemberUpdate, ...]:
+        """Return up to `budget` bytes of updates, and count them as transmitted.
+
+        `first` has priority, and is sent in place of a selected update about the same node.
         """
-        if not self._recent_updates or self._tombstones or now - self.changed_at < quiet:
-            return
-        if any(update.state == MemberState.SUSPECT for update in self._recent_updates.values()):
-            return  # A roster is shared, so it must not contain local suspicions.
+        taken = []
+        if first is not None and first.size <= budget:
+            taken.append(first)
+            budget -= first.size
+        selected = []
+        for transmits, level in self._levels.items():
+            for update in reversed(level.values()):
+                if (size := update.size) > budget:
+                    break
+                budget -= size
+                selected.append((transmits, update))
 
-        latest = self._roster.entries | self._recent_updates
-        entries = {name: latest[name] for name in self.names()}
-        self._roster = get_shared_roster(entries, self.digest)
-        self._recent_updates = {}
-        self._added_names = []
-        self._names_by_address = {}
+        limit = self._multiple * max(1, math.ceil(math.log10(cluster_size + 1)))
+        for transmits, update in reversed(selected):  # This preserves the order within a level.
+            del self._levels[transmits][update.name]
+            if transmits + 1 < limit:
+                self._levels[transmits + 1][update.name] = update
+            if first is None or update.name != first.name:
+                taken.append(update)
+        return tuple(taken)

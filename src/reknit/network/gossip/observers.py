@@ -16,12 +16,13 @@ unreachable or unstable, and has sent no report, therefore counts as having repo
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from collections.abc import Collection, Iterable, Mapping
 
+import msgspec
+
 from .config import Preset
-from .members import MemberList, MemberState, MemberUpdate, Roster
+from .members import MemberList, MemberState, MemberUpdate
 
 # With fewer subjects than this, a node considers itself isolated only if no member at all responds.
 _MIN_CONCLUSIVE_SUBJECTS = 4
@@ -80,28 +81,22 @@ class Observer:
         return min((deadline for deadline in deadlines if deadline > now), default=math.inf)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Reachability:
-    """The unreachable and the unstable nodes, according to the nodes that monitor them."""
+class Reachability(msgspec.Struct, frozen=True):
+    """The verdict of all observers."""
 
-    # The unreachable nodes, each with the observers that reported it.
-    unreachable: Mapping[str, tuple[str, ...]]
-    # The nodes whose reports reach the low threshold, but not the high one.
+    unreachable: Mapping[str, tuple[str, ...]]  # Each with the observers that reported it.
     unstable: frozenset[str]
 
 
 def observers(names: Iterable[str], preset: Preset) -> dict[str, tuple[str, ...]]:
-    """Return, for each node, the nodes that monitor it for failures.
-
-    The result depends only on the names.
-    """
-    entries = {
+    """Return the observers of each node, which depend only on the names."""
+    members = {
         name: MemberUpdate(name, epoch=0, incarnation=0, state=MemberState.ALIVE, host="", port=0)
         for name in names
     }
-    view = MemberList(Roster(entries))
-    preset = preset.for_size(len(entries))
-    return {name: view.predecessors(name, preset.rings) for name in entries}
+    view = MemberList(members.values())
+    rings = preset.for_size(view.size).rings
+    return {name: view.neighbors(name, rings, step=-1) for name in members}
 
 
 def aggregate_reports(
@@ -121,48 +116,26 @@ def aggregate_reports(
             have failed together. They do not count as observers, which lowers the thresholds.
     """
     preset = preset.for_size(len(watched_by))
-    if isolated:
-        watched_by = {name: _without(nodes, isolated) for name, nodes in watched_by.items()}
-
     reported_by: dict[str, set[str]] = {}
     for observer, subjects in reports.items():
         for subject in subjects:
             if subject in watched_by and observer != subject:
                 reported_by.setdefault(subject, set()).add(observer)
-    explicit = {subject: tuple(sorted(reporters)) for subject, reporters in reported_by.items()}
 
     # An unhealthy observer counts as a report, which can make further observers unhealthy.
+    unreachable: dict[str, tuple[str, ...]] = {}
+    unhealthy: set[str] = set()
     while True:
-        unreachable, unstable = _classify(reported_by, watched_by, preset)
-        unable_to_report = (unreachable | unstable).difference(reports)
-        has_changed = False
+        unable_to_report = unhealthy.difference(reports)
         for subject, reporters in reported_by.items():
-            implicit = unable_to_report.intersection(watched_by[subject]) - reporters
-            if implicit:
-                reporters.update(implicit)
-                has_changed = True
-        if not has_changed:
-            evidence = {name: explicit[name] for name in sorted(unreachable)}
-            return Reachability(evidence, frozenset(unstable))
-
-
-def _without(names: Iterable[str], excluded: Collection[str]) -> tuple[str, ...]:
-    return tuple(name for name in names if name not in excluded)
-
-
-def _classify(
-    reported_by: Mapping[str, set[str]], watched_by: Mapping[str, tuple[str, ...]], preset: Preset
-) -> tuple[set[str], set[str]]:
-    """Return the unreachable and the unstable nodes."""
-    unreachable = set()
-    unstable = set()
-    for subject, reporters in reported_by.items():
-        # Scale the thresholds to the number of observers: 7 of 10 becomes 3 of 4, for example.
-        voters = min(max(1, len(watched_by[subject])), preset.rings)
-        high_threshold = max(1, math.ceil(preset.unreachable_reports * voters / preset.rings))
-        low_threshold = max(1, math.ceil(preset.unstable_reports * voters / preset.rings))
-        if len(reporters) >= high_threshold:
-            unreachable.add(subject)
-        elif len(reporters) >= low_threshold:
-            unstable.add(subject)
-    return unreachable, unstable
+            voters = {name for name in watched_by[subject] if name not in isolated}
+            votes = len(reporters | (voters & unable_to_report))
+            # Scale the votes to K observers. A threshold of 7 of 10 is met by 3 of 4, for example.
+            scaled = votes * preset.rings / min(max(1, len(voters)), preset.rings)
+            if scaled >= preset.unstable_reports:
+                unhealthy.add(subject)
+            if scaled >= preset.unreachable_reports:
+                unreachable[subject] = tuple(sorted(reporters))
+        if unable_to_report == unhealthy.difference(reports):
+            unstable = frozenset(unhealthy.difference(unreachable))
+            return Reachability(dict(sorted(unreachable.items())), unstable)

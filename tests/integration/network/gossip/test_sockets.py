@@ -38,9 +38,7 @@ async def start_nodes(size: int, preset: Preset) -> dict[str, GossipTransport]:
 
 
 def agree(nodes: dict[str, GossipTransport]) -> bool:
-    return all(
-        n.core is not None and set(n.core.view.names()) == set(nodes) for n in nodes.values()
-    )
+    return all(n.core is not None and set(n.core.view.names) == set(nodes) for n in nodes.values())
 
 
 def abort(node: GossipTransport) -> None:

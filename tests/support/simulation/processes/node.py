@@ -22,8 +22,8 @@ from reknit.events import (
 )
 from reknit.network.gossip.config import LocalNode, Preset
 from reknit.network.gossip.dissemination import GossipEvent
-from reknit.network.gossip.members import Roster
-from reknit.network.gossip.messages import Packet
+from reknit.network.gossip.members import MemberUpdate
+from reknit.network.gossip.packets import Packet
 from reknit.network.gossip.protocol import Gossip
 from support.simulation.clock import Clock
 
@@ -113,7 +113,7 @@ class Node:
 
     # Lifecycle
 
-    def boot(self, roster: Roster | None = None) -> None:
+    def boot(self, roster: list[MemberUpdate] | None = None) -> None:
         """Start the agent and its worker.
 
         With a roster, both start out connected and know the other nodes.
@@ -258,7 +258,7 @@ class Node:
 
     # Gossip
 
-    def _start_gossip(self, roster: Roster | None) -> None:
+    def _start_gossip(self, roster: list[MemberUpdate] | None) -> None:
         # The boot counter stands in for the sequence number of the join event.
         me = LocalNode(self.name, self.boots, self.address)
         seed = self._random.getrandbits(48)
@@ -269,7 +269,7 @@ class Node:
             seed=seed,
             now=self.clock.now,
             seeds=seeds,
-            roster=roster,
+            members=roster or (),
         )
         self._timer = math.inf
         self._flush_gossip()

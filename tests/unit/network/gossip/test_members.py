@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-import itertools
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.network.gossip.broadcast_queue import BroadcastQueue
 from reknit.network.gossip.config import TRAIN
-from reknit.network.gossip.lifeguard import LocalHealth, suspect
-from reknit.network.gossip.members import MemberList, MemberState, MemberUpdate, newer, with_state
-from support.membership.gossip_timing import FAST
+from reknit.network.gossip.members import (
+    BroadcastQueue,
+    LocalHealth,
+    MemberList,
+    MemberState,
+    MemberUpdate,
+    Suspicion,
+    newer,
+    with_state,
+)
 
 NAMES = ("a", "b", "c", "d")
 
@@ -67,67 +71,30 @@ def test_views_converge_regardless_of_update_order(
         rng.shuffle(received)  # type: ignore[attr-defined]
     assert len({view.digest for view in views}) == 1
     assert len({view.bucket_digests() for view in views}) == 1
-    assert len({tuple(sorted(view.names())) for view in views}) == 1
-    assert {view.size for view in views} == {len(list(views[0].names()))}
+    assert len({tuple(sorted(view.names)) for view in views}) == 1
+    assert {view.size for view in views} == {len(list(views[0].names))}
 
 
 @given(st.lists(updates, max_size=20))
-def test_settling_does_not_change_view(received: list[MemberUpdate]) -> None:
-    view = MemberList()
+def test_updated_view_equals_one_that_is_built_from_its_members(
+    received: list[MemberUpdate],
+) -> None:
+    view = MemberList([alive("me")])
+    view.neighbors("me", 3, step=1)
     for update in received:
         view.put(update, 0.0)
-    before = (
-        sorted(view.names()),
-        view.digest,
-        view.bucket_digests(),
-        {n: view.successors(n, 3) for n in view.names()},
-    )
     view.forget(1.0)
-    view.compact(100.0, 5.0)
-    assert before == (
-        sorted(view.names()),
-        view.digest,
-        view.bucket_digests(),
-        {n: view.successors(n, 3) for n in view.names()},
-    )
-    # Earlier updates are still reflected, unless the node has been forgotten.
+
+    rebuilt = MemberList(filter(None, map(view.get, ("me", *NAMES))))
+    assert view.names == rebuilt.names
+    assert (view.digest, view.bucket_digests()) == (rebuilt.digest, rebuilt.bucket_digests())
     for update in received:
-        held = view.get(update.name)
-        assert (
-            held is None
-            or held.precedence >= update.precedence
-            or not held.present
-            or update.present is False
-        )
-
-
-def test_equal_views_share_one_roster() -> None:
-    one, two = MemberList(), MemberList()
-    for view in (one, two):
-        for name in NAMES:
-            view.put(alive(name), 0.0)
-        view.compact(10.0, 5.0)
-    assert one._roster is two._roster
-
-
-def test_observer_assignment_is_same_for_settled_and_unsettled_views() -> None:
-    names = [f"n{i}" for i in range(40)]
-    incremental, settled = MemberList(), MemberList()
-    for name in names:
-        incremental.put(alive(name), 0.0)
-        settled.put(alive(name), 0.0)
-    settled.compact(10.0, 5.0)
-    settled.put(with_state(alive("n7"), MemberState.DEAD, "n1"), 20.0)
-    incremental.put(with_state(alive("n7"), MemberState.DEAD, "n1"), 20.0)
-    for view in (incremental, settled):
-        watched = {name: view.successors(name, 5) for name in view.names()}
-        watchers = {name: view.predecessors(name, 5) for name in view.names()}
-        assert all(name in watchers[other] for name, others in watched.items() for other in others)
-        assert all(name in watched[other] for name, others in watchers.items() for other in others)
-        assert all("n7" not in others for others in watched.values())
-    assert {n: incremental.successors(n, 5) for n in incremental.names()} == {
-        n: settled.successors(n, 5) for n in settled.names()
-    }
+        assert view.at_address(update.address) == rebuilt.at_address(update.address)
+    for name in view.names:
+        subjects = view.neighbors(name, 3, step=1)
+        assert subjects == rebuilt.neighbors(name, 3, step=1)
+        observed = {other for other in view.names if name in view.neighbors(other, 3, step=-1)}
+        assert set(subjects) == observed
 
 
 def test_update_is_retransmitted_bounded_number_of_times() -> None:
@@ -135,7 +102,7 @@ def test_update_is_retransmitted_bounded_number_of_times() -> None:
     queue.enqueue(alive("a"))
     sent = [queue.take(1000, 100) for _ in range(100)]
     assert sum(map(len, sent)) == 6 * 3  # log10(101) rounded up
-    assert len(queue) == 0
+    assert not queue
 
 
 def test_least_sent_and_latest_updates_are_sent_first() -> None:
@@ -166,7 +133,7 @@ def test_broadcast_queue_respects_size_limit(names: list[str], max_bytes: int) -
 
 
 def test_suspicion_timeout_shrinks_with_confirmations() -> None:
-    suspicion = suspect(TRAIN, 1000, "a", now=10.0)
+    suspicion = Suspicion(TRAIN, 1000, "a", now=10.0)
     times = [suspicion.deadline]
     for name in ("a", "b", "c", "d"):
         suspicion.confirm(name)
@@ -180,22 +147,13 @@ def test_suspicion_timeout_shrinks_with_confirmations() -> None:
 
 
 def test_suspicion_timeout_is_minimal_when_no_node_can_confirm() -> None:
-    assert suspect(TRAIN, 3, "a", now=0.0).deadline == 4 * 0.5
+    assert Suspicion(TRAIN, 3, "a", now=0.0).deadline == 4 * 0.5
 
 
-def test_suspicion_timeout_is_extended_by_local_pause() -> None:
-    suspicion = suspect(FAST, 10, "a", now=0.0)
-    before = suspicion.deadline
-    suspicion.extend(3.0)
-    assert suspicion.deadline == before + 3.0
-
-
-def test_local_health_scales_timeouts_within_bounds() -> None:
+def test_local_health_stays_within_bounds() -> None:
     health = LocalHealth(8)
-    assert health.scaled(0.5) == 0.5
-    for _ in range(20):
-        health.degrade()
-    assert health.scaled(0.5) == 4.0
-    for _ in itertools.repeat(None, 20):
-        health.improve()
-    assert health.score == 0
+    assert health.multiplier == 1
+    health.adjust(20)
+    assert health.multiplier == 8
+    health.adjust(-20)
+    assert health.multiplier == 1

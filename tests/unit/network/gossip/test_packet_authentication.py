@@ -7,16 +7,21 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit._utils.errors import WireError
-from reknit.network.gossip.codec import (
+from reknit.network.gossip.members import BUCKETS, MemberUpdate
+from reknit.network.gossip.packets import (
     MAX_DATAGRAM,
     OVERHEAD,
     REPLAY_WINDOW,
+    Ack,
     InvalidDatagramError,
+    Nack,
+    Packet,
     PacketCodec,
+    Ping,
+    PingReq,
     ReplayFilter,
+    Sync,
 )
-from reknit.network.gossip.members import BUCKETS, MemberUpdate
-from reknit.network.gossip.messages import Ack, Nack, Packet, Ping, PingReq, Sync
 
 numbers = st.integers(0, 2**64 - 1)
 names = st.text("abcdefghijklmnopqrstuvwxyz0123456789-", min_size=1, max_size=30)

@@ -8,8 +8,8 @@ import pytest
 
 from reknit.network.gossip.config import TRAIN, LocalNode
 from reknit.network.gossip.members import MemberState, MemberUpdate, with_state
-from reknit.network.gossip.messages import Packet, Ping
 from reknit.network.gossip.observers import aggregate_reports, observers
+from reknit.network.gossip.packets import Packet, Ping
 from reknit.network.gossip.protocol import Gossip
 from support.membership.gossip_net import Net, address
 from support.membership.gossip_timing import FAST
@@ -32,7 +32,7 @@ def test_late_seed_nodes_are_discovered() -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
-@pytest.mark.parametrize("preset", [TRAIN, FAST], ids=lambda p: p.name)
+@pytest.mark.parametrize("preset", [TRAIN, FAST], ids=["train", "fast"])
 def test_crash_is_reported_within_timeout(seed: int, preset: object) -> None:
     net = Net(seed=seed, preset=preset)  # type: ignore[arg-type]
     names = net.add_many(20)
@@ -68,9 +68,20 @@ def test_suspended_node_is_declared_dead_and_rejoins_on_resume() -> None:
     assert {name for _, name in net.events_of("gone")} == {"n3"}
     net.stopped.discard("n3")
     net.until(net.agree, 20.0)
-    assert net.nodes["n3"]._handler.own_update.incarnation > 0
+    assert net.nodes["n3"].view.get("n3").incarnation > 0
     # The suspended node must not blame its peers for its own pause.
     assert {name for reporter, name in net.events_of("gone") if reporter == "n3"} == set()
+
+
+def test_suspicion_timeout_is_extended_by_local_pause() -> None:
+    net = Net()
+    net.add_many(3)
+    net.crash("n1", "n2")
+    net.until(lambda: bool(net.events_of("suspected")))
+    net.stopped.add("n0")
+    net.run(30.0)
+    net.stopped.clear()
+    assert 1.5 < net.until(lambda: bool(net.events_of("gone"))) < 2.5
 
 
 def test_views_merge_after_partition_heals() -> None:
@@ -161,7 +172,7 @@ def test_new_name_at_existing_address_replaces_old_name() -> None:
     net._flush("n2")
     net.run(1.0)
     for node in net.nodes.values():
-        assert sorted(node.view.names()) == sorted({"n0", "n1", "fresh", "n3", "n4"})
+        assert sorted(node.view.names) == sorted({"n0", "n1", "fresh", "n3", "n4"})
 
 
 def test_node_is_notified_when_superseded_by_newer_process() -> None:

@@ -1,4 +1,4 @@
-"""Encodes packets as authenticated datagrams of at most 1,400 bytes (1,416 during a key rotation).
+"""The messages, and their encoding in datagrams of at most 1,400 bytes (1,416 in a key rotation).
 
     4  magic number and version
    16  sender ID, which each process chooses at random
@@ -17,26 +17,97 @@ import hmac
 import itertools
 import os
 import struct
-from typing import Final
+
+import msgspec
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import WireError
 
-from .messages import Packet
+from .members import MemberUpdate
 
-# Maximum datagram size in bytes.
-MAX_DATAGRAM: Final = 1400
-_MAGIC: Final = b"RKG2"
-_ROTATION_MAGIC: Final = b"RKGR"
-_HEADER: Final = struct.Struct(">4s16sQ")
-_TAG_SIZE: Final = 16
-# Bytes added by the header and the authentication tag.
-OVERHEAD: Final = _HEADER.size + _TAG_SIZE
-# Size of the replay window, which limits how far datagrams can be reordered.
-REPLAY_WINDOW: Final = 1024
-_WINDOW_MASK: Final = (1 << REPLAY_WINDOW) - 1
-# Maximum number of replay windows. The least recently used window is dropped first.
-MAX_SENDERS: Final = 16384
+_MAGIC = b"RKG2"
+_ROTATION_MAGIC = b"RKGR"
+_HEADER = struct.Struct(">4s16sQ")
+_TAG_SIZE = 16
+OVERHEAD = _HEADER.size + _TAG_SIZE
+MAX_DATAGRAM = 1400
+MAX_PACKET = MAX_DATAGRAM - 64  # The rest is reserved for authentication.
+
+# Upper bounds on sizes in msgpack.
+_INTEGER_BYTES = 9
+_SYNC_BYTES = 8  # A `Sync` without its digests.
+_FIXED_BYTES = 24  # Any other message or an empty packet, without the characters of its strings.
+
+REPLAY_WINDOW = 1024  # How far datagrams can be reordered.
+_WINDOW_MASK = (1 << REPLAY_WINDOW) - 1
+MAX_SENDERS = 16384  # Beyond this, the least recently used window is dropped.
+
+
+class _Array(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A record that is encoded without its field names."""
+
+
+class Ping(_Array, frozen=True, tag=0):
+    """A request for an `Ack` with the same `seq`."""
+
+    seq: int
+    view: int = 0  # The digest of the sender's view, if the views are to be compared.
+
+
+class Ack(_Array, frozen=True, tag=1):
+    """The reply to a `Ping`, or to a `PingReq` whose target has replied."""
+
+    seq: int
+    view: int = 0
+
+
+class PingReq(_Array, frozen=True, tag=2):
+    """An indirect probe: the receiver pings a member, and replies with an `Ack` or a `Nack`."""
+
+    seq: int
+    name: str
+    host: str
+    port: int
+
+
+class Nack(_Array, frozen=True, tag=3):
+    """The reply to a failed `PingReq`, which shows that the relaying node itself is reachable."""
+
+    seq: int
+
+
+class Sync(_Array, frozen=True, tag=4):
+    """The digests of the sender's buckets. The receiver sends back those that differ."""
+
+    sums: tuple[int, ...]
+    answer: bool = False  # It replies to a `Sync`, and does not cause another one.
+
+
+Message = Ping | Ack | PingReq | Nack | Sync
+
+
+class Packet(_Array, frozen=True):
+    """The content of one datagram."""
+
+    sender: str
+    epoch: int
+    to: str  # Other nodes ignore the packet. It is empty if only the address is known.
+    parts: tuple[Message, ...] = ()
+    updates: tuple[MemberUpdate, ...] = ()
+
+    @property
+    def size(self) -> int:
+        """An upper bound on the encoded size in bytes, excluding authentication."""
+        header = _FIXED_BYTES + len(self.sender) + len(self.to)
+        return header + sum(map(_size_of, self.parts)) + sum(update.size for update in self.updates)
+
+
+def _size_of(message: Message) -> int:
+    if isinstance(message, Sync):
+        return _SYNC_BYTES + _INTEGER_BYTES * len(message.sums)
+    if isinstance(message, PingReq):
+        return _FIXED_BYTES + len(message.name) + len(message.host)
+    return _FIXED_BYTES
 
 
 class ReplayFilter:
@@ -79,12 +150,8 @@ class PacketCodec:
         self._counter = 0
         self._replay = ReplayFilter()
 
-    def use(self, secret: str, rotation_secret: str | None = None) -> None:
-        """Set the secret that authenticates gossip packets.
-
-        During a key rotation, pass both secrets to accept either.
-        """
-        secrets = [secret] if rotation_secret is None else [secret, rotation_secret]
+    def use(self, *secrets: str) -> None:
+        """Set the secret. During a key rotation, pass both secrets to accept either."""
         self._keys = [hmac.digest(each.encode(), b"reknit gossip", "sha256") for each in secrets]
 
     def encode(self, packet: Packet) -> bytes:
@@ -100,11 +167,7 @@ class PacketCodec:
         return body + b"".join(self._tags(body))
 
     def decode(self, data: bytes) -> Packet:
-        """Verify and decode a datagram.
-
-        Raises:
-            InvalidDatagramError: If the datagram is malformed, forged or replayed.
-        """
+        """Verify and decode a datagram, or raise `InvalidDatagramError`."""
         body, received_tags = _split_datagram(data)
         pairs = itertools.product(self._tags(body), received_tags)
         if not any(hmac.compare_digest(expected, received) for expected, received in pairs):
