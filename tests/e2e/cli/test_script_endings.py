@@ -11,10 +11,14 @@ import re
 import signal
 import subprocess
 import sys
+from contextlib import closing
 
-from harness.sandbox import Command, Sandbox
+import pytest
+
+from harness.sandbox import REKNIT, Command, Sandbox
 from harness.waiting import TIMEOUT, until
 from support.runs.probes import events, latest_checkpoint_step, members, poll
+from support.terminal import Terminal
 
 SETUP = """
 import hashlib, os, pathlib, signal, sys, time
@@ -225,3 +229,32 @@ def test_run_fails_when_final_weights_contain_nan(sandbox: Sandbox) -> None:
         sandbox.json("checkpoints", "ls", "--job", "t")[0]["problem"]
         == "the weights contain NaN or Inf"
     )
+
+
+BREAKPOINT = """
+with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
+    for step in ring.steps(data, micro_batch=10, slots=4, epochs=1, seed=0):
+        if step.index == 3:
+            breakpoint()
+        train(step)
+"""
+
+
+@pytest.mark.parametrize(("command", "code"), [(b"c\n", 0), (b"q\ny\n", 1)])
+def test_breakpoint_reads_the_terminal(sandbox: Sandbox, command: bytes, code: int) -> None:
+    script = str(sandbox.script("train.py", SETUP + BREAKPOINT))
+    with closing(Terminal()) as terminal:
+        process = sandbox.spawn(terminal.attach([*REKNIT, "run", "--ring", script])).process
+
+        def wait_for_prompt(number: int) -> None:
+            until(
+                lambda: terminal.read().count("(Pdb)") >= number or process.poll() is not None,
+                "the debugger's prompt or the end of the job",
+            )
+
+        for number, line in enumerate((b"p f'step={step.index}'\n", command), start=1):
+            wait_for_prompt(number)
+            os.write(terminal.master, line)
+        wait_for_prompt(3)  # Only a restart would show it.
+        assert "'step=3'" in terminal.read()
+        assert process.returncode == code, terminal.read()

@@ -8,7 +8,6 @@ import os
 import socket
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
 
 import pytest
 
@@ -17,6 +16,7 @@ from harness.sandbox import REKNIT, WITH_TORCH, Sandbox
 from harness.waiting import TIMEOUT, until
 from support.launcher_comparison import Outcome, result_line, run, run_in_sequence, start
 from support.saved_files import saved_files
+from support.terminal import Terminal
 
 SEQUENCE = [
     "ema",
@@ -78,34 +78,11 @@ def test_last_lines_name_damaged_data_file(sandbox: Sandbox) -> None:
     sandbox.assert_no_processes()
 
 
-class Terminal:
-    """A pseudo-terminal that records what is written to it."""
-
-    def __init__(self) -> None:
-        self.master, self.slave = os.openpty()
-        os.set_blocking(self.master, False)
-        self._output = b""
-
-    def attach(self, launcher: list[str]) -> list[str]:
-        """Return a command that runs the launcher with this terminal as its controlling
-        terminal.
-        """
-        return ["sh", "-c", f'exec "$@" <>{os.ttyname(self.slave)} >&0 2>&0', "sh", *launcher]
-
-    def read(self) -> str:
-        """Return all output so far."""
-        with suppress(BlockingIOError):
-            while chunk := os.read(self.master, 65536):
-                self._output += chunk
-        return self._output.decode(errors="replace")
-
-
 @pytest.fixture
 def terminal() -> Iterator[Terminal]:
     terminal = Terminal()
     yield terminal
-    os.close(terminal.master)
-    os.close(terminal.slave)
+    terminal.close()
 
 
 def debug(sandbox: Sandbox, terminal: Terminal, debugger_command: str) -> int:

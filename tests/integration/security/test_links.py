@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from reknit.config.address import split
+from reknit.network.gossip.config import TRAIN
 from reknit.network.gossip.packets import InvalidDatagramError, Packet
 from reknit.network.links import listener, peer_connection
 from reknit.network.links.mutual_tls import MAX_SEND, MutualTls
@@ -202,7 +203,7 @@ def test_nodes_interoperate_only_within_one_rotation_phase(keys: Keys, tmp_path)
             expected = pytest.raises if abs(i - j) == 2 else contextlib.nullcontext
             with expected(LinkBroken), linked(MutualTls(a, JOB), MutualTls(b, JOB)):
                 pass
-            one, other = (GossipTransport("n", None, secret="s", changed=print) for _ in "ab")
+            one, other = (GossipTransport("n", TRAIN, secret="s", changed=print) for _ in "ab")
             one.use_key(a, JOB)
             other.use_key(b, JOB)
             with expected(InvalidDatagramError):

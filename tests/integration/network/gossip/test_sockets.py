@@ -43,11 +43,8 @@ def agree(nodes: dict[str, GossipTransport]) -> bool:
 
 def abort(node: GossipTransport) -> None:
     """Stop a node without a leave message, as if its host had crashed."""
-    assert node._transport is not None
-    node._transport.abort()
-    node._transport = None
-    if node._alarm is not None:
-        node._alarm.cancel()
+    node.core = None
+    node.close()
 
 
 @pytest.mark.slow

@@ -7,12 +7,9 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-import sys
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from queue import SimpleQueue
 
 import psutil
 import pytest
@@ -28,7 +25,6 @@ from reknit.events import (
     WorkerFinished,
     WorkerStarted,
 )
-from reknit.worker.agent.worker_process import ExitWatcher
 from reknit.worker.process import liveness_lock
 from reknit.worker.process.liveness_lock import LivenessLock
 from support.agents import AgentUnderTest, alive
@@ -77,18 +73,6 @@ def child(
             os.waitpid(pid, 0)
 
 
-def watcher_threads() -> list[str]:
-    return [t.name for t in threading.enumerate() if t.name.startswith("deathwatch")]
-
-
-def descriptors() -> int:
-    return len(list(Path("/proc/self/fd").iterdir()))
-
-
-def pages() -> int:
-    return Path("/proc/self/maps").read_text().count("reknit-lifeline")
-
-
 def make_lock() -> LivenessLock:
     lock = LivenessLock.make()
     lock.close_descriptor()
@@ -97,22 +81,6 @@ def make_lock() -> LivenessLock:
 
 def test_liveness_locks_are_supported() -> None:
     assert liveness_lock.unsupported_reason() is None
-
-
-def test_exit_is_reported_before_process_is_reaped() -> None:
-    reported: SimpleQueue[str] = SimpleQueue()
-    lock = make_lock()
-    with child(lock) as pid:
-        watch = ExitWatcher(lock, pid)
-        assert watch.start(lambda: reported.put("dying"))
-        assert watch.start(lambda: reported.put("dying")), "start() must be idempotent"
-        os.kill(pid, signal.SIGKILL)
-        # The exit is reported although waitpid() has not been called yet.
-        assert reported.get(timeout=30) == "dying"
-        os.waitpid(pid, 0)
-        watch.end()
-    until(lambda: not watcher_threads(), "the thread has ended")
-    assert reported.empty()
 
 
 def test_stopped_process_keeps_lock() -> None:
@@ -138,59 +106,6 @@ def test_exit_of_forked_child_does_not_release_lock() -> None:
         assert lock.holder == pid
     assert lock.wait_for_release(30)
     lock.close()
-
-
-def test_exec_is_not_reported_as_exit() -> None:
-    go, write_fd = os.pipe()
-
-    def execute() -> None:
-        os.read(go, 1)
-        os.execv(
-            sys.executable,
-            [sys.executable, "-c", "import signal; print(flush=True); signal.pause()"],
-        )
-
-    lock = make_lock()
-    received: SimpleQueue[str] = SimpleQueue()
-    with child(lock, then=execute) as pid:
-        watch = ExitWatcher(lock, pid)
-        assert watch.start(lambda: received.put("dying"))
-        os.write(write_fd, b"x")
-        until(lambda: not watcher_threads(), "the watcher thread has exited")
-        assert alive(pid)
-        assert received.empty()
-        watch.end()
-    os.close(go)
-    os.close(write_fd)
-
-
-def test_process_without_lock_is_not_watched() -> None:
-    lock = make_lock()
-    with child(lock, hold=False) as pid:
-        watch = ExitWatcher(lock, pid)
-        assert not watch.start(pytest.fail)
-        watch.end()
-        assert not watch.start(pytest.fail)
-    assert not ExitWatcher(None, 1).start(pytest.fail)
-
-
-@pytest.mark.slow
-def test_watchers_leak_no_threads_descriptors_or_mappings() -> None:
-    liveness_lock.unsupported_reason()
-    descriptors_before, pages_before = descriptors(), pages()
-    for number in range(50):
-        lock = make_lock()
-        with child(lock) as pid:
-            watch = ExitWatcher(lock, pid)
-            if number % 3:
-                watch.start(lambda: None)
-            os.kill(pid, signal.SIGKILL)
-            os.waitpid(pid, 0)
-            watch.end()
-    until(lambda: not watcher_threads(), "all threads have ended")
-    # Threads of earlier tests can close descriptors at any time.
-    assert descriptors() <= descriptors_before
-    assert pages() == pages_before
 
 
 @pytest.mark.parametrize("version", [None, "musl 1.2.5"])

@@ -10,61 +10,67 @@ import pytest
 
 from harness.waiting import TIMEOUT
 
-EXIT_DURING_FORK = """
-import os, signal
+WITH_PROCESSES = """
+import asyncio, dataclasses, functools, os, signal, socket, sys
 from multiprocessing.connection import wait
-from reknit.worker.agent.forkserver import Forkserver
-from reknit.worker.process.script_runner import WorkerSpec
-from reknit.worker.process import agent_channel as channel
+from pathlib import Path
 
-def fork_idle_rank():
-    ours, theirs = channel.pair()
-    spec = WorkerSpec("n-0", context="{}", script="unused.py", args=(), module=False, threads=1)
-    return forkserver.fork(spec, theirs), ours
+from reknit.config.child_process_env import AgentContext, Endpoint
+from reknit.worker.agent import forkserver as module, processes as client
+from reknit.worker.agent.decision.actions import Fork
+from reknit.worker.agent.output import Console
 
-if __name__ == "__main__":
-    forkserver = Forkserver(mode="restart")
-    forkserver.ensure_running()
-    try:
-        forkserver.ensure_shared_running(())
-        first, _first_channel = fork_idle_rank()
-        os.kill(first.pid, signal.SIGKILL)
-        wait([first.process.sentinel])
-        second, _second_channel = fork_idle_rank()
-        assert forkserver.take_exit_code(first) == -signal.SIGKILL
-        assert not forkserver.lost
-    finally:
-        forkserver.stop(10.0)
-"""
+async def error_of(work):
+    (error,) = await asyncio.gather(work, return_exceptions=True)
+    return type(error)
 
-REFUSED_FORKS = """
-import socket
-import pytest
-from reknit._compat import stdlib_internals
-from reknit.worker.agent.forkserver import Forkserver
-from reknit.worker.process.script_runner import WorkerSpec
+async def exit_during_a_fork_is_no_death_of_the_forkserver(processes, spec):
+    first = await processes.fork(spec, ())
+    first.kill()
+    wait([first.child.sentinel])
+    await processes.fork(spec, ())
+    assert forkserver.take_exit_code(first.child) == -signal.SIGKILL
+    assert not forkserver.lost
 
-def fail_to_fork(standby):
-    spec = WorkerSpec(
-        "n-0", context="{}", script="unused.py", args=(), module=False, threads=1, standby=standby
-    )
-    with pytest.raises(ConnectionRefusedError):
-        forkserver.fork(spec)
-
-if __name__ == "__main__":
-    forkserver = Forkserver(mode="restart")
-    forkserver.ensure_running()
+async def failed_fork_of_a_standby_causes_no_recovery(processes, spec):
     not_listening = socket.socket(socket.AF_UNIX)
     not_listening.bind("")
-    address = stdlib_internals.switch_forkserver(not_listening.getsockname())
+    forkserver._listener.address = not_listening.getsockname()
+    standby = dataclasses.replace(spec, standby="unused plan")
+    assert await error_of(processes.fork(standby, ())) is ConnectionRefusedError
+    assert not forkserver.lost
+    assert await error_of(processes.fork(spec, ())) is ConnectionRefusedError
+    assert forkserver.lost
+
+async def process_of_a_canceled_fork_is_killed(processes, spec):
+    reader, writer = socket.socketpair()
+    forking = asyncio.create_task(processes.fork_with_torch(functools.partial(writer.recv, 1)))
+    await asyncio.sleep(0)
+    forking.cancel()
+    assert await error_of(forking) is asyncio.CancelledError
+    writer.close()
+    assert reader.recv(1) == b""
+
+async def nothing_is_forked_without_a_guard(processes, spec):
+    os.kill(forkserver.guard_pid, signal.SIGKILL)
+    os.waitid(os.P_PID, forkserver.guard_pid, os.WEXITED | os.WNOWAIT)
+    assert await error_of(processes.fork_with_torch(print)) is EOFError
+
+async def main():
+    context = AgentContext(
+        endpoint=Endpoint(url=""), mode="restart", job="j", run="r", node="n", nproc=1,
+        script="unused.py", log_dir=str(Path(__file__).parent),
+    )
+    processes = client.Processes(context, forkserver, Console("n"))
+    await globals()[sys.argv[1]](processes, processes.spec(Fork("n-0", 0, 0, 0)))
+
+if __name__ == "__main__":
+    client.TORCH = ()  # Skip the slow import of torch.
+    forkserver = module.Forkserver("restart")
     try:
-        fail_to_fork(standby="unused plan")
-        assert not forkserver.lost
-        fail_to_fork(standby=None)
-        assert forkserver.lost
+        asyncio.run(main())
     finally:
-        stdlib_internals.switch_forkserver(address)
-        forkserver.stop(10.0)
+        forkserver.stop()
 """
 
 CLEANED_TMPDIR = """
@@ -72,8 +78,9 @@ import asyncio, functools, os, shutil, signal, sys, tempfile
 from multiprocessing.connection import Listener
 from pathlib import Path
 from reknit._compat import stdlib_internals
+from reknit._utils import memfd
 from reknit.config import socket_directory
-from reknit.worker.agent import forkserver as module, shared_forkserver
+from reknit.worker.agent import forkserver as module
 from reknit.worker.agent.forkserver import Forkserver
 from reknit.worker.process import script_runner, script_snapshot
 
@@ -89,34 +96,35 @@ def work(sources):
 
 def clean_and_fork():
     clean()
-    process = forkserver.fork_with_torch(functools.partial(work, Path(forkserver.sources)))
+    process = forkserver.fork(functools.partial(work, sources), modules)
     process.join()
     assert process.exitcode == 0
 
 if __name__ == "__main__":
     # Skip the slow import of torch.
     os.environ["REKNIT_PRELOAD_MODULES"] = "json"
-    module.TORCH = shared_forkserver.TORCH = ("json",)
+    module.TORCH = ("json",)
     with tempfile.TemporaryDirectory(dir="/tmp") as directory:
         os.environ["TMPDIR"] = tempfile.tempdir = directory
         stdlib_internals.set_temp_dir(socket_directory.make())
         forkserver = Forkserver(mode=sys.argv[1])
-        forkserver.ensure_running()
+        modules = () if sys.argv[1] == "ring" else module.TORCH
+        sources = Path(f"/proc/{os.getpid()}/fd/{memfd.create('sources')}")
         try:
-            script_snapshot.save(Path(forkserver.sources), {"/edited.py": b"original"})
-            script_snapshot.save(Path(forkserver.sources), {"/ignored.py": b"later"})
+            script_snapshot.save(sources, {"/edited.py": b"original"})
+            script_snapshot.save(sources, {"/ignored.py": b"later"})
             clean_and_fork()
             clean_and_fork()
 
             os.kill(forkserver.guard_pid, signal.SIGUSR1)
             os.waitid(os.P_PID, forkserver.guard_pid, os.WEXITED | os.WNOWAIT)
             try:
-                forkserver.check_not_lost()
+                forkserver.fork(print, modules)
             except EOFError:
-                asyncio.run(forkserver.recover_if_lost())
+                asyncio.run(forkserver.recover())
             clean_and_fork()
         finally:
-            forkserver.stop(10.0)
+            forkserver.stop()
 """
 
 
@@ -133,16 +141,19 @@ def run_script(tmp_path: Path, source: str, *arguments: str) -> None:
     assert result.returncode == 0, result.stderr
 
 
-def test_forkserver_is_not_considered_dead_if_a_worker_exits_while_another_is_forked(
-    tmp_path: Path,
-) -> None:
-    run_script(tmp_path, EXIT_DURING_FORK)
-
-
 @pytest.mark.parametrize("mode", ["restart", "ring"])
 def test_workers_start_when_tmpdir_was_emptied(tmp_path: Path, mode: str) -> None:
     run_script(tmp_path, CLEANED_TMPDIR, mode)
 
 
-def test_failed_fork_of_a_standby_does_not_mark_the_forkserver_as_lost(tmp_path: Path) -> None:
-    run_script(tmp_path, REFUSED_FORKS)
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        "exit_during_a_fork_is_no_death_of_the_forkserver",
+        "failed_fork_of_a_standby_causes_no_recovery",
+        "process_of_a_canceled_fork_is_killed",
+        "nothing_is_forked_without_a_guard",
+    ],
+)
+def test_forks(tmp_path: Path, scenario: str) -> None:
+    run_script(tmp_path, WITH_PROCESSES, scenario)

@@ -14,10 +14,8 @@ import pytest
 
 from harness.waiting import until
 from reknit.bus.bus import Received
-from reknit.config.child_process_env import Endpoint
 from reknit.events import AgentJoined, AgentLeft, WorkerExited
-from reknit.worker.agent import last_will
-from reknit.worker.agent.guard import LastWill
+from reknit.worker.agent.preload import SETUP_VARIABLE
 from support.agents import AgentUnderTest, alive
 
 Make = Callable[..., AgentUnderTest]
@@ -130,12 +128,4 @@ def test_last_will_is_not_exposed_to_workers(make_agent: Make) -> None:
     source = FOREVER.replace('print("runs"', 'import os; print(sorted(os.environ), "runs"')
     agent = make_agent(source).submit().start()
     agent.wait_for_output("runs")
-    assert "REKNIT_AGENT_WILL" not in agent.output()
-
-
-def test_invalid_last_will_is_ignored() -> None:
-    will = LastWill.create(Endpoint(url="nats://127.0.0.1:1"), "j", "w0")
-    assert will is not None
-    assert last_will.read_will(os.getpid(), will.text) is not None
-    assert last_will.read_will(os.getpid(), "{}") is None
-    assert last_will.read_will(os.getpid(), will.text.replace('"lock_fd":', '"lock_fd":9')) is None
+    assert SETUP_VARIABLE not in agent.output()

@@ -240,12 +240,12 @@ def test_agent_exits_when_context_variable_is_missing(tmp_path: Path) -> None:
 
 
 FAILING_SAMPLES = """
-from reknit.worker.agent import procfs
+from reknit.worker.agent.processes import Processes
 
-def fail(pids):
+def fail(self):
     raise RuntimeError("sampling has failed")
 
-procfs.sample_all = fail
+Processes.sample = fail
 """
 
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-
-from reknit.worker.agent.node_resources import measure_resources
+from unittest import mock
 
 from reknit.worker.agent.health import pressure, worker_capacity
+from reknit.worker.agent.processes import Processes
 from reknit.worker.process.memory import free_memory
 
 MIB = 1 << 20
@@ -42,16 +42,23 @@ def test_free_memory_supports_cgroup_v1(tmp_path: Path) -> None:
     assert free_memory(root, own) == 50 * MIB
 
 
-def test_node_memory_limit_is_shared_by_all_workers() -> None:
-    taken = measure_resources([os.getpid()], 4096 * MIB)["memory_free"]
-    assert measure_resources([], 4096 * MIB)["memory_free"] - taken > 10 * MIB
-    assert measure_resources([os.getpid()], MIB)["memory_free"] == 1, "0 is reserved for unknown"
+def available_memory(pids: list[int], limit: int) -> int:
+    context = mock.Mock(threads=1, log_dir="", memory_bytes=limit)
+    processes = Processes(context, mock.sentinel.forkserver, mock.sentinel.console)
+    processes.running = {f"n-{pid}": mock.Mock(pid=pid) for pid in pids}
+    return processes.available_memory()
+
+
+async def test_node_memory_limit_is_shared_by_all_workers() -> None:
+    taken = available_memory([os.getpid()], 4096 * MIB)
+    assert available_memory([], 4096 * MIB) - taken > 10 * MIB
+    assert available_memory([os.getpid()], MIB) == 1, "0 is reserved for unknown"
 
 
 def test_pressure_is_fraction_of_time(tmp_path: Path) -> None:
     line = "avg10=12.50 avg60=3.00 avg300=0.00 total=7"
     (tmp_path / "memory").write_text(f"some {line.replace('12', '40')}\nfull {line}\n")
-    assert pressure(tmp_path) == {"memory": 0.125}
+    assert pressure(str(tmp_path)) == {"memory": 0.125}
 
 
 def test_worker_capacity_depends_on_cores_and_threads() -> None:

@@ -5,7 +5,8 @@ import os
 import threading
 from pathlib import Path
 
-from harness.waiting import until
+import pytest
+
 from reknit._utils import state_files
 from reknit.worker.agent.output import Console, OutputPipe, WorkerLogs
 
@@ -26,61 +27,17 @@ class Blocked(io.BytesIO):
 
 def test_console_counts_dropped_lines_when_blocked() -> None:
     out, err = Blocked(), io.BytesIO()
-    display = Console(out, err)
+    display = Console("n", out, err)
     line = b"x" * 3500
     display.line("w", line, error=False)
     assert out.waiting.wait(30)
     for _ in range(6000):
         display.line("w", line, error=False)
     out.go.set()
-    display.close(30)
+    display.writer.flush(30)
     shown = out.getvalue().count(b"[w] x")
     assert 4000 < shown < 6001
     assert err.getvalue() == b"[reknit] %d lines not shown, see the logs\n" % (6001 - shown)
-
-
-def test_output_is_split_into_lines(tmp_path: Path) -> None:
-    out, err = io.BytesIO(), io.BytesIO()
-    display = Console(out, err)
-    log = WorkerLogs(tmp_path / "logs")
-    fd, end = os.pipe()
-    os.set_blocking(fd, False)
-    stream = OutputPipe(fd, "w0-1", log, display, error=True)
-    stream.read()
-    os.write(end, b"one\ntwo\r\nthr")
-    stream.read()
-    os.write(end, b"ee\n10%\r20%\rend")
-    stream.read()
-    assert stream.tail == "one\ntwo\nthree\n10%\n20%"
-    stream.finish()
-    os.close(end)
-    stream.read()
-    assert stream.ended
-    assert stream.tail.endswith("20%\nend")
-    display.close(30)
-    log.close("w0-1")
-    state_files.writer.flush()
-    os.close(fd)
-    assert err.getvalue() == b"".join(
-        b"[w0-1] %s\n" % x for x in (b"one", b"two", b"three", b"10%", b"20%", b"end")
-    )
-    assert out.getvalue() == b""
-    assert (tmp_path / "logs" / "w0-1.log").read_bytes() == b"one\ntwo\r\nthree\n10%\r20%\rend"
-
-
-def test_unterminated_line_is_truncated(tmp_path: Path) -> None:
-    display = Console(io.BytesIO(), io.BytesIO())
-    fd, end = os.pipe()
-    os.set_blocking(fd, False)
-    stream = OutputPipe(fd, "w", WorkerLogs(None), display, error=True)
-    for _ in range(5):
-        os.write(end, b"x" * 60000)
-        stream.read()
-    until(lambda: stream.tail, "the line is truncated")
-    assert max(map(len, stream.tail.splitlines())) <= 500
-    display.close(30)
-    os.close(fd)
-    os.close(end)
 
 
 def test_full_disk_deletes_only_the_copies_of_the_output(tmp_path: Path) -> None:
@@ -95,7 +52,7 @@ def test_full_disk_deletes_only_the_copies_of_the_output(tmp_path: Path) -> None
     state_files.writer.flush()
     assert "No space left on device" in str(logs.problem)
     assert [file.name for file in tmp_path.iterdir()] == ["stdout.log"]
-    assert logs.path("a") is None
+    assert not logs.path("a")
     assert logs.free_bytes
 
 
@@ -152,14 +109,80 @@ def test_log_without_limit_is_not_rotated(tmp_path: Path) -> None:
     assert [p.stat().st_size for p in tmp_path.iterdir()] == [10_000]
 
 
-def test_crlf_is_one_line_break_when_split_across_reads() -> None:
-    display = Console(io.BytesIO(), io.BytesIO())
-    fd, end = os.pipe2(os.O_NONBLOCK)
-    stream = OutputPipe(fd, "w", WorkerLogs(None), display, error=True)
-    for chunk in (b"one\r", b"\ntwo\r", b"\n", b"\nthree\n"):
-        os.write(end, chunk)
-        stream.read()
-    display.close(30)
-    os.close(fd)
-    os.close(end)
-    assert stream.tail == "one\ntwo\n\nthree"
+HEADER = b"Traceback (most recent call last):\n"
+BOOM = HEADER + b'  File "t.py", line 3, in <module>\n    f(%s)\nValueError: boom\n'
+
+
+class Node:
+    """The console and the logs of a node, whose processes write to stderr."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.err = io.BytesIO()
+        self.console = Console("n", io.BytesIO(), self.err)
+        self.tail = ""
+
+    def show(self, *chunks: bytes) -> bytes:
+        """Return what the console shows of one process's output, without the prefixes."""
+        start = self.err.tell()
+        logs = WorkerLogs(self.directory)
+        reader, writer = os.pipe()
+        pipe = OutputPipe(reader, "w", logs, self.console, error=True)
+        for chunk in chunks:
+            os.write(writer, chunk)
+            assert pipe.read()
+        os.close(writer)
+        assert not pipe.read()
+        pipe.finish()
+        os.close(reader)
+        logs.close("w")
+        state_files.writer.flush()
+        self.console.writer.flush()
+        self.tail = pipe.tail
+
+        assert (self.directory / "w.log").read_bytes().endswith(b"".join(chunks))
+        lines = self.err.getvalue()[start:].splitlines(keepends=True)
+        assert all(line.startswith(b"[w] ") for line in lines)
+        return b"".join(line.removeprefix(b"[w] ") for line in lines)
+
+
+async def test_output_is_split_into_lines(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    shown = node.show(b"one\r", b"\ntwo\r", b"\n", b"\nthr", b"ee\r\n10%\r20%\rend")
+    assert shown == b"one\ntwo\n\nthree\n10%\n20%\nend\n"
+    assert node.tail == shown.decode().rstrip()
+
+
+async def test_endless_line_is_split_and_its_tail_is_truncated(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    assert node.show(*[b"x" * 60_000] * 5).count(b"\n") == 3
+    assert set(node.tail.splitlines()) == {"x" * 500}
+
+
+async def test_repeated_traceback_is_shortened_only_on_the_console(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    first, again, different = (BOOM % call for call in (b"<at 0x7f12>", b"<at 0x7f99>", b"y"))
+    assert node.show(first) == first
+    assert node.show(again, b"last") == b"ValueError: boom (same error again; see the log)\nlast\n"
+    assert node.tail.encode() == again + b"last"
+    assert node.show(different) == different
+
+
+async def test_warning_of_reknit_is_shown_once_per_node(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    warning = b"reknit: the Adam that updates w is not tracked\n"
+    assert [node.show(warning) for _ in range(3)] == [warning, b"", b""]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        b"  indented\nValueError: boom\n\n" * 3,
+        HEADER + b"  File x\n",
+        HEADER + b"  a\n" + HEADER + b"  b\nE: x\n",
+        HEADER + b"".join(b"  %d\n" % number for number in range(5000)),
+    ],
+    ids=["no traceback", "incomplete", "interleaved", "endless"],
+)
+async def test_other_output_loses_no_line(tmp_path: Path, text: bytes) -> None:
+    assert Node(tmp_path).show(text) == text

@@ -222,9 +222,9 @@ def test_torch_is_preloaded_without_background_threads(make_agent: Make) -> None
         nproc=2,
         threads=2,
     ).submit()
-    from reknit.worker.agent.preload import DEFAULT_MODULES
+    from reknit.worker.agent.preload import RING_MODULES
 
-    agent.start({"REKNIT_PRELOAD_MODULES": ",".join(DEFAULT_MODULES)})
+    agent.start({"REKNIT_PRELOAD_MODULES": ",".join(RING_MODULES)})
     # Importing torch is slow when tests run in parallel.
     assert agent.wait(100.0) == 0, agent.output()
     reported = agent.output()

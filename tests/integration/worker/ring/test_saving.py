@@ -118,7 +118,7 @@ class Ring:
         self.digests: dict[int, int] = {}
 
     def new_worker(self, name: str = "new", slots: int = 4, **settings: Any) -> Worker:
-        settings = self.settings | {"memory": self.store.ensure_shared_files()} | settings
+        settings = self.settings | {"memory": tuple(self.store.paths().values())} | settings
         worker = Worker(WorkerContext(worker=name, incarnation=1, **settings), slots)
         self.cleanup.callback(worker.ledger.close)
         self.cleanup.callback(worker.saving.close)
@@ -428,7 +428,7 @@ def test_slowest_node_sets_the_interval_of_all_snapshots(ring: Ring, monkeypatch
     monkeypatch.setattr(saving, "snapshot_interval", lambda _: next(intervals))
     other = SnapshotStore(ring.agent)
     ring.start("a")
-    ring.start("b", memory=other.ensure_shared_files())
+    ring.start("b", memory=tuple(other.paths().values()))
     ring.run(14)
     for store in (ring.store, other):
         assert {part.step for part in store.parts().values()} == {6, 11}

@@ -3,7 +3,7 @@
 import asyncio
 from unittest import mock
 
-from reknit.worker.agent.orphans import OrphanKiller, ProcessOwners, WorkerDeath
+from reknit.worker.agent.orphans import Orphans
 from reknit.worker.agent.procfs import ProcessEntry, descendants
 
 GUARD, FORK, A, B = 10, 11, 20, 30
@@ -26,17 +26,14 @@ def base() -> dict[int, ProcessEntry]:
 
 def left_by_a(
     table: dict[int, ProcessEntry],
-    owners: ProcessOwners | None = None,
-    marks: dict[int, str] | None = None,
+    owners: Orphans | None = None,
 ) -> set[int]:
     table = {pid: r for pid, r in table.items() if pid != A}
     table = {
         pid: row(GUARD, r.session, r.started, r.state) if r.parent == A else r
         for pid, r in table.items()
     }
-    return (owners or ProcessOwners((marks or {}).get if marks else lambda _: None)).orphans_of(
-        table, "w-a", A, {"w-b": B}, GUARD
-    )  # type: ignore[arg-type]
+    return (owners or Orphans()).find(table, "w-a", A, {B: "w-b"}, GUARD)
 
 
 def test_descendants() -> None:
@@ -63,28 +60,28 @@ def test_worker_owns_new_orphan_in_another_session() -> None:
 
 
 def test_orphan_previously_owned_by_another_worker_is_spared() -> None:
-    owners = ProcessOwners(lambda _: None)
-    owners.observe(base() | {31: row(B, 31)}, {"w-a": A, "w-b": B}, GUARD)
+    owners = Orphans()
+    owners.observe(base() | {31: row(B, 31)}, {A: "w-a", B: "w-b"}, GUARD)
     assert left_by_a(base() | {31: row(GUARD, 31)}, owners) == set()
 
 
 def test_orphan_is_attributed_by_its_environment() -> None:
     marks = {31: "w-b", 21: "w-a"}
     table = base() | {31: row(GUARD, 31), 21: row(GUARD, 21)}
-    owners = ProcessOwners(marks.get)
-    assert left_by_a(table, owners) == {21}
+    with mock.patch("reknit.worker.agent.orphans._worker_in_environment", marks.get):
+        assert left_by_a(table) == {21}
 
 
 def test_preexisting_unrelated_process_is_spared() -> None:
-    owners = ProcessOwners(lambda _: None)
+    owners = Orphans()
     unrelated = {40: row(GUARD, 40)}
-    owners.observe(base() | unrelated, {"w-a": A, "w-b": B}, GUARD)
+    owners.observe(base() | unrelated, {A: "w-a", B: "w-b"}, GUARD)
     assert left_by_a(base() | unrelated, owners) == set()
 
 
 def test_reused_pid_is_not_attributed_to_old_owner() -> None:
-    owners = ProcessOwners(lambda _: None)
-    owners.observe(base() | {21: row(A, 21, started=5)}, {"w-a": A, "w-b": B}, GUARD)
+    owners = Orphans()
+    owners.observe(base() | {21: row(A, 21, started=5)}, {A: "w-a", B: "w-b"}, GUARD)
     assert left_by_a(base() | {21: row(1, 21, started=9)}, owners) == set()
 
 
@@ -98,13 +95,8 @@ def test_session_determines_owner_without_guard() -> None:
 
 
 def test_orphan_of_another_user_does_not_block_the_replacement() -> None:
-    async def kill_orphans() -> set[int]:
-        killer = OrphanKiller()
-        killer.start_killing(WorkerDeath("a", A, {}, None))
-        return await killer.wait_for_exit("a")
-
     with (
         mock.patch("os.kill", side_effect=PermissionError),
         mock.patch("reknit.worker.agent.procfs.table", return_value={21: row(GUARD, A)}),
     ):
-        assert asyncio.run(kill_orphans()) == set()
+        assert asyncio.run(Orphans().kill("a", A, {}, GUARD)) == set()

@@ -3,27 +3,35 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from reknit import telemetry
-from reknit.events import Event, JobFinished, Member, WorkerDying, WorkerExited, WorldChanged
-from reknit.worker.agent.decision.actions import Post
-from reknit.worker.agent.tracing import TracingPublisher
+from reknit.events import (
+    CheckpointCommitted,
+    JobFinished,
+    Member,
+    MilestoneReached,
+    WorkerDying,
+    WorkerExited,
+    WorldChanged,
+)
+from reknit.worker.agent.tracing import Tracer
 
 
 class TraceRecorder:
-    """A tracing publisher with a fake bus that records traceparents and spans."""
+    """Records the traceparents and spans of a tracer."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.publisher = TracingPublisher("n", "r")
+        self.tracer = Tracer("n", "r")
         self.spans: list[tuple[str, str, str]] = []
         self.posted: list[str] = []
         self.roots: list[str] = []
         monkeypatch.setattr("reknit.worker.agent.tracing._start_trace", self._start_trace)
         monkeypatch.setattr(telemetry, "add", self._add)
 
-    def _start_trace(self, name: str, _about: object) -> str:
+    def _start_trace(self, name: str, **_about: object) -> str:
         self.roots.append(name)
         return f"root{len(self.roots)}"
 
@@ -37,25 +45,25 @@ class TraceRecorder:
         error: str = "",
         attributes: Any = None,
     ) -> None:
-        self.spans.append((trace, attributes["worker"], error))
+        self.spans.append((trace, attributes.get("worker", name), error))
 
-    def post(self, _job: str, _event: Event, *, id: str, trace: str) -> None:  # noqa: A002
-        self.posted.append(trace)
+    def has_pending_exits(self) -> bool:
+        return any((self.tracer._exits, self.tracer._removal_traces, self.tracer._dying_ns))
 
-    def world(self, generation: int, *workers: str) -> None:
+    def world(self, generation: int, *workers: str, status: Any = "running") -> None:
         members = tuple(
             Member(worker=w, incarnation=1, node="n", pid=7, address="h:1") for w in workers
         )
-        event = WorldChanged(generation=generation, run="r", status="running", members=members)
-        self.publisher.on_event(event, f"world{generation}")
+        event = WorldChanged(generation=generation, run="r", status=status, members=members)
+        self.tracer.on_event(event, f"world{generation}")
 
     def dies(self, worker: str, code: int = -9, *, expected: bool = False) -> None:
         dying = WorkerDying(worker=worker, incarnation=1, node="n", pid=7, expected=expected)
-        self.publisher.post(self, "j", Post(dying, "1"))  # type: ignore[arg-type]
+        self.posted.append(self.tracer.on_post(dying))
         ended = WorkerExited(
             worker=worker, incarnation=1, node="n", pid=7, code=code, expected=expected
         )
-        self.publisher.post(self, "j", Post(ended, "2"))  # type: ignore[arg-type]
+        self.posted.append(self.tracer.on_post(ended))
 
 
 @pytest.fixture
@@ -66,9 +74,9 @@ def recorder(monkeypatch: pytest.MonkeyPatch) -> TraceRecorder:
 def test_initial_workers_share_trace_and_later_workers_get_their_own(
     recorder: TraceRecorder,
 ) -> None:
-    assert [recorder.publisher.start_startup_trace(w) for w in ("n-0", "n-1")] == ["root1", "root1"]
+    assert [recorder.tracer.start_worker(w) for w in ("n-0", "n-1")] == ["root1", "root1"]
     recorder.world(1, "n-0", "n-1")
-    assert [recorder.publisher.start_startup_trace(w) for w in ("n-0", "n-2")] == ["root2", "root3"]
+    assert [recorder.tracer.start_worker(w) for w in ("n-0", "n-2")] == ["root2", "root3"]
     assert recorder.roots == ["node.started", "worker.started", "worker.started"]
 
 
@@ -76,7 +84,7 @@ def test_initial_workers_share_trace_and_later_workers_get_their_own(
 def test_member_exit_is_added_to_trace_of_next_generation(
     recorder: TraceRecorder, reaped_first: bool
 ) -> None:
-    recorder.publisher.start_startup_trace("n-0")
+    recorder.tracer.start_worker("n-0")
     recorder.world(1, "n-0", "n-1")
     if reaped_first:
         recorder.dies("n-0")
@@ -90,21 +98,21 @@ def test_member_exit_is_added_to_trace_of_next_generation(
 
 
 def test_exit_before_admission_is_added_to_startup_trace(recorder: TraceRecorder) -> None:
-    recorder.publisher.start_startup_trace("n-0")
+    recorder.tracer.start_worker("n-0")
     recorder.dies("n-0", 1)
     assert recorder.spans == [("root1", "n-0", "exited with code 1")]
     assert recorder.posted == ["", "root1"]
 
 
 def test_expected_exit_records_no_span_and_leaks_no_state(recorder: TraceRecorder) -> None:
-    recorder.publisher.start_startup_trace("n-0")
+    recorder.tracer.start_worker("n-0")
     recorder.world(1, "n-0", "n-1")
     recorder.world(2, "n-1")
     recorder.dies("n-0", 0, expected=True)
-    recorder.publisher.on_event(JobFinished(run="r", outcome="completed"), "")
+    recorder.tracer.on_event(JobFinished(run="r", outcome="completed"), "")
     recorder.dies("n-1", 0, expected=True)
     assert recorder.spans == []
-    assert not recorder.publisher._departures
+    assert not recorder.has_pending_exits()
 
 
 def test_expected_exit_before_its_removal_leaks_no_state(recorder: TraceRecorder) -> None:
@@ -112,7 +120,7 @@ def test_expected_exit_before_its_removal_leaks_no_state(recorder: TraceRecorder
     recorder.dies("n-0", 0, expected=True)
     recorder.world(2, "n-1")
     assert recorder.spans == []
-    assert not recorder.publisher._departures
+    assert not recorder.has_pending_exits()
 
 
 def test_exit_after_rejoin_is_added_to_trace_of_final_removal(recorder: TraceRecorder) -> None:
@@ -122,4 +130,29 @@ def test_exit_after_rejoin_is_added_to_trace_of_final_removal(recorder: TraceRec
     recorder.dies("n-0", 1)
     recorder.world(4, "n-1")
     assert recorder.spans == [("world4", "n-0", "exited with code 1")]
-    assert not recorder.publisher._departures
+    assert not recorder.has_pending_exits()
+
+
+def test_trace_of_a_restart_lasts_until_the_first_checkpoint(recorder: TraceRecorder) -> None:
+    tracer = recorder.tracer
+    recorder.world(1, "n-0")
+    tracer.extend_phase("stop")
+    recorder.world(2, status="paused")
+    for phase in ("stop", "fork"):
+        tracer.extend_phase(phase)
+    recorder.world(3, "n-0")
+    tracer.start_attempt()
+    assert recorder.spans == [("world3", "stop", ""), ("world3", "fork", "")]
+
+    commit = mock.Mock(CheckpointCommitted)
+    events = [MilestoneReached("r", 3, "restore", 5), commit, commit]
+    assert [tracer.on_post(event) for event in events] == ["world3", "world3", ""]
+
+
+def test_earlier_work_of_a_spare_node_is_no_part_of_a_restart(recorder: TraceRecorder) -> None:
+    recorder.world(1)
+    recorder.tracer.extend_phase("fork")
+    recorder.world(2, status="paused")
+    recorder.world(3, "n-0")
+    recorder.tracer.start_attempt()
+    assert recorder.spans == []

@@ -9,7 +9,6 @@ import math
 from typing import Any
 
 import pytest
-from reknit.worker.agent.progress import node_progress
 
 from reknit.cli import status_lines
 from reknit.events import (
@@ -75,8 +74,7 @@ def test_step_time_excludes_the_first_step_and_covers_slow_steps() -> None:
         (103, 600.0),
     ]:
         rank.observe_counter(CounterReading(step, at))
-        progress = node_progress([rank])
-        assert progress is not None
+        progress = rank.for_node({})
         step_times.append(progress.step_seconds)
     assert step_times == [None, None, None, pytest.approx(60), pytest.approx(60), pytest.approx(40)]
 
@@ -158,7 +156,7 @@ def test_worked_time_excludes_the_setup_and_a_final_hang() -> None:
     rank = RankProgress()
     assert rank.worked_seconds(lifetime=20) == 0
     for now, collectives in [(100, 1), (130, 9), (900, 9)]:
-        rank.observe_report(now, collectives, {})
+        rank.collectives.observe(now, collectives)
     assert rank.worked_seconds(lifetime=900) == 30
     for step, at in [(0, 100), (1, 120), (5, 130)]:
         rank.observe_counter(CounterReading(step, at))

@@ -1,0 +1,115 @@
+"""When an agent publishes the script's imports, and when it starts and stops standbys."""
+
+import os
+from collections.abc import AsyncIterator
+from contextlib import ExitStack
+from unittest import mock
+
+import pytest
+
+from reknit.config.child_process_env import AgentContext, Endpoint
+from reknit.worker.agent.decision.actions import Fork
+from reknit.worker.agent.processes import Process, Processes
+from reknit.worker.agent.standbys import Role, Standbys
+from reknit.worker.process import agent_channel
+from reknit.worker.process.preloading import channel
+from reknit.worker.process.preloading.record import Import
+from reknit.worker.process.script_runner import WorkerSpec
+from support.buses import until
+
+CONTEXT = AgentContext(
+    endpoint=Endpoint(url=""),
+    mode="restart",
+    job="j",
+    run="r",
+    node="a",
+    nproc=2,
+    script="train.py",
+    log_dir="",
+    memory_bytes=100,
+)
+STARTUP = channel.Imported(Import("psutil", resident_bytes=20)), channel.StartedUp()
+
+
+class Node(Processes):
+    """Standbys with real channels, but without processes."""
+
+    def __init__(self) -> None:
+        super().__init__(CONTEXT, mock.Mock(), mock.Mock())
+        self.standbys = Standbys(CONTEXT, self, mock.Mock())
+        self.sockets = ExitStack()
+        self.free = 100
+        self.forked: list[mock.Mock] = []
+        self.during_fork = mock.AsyncMock()
+
+    def available_memory(self) -> int:
+        return self.free
+
+    async def fork(self, spec: WorkerSpec, inherited: object) -> Process:
+        ours, _ = map(self.sockets.enter_context, agent_channel.pair())
+        process = mock.Mock(worker=spec.worker, pid=os.getpid(), imports=ours)
+        if spec.standby:
+            self.forked.append(process)
+            await self.during_fork()
+        return process
+
+    async def run_script(self, worker: str, *messages: channel.Message) -> None:
+        ours, theirs = agent_channel.pair()
+        with ours, theirs:
+            self.standbys.record(mock.Mock(worker=worker, imports=ours), Role(), publish=True)
+            for message in messages:
+                channel.send(theirs, message)
+            await until(lambda: not agent_channel.has_message(ours), "the messages")
+
+    async def maintain(self) -> None:
+        await self.standbys.maintain(lambda _worker: True)
+
+
+@pytest.fixture
+async def node() -> AsyncIterator[Node]:
+    node = Node()
+    with node.sockets:
+        yield node
+        node.standbys.close()
+
+
+async def test_attempt_that_is_stopped_during_its_imports_publishes_no_record(node: Node) -> None:
+    await node.run_script("a-0", STARTUP[0])
+    assert not node.standbys.take_publication()
+    await node.standbys.maintain(lambda _worker: False)
+    assert not node.standbys.take_publication()
+
+    await node.run_script("a-0", *STARTUP)
+    assert node.standbys.take_publication()
+    assert not node.standbys.take_publication()
+
+
+async def test_worker_that_is_replaced_during_a_fork_gets_no_standby(node: Node) -> None:
+    for worker in ("a-0", "a-1"):
+        await node.run_script(worker, *STARTUP)
+    node.during_fork = lambda: node.standbys.take_or_fork(Fork("a-1", 1, 1, 0), 2)
+    await node.maintain()
+    assert [process.worker for process in node.forked] == ["a-0"]
+
+
+@pytest.mark.parametrize("is_too_large", [False, True])
+async def test_standby_is_killed_when_its_activation_cannot_be_sent(
+    node: Node, is_too_large: bool
+) -> None:
+    await node.run_script("a-0", *STARTUP)
+    await node.maintain()
+    (standby,) = node.forked
+    trace = "x" * 2**20 if is_too_large else ""
+    process = await node.standbys.take_or_fork(Fork("a-0", 1, 1, 0), 2, trace)
+    assert (process is not standby) == standby.kill.called == is_too_large
+
+
+@pytest.mark.parametrize(("free", "is_off"), [([29], True), ([30, 5], False), ([30, 4], True)])
+async def test_standbys_leave_a_reserve_of_memory(
+    node: Node, free: list[int], is_off: bool
+) -> None:
+    await node.run_script("a-0", *STARTUP)
+    for amount in free:
+        node.free = amount
+        await node.maintain()
+    assert (node.standbys.status == "off") == is_off
