@@ -61,10 +61,19 @@ async def expire_finished_jobs(home: Path) -> None:
         await bus.close()
 
 
+def _configuration_of(agent: int) -> bytes:
+    variable = psutil.Process(agent).environ().get(child_process_env.AGENT)
+    return Path(variable.replace("@/proc/self", f"/proc/{agent}")).read_bytes() if variable else b""
+
+
+def is_configured(agent: int) -> bool:
+    """Return whether the launcher has entered a run, and has released the agent with this PID."""
+    return bool(_configuration_of(agent))
+
+
 def is_told_to_resume(agent: int) -> bool:
     """Return whether the agent with this PID may restore a checkpoint of an earlier run."""
-    variable = psutil.Process(agent).environ()[child_process_env.AGENT]
-    context = msgspec.json.decode(variable, type=child_process_env.AgentContext)
+    context = msgspec.json.decode(_configuration_of(agent), type=child_process_env.AgentContext)
     return context.resume or context.resume_run != ""
 
 

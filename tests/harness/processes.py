@@ -17,7 +17,7 @@ AGENT_PROCESS = "reknit.worker.agent"
 NUMA_QUERY_PROCESS = "reknit.worker.restart.numa_binding"
 
 AGENT_VARIABLE = "REKNIT_AGENT"
-"""The environment variable that marks an agent, and contains its password for the broker."""
+"""The environment variable that marks an agent, and names the file with its configuration."""
 
 
 def service_process(name: str = "") -> str:

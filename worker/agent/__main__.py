@@ -1,7 +1,7 @@
 """Entry point of the agent, which reads its configuration from REKNIT_AGENT.
 
 No worker can start before the forkserver, so the agent starts that first, and imports its event
-loop and the broker client while the forkserver loads.
+loop and the broker client while the forkserver loads, or while it waits for its configuration.
 """
 
 from __future__ import annotations
@@ -14,8 +14,10 @@ if not sys.flags.safe_path and sys.path:
     del sys.path[0]
 
 import gc
+import multiprocessing.connection
 import os
 import signal
+from collections.abc import Callable
 
 from reknit._compat import stdlib_internals
 from reknit._utils.errors import ReknitError
@@ -23,7 +25,7 @@ from reknit._utils.formatting import format_count, format_names
 from reknit._utils.imports import import_nats_without_websockets
 from reknit._utils.prctl import adopt_orphans
 from reknit.config import socket_directory
-from reknit.config.child_process_env import AGENT, AgentContext, from_env
+from reknit.config.child_process_env import AGENT, AGENT_GATE, AgentContext, from_env
 from reknit.worker.process.environment import choose_threads, foreign_variables
 
 from .forkserver import Forkserver
@@ -32,21 +34,30 @@ from .guard import LastWill
 
 def _run() -> int:
     gc.disable()  # Imports create little garbage, and collecting it repeatedly slows them down.
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    gate = os.environ.pop(AGENT_GATE, "")
+    if gate and not multiprocessing.connection.wait([int(gate)], timeout=0):
+        _import_app()  # The launcher is still opening the run.
+        os.read(int(gate), 1)
     context = from_env(AGENT, AgentContext)
     del os.environ[AGENT]
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)
     notices = _prepare_environment(context)
     adopt_orphans()
     stdlib_internals.set_temp_dir(socket_directory.make())
     will = LastWill(context)
     forkserver = Forkserver(context.mode, will.text)
 
-    import_nats_without_websockets()
-    from . import app  # noqa: PLC0415
-
+    main = _import_app()
     gc.freeze()
     gc.enable()
-    return app.main(context, forkserver, will, notices)
+    return main(context, forkserver, will, notices)
+
+
+def _import_app() -> Callable[[AgentContext, Forkserver, LastWill, str], int]:
+    import_nats_without_websockets()
+    from .app import main  # noqa: PLC0415
+
+    return main
 
 
 def _prepare_environment(context: AgentContext) -> str:

@@ -72,6 +72,8 @@ class Start(msgspec.Struct, frozen=True, tag=True):
     cpus: tuple[int, ...] = ()
     # Whether to attach each Trainer that trains.
     attach: bool = False
+    # The record of the tracebacks on the console. It is empty if stderr has another destination.
+    printed_tracebacks: str = ""
 
 
 class Connecting(msgspec.Struct, frozen=True, tag=True):

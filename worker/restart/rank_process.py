@@ -11,11 +11,12 @@ import dataclasses
 import io
 import json
 import os
+import re
 import signal
 import socket
 import sys
 import tempfile
-from contextlib import suppress
+from contextlib import redirect_stderr, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import NoReturn
@@ -23,6 +24,7 @@ from typing import NoReturn
 import msgspec
 
 from reknit._compat import flight_recorder
+from reknit._utils import printed_tracebacks
 from reknit._utils.non_utf8_text import for_os
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.process import agent_channel, script_runner
@@ -200,23 +202,48 @@ def _run_script(
         recorder.start(imports_channel, directory, inherited)
 
     pid = os.getpid()
+    stderr = _stderr_inode()
     reporter.start()
     error = script_runner.run(spec.script, args, module=spec.module)
     is_rank = os.getpid() == pid  # A child that the script forked with os.fork() also returns here.
 
+    is_repeated = False
     if is_rank:
         reporter.stop()
         if error is not None and not isinstance(error, SystemExit):
+            described = rank_error(error)
             with suppress(OSError):
-                agent_channel.send(agent, agent_channel.Raised(rank_error(error)))
+                agent_channel.send(agent, agent_channel.Raised(described))
+            # A script that has redirected stderr must find the whole traceback in its own file.
+            if (record := start.printed_tracebacks) and _stderr_inode() == stderr:
+                is_repeated = not printed_tracebacks.add(record, described.traceback)
     if isinstance(error, KeyboardInterrupt) and script_runner.stop_signal_expected.is_set():
         # The traceback would only show where `State` waited. The script's excepthook still runs.
         error.__traceback__ = None
-    code = script_runner.report(error)
+    code = _report_without_frames(error) if is_repeated else script_runner.report(error)
     del error  # Its traceback keeps the script's objects alive, and they must be finalized.
     while is_rank and script_runner.exit_handlers:
         script_runner.exit_handlers.pop()(code)
     script_runner.exit_interpreter(code)
+
+
+def _stderr_inode() -> int | None:
+    with suppress(OSError):
+        if sys.stderr is sys.__stderr__:
+            return os.fstat(2).st_ino
+    return None
+
+
+def _report_without_frames(error: BaseException | None) -> int:
+    """Pass the whole exception to the script's excepthook, but omit the frames that it prints."""
+    printed = io.StringIO()
+    try:
+        with redirect_stderr(printed):
+            return script_runner.report(error)
+    finally:
+        # torch.distributed adds the rank to each line.
+        frames = r"(?m)^(\[rank\d+\]: )?(Traceback \(most recent call last\):|  .*)\n"
+        sys.stderr.write(re.sub(frames, "", printed.getvalue()))
 
 
 def _execute(command: list[str], start: agent_channel.Start, agent: socket.socket) -> NoReturn:

@@ -29,7 +29,6 @@ from reknit.deploy.control_plane import DASHBOARD_PORT_FILE
 from reknit.security.dashboard_token import TOKEN_FILE
 
 _STATE_FILES = (
-    "agent-*.json",
     "unfinished-*",
     "secret",
     DASHBOARD_PORT_FILE,

@@ -21,6 +21,7 @@ from reknit.events import GradientDtype, Mode
 
 ENDPOINT = "REKNIT_ENDPOINT"
 AGENT = "REKNIT_AGENT"
+AGENT_GATE = "REKNIT_AGENT_GATE"  # A pipe that is closed when the agent may read its configuration.
 WORKER = "REKNIT_WORKER"
 REDUCTION_SERVER = "REKNIT_SERVER"
 
@@ -202,6 +203,7 @@ class RankOptions(msgspec.Struct, frozen=True, kw_only=True):
     # The file descriptors through which the agent reaches the launcher's stdin, stdout and stderr,
     # if any.
     console: tuple[int, ...] = ()
+    printed_tracebacks: str = ""  # The record of the tracebacks on that console.
 
 
 class AgentContext(RunContext, frozen=True, kw_only=True):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+from reknit._utils import printed_tracebacks
 from reknit._utils.formatting import format_count
 from reknit._utils.output import Screen
 from reknit.checkpoint.manifest import run_of
@@ -61,6 +62,7 @@ class Console(Screen):
     def __init__(self, grace: float) -> None:
         super().__init__()
         self.is_leaving = False  # This node waits for no other node.
+        self.printed_tracebacks = printed_tracebacks.create()
         self._grace = grace
         self._has_shown_mode = self._has_shown_throughput = False
         self._have_workers_started = self._has_trained = self._was_save_slow = False
@@ -95,7 +97,9 @@ class Console(Screen):
             case WorldChanged() if event.generation >= spec.generation_base:
                 self._show_membership(event, spec, status)
             case WorkerFailed(is_root_cause=True):
-                self.note(f"root cause: {event.error}{_indented(event.traceback)}", "red")
+                is_new = printed_tracebacks.add(self.printed_tracebacks, event.traceback)
+                details = _indented(event.traceback) if is_new else ""
+                self.note(f"root cause: {event.error}{details}", "red")
             case StepsCommitted():
                 self._has_trained = True
             case CheckpointCommitted():

@@ -69,8 +69,9 @@ from .preemption import PreemptionWatcher
 from .preflight import apply_accelerate_config, check_transport, find, oversubscription_warning
 from .run_spec import (
     AGENT,
+    AgentCommand,
     LaunchSpec,
-    agent_program,
+    agent_context,
     build_launch_spec,
     count_node_workers,
     new_run_id,
@@ -175,6 +176,7 @@ class Launcher:
         self._bus: Bus | None = None
         self._name_lock = contextlib.ExitStack()
         self._broker_failures = BrokerFailureCounter()
+        self._waiting_agent: AgentCommand | None = None  # It has no configuration yet.
         self._agent_code: int | None = None
         self._outcome_text = ""  # As `reknit status --all` shows it.
 
@@ -208,6 +210,7 @@ class Launcher:
         if launch.hosts:
             await read(launch.hosts)  # An invalid list must fail before any process starts.
         await check_transport(launch.spec.transport, launch.node)
+        await self._spawn_agent()
         bus = await self._start_control_plane()
 
         while True:
@@ -239,6 +242,11 @@ class Launcher:
         result.seconds = time.monotonic() - self._started_at
         await summary.print_summary(run, result, launch.script, console)
         return outcome
+
+    async def _spawn_agent(self) -> AgentCommand:
+        agent = self._waiting_agent = AgentCommand(self._launch.directory)
+        await self._supervisor.start(agent.program, self._is_final_exit)
+        return agent
 
     async def _start_control_plane(self) -> Bus:
         """Start or find the broker and the membership service, which are needed to open a run."""
@@ -305,8 +313,10 @@ class Launcher:
         if has_lost_claim:
             await wait_up_to(FINISH_TIMEOUT, run.finished)  # The renewal has requested its end.
         elif not self._stop.requested.is_set():
-            agent = agent_program(launch, spec, run.node, self._plane.endpoint, self._address)
-            await self._supervisor.start(agent, lambda code: self._is_final_exit(run, code))
+            context = agent_context(launch, spec, run.node, self._plane.endpoint, self._address)
+            agent = self._waiting_agent or await self._spawn_agent()
+            agent.release(context, self._console.printed_tracebacks)
+            self._waiting_agent = None
             self._agent_code = await self._supervise_agent(run)
             self._raise_if_rejected(run)
         bus.remove_new_log_callback(run.on_new_log)
@@ -394,8 +404,11 @@ class Launcher:
             run.status.spec or run.spec, stop.reason, peers, key, hosts_broker=run.hosts_broker
         )
 
-    async def _is_final_exit(self, run: Participation, code: int) -> bool:
+    async def _is_final_exit(self, code: int) -> bool:
         """Return False if the supervisor must restart the agent."""
+        run = self.run
+        if not run or self._waiting_agent:
+            return self._stop.requested.is_set()
         if (
             code in (0, UsageError.exit_code, Unauthorized.exit_code)
             or self._stop.requested.is_set()

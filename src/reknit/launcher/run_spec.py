@@ -15,25 +15,26 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from reknit._utils import output
+from reknit._utils import memfd, output
 from reknit._utils.errors import Unauthorized, UsageError
 from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT, storage_path
 from reknit.config import child_process_env, labels
 from reknit.config.child_process_env import (
+    AGENT_GATE,
     AgentContext,
     Endpoint,
     RankOptions,
     matching_fields,
     to_env,
 )
-from reknit.config.home import Home, JobDirectory, read_secret, secret_check, write_private
+from reknit.config.home import Home, JobDirectory, read_secret, secret_check
 from reknit.config.host_discovery import HostSource, source_of
 from reknit.config.resolve import MEMORY_LIMIT, SECRET_ENV
 from reknit.config.settings import NodeSettings, Settings
 from reknit.config.torchrun_flags import TorchrunConfig
 from reknit.deploy.broker_lookup import READ_ONLY_HOLDER, parse_endpoint, store_directory
 from reknit.deploy.local_addresses import WILDCARDS, check_host, is_loopback, node_name
-from reknit.deploy.process_supervisor import Program, module
+from reknit.deploy.process_supervisor import module
 from reknit.deploy.rendezvous import RendezvousRole, derive
 from reknit.events import JobSubmitted
 from reknit.job.run.lifecycle import scheduler_run_id
@@ -45,7 +46,6 @@ from .starting_point import create_request
 from .storage_checks import check_checkpoint_dir, check_data_dir, default_checkpoint_fault
 
 AGENT = "agent"
-_MAX_ENV_BYTES = 100_000  # Linux limits a variable to 128 KiB.
 
 
 @dataclasses.dataclass
@@ -302,19 +302,18 @@ def count_node_workers(spec: JobSubmitted, nproc: int) -> int:
     return nproc + spec.spares if spec.max_nodes == 1 else nproc
 
 
-def agent_program(
+def agent_context(
     launch: LaunchSpec, run: JobSubmitted, node: str, endpoint: Endpoint, host: str
-) -> Program:
-    """Return the command and environment of the agent for the run that this node has joined."""
+) -> AgentContext:
+    """Return the agent's configuration for the run that this node has joined."""
     directory, settings, script = launch.directory, launch.settings.node, launch.script
     mebibytes = os.getenv(MEMORY_LIMIT, "").strip() or "0"
     if not mebibytes.isdecimal():
         raise UsageError(f"invalid {MEMORY_LIMIT}={mebibytes}: expected a whole number of MiB")
-    console = tuple(map(os.dup, range(3)))  # The CLI guarantees that these descriptors are open.
     # The script can read whatever the agent receives, and only services need the system account.
     endpoint = replace(endpoint, system_user="", system_password="")
     converted = ("node", "host", "data_dir", "script", "args", "labels", "mode")
-    context = AgentContext(
+    return AgentContext(
         **matching_fields(AgentContext, run, settings, without=converted),
         endpoint=endpoint.acting_as("agent", launch.job, node),
         job=launch.job,
@@ -331,13 +330,31 @@ def agent_program(
         labels=launch.labels,
         log_dir=str(directory.logs),
         memory_bytes=int(mebibytes) << 20,
-        ranks=replace(launch.ranks, console=console),
+        ranks=launch.ranks,
     )
-    text = to_env(context)
-    if len(text) > _MAX_ENV_BYTES:
-        file = directory.path / f"agent-{node}.json"
-        write_private(file, text.encode())
-        text = f"@{file}"
-    env = {child_process_env.AGENT: text, "REKNIT_TRACE_DIR": str(directory.traces)}
-    program = module(AGENT, "reknit.worker.agent", env)
-    return dataclasses.replace(program, pass_fds=console, unset=SECRET_ENV)
+
+
+class AgentCommand:
+    """An agent that imports its modules while the run opens, and waits for its configuration.
+
+    The configuration stays in a file in memory, where a restarted agent finds it too.
+    """
+
+    def __init__(self, directory: JobDirectory) -> None:
+        self._console = tuple(map(os.dup, range(3)))  # The CLI guarantees that these are open.
+        self._file = memfd.create("agent-context")
+        gate, self._gate = os.pipe()
+        env = {
+            child_process_env.AGENT: f"@/proc/self/fd/{self._file}",
+            AGENT_GATE: str(gate),
+            "REKNIT_TRACE_DIR": str(directory.traces),
+        }
+        program = module(AGENT, "reknit.worker.agent", env)
+        descriptors = (*self._console, self._file, gate)
+        self.program = dataclasses.replace(program, pass_fds=descriptors, unset=SECRET_ENV)
+
+    def release(self, context: AgentContext, printed_tracebacks: str) -> None:
+        """Let the agent join the run."""
+        ranks = replace(context.ranks, console=self._console, printed_tracebacks=printed_tracebacks)
+        memfd.write_all(self._file, to_env(replace(context, ranks=ranks)).encode(), 0)
+        os.close(self._gate)

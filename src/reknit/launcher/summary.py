@@ -356,7 +356,8 @@ def goodput_line(status: Status) -> str | None:
     if status.timeline.has_lost_events:
         return "  goodput: unknown, because the event log was lost during the job"
     report = summarize(status)
-    if not report["goodput"]:
+    # A script that reports no steps may never have trained, so only its incidents are of interest.
+    if not report["goodput"] or (report["goodput_is_upper_bound"] and not report["incident_count"]):
         return None
     total = format_duration(report["wall_seconds"])
     if (runs := len(report["runs"])) > 1:

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from harness.checkpoints import add_empty_checkpoint
-from harness.control_plane import external_broker
+from harness.control_plane import external_broker, is_configured
 from harness.processes import AGENT_PROCESS, AGENT_VARIABLE, service_process
 from harness.sandbox import WITHOUT_TORCH, Sandbox
 from harness.state_directory import (
@@ -81,9 +81,13 @@ def test_agent_is_not_restarted_when_the_broker_rejects_its_credentials(
 ) -> None:
     url, password = broker_login(up.home)
     (tmp_path / "sitecustomize.py").write_text(
-        f"import os\nif {AGENT_VARIABLE!r} in os.environ:\n    os.environ[{AGENT_VARIABLE!r}] = "
-        f"os.environ[{AGENT_VARIABLE!r}].replace({password!r}, 'wrong')\n    print(os.getppid(), "
-        f"file=open({str(tmp_path / 'parents')!r}, 'a'), flush=True)\n"
+        f"""
+import os
+if file := os.getenv({AGENT_VARIABLE!r}):
+    os.read(int(os.environ["{AGENT_VARIABLE}_GATE"]), 1)
+    os.environ[{AGENT_VARIABLE!r}] = open(file[1:]).read().replace({password!r}, "wrong")
+    print(os.getppid(), file=open({str(tmp_path / "parents")!r}, "a"), flush=True)
+"""
     )
     path = os.pathsep.join(filter(None, [str(tmp_path), up.env.get("PYTHONPATH")]))
     run = up.call(
@@ -149,7 +153,7 @@ def test_node_gives_up_when_the_broker_dies_before_its_agent_joins(sandbox: Sand
     with external_broker(sandbox.directory / "store") as url:
         membership = sandbox.start("service", "membership", "--nats", url)
         run = sandbox.start("run", "--job", "t", "--nats", url, str(sandbox.script("empty.py", "")))
-        until(lambda: sandbox.pids(AGENT_PROCESS), "the agent", TIMEOUT, every=0.1)
+        until(lambda: any(map(is_configured, sandbox.pids(AGENT_PROCESS))), "the agent", TIMEOUT)
     sandbox.open("gate")
     assert run.wait(TIMEOUT) == 75, run.shown
     membership.signal(signal.SIGKILL)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import signal
 
+import pytest
+
 from harness.events import job_events
 from harness.processes import service_process
 from harness.sandbox import WITHOUT_OPTIMIZER, Sandbox
@@ -118,6 +120,41 @@ for step in reknit.State(value=0).loop(range(5)):
     assert run.out == ["attempt 0", "attempt 1"]
     assert "FileNotFoundError" in run.err[-1]
     assert "data.bin" in run.err[-1]
+
+
+TYPO = """
+import torch.distributed as dist
+dist.init_process_group("gloo")
+prnt("typo")
+"""
+
+
+def test_typo_prints_one_traceback_and_no_goodput(sandbox: Sandbox) -> None:
+    sandbox.script("train.py", TYPO)
+    run = sandbox.call("run", "--nproc-per-node=2", "--max-restarts=1", "train.py", code=1)
+    assert run.shown.count("root cause: ") == 2, run.shown
+    assert run.shown.count("Traceback") == run.shown.count('prnt("typo")') == 1, run.shown
+    assert "goodput" not in run.shown
+
+
+@pytest.mark.parametrize(
+    ("flags", "setup"),
+    [
+        (["--log-dir=logs", "--redirects=2"], ""),
+        ([], "sys.stderr = open(f'stderr{os.getpid()}.log', 'w')"),
+        ([], "os.dup2(os.open(f'stderr{os.getpid()}.log', os.O_CREAT | os.O_WRONLY), 2)"),
+    ],
+)
+def test_log_files_keep_repeated_tracebacks(sandbox: Sandbox, flags: list[str], setup: str) -> None:
+    sandbox.script("train.py", f"import os, sys\n{setup}\nprnt('typo')")
+    run = sandbox.call("run", "--max-restarts=1", *flags, "train.py", code=1)
+    logs = [file.read_text() for file in sandbox.directory.rglob("stderr*.log")]
+    assert [text.count("prnt('typo')") for text in (*logs, run.shown)] == [1, 1, 1], run.shown
+
+
+def test_script_that_completes_without_training_has_no_goodput(sandbox: Sandbox) -> None:
+    sandbox.script("train.py", "print(1)")
+    assert "completed: " in sandbox.call("run", "train.py").err[-1]
 
 
 def test_finished_ranks_start_again_when_another_rank_fails(sandbox: Sandbox) -> None:

@@ -25,7 +25,7 @@ async def test_refused_run_starts_no_agent_and_unwritable_run_file_only_warns(
     endpoint: Endpoint, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "reknit.launcher.launcher.agent_program", lambda *_: pytest.fail("an agent starts")
+        "reknit.launcher.launcher.agent_context", lambda *_: pytest.fail("an agent starts")
     )
     settings = resolve({}, {}, tmp_path)
     script = Script(Path("/train.py"), None, (), "train.py")

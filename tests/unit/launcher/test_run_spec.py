@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import Any
 
@@ -14,14 +13,13 @@ from reknit.config import child_process_env, torchrun_flags
 from reknit.config.child_process_env import AgentContext, Endpoint
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
-from reknit.deploy.process_supervisor import Program
 from reknit.events import JobSubmitted
 from reknit.launcher.preflight import find
-from reknit.launcher.run_spec import agent_program, build_launch_spec
+from reknit.launcher.run_spec import AgentCommand, agent_context, build_launch_spec
 
 
-def prepare(directory: Path, **flags: Any) -> tuple[JobSubmitted, Program]:
-    """Return the submission and the agent's program for a command with the given flags."""
+def prepare(directory: Path, **flags: Any) -> tuple[JobSubmitted, str]:
+    """Return the submission and the agent's configuration for a command with the given flags."""
     (directory / "train.py").touch()
     settings = resolve(flags, {}, directory)
     job_dir = Home.at(str(directory / "home")).job("job")
@@ -30,15 +28,13 @@ def prepare(directory: Path, **flags: Any) -> tuple[JobSubmitted, Program]:
     interpreted = torchrun_flags.interpret(settings, unique_id="id")
     order = build_launch_spec(settings, interpreted, script, job_dir)
     endpoint = Endpoint(url="nats://127.0.0.1:1", system_user="system", system_password="hunter2")
-    program = agent_program(order, order.spec, node="n", endpoint=endpoint, host="127.0.0.1")
-    for descriptor in program.pass_fds:
-        os.close(descriptor)
-    return order.spec, program
+    context = agent_context(order, order.spec, "n", endpoint, "127.0.0.1")
+    return order.spec, child_process_env.to_env(context)
 
 
 def test_settings_are_copied_to_fields_of_the_same_name(tmp_path: Path) -> None:
     """Decoding validates the type of every field, which mypy cannot do for the copied ones."""
-    spec, program = prepare(
+    spec, text = prepare(
         tmp_path,
         slots=6,
         checkpoint_every_steps=7,
@@ -48,7 +44,7 @@ def test_settings_are_copied_to_fields_of_the_same_name(tmp_path: Path) -> None:
     )
     assert msgspec.json.decode(msgspec.json.encode(spec), type=JobSubmitted) == spec
     assert (spec.slots, spec.checkpoint_every_steps, spec.predict_failures) == (6, 7, "act")
-    agent = msgspec.json.decode(program.env[child_process_env.AGENT], type=AgentContext)
+    agent = msgspec.json.decode(text, type=AgentContext)
     assert (agent.slots, agent.checkpoint_every_steps, agent.threads, agent.shared_memory) == (
         6,
         7,
@@ -58,16 +54,16 @@ def test_settings_are_copied_to_fields_of_the_same_name(tmp_path: Path) -> None:
 
 
 def test_agent_receives_no_secret_settings(tmp_path: Path) -> None:
-    _, program = prepare(tmp_path)
-    assert "hunter2" not in program.env[child_process_env.AGENT]
+    _, text = prepare(tmp_path)
+    assert "hunter2" not in text
     assert {"REKNIT_ALERT_WEBHOOK", "REKNIT_ALERT_COMMAND", "REKNIT_NATS_SYSTEM_PASSWORD"} <= set(
-        program.unset
+        AgentCommand(Home(tmp_path).job("job")).program.unset
     )
 
 
 def test_weights_are_still_verified_when_numerics_are_relaxed(tmp_path: Path) -> None:
-    _, program = prepare(tmp_path, numerics="relaxed")
-    agent = msgspec.json.decode(program.env[child_process_env.AGENT], type=AgentContext)
+    _, text = prepare(tmp_path, numerics="relaxed")
+    agent = msgspec.json.decode(text, type=AgentContext)
     assert (agent.numerics, agent.verify_weights) == ("relaxed", True)
 
 
@@ -81,8 +77,8 @@ def test_unusable_checkpoint_directory_fails_only_commands_that_need_it(tmp_path
     job = Home(tmp_path / "home").job("job")
     job.make()
     job.checkpoints.touch()
-    _, program = prepare(tmp_path)
-    context = msgspec.json.decode(program.env[child_process_env.AGENT], type=AgentContext)
+    _, text = prepare(tmp_path)
+    context = msgspec.json.decode(text, type=AgentContext)
     assert "is not a directory" in context.checkpoint_fault
     prepare(tmp_path, ring=True)  # The script may only lease shards.
     with pytest.raises(UsageError, match="is not a directory"):

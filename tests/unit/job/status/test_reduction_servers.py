@@ -5,7 +5,6 @@ run`.
 from __future__ import annotations
 
 import pytest
-from reknit.launcher.progress import event_line
 
 from reknit._utils.errors import UsageError
 from reknit.bus.reducer_types import Decision, ReducerInput
@@ -26,6 +25,7 @@ from reknit.services.membership.decide import decide
 from reknit.services.membership.state import MembershipState
 from reknit.services.monitor.dashboard.snapshot import snapshot
 from reknit.services.monitor.state import View
+from support.launcher_output import console_lines
 from support.services.watched import MonitoredJob
 from support.status import after_event, after_heartbeat
 
@@ -113,8 +113,8 @@ def test_server_is_unaffected_by_the_process_that_it_replaced() -> None:
 
 
 def test_launcher_prints_choice() -> None:
-    without = ReductionSelected(run="r1", servers=(), reason="no server is left")
-    assert event_line(without) == ("gradients are added by the workers: no server is left", "")
+    without = ReductionSelected(run="r", servers=(), reason="no server is left")
+    assert console_lines(without) == ["gradients are added by the workers: no server is left"]
 
 
 def test_membership_service_ignores_servers() -> None:
