@@ -11,8 +11,7 @@ from nats.aio.client import Client
 
 from reknit._utils.errors import Unauthorized
 from reknit.config.child_process_env import Endpoint
-from reknit.security.key_file import BROKER_NAME, broker_context, read_key
-from reknit.security.nats_jwt import ACCOUNT, USER, NKey
+from reknit.security.key_file import ACCOUNT, BROKER_NAME, USER, NKey, broker_context, read_key
 
 from ._compat import TlsClient
 

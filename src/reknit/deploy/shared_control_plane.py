@@ -11,6 +11,7 @@ import time
 
 import msgspec
 
+from reknit import telemetry
 from reknit._utils import output, state_files
 from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, Unauthorized, UsageError
@@ -20,7 +21,6 @@ from reknit.config.child_process_env import Endpoint
 from reknit.config.home import ControlDirectory, Home, ProcessId, write_private
 from reknit.config.settings import Settings
 from reknit.events import AnyHeartbeat, ServerHeartbeat
-from reknit.telemetry import environment
 
 from . import process_supervisor
 from .broker_lookup import connected, store_directory
@@ -69,7 +69,7 @@ def start(settings: Settings, *, foreground: bool) -> int:
         location = endpoint.url if endpoint else directory.holder()
         output.note(f"`reknit up` is already running: {location}")
         return 0
-    if warning := environment.configuration_warning(os.environ):
+    if warning := telemetry.configuration_warning(os.environ):
         output.note(warning)
     if foreground:
         return asyncio.run(_supervise(directory, host, settings.control.port))

@@ -57,7 +57,7 @@ from reknit.deploy.service_health import ACTIVE_RUN, run_service
 from reknit.events import AnyHeartbeat, DrainRequested, HostsListed, JobSubmitted
 from reknit.job.run.exit_code import NodeEnd, NodeOutcome, exit_code
 from reknit.job.run.storage_wait import STORAGE_TIMEOUT, StorageWait
-from reknit.telemetry.environment import configuration_warning
+from reknit.telemetry import configuration_warning
 
 from . import summary
 from .console import Console

@@ -20,10 +20,21 @@ import os
 import secrets
 import time
 from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import msgspec
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import (
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    load_pem_private_key,
+)
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from reknit._utils.atomic_file import make_directory
 from reknit._utils.errors import UsageError
@@ -31,20 +42,22 @@ from reknit._utils.formatting import did_you_mean
 from reknit.config.home import lock, write_private
 from reknit.events.subjects import valid_name
 
-from . import certificates
 from .key_file import (
+    ACCOUNT,
     ALL_JOBS,
     BROKER_NAME,
     CONTROL,
     DAY,
+    MAX_DAYS,
     NODE_NAME,
+    OPERATOR,
     Credentials,
     Key,
+    NKey,
     Role,
     derive,
     key_path,
 )
-from .nats_jwt import ACCOUNT, OPERATOR, NKey
 from .permissions import JOB_OF_USER, BrokerRole, permissions
 
 # Maps the role of a credentials file to the roles with which its holder may connect.
@@ -80,12 +93,66 @@ class Issuer(msgspec.Struct, kw_only=True):
     @classmethod
     def new(cls) -> Issuer:
         """Generate a new CA certificate with a random private key and seed."""
-        certificate, key = certificates.new_authority()
+        name = x509.Name.from_rfc4514_string(f"CN=reknit authority {secrets.token_hex(4)}")
+        draft = x509.CertificateBuilder(issuer_name=name, subject_name=name).add_extension(
+            x509.BasicConstraints(ca=True, path_length=0), critical=True
+        )
+        # The authority must outlive certificates that it issues later for up to `MAX_DAYS`.
+        certificate, key = _certify_new_key(draft, _in_days(2 * MAX_DAYS), signer=None)
         return cls(certificate=certificate, key=key, seed=secrets.token_hex(32))
+
+    def issue(self, name: str, job: str, host: str, expires: int) -> str:
+        """Return a certificate for `host`, followed by its new private key."""
+        issuer = x509.load_pem_x509_certificate(self.certificate.encode()).subject
+        subject = [
+            x509.NameAttribute(NameOID.COMMON_NAME, name),
+            x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, job),
+        ]
+        uses = [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]
+        draft = (
+            x509.CertificateBuilder(issuer, x509.Name(subject))
+            .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+            .add_extension(x509.SubjectAlternativeName([x509.DNSName(host)]), critical=False)
+            .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
+        )
+        signer = load_pem_private_key(self.key.encode(), None)
+        assert isinstance(signer, ec.EllipticCurvePrivateKey)
+        return "".join(_certify_new_key(draft, expires, signer))
 
     def signing(self, role: str, job: str) -> bytes:
         """Return the seed of the key that signs NATS users for the given role and job."""
         return derive(self.seed, f"users/{role}/{job}")
+
+    def scope(self, role: BrokerRole, job: str) -> dict[str, Any]:
+        """Describe that key, which imposes the role's permissions on the users that it signs."""
+        publish, subscribe = permissions(role, JOB_OF_USER if job == ALL_JOBS else job)
+        return {
+            "kind": "user_scope",
+            "key": NKey(ACCOUNT, self.signing(role, job)).public,
+            "role": f"{role}/{job}",
+            "template": {"pub": {"allow": publish}, "sub": {"allow": subscribe}, **_UNLIMITED},
+        }
+
+
+def _certify_new_key(
+    draft: x509.CertificateBuilder, expires: int, signer: ec.EllipticCurvePrivateKey | None
+) -> tuple[str, str]:
+    """Return a certificate and its private key as PEM. Without a signer, it is self-signed."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    certificate = (
+        draft.public_key(key.public_key())
+        .serial_number(x509.random_serial_number())
+        # Allow for clock skew.
+        .not_valid_before(datetime.fromtimestamp(min(time.time(), expires) - DAY, UTC))
+        .not_valid_after(datetime.fromtimestamp(expires, UTC))
+        .sign(signer or key, hashes.SHA256())
+    )
+    private = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    return certificate.public_bytes(Encoding.PEM).decode(), private.decode()
+
+
+def _in_days(days: int) -> int:
+    return int(time.time()) + DAY * days
 
 
 class Authority(msgspec.Struct, kw_only=True):
@@ -130,7 +197,7 @@ class Authority(msgspec.Struct, kw_only=True):
             )
 
         self.holders[name] = CredentialsHolder(
-            role=role, job=job, url=url, days=days, expires=int(time.time()) + days * DAY
+            role=role, job=job, url=url, days=days, expires=_in_days(days)
         )
 
     def rotate(self, revoke: Sequence[str] = ()) -> None:
@@ -162,7 +229,7 @@ class Authority(msgspec.Struct, kw_only=True):
 
         self.issuers.append(Issuer.new())
         for holder in self.holders.values():
-            holder.expires = int(time.time()) + holder.days * DAY
+            holder.expires = _in_days(holder.days)
 
     def finish(self) -> None:
         """Finish a key rotation, which invalidates the old credentials.
@@ -183,14 +250,7 @@ class Authority(msgspec.Struct, kw_only=True):
         credentials = tuple(
             Credentials(
                 authority=issuer.certificate,
-                identity=certificates.issue(
-                    issuer.certificate,
-                    issuer.key,
-                    name=name,
-                    job=holder.job,
-                    host=host,
-                    expires=holder.expires,
-                ),
+                identity=issuer.issue(name, holder.job, host, holder.expires),
                 signing={
                     role: issuer.signing(role, holder.job) for role in _SIGNABLE_ROLES[holder.role]
                 },
@@ -226,24 +286,16 @@ class Authority(msgspec.Struct, kw_only=True):
                 "min_version": "1.3",
                 "timeout": 5,
                 # reknit's clients start with the TLS handshake. After this delay, other clients get
-                # a plaintext INFO message that tells them that TLS is required.
+                # a plaintext INFO message that states that TLS is required.
                 "handshake_first": "500ms",
             },
         }
 
         # The old issuer is also trusted by holders whose new file has not arrived yet.
-        issuer = self.issuers[0]
-        expires = int(time.time()) + certificates.MAX_DAYS * DAY
+        identity = self.issuers[0].issue("broker", ALL_JOBS, BROKER_NAME, _in_days(MAX_DAYS))
         return {
             "authorities.pem": "".join(trusted.certificate for trusted in self.issuers),
-            "broker.pem": certificates.issue(
-                issuer.certificate,
-                issuer.key,
-                name="broker",
-                job=ALL_JOBS,
-                host=BROKER_NAME,
-                expires=expires,
-            ),
+            "broker.pem": identity,
             "security.conf": "".join(
                 f"{name}: {json.dumps(value, indent=1)}\n" for name, value in config.items()
             ),
@@ -262,9 +314,9 @@ class Authority(msgspec.Struct, kw_only=True):
         )
         jwts = {}
         for name, account_scopes, limits in accounts:
-            signing_keys = []
-            for issuer in self.issuers:
-                signing_keys += [_scope(issuer, role, job) for role, job in sorted(account_scopes)]
+            signing_keys = [
+                issuer.scope(*scope) for issuer in self.issuers for scope in sorted(account_scopes)
+            ]
             public_key = self._account(name)
             jwts[public_key] = operator.issue(
                 public_key, name, type="account", limits=limits, signing_keys=signing_keys
@@ -283,18 +335,6 @@ def _holder_secret(holder: CredentialsHolder, seed: str) -> str:
     if holder.job == ALL_JOBS:
         return root_secret
     return derive(root_secret, holder.job).hex()
-
-
-def _scope(issuer: Issuer, role: BrokerRole, job: str) -> dict[str, Any]:
-    """Return a NATS signing key that imposes the role's permissions on the users that it signs."""
-    job_token = JOB_OF_USER if job == ALL_JOBS else job
-    publish, subscribe = permissions(role, job_token)
-    return {
-        "kind": "user_scope",
-        "key": NKey(ACCOUNT, issuer.signing(role, job)).public,
-        "role": f"{role}/{job}",
-        "template": {"pub": {"allow": publish}, "sub": {"allow": subscribe}, **_UNLIMITED},
-    }
 
 
 def read_authority(directory: Path) -> Authority:
@@ -327,7 +367,7 @@ def create(directory: Path) -> None:
     with _locked(directory):
         if not (directory / _STATE_FILE).exists():
             created = Authority(seed=secrets.token_hex(32), issuers=[Issuer.new()])
-            created.add(CONTROL, role="service", days=certificates.MAX_DAYS)
+            created.add(CONTROL, role="service", days=MAX_DAYS)
             write_private(directory / _STATE_FILE, msgspec.json.encode(created))
     with editing(directory):
         pass  # Leaving the block generates the files.

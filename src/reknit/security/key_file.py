@@ -6,13 +6,16 @@ The file can therefore be replaced while a job is running.
 
 from __future__ import annotations
 
+import base64
+import binascii
 import functools
 import hmac
+import json
 import os
 import ssl
 import time
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -36,7 +39,13 @@ RENEWAL_HINT = (
     "renew the credentials with `reknit secure rotate` on the machine where `reknit secure init` "
     "was run"
 )
+# The prefix bytes of an `NKey`, which encode to the letters O, A and U.
+OPERATOR = 14 << 3
+ACCOUNT = 0
+USER = 20 << 3
+
 DAY = 86_400
+MAX_DAYS = 3650  # The longest validity of a certificate.
 _WARN_DAYS = 30
 _MAX_FILE_BYTES = 1 << 16
 # Seconds to wait for a reread. This is short, because the waiting event loop also sends heartbeats.
@@ -120,6 +129,34 @@ class Key(msgspec.Struct, frozen=True, kw_only=True):
             return ""
         date = format_date(self.expires)
         return f"the credentials file for {self.name!r} expires on {date}: {RENEWAL_HINT}"
+
+
+class NKey:
+    """The Ed25519 keys of a NATS operator, account or user. Only the broker verifies its JWTs."""
+
+    def __init__(self, kind: int, seed: bytes) -> None:
+        # Imported lazily, because unsecured clusters do not need it.
+        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey  # noqa: PLC0415
+
+        self._key = Ed25519PrivateKey.from_private_bytes(seed)
+        raw = bytes([kind]) + self._key.public_key().public_bytes_raw()
+        checksum = binascii.crc_hqx(raw, 0).to_bytes(2, "little")
+        self.public = base64.b32encode(raw + checksum).decode()
+
+    def sign(self, text: str) -> str:
+        """Return the base64url-encoded signature of `text`."""
+        return _base64(self._key.sign(text.encode()))
+
+    def issue(self, subject: str, name: str, **claims: Any) -> str:
+        """Return a signed JWT with the given claims about the public key `subject`."""
+        body = {"iss": self.public, "sub": subject, "name": name, "nats": {**claims, "version": 2}}
+        parts = ({"typ": "JWT", "alg": "ed25519-nkey"}, body)
+        signed = ".".join(_base64(json.dumps(part).encode()) for part in parts)
+        return f"{signed}.{self.sign(signed)}"
+
+
+def _base64(data: bytes) -> str:
+    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
 
 
 def key_path(directory: Path, name: str = CONTROL) -> Path:

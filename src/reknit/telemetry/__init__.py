@@ -1,90 +1,101 @@
-"""Distributed tracing with OpenTelemetry.
+"""Distributed tracing. Each incident, such as a worker failure, is one trace across processes.
 
-Each incident, such as a worker failure, is one trace across processes.
-
-A trace starts with a `Root` span, which has no duration and is exported immediately. A trace about
-a worker is started by a different process, so that the root span is not lost if the worker crashes.
-Any process that has the trace's W3C `traceparent` value can call `add` to record a completed child
-span. If `setup` has not been called or the `traceparent` is empty, these calls do nothing.
+A trace has one `Root` span. A trace about a worker is started by a different process, so that the
+root is not lost if the worker crashes. Any process that has the trace's W3C `traceparent` can `add`
+a completed span. Without `setup`, or with an empty `traceparent`, these calls do nothing. Times are
+Unix nanoseconds, and the names of attributes get the prefix `reknit.`.
 
 All spans are direct children of the root. Recovery happens after the failure and on other hosts,
-and Jaeger would interpret a child span outside its parent's duration as clock skew and shift its
-timestamps.
+and Jaeger would interpret a child span outside its parent's duration as clock skew and shift it.
+
+Each span is appended to a JSON Lines file as soon as it ends, regardless of sampling. Only if the
+`OTEL_*` variables configure an exporter does a process import OpenTelemetry, which is slow.
 """
 
 from __future__ import annotations
 
-import contextlib
+import importlib.util
+import json
 import os
+import re
+import secrets
 import threading
 import time
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from opentelemetry import trace as otel
-from opentelemetry.context import Context
-from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+import xxhash
 
-from reknit._utils import state_files
-
-from . import environment
+from reknit._utils import log, state_files
 
 if TYPE_CHECKING:
-    from opentelemetry.sdk.trace import TracerProvider
-
-    from .span_exporters import TraceIds
+    from .exporters import Exporters
 
 TRACE_DIR = "REKNIT_TRACE_DIR"
+
 Value = str | int | float | bool
-_W3C = TraceContextTextMapPropagator()
-_MIN_SPAN_NANOSECONDS = 1000
-# The position of the trace ID in a `traceparent`.
+
+_TRACEPARENT = re.compile(r"00-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})")
 _TRACE_ID = slice(3, 35)
-_provider: TracerProvider | None = None
-_tracer: otel.Tracer = otel.NoOpTracer()
-_ids: TraceIds | None = None
-# The PID that created the provider. A forked child must not write to its parent's file.
-_owner: int | None = None
+_MIN_SPAN_NANOSECONDS = 1000  # A span must be longer than an instant root, or Jaeger shifts it.
+
+_recorder: _Recorder | None = None
 
 
-def setup(service: str, *, instance: str = "", **reknit_attributes: str) -> None:
-    """Start recording this process's spans if tracing is enabled in the environment.
+class _Recorder:
+    """The destinations of this process's spans."""
 
-    Repeated calls have no effect.
+    def __init__(self, service: str, instance: str, attributes: Mapping[str, str]) -> None:
+        self.pid = os.getpid()
+        name = f"{service}-{self.pid}"
+        self._process = {"service": service, "instance": instance or name, "pid": self.pid}
+        self._has_warned = False
+        self._file = None
+        if directory := os.environ.get(TRACE_DIR):
+            self._file = state_files.LogFile(Path(directory, f"{name}.jsonl"), on_error=self._warn)
+        self.exporters: Exporters | None = None
+        if names := exporter_names(os.environ):
+            from .exporters import Exporters  # noqa: PLC0415 - imports the SDK
 
-    Call this after forking. `service` is the kind of process, and `instance` identifies it among
-    those of its kind. Keyword arguments such as `job`, `run`, `node` and `worker` become `reknit.*`
-    resource attributes.
+            self.exporters = Exporters(
+                names, _protocol(os.environ), service, instance or name, _prefixed(attributes)
+            )
+
+    def record(self, span: dict[str, Any], parent: str = "") -> None:
+        if self._file:
+            self._file.write(f"{json.dumps(span | self._process, default=str)}\n".encode())
+        if self.exporters:
+            self.exporters.export(span, parent)
+
+    def _warn(self, error: OSError) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            log.get("telemetry").warning("failed to write to the trace file", reason=str(error))
+
+
+def setup(service: str, *, instance: str = "", **attributes: str) -> None:
+    """Start recording if the environment enables it. Only the first call after a fork counts.
+
+    `service` is the kind of process, and `instance` identifies it among those of its kind.
     """
-    global _provider, _tracer, _owner, _ids  # noqa: PLW0603 - one provider per process
-    if _provider is not None and _owner == os.getpid():
+    global _recorder  # noqa: PLW0603 - one for each process
+    if _is_disabled(os.environ) or (_recorder and _recorder.pid == os.getpid()):
         return
-    if environment.disabled(os.environ):
-        return
-    directory = Path(os.environ[TRACE_DIR]) if os.environ.get(TRACE_DIR) else None
-    if directory is None and not environment.exporters(os.environ):
-        return
-
-    from . import span_exporters  # noqa: PLC0415 - is slow to import and is needed only for tracing
-
-    _provider = span_exporters.provider(service, instance, reknit_attributes, directory=directory)
-    assert isinstance(_provider.id_generator, span_exporters.TraceIds)
-    _ids = _provider.id_generator
-    _tracer = _provider.get_tracer("reknit")
-    _owner = os.getpid()
+    if os.environ.get(TRACE_DIR) or exporter_names(os.environ):
+        _recorder = _Recorder(service, instance, attributes)
 
 
 class Root:
     """The root span of a trace. It is not recorded until `send` or `end` is called.
 
     Args:
-        name: The span name, such as `worker.died`.
-        at: Unix time in nanoseconds. 0 means now.
+        name: The span's name, such as `worker.died`.
+        at: Its start. 0 means now.
         error: The error message, if the span represents a failure.
-        attributes: Span attributes, to which the prefix `reknit.` is added.
-        named: A string from which the trace ID is derived, so that several processes can use the
-            same trace without communicating. Only one of them should send the root.
+        attributes: Its attributes.
+        named: A string from which the IDs are derived, so that several processes can use the same
+            trace without communicating. Only one of them should record the root.
     """
 
     def __init__(
@@ -96,29 +107,28 @@ class Root:
         attributes: Mapping[str, Value] | None = None,
         named: str = "",
     ) -> None:
-        self._at = at or time.time_ns()
-        with contextlib.ExitStack() as stack:
-            if named and _ids is not None:
-                stack.enter_context(_ids.named(named))
-            # With an empty context, a span of the user's script does not become the parent.
-            self._span = _start(name, Context(), self._at, error, attributes or {})
-
-        carrier: dict[str, str] = {}
-        _W3C.inject(carrier, otel.set_span_in_context(self._span, Context()))
-        self.trace = carrier.get("traceparent", "")  # Empty if tracing is disabled.
+        # The module `random` belongs to the script, which seeds it identically in all workers.
+        seed = named.encode() or secrets.token_bytes()
+        trace_id = xxhash.xxh3_128_hexdigest(seed)
+        span_id = xxhash.xxh3_64_hexdigest(seed, seed=1)
+        self._span = _describe(name, at or time.time_ns(), error, attributes)
+        self._span.update(trace=trace_id, span=span_id, parent="")
+        self.trace = ""  # The `traceparent`, unless tracing is disabled.
+        if _recorder:
+            is_sampled = not _recorder.exporters or _recorder.exporters.samples(trace_id, name)
+            self.trace = f"00-{trace_id}-{span_id}-{is_sampled:02x}"
 
     def send(self) -> None:
-        """Record the root span and export it now, so that it arrives before its children."""
-        if self.trace:
-            self.end()
+        """Record the span and export it now, so that it arrives before its children."""
+        self.end()
+        if _recorder and _recorder.exporters:
             threading.Thread(target=flush, name="trace", daemon=True).start()
 
     def end(self, at: int = 0) -> None:
-        """Record the root span, to be exported with the next batch.
-
-        It has a duration only if ``at`` is given.
-        """
-        self._span.end(at or self._at)
+        """Record the span, to be exported with the next batch. Without `at`, it has no duration."""
+        if _recorder and "end" not in self._span:
+            self._span["end"] = at or self._span["start"]
+            _recorder.record(self._span)
 
 
 def add(
@@ -130,16 +140,12 @@ def add(
     error: str = "",
     attributes: Mapping[str, Value] | None = None,
 ) -> None:
-    """Record a completed span as a child of the root span with the `traceparent` `trace`.
-
-    `start` and `end` are Unix times in nanoseconds. If `trace` is invalid, nothing is recorded.
-    """
-    context = context_from(trace)
-    if context:
-        # The span must be longer than its root, or Jaeger shifts it.
+    """Record a completed child of the root with the `traceparent` `trace`, if that is valid."""
+    if _recorder and (root := _TRACEPARENT.fullmatch(trace)):
+        span = _describe(name, start, error, attributes)
         end = max(end, start + _MIN_SPAN_NANOSECONDS)
-        span = _start(name, context, start, error, attributes or {})
-        span.end(end)
+        span.update(trace=root[1], span=secrets.token_hex(8), parent=root[2], end=end)
+        _recorder.record(span, trace)
 
 
 def same(first: str, second: str) -> bool:
@@ -147,26 +153,80 @@ def same(first: str, second: str) -> bool:
     return first[_TRACE_ID] == second[_TRACE_ID]
 
 
-def context_from(trace: str) -> Context:
-    """Return a context for the span in a `traceparent`, which is empty if that is invalid."""
-    # The propagator's regular expression would accept a trailing newline.
-    if not trace.isprintable():
-        return Context()
-    return _W3C.extract({"traceparent": trace}, Context())
-
-
 def flush(timeout: float = 2.0) -> None:
-    """Export all pending trace spans to the OpenTelemetry collector and to the local trace file."""
-    if _provider is not None:
-        _provider.force_flush(int(timeout * 1000))
+    """Wait until the recorded spans are exported and written."""
+    if _recorder:
+        if _recorder.exporters:
+            _recorder.exporters.provider.force_flush(int(timeout * 1000))
         state_files.writer.flush(timeout)
 
 
-def _start(
-    name: str, context: Context, at: int, error: str, attributes: Mapping[str, Value]
-) -> otel.Span:
-    reknit_attributes = {f"reknit.{key}": value for key, value in attributes.items()}
-    span = _tracer.start_span(name, context, attributes=reknit_attributes, start_time=at)
-    if error:
-        span.set_status(otel.Status(otel.StatusCode.ERROR, error))
-    return span
+def _describe(
+    name: str, start: int, error: str, attributes: Mapping[str, Value] | None
+) -> dict[str, Any]:
+    return {
+        "name": name,
+        "start": start,
+        "attributes": _prefixed(attributes or {}),
+        "status": "error" if error else "unset",
+        "reason": error,
+    }
+
+
+def _prefixed(attributes: Mapping[str, Value]) -> dict[str, Value]:
+    return {f"reknit.{key}": value for key, value in attributes.items()}
+
+
+# OpenTelemetry's environment variables
+
+
+def exporter_names(env: Mapping[str, str]) -> list[str]:
+    """Return the configured exporters. The default is `otlp` if an OTLP endpoint is set.
+
+    The specification would export to localhost instead, where most users run no collector.
+    """
+    if names := env.get("OTEL_TRACES_EXPORTER", "").replace(",", " ").split():
+        return [name for name in names if name != "none"]
+    return ["otlp"] if _otlp_setting(env, "ENDPOINT") else []
+
+
+def configuration_warning(env: Mapping[str, str]) -> str:
+    """Return a one-line warning if the OTLP configuration looks wrong, and "" otherwise."""
+    if _is_disabled(env) or "otlp" not in exporter_names(env):
+        return ""
+    protocol = _protocol(env)
+    address = _otlp_setting(env, "ENDPOINT")
+    if protocol == "grpc":
+        if importlib.util.find_spec("grpc") is None:
+            return (
+                "no traces are sent: OTEL_EXPORTER_OTLP_PROTOCOL=grpc needs `pip install "
+                "'reknit[grpc]'`; or set it to http/protobuf and send to port 4318"
+            )
+        if re.search(":4318(/|$)", address):
+            return (
+                f"traces may not arrive: the protocol is gRPC, but {address} is the standard HTTP "
+                "port; use port 4317"
+            )
+    elif protocol != "http/protobuf":
+        return (
+            f"no traces are sent: OTEL_EXPORTER_OTLP_PROTOCOL={protocol} is not supported; set it "
+            "to http/protobuf or grpc"
+        )
+    elif re.search(":4317(/|$)", address):
+        return (
+            f"traces may not arrive: the protocol is HTTP, but {address} is the standard gRPC "
+            "port; use port 4318, or set OTEL_EXPORTER_OTLP_PROTOCOL=grpc"
+        )
+    return ""
+
+
+def _is_disabled(env: Mapping[str, str]) -> bool:
+    return env.get("OTEL_SDK_DISABLED", "").strip().lower() == "true"
+
+
+def _protocol(env: Mapping[str, str]) -> str:
+    return _otlp_setting(env, "PROTOCOL").strip() or "http/protobuf"
+
+
+def _otlp_setting(env: Mapping[str, str], name: str) -> str:
+    return env.get(f"OTEL_EXPORTER_OTLP_TRACES_{name}") or env.get(f"OTEL_EXPORTER_OTLP_{name}", "")

@@ -32,8 +32,7 @@ from reknit.events import (
 )
 from reknit.events.subjects import subject_of
 from reknit.security import authority
-from reknit.security.key_file import Key
-from reknit.security.nats_jwt import NKey
+from reknit.security.key_file import Key, NKey
 from reknit.security.permissions import BrokerRole, permissions
 from support.buses import joined, numbered, numbers, until
 from support.keys import JOB, OTHER, Keys, connected

@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from opentelemetry import trace
 
 from reknit import telemetry
 from support.servers.collector import collector
@@ -77,9 +76,23 @@ def test_tracing_is_no_op_without_setup() -> None:
         "00-" + "0" * 32 + "-" + "0" * 16 + "-01",
     ],
 )
-def test_invalid_traceparent_is_ignored(bad: str) -> None:
-    assert not trace.get_current_span(telemetry.context_from(bad)).get_span_context().is_valid
-    assert not telemetry.context_from(bad)
+def test_invalid_traceparent_is_ignored(
+    bad: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(telemetry.TRACE_DIR, str(tmp_path))
+    monkeypatch.setattr(telemetry, "_recorder", None)
+    telemetry.setup("test")
+    telemetry.add(bad, "invalid", 1, 2)
+    telemetry.add(PARENT, "valid", 1, 2)
+    telemetry.flush(60)
+    (file,) = tmp_path.glob("*.jsonl")
+    assert json.loads(file.read_text())["name"] == "valid"
+
+
+def test_span_file_does_not_need_opentelemetry(tmp_path: Path) -> None:
+    done = run(tmp_path, REKNIT_TRACE_DIR=str(tmp_path), PYTHONPROFILEIMPORTTIME="1")
+    assert "reknit.telemetry" in done.stderr
+    assert "opentelemetry" not in done.stderr
 
 
 @pytest.mark.parametrize("how", ["end", "kill"])

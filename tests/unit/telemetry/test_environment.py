@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from reknit.telemetry.environment import configuration_warning, exporters
+from reknit.telemetry import configuration_warning, exporter_names
 
 ENDPOINT = "OTEL_EXPORTER_OTLP_ENDPOINT"
 PROTOCOL = "OTEL_EXPORTER_OTLP_PROTOCOL"
@@ -24,7 +24,7 @@ PROTOCOL = "OTEL_EXPORTER_OTLP_PROTOCOL"
     ],
 )
 def test_exporters_are_selected_from_environment(env: dict[str, str], names: list[str]) -> None:
-    assert exporters(env) == names
+    assert exporter_names(env) == names
 
 
 @pytest.mark.parametrize(

@@ -18,8 +18,7 @@ from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home
 from reknit.deploy import broker_lookup
 from reknit.security import authority
-from reknit.security.certificates import MAX_DAYS
-from reknit.security.key_file import ALL_JOBS, CONTROL, Role, format_date, key_path
+from reknit.security.key_file import ALL_JOBS, CONTROL, MAX_DAYS, Role, format_date, key_path
 
 _ROLES: dict[str, Role] = {"agent": "agent", "reader": "reader", "service": "service"}
 _RELOAD_TIMEOUT = 15.0  # Seconds to wait for a running broker to load new credentials.

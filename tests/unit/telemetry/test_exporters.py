@@ -4,7 +4,7 @@ from unittest import mock
 
 import pytest
 
-from reknit.telemetry import span_exporters
+from reknit.telemetry import exporters
 
 
 @pytest.mark.parametrize(
@@ -19,5 +19,5 @@ def test_default_timeout_does_not_override_the_environment(
     env: dict[str, str], options: dict[str, int]
 ) -> None:
     with mock.patch("importlib.metadata.EntryPoint.load") as load:
-        span_exporters._exporter("otlp", env)
+        exporters._exporter("otlp_proto_http", env)
     load.return_value.assert_called_once_with(**options)

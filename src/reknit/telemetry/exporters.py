@@ -1,0 +1,138 @@
+"""Passes completed spans to OpenTelemetry's SDK, which samples and exports them."""
+
+from __future__ import annotations
+
+import importlib.metadata
+import os
+import socket
+import threading
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import psutil
+from opentelemetry.context import Context
+from opentelemetry.sdk.resources import OTELResourceDetector, Resource
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter
+from opentelemetry.sdk.trace.id_generator import IdGenerator
+from opentelemetry.trace import StatusCode
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+from reknit._utils import log
+
+from ._compat import isolate_exporter_randomness
+
+_OTLP_EXPORTERS = {"grpc": "otlp_proto_grpc", "http/protobuf": "otlp_proto_http"}
+_OTLP_TIMEOUT_VARIABLES = {"OTEL_EXPORTER_OTLP_TIMEOUT", "OTEL_EXPORTER_OTLP_TRACES_TIMEOUT"}
+
+
+class _RecordedIds(IdGenerator, threading.local):
+    """Gives the SDK the IDs of the span that the current thread is exporting."""
+
+    span: Mapping[str, Any]
+
+    def generate_trace_id(self) -> int:
+        return int(self.span["trace"], 16)
+
+    def generate_span_id(self) -> int:
+        return int(self.span["span"], 16)
+
+
+class Exporters:
+    """The tracer provider of this process. The global provider is left to the user's script."""
+
+    def __init__(
+        self,
+        names: list[str],
+        protocol: str,
+        service: str,
+        instance: str,
+        attributes: Mapping[str, Any],
+    ) -> None:
+        self._ids = _RecordedIds()
+        resource = _resource(service, instance, attributes)
+        self.provider = TracerProvider(resource=resource, id_generator=self._ids)
+        self._tracer = self.provider.get_tracer("reknit")
+        for name in names:
+            try:
+                # The short defaults keep an unavailable collector from delaying the exit.
+                processor = BatchSpanProcessor(
+                    _exporter(_OTLP_EXPORTERS[protocol] if name == "otlp" else name, os.environ),
+                    schedule_delay_millis=None if "OTEL_BSP_SCHEDULE_DELAY" in os.environ else 500,
+                    export_timeout_millis=None if "OTEL_BSP_EXPORT_TIMEOUT" in os.environ else 2000,
+                )
+                self.provider.add_span_processor(processor)
+            except Exception as error:  # noqa: BLE001 - third-party code must not stop training
+                log.get("telemetry").warning(
+                    "failed to create a trace exporter; its traces will not be sent",
+                    exporter=name,
+                    reason=str(error),
+                )
+        isolate_exporter_randomness()
+
+    def samples(self, trace_id: str, name: str) -> bool:
+        """Return whether `OTEL_TRACES_SAMPLER` selects a new trace."""
+        result = self.provider.sampler.should_sample(Context(), int(trace_id, 16), name)
+        return bool(result.decision.is_sampled())  # type: ignore[no-untyped-call,unused-ignore]
+
+    def export(self, span: Mapping[str, Any], parent: str) -> None:
+        """Queue a span in the format of the trace file, under the `traceparent` of its root."""
+        self._ids.span = span
+        # With a new context, a span of the user's script does not become the parent.
+        context = TraceContextTextMapPropagator().extract({"traceparent": parent}, Context())
+        exported = self._tracer.start_span(
+            span["name"], context, attributes=span["attributes"], start_time=span["start"]
+        )
+        if span["reason"]:
+            exported.set_status(StatusCode.ERROR, span["reason"])
+        exported.end(span["end"])
+
+
+def _exporter(name: str, env: Mapping[str, str]) -> SpanExporter:
+    # Entry points cover both the SDK's exporters and third-party ones.
+    entries = importlib.metadata.entry_points(group="opentelemetry_traces_exporter")
+    if name not in entries.names:
+        raise LookupError(f"no exporter {name!r} is installed")
+    create: Callable[..., SpanExporter] = entries[name].load()
+    if name.startswith("otlp") and _OTLP_TIMEOUT_VARIABLES.isdisjoint(env):
+        return create(timeout=2)
+    return create()
+
+
+def _resource(service: str, instance: str, attributes: Mapping[str, Any]) -> Resource:
+    addresses = _external_addresses() or ["127.0.0.1"]
+    defaults: dict[str, Any] = {
+        "service.name": service,
+        "service.namespace": "reknit",
+        "service.version": importlib.metadata.version("reknit"),
+        "host.name": socket.gethostname(),
+        "host.id": _machine_id(),
+        "host.ip": addresses,
+        # Jaeger before 2.0 identifies hosts only by this attribute when it adjusts for clock skew.
+        "ip": addresses[0],
+    }
+    # The environment cannot override these, because all processes inherit the same variables.
+    identity = {key: value for key, value in attributes.items() if value}
+    identity |= {"service.instance.id": instance, "process.pid": os.getpid()}
+    from_environment = OTELResourceDetector().detect()
+    return Resource.create(defaults).merge(from_environment).merge(Resource(identity))
+
+
+def _machine_id() -> str:
+    for file in ("/etc/machine-id", "/var/lib/dbus/machine-id"):
+        with suppress(OSError):
+            if machine_id := Path(file).read_text().strip():
+                return machine_id
+    return socket.gethostname()  # Most containers have no ID.
+
+
+def _external_addresses() -> list[str]:
+    return [
+        entry.address
+        for interface in psutil.net_if_addrs().values()
+        for entry in interface
+        if entry.family in (socket.AF_INET, socket.AF_INET6)
+        and not entry.address.startswith(("127.", "::1", "fe80:"))
+    ]
