@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import time
 from functools import cache
 
+from reknit import telemetry
 from reknit._utils import log
 from reknit._utils.errors import CheckpointError, StoreUnreachable
 from reknit.bus.bus import Bus
@@ -49,6 +51,7 @@ def main() -> None:
         decide=decide,
         areas=("job", "checkpoint"),
         act=act,
+        span="request",
         is_quiet=lambda _state: True,
     )
     run_process(NAME, run_service(service))
@@ -57,6 +60,7 @@ def main() -> None:
 async def act(bus: Bus, job: str, action: Cleanup) -> None:
     """Clean up a job's checkpoints, and publish the deletions."""
     root = _directory(action.directory)
+    started = time.time_ns()
     try:
         deleted = await in_thread(
             clean_up_checkpoints,
@@ -77,11 +81,26 @@ async def act(bus: Bus, job: str, action: Cleanup) -> None:
             directory=action.directory,
             reason=str(error),
         )
+        _record_span(job, action, started, error=str(error))
         return
+    _record_span(job, action, started, deleted=len(deleted))
     for checkpoint, reason in deleted.items():
         await bus.publish(
             job, CheckpointDeleted(checkpoint=checkpoint, reason=reason), id=f"{checkpoint}-deleted"
         )
+
+
+def _record_span(
+    job: str, action: Cleanup, started: int, deleted: int = 0, error: str = ""
+) -> None:
+    """Record a cleanup in the trace of its cause, or in its own if it follows an untraced save."""
+    name = "checkpoint.cleanup"
+    ended = time.time_ns()
+    attributes: dict[str, telemetry.Value] = {"job": job, "deleted": deleted}
+    if action.trace:
+        telemetry.add(action.trace, name, started, ended, error=error, attributes=attributes)
+    elif action.catalog.committed or action.catalog.failed:
+        telemetry.Root(name, at=started, error=error, attributes=attributes).end(ended)
 
 
 def clean_up_checkpoints(

@@ -85,6 +85,7 @@ class Cleanup:
     keep: int  # Number of latest checkpoints to keep.
     catalog: Catalog
     keep_every: float  # The seconds of `--keep-every`.
+    trace: str = dataclasses.field(default="", compare=False)  # The traceparent of its cause.
 
 
 @dataclasses.dataclass
@@ -147,7 +148,12 @@ def decide(state: CheckpointState, input_: ReducerInput) -> Decision[CheckpointS
         return Decision(state)
 
     cleanup = Cleanup(
-        spec.checkpoint_dir, spec.run, spec.checkpoint_keep, state.catalog, spec.keep_every
+        spec.checkpoint_dir,
+        spec.run,
+        spec.checkpoint_keep,
+        state.catalog,
+        spec.keep_every,
+        input_.trace,
     )
     actions = (cleanup,) if state.needs_cleanup else ()
     publications = () if state.over else state.unpublished
