@@ -23,7 +23,7 @@ from reknit.cli.app import application
 from reknit.cli.help_layout import MODE_SECTIONS
 from reknit.config import settings
 from reknit.job.status.alerts import AlertType
-from reknit.services.monitor import exporter, metrics
+from reknit.services.monitor import metrics
 
 
 def on_page_markdown(markdown: str, **_: Any) -> str:
@@ -193,42 +193,16 @@ def alerts() -> Iterator[str]:
 
 
 def all_metrics() -> Iterator[str]:
-    """Yield the type, labels and help text of every Prometheus metric.
-
-    The monitor defines a metric in the call that records it, so this function reads those calls
-    from the source.
-    """
-    entries: dict[str, str] = {}
-    for module in (metrics, exporter):
-        nodes = ast.walk(ast.parse(inspect.getsource(module)))
-        variables: dict[str, ast.expr] = {}  # The latest assignment to each name, in source order.
-        for node in sorted(
-            (n for n in nodes if isinstance(n, ast.Assign | ast.Call)), key=lambda n: n.lineno
-        ):
-            if isinstance(node, ast.Assign):
-                variables[ast.unparse(node.targets[0])] = node.value
-            elif isinstance(node.func, ast.Attribute) and node.func.attr in {
-                "gauge",
-                "counter",
-                "histogram",
-            }:
-                entries.setdefault(*_metric(node.func.attr, node, variables))
+    """Yield the type, labels and help text of every Prometheus metric."""
+    entries = {}
+    for kind, declarations in metrics.METRICS.items():
+        suffix = "_total" if kind == "counter" else ""
+        for name, (labels, help_text) in declarations.items():
+            listed = ", ".join(f"`{label}`" for label in labels.split())
+            details = f"{kind.capitalize()}. Labels: {listed}."
+            entries[f"reknit_{name}{suffix}"] = f"{_prose(help_text)}<br><small>{details}</small>"
     for name, text in sorted(entries.items()):
         yield f"`{name}`\n:   {text}"
-
-
-def _metric(kind: str, call: ast.Call, variables: dict[str, ast.expr]) -> tuple[str, str]:
-    def resolve(node: ast.expr) -> Any:
-        return variables[node.id] if isinstance(node, ast.Name) else node
-
-    name = f"reknit_{ast.literal_eval(call.args[0])}" + ("_total" if kind == "counter" else "")
-    labels: list[str] = []
-    for keyword in call.keywords:
-        labels += (
-            [keyword.arg] if keyword.arg else map(ast.literal_eval, resolve(keyword.value).keys)
-        )
-    details = f"{kind.capitalize()}. Labels: {', '.join(f'`{label}`' for label in labels)}."
-    return name, f"{_prose(ast.literal_eval(resolve(call.args[2])))}<br><small>{details}</small>"
 
 
 GENERATORS = {

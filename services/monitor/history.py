@@ -1,250 +1,268 @@
-"""The history of a job: its curves, membership changes, checkpoints and earlier runs.
+"""The dashboard's curves and the Prometheus counters. Times are Unix times on the broker's clock.
 
-It is derived from the event log, except for the curves of restart mode, which come from heartbeats.
+They are derived from the event log, and so survive a restart of the monitor. Only the curves of
+restart mode come from heartbeats.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import math
-from collections.abc import Mapping
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import chain, groupby
+from typing import Any, NamedTuple
 
 from reknit.events import (
+    Alert,
     CheckpointCommitted,
     CheckpointDeleted,
+    CheckpointFailed,
     EvaluationFinished,
     Event,
     NodeProgress,
+    RingRecovered,
     StepsCommitted,
+    WorkerExited,
     WorldChanged,
 )
+from reknit.job.sampling.sample_order import known_schedule
+from reknit.job.sampling.step_time_histogram import bucket_index
 from reknit.job.status.model import Status
 
-from .membership_changes import Changes, running_size
-from .time_series import (
-    Point,
-    Series,
-    add,
-    filter_increasing_steps,
-    latest_high,
-    peak,
-    points_between,
-)
-
+POINTS_PER_LEVEL = 256
+MERGE_FACTOR = 4
+BURST_SECONDS = 0.1  # Values within this time form one point, as after a membership change.
+MAX_CURVES = 64  # Applies separately to the logged metrics and to the evaluations.
 MAX_RUNS = 20
-MAX_CURVES = 64  # Maximum number of logged metrics, and of evaluation metrics.
 MAX_CHECKPOINTS = 100
-FINISHED_RUN_POINTS = 400  # Points per time series that are kept after the run has finished.
-SUMMARY_POINTS = 300  # Points of the loss curve in a run summary.
+FINISHED_RUN_POINTS = 400
+SUMMARY_POINTS = 300
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Run:
-    """A summary of one run, for comparing it with other runs of the job."""
+class Point(NamedTuple):
+    """Consecutive values of a series, with the time and the completed steps of the last one."""
 
-    run: str
-    started: float  # Unix time, or 0 if unknown.
-    ended: float  # Unix time of the run's latest event.
-    outcome: str
-    steps: int | None
-    samples: int | None
-    changes: int  # Number of membership changes after the first generation.
-    workers: int  # Peak number of workers.
-    loss: tuple[Point, ...]  # The loss curve, ordered by step.
+    time: float
+    step: int
+    mean: float
+    low: float
+    high: float
+    weight: int = 1
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class JobHistory:
-    """The time series, membership changes, checkpoints and earlier runs of one job.
+def _merge(points: Sequence[Point]) -> Point:
+    times, steps, _, lows, highs, weights = zip(*points, strict=True)
+    mean = sum(point.mean * point.weight for point in points) / sum(weights)
+    return Point(times[-1], steps[-1], mean, min(lows), max(highs), sum(weights))
 
-    All times are Unix times on the broker's clock.
 
-    Attributes:
-        training_started: When training started, or 0 if it has not started yet.
-        latest: Time of the latest event.
-        samples: Cumulative number of committed samples, or of micro-batches if their size is
-            unknown. It does not decrease after a restore.
-        step_seconds: The step time, in restart mode with `State`.
-        collective_rate: Collectives per second, in restart mode without `State`.
-        logged: Metrics that the script logs.
-        evaluations: Evaluation results, keyed by `name metric`.
-        verified_slots: Number of slots that were verified by redundant computation.
-        checkpoints: The checkpoints that have not been deleted, each with its commit time.
-        earlier_runs: The summaries of the job's earlier runs.
+class Series:
+    """A time series that needs about 3,000 points for a month, and keeps the last minutes exact.
+
+    The older half of a full level is merged into fewer points, which move to the next level.
     """
 
-    started: float = 0.0
-    training_started: float = 0.0
-    latest: float = 0.0
-    samples: Series = ()
-    workers: Series = ()
-    loss: Series = ()
-    step_seconds: Series = ()
-    collective_rate: Series = ()
-    logged: Mapping[str, Series] = dataclasses.field(default_factory=dict)
-    evaluations: Mapping[str, Series] = dataclasses.field(default_factory=dict)
-    verified_slots: int = 0
-    changes: Changes = dataclasses.field(default_factory=Changes)
-    checkpoints: tuple[tuple[float, CheckpointCommitted], ...] = ()
-    earlier_runs: tuple[Run, ...] = ()
+    def __init__(self) -> None:
+        self._levels: list[list[Point]] = [[]]
 
-    def apply(
-        self,
-        event: Event,
-        before: Status,
-        after: Status,
-        *,
-        time: float,
-        trace: str = "",
-        source: str = "",
-    ) -> JobHistory:
-        """Return the history after one event, given the job status before and after it."""
-        history = self
-        if after.run != before.run:
-            earlier = self.all_runs(before)[-MAX_RUNS:]
-            history = JobHistory(started=time, earlier_runs=earlier, checkpoints=self.checkpoints)
-        changes = history.changes.apply(event, time, trace, source, _step(after))
-        history = dataclasses.replace(history, latest=max(history.latest, time), changes=changes)
+    def add(self, time: float, step: int, value: float, burst: float = BURST_SECONDS) -> None:
+        """Append a finite value. A time that goes backward is clamped."""
+        if not math.isfinite(value):
+            return
+        latest = self._levels[0]
+        point = Point(max(time, latest[-1].time) if latest else time, step, value, value, value)
+        if latest and point.time - latest[-1].time < burst and latest[-1].weight < MERGE_FACTOR:
+            point = _merge((latest.pop(), point))
+        latest.append(point)
+
+        for coarser, level in enumerate(self._levels, 1):
+            if len(level) < 2 * POINTS_PER_LEVEL:
+                break
+            if coarser == len(self._levels):
+                self._levels.append([])
+            while len(level) > POINTS_PER_LEVEL:
+                self._levels[coarser].append(_merge(level[:MERGE_FACTOR]))
+                del level[:MERGE_FACTOR]
+
+    def points(
+        self, limit: float = math.inf, since: float = 0.0, until: float = math.inf
+    ) -> list[Point]:
+        """Return the points of a period, downsampled to a `limit` of at least 2."""
+        points = [point for point in chain(*reversed(self._levels)) if since <= point.time <= until]
+        if len(points) <= limit:
+            return points
+        start = points[0].time
+        width = (points[-1].time - start) / (limit - 1) or math.inf
+        buckets = groupby(points, lambda point: int((point.time - start) / width))
+        return [_merge(list(bucket)) for _, bucket in buckets]
+
+    def shrink(self) -> None:
+        """Reduce the memory that the series of a finished run uses."""
+        self._levels = [self.points(FINISHED_RUN_POINTS)]
+
+
+@dataclass
+class Histogram:
+    """The number of durations in each bucket of `step_time_histogram`, and their sum."""
+
+    counts: Counter[int] = field(default_factory=Counter)
+    seconds: float = 0.0
+
+    def add(self, seconds: float, counts: Mapping[int, int] | None = None) -> None:
+        """Add one duration, or the sum and the buckets of several."""
+        self.counts.update([bucket_index(seconds)] if counts is None else counts)
+        self.seconds += seconds
+
+
+class RunSummary(NamedTuple):
+    """A row in the dashboard's table of runs, and the run's loss by step."""
+
+    row: dict[str, Any]
+    loss: list[Point]
+
+
+class History:
+    """The curves of a job's current run, and the checkpoints and totals of all its runs."""
+
+    def __init__(self) -> None:
+        self._earlier_runs: list[tuple[str, RunSummary]] = []
+        self.checkpoints: dict[str, tuple[float, CheckpointCommitted]] = {}
+        # The keys of these two are the name of a metric and its labels after `job_name`.
+        self.totals: dict[tuple[str, ...], float] = defaultdict(float)
+        self.histograms: dict[tuple[str, ...], Histogram] = defaultdict(Histogram)
+        self._reset(0.0)
+
+    def _reset(self, time: float) -> None:
+        self.started = self.latest = time
+        self.training_started = 0.0
+        self.verified_slots = 0
+        self._samples = 0  # Counts micro-batches if their size is unknown. A restore keeps it.
+        self._progress = NodeProgress()
+        self.curves: dict[str, Series] = defaultdict(Series)
+        self.logged: dict[str, Series] = defaultdict(Series)
+        self.evaluations: dict[str, Series] = defaultdict(Series)
+
+    def start_run(self, previous: Status, time: float) -> None:
+        """Replace the curves of the previous run with its summary."""
+        self._earlier_runs = self.runs(previous)[-MAX_RUNS:]
+        self._reset(time)
+
+    def shrink(self) -> None:
+        """Reduce the memory that a finished run uses."""
+        for curves in self.curves, self.logged, self.evaluations:
+            for series in curves.values():
+                series.shrink()
+
+    def apply(self, event: Event, status: Status, committed_before: int, time: float) -> None:
+        """Record an event that `status` has accepted."""
+        self.latest = max(self.latest, time)
         match event:
-            case StepsCommitted() if after.committed > before.committed:
-                return _on_steps_committed(
-                    history, event, after, after.committed - before.committed, time
-                )
+            case StepsCommitted():
+                self._add_steps(event, status, committed_before, time)
             case WorldChanged():
-                size = running_size(event)
-                if size and not history.training_started:
-                    history = dataclasses.replace(history, training_started=time)
-                # Sizes in quick succession must not be averaged into a fractional size.
-                workers = add(history.workers, time, _step(after), size, burst=0.0)
-                return dataclasses.replace(history, workers=workers)
-            case EvaluationFinished() if event.run == after.run:
-                means = {
-                    f"{event.name} {name}".strip(): value for name, value in event.means.items()
-                }
-                return dataclasses.replace(
-                    history,
-                    evaluations=_append_points(history.evaluations, means, time, event.step),
+                self._add_world(event, status, time)
+            case RingRecovered():
+                is_planned = any(
+                    world.planned for world in status.worlds if world.generation == event.generation
                 )
-            case CheckpointCommitted() | CheckpointDeleted():
-                kept = [
-                    (at, commit)
-                    for at, commit in history.checkpoints
-                    if commit.checkpoint != event.checkpoint
-                ]
-                if isinstance(event, CheckpointCommitted):
-                    kept.append((time, event))
-                return dataclasses.replace(history, checkpoints=tuple(kept[-MAX_CHECKPOINTS:]))
-        return history
+                self.histograms["recovery_duration_seconds", _cause(is_planned)].add(event.seconds)
+            case WorkerExited(expected=False):
+                cause = "signal" if event.code < 0 or event.signal else "error"
+                self.totals[
+                    "worker_failures", "out_of_memory" if event.out_of_memory else cause
+                ] += 1
+            case Alert(state="raised"):
+                self.totals["alerts_raised", event.alert, event.severity] += 1
+            case EvaluationFinished():
+                for name, mean in event.means.items():
+                    _add_to(
+                        self.evaluations, f"{event.name} {name}".strip(), time, event.step, mean
+                    )
+            case CheckpointCommitted():
+                self.histograms[("checkpoint_duration_seconds",)].add(event.seconds)
+                self.totals[("checkpoint_last_success_timestamp_seconds",)] = time
+                self.totals[("checkpoint_size_bytes",)] = event.bytes
+                self.checkpoints[event.checkpoint] = time, event
+                if len(self.checkpoints) > MAX_CHECKPOINTS:
+                    del self.checkpoints[next(iter(self.checkpoints))]
+            case CheckpointDeleted():
+                self.checkpoints.pop(event.checkpoint, None)
+            case CheckpointFailed():
+                self.totals[("checkpoint_failures",)] += 1
 
-    def with_progress(self, before: NodeProgress, after: NodeProgress, time: float) -> JobHistory:
-        """Return the history with the new values from the heartbeats in restart mode."""
-        step = after.step or 0
-        loss = self.loss
-        logged = self.logged
-        for name, metric in after.metrics.items():
-            if metric == before.metrics.get(name) or not math.isfinite(metric.value):
-                continue
-            if name == "loss":
-                loss = add(loss, time, metric.step or 0, metric.value)
-            else:
-                logged = _append_points(logged, {name: metric.value}, time, metric.step or 0)
-        step_seconds = self.step_seconds
-        collective_rate = self.collective_rate
-        if after.step_seconds is not None and after.step != before.step:
-            step_seconds = add(step_seconds, time, step, after.step_seconds)
-        if after.collective_rate is not None and after.step is None:
-            collective_rate = add(collective_rate, time, step, after.collective_rate)
-        return dataclasses.replace(
-            self,
-            latest=max(self.latest, time),
-            loss=loss,
-            logged=logged,
-            step_seconds=step_seconds,
-            collective_rate=collective_rate,
-        )
+    def _add_world(self, world: WorldChanged, status: Status, time: float) -> None:
+        size = len(world.members) if world.status == "running" else 0
+        # In restart mode, only a restart counts as a change.
+        if world.mode == "ring" or (size and self.training_started):
+            self.totals["world_changes", _cause(world.planned)] += 1
+        if size and not self.training_started:
+            self.training_started = time
+        # Sizes in quick succession must not be averaged into a fractional size.
+        self.curves["workers"].add(time, status.completed_steps or 0, size, burst=0.0)
 
-    def downsampled(self) -> JobHistory:
-        """Return the history with fewer points, to limit the memory that finished jobs use."""
+    def _add_steps(self, event: StepsCommitted, status: Status, before: int, time: float) -> None:
+        step = status.committed
+        micro_batch = status.terms.micro_batch if status.terms else 0
+        self._samples += (step - before) * status.slots * (micro_batch or 1)
+        self.curves["samples"].add(time, step, self._samples)
+        if event.loss is not None:
+            self.curves["loss"].add(time, step, event.loss)
+        for name, value in event.metrics.items():
+            _add_to(self.logged, name, time, step, value)
+        self.verified_slots += event.compared
 
-        def thin(series: Series) -> Series:
-            if series:
-                # A series has one tuple of points for each resolution. The result needs only one.
-                points = tuple(points_between(series, 0.0, math.inf, FINISHED_RUN_POINTS))
-                return (points,)
-            return ()
+        # Another worker may have reported some of the steps. A record does not attribute its
+        # recomputed slots and its durations to steps, so they count entirely or not at all.
+        new_steps = range(max(event.first, before), step)
+        self.totals[("steps",)] += len(new_steps)
+        self.totals[("slots_recomputed",)] += event.computed_again
+        if schedule := known_schedule(status.terms):
+            self.totals[("samples",)] += sum(map(schedule.sample_count, new_steps))
+        if event.first >= before:
+            self.histograms[("step_duration_seconds",)].add(event.seconds, event.times)
 
-        return dataclasses.replace(
-            self,
-            samples=thin(self.samples),
-            workers=thin(self.workers),
-            loss=thin(self.loss),
-            step_seconds=thin(self.step_seconds),
-            collective_rate=thin(self.collective_rate),
-            logged={name: thin(series) for name, series in self.logged.items()},
-            evaluations={name: thin(series) for name, series in self.evaluations.items()},
-        )
+    def add_progress(self, progress: NodeProgress, time: float) -> None:
+        """Record the new values that a script in restart mode has reported."""
+        before, self._progress = self._progress, progress
+        self.latest = max(self.latest, time)
+        for name, metric in progress.metrics.items():
+            if metric != before.metrics.get(name):
+                curves = self.curves if name == "loss" else self.logged
+                _add_to(curves, name, time, metric.step or 0, metric.value)
+        if progress.step is None:
+            if progress.collective_rate is not None:
+                self.curves["collective_rate"].add(time, 0, progress.collective_rate)
+        elif progress.step_seconds is not None and progress.step != before.step:
+            self.curves["step_seconds"].add(time, progress.step, progress.step_seconds)
 
-    def all_runs(self, status: Status) -> tuple[Run, ...]:
-        """Return the summaries of the earlier runs and of the current run, if there is one."""
+    def runs(self, status: Status) -> list[tuple[str, RunSummary]]:
+        """Return the ID and the summary of each run, including the current one."""
         if not status.run:
-            return self.earlier_runs
-        return (*self.earlier_runs, self.summary(status))
-
-    def summary(self, status: Status) -> Run:
-        """Return a summary of the current run, whose outcome is "interrupted" until it finishes."""
-        points = points_between(self.loss, 0.0, math.inf, SUMMARY_POINTS)
-        outcome = status.finished.outcome if status.finished else "interrupted"
-        samples = int(latest_high(self.samples)) if self.samples else None
-        return Run(
-            run=status.run,
-            started=self.started,
-            ended=self.latest,
-            outcome=outcome,
-            steps=status.completed_steps,
-            samples=samples,
-            changes=max(len(self.changes.recent) + self.changes.discarded - 1, 0),
-            workers=int(peak(self.workers)),
-            loss=tuple(filter_increasing_steps(points)),
-        )
-
-
-def _step(status: Status) -> int:
-    return status.completed_steps or 0
+            return []
+        # Of the steps that were repeated after a restore, only the latest values remain.
+        loss: list[Point] = []
+        for point in self.curves["loss"].points(SUMMARY_POINTS):
+            while loss and loss[-1].step >= point.step:
+                loss.pop()
+            loss.append(point)
+        row = {
+            "started": self.started,
+            "ended": self.latest,
+            "outcome": status.finished.outcome if status.finished else "interrupted",
+            "steps": status.completed_steps,
+            "samples": self._samples or None,
+            "changes": max(status.world_count - 1, 0),
+            "workers": max((point.high for point in self.curves["workers"].points()), default=0),
+            "loss": loss[-1].mean if loss else None,
+        }
+        return [*self._earlier_runs, (status.run, RunSummary(row, loss))]
 
 
-def _on_steps_committed(
-    history: JobHistory, event: StepsCommitted, status: Status, steps: int, time: float
-) -> JobHistory:
-    samples = steps * status.slots
-    if status.terms and status.terms.micro_batch:
-        samples *= status.terms.micro_batch
-    earlier_samples = latest_high(history.samples)
-
-    logged = history.logged
-    if event.metrics:
-        logged = _append_points(logged, event.metrics, time, status.committed)
-    loss = history.loss
-    if event.loss is not None and math.isfinite(event.loss):
-        loss = add(loss, time, status.committed, event.loss)
-    return dataclasses.replace(
-        history,
-        samples=add(history.samples, time, status.committed, earlier_samples + samples),
-        loss=loss,
-        logged=logged,
-        verified_slots=history.verified_slots + event.compared,
-    )
+def _add_to(curves: dict[str, Series], name: str, time: float, step: int, value: float) -> None:
+    if math.isfinite(value) and (name in curves or len(curves) < MAX_CURVES):
+        curves[name].add(time, step, value)
 
 
-def _append_points(
-    curves: Mapping[str, Series], values: Mapping[str, float], time: float, step: int
-) -> Mapping[str, Series]:
-    """Append one point to each named series.
-
-    Non-finite values and names beyond `MAX_CURVES` are ignored.
-    """
-    extended = dict(curves)
-    for name, value in values.items():
-        is_tracked = name in extended or len(extended) < MAX_CURVES
-        if is_tracked and math.isfinite(value):
-            extended[name] = add(extended.get(name, ()), time, step, value)
-    return extended
+def _cause(is_planned: bool) -> str:
+    return "planned" if is_planned else "unplanned"

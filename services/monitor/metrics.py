@@ -1,70 +1,32 @@
-"""Converts the state of jobs, nodes, processes and brokers to Prometheus metrics."""
+"""Declares the Prometheus metrics, and collects their samples from jobs, services and brokers."""
 
 from __future__ import annotations
 
-import dataclasses
+import asyncio
 import math
-from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+import time
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
 
-from prometheus_client.core import (
-    CounterMetricFamily,
-    GaugeMetricFamily,
-    HistogramMetricFamily,
-    Metric,
-)
-
+from reknit._utils import log
+from reknit._utils.errors import ReknitError
+from reknit.bus.bus import Bus
+from reknit.deploy.service_health import ServiceWatcher
+from reknit.job.sampling.step_time_histogram import LAST_BUCKET, bound
 from reknit.job.status.cluster import GONE
 from reknit.job.status.json_report import report
-from reknit.job.status.model import Status
 
-from .counters import Histogram
+from .history import Histogram
+from .notifications import Sender
 from .state import View
 
+if TYPE_CHECKING:
+    from prometheus_client.core import Metric
 
-class MetricSet:
-    """Collects the metric families of one Prometheus scrape.
-
-    Each call adds a sample to the named family. The first sample creates the family and determines
-    its labels. Values of None are skipped.
-    """
-
-    def __init__(self) -> None:
-        self._families: dict[str, Metric] = {}
-
-    def __iter__(self) -> Iterator[Metric]:
-        return iter(self._families.values())
-
-    def _family(
-        self, kind: Callable[..., Metric], name: str, help_text: str, labels: Iterable[str]
-    ) -> Metric:
-        if name not in self._families:
-            self._families[name] = kind(f"reknit_{name}", help_text, labels=list(labels))
-        return self._families[name]
-
-    def gauge(self, name: str, value: float | None, help_text: str, /, **labels: str) -> None:
-        """Add a value to the Prometheus gauge `name`, unless the value is None."""
-        if value is not None:
-            family = self._family(GaugeMetricFamily, name, help_text, labels)
-            family.add_sample(family.name, labels, float(value))
-
-    def counter(self, name: str, value: float | None, help_text: str, /, **labels: str) -> None:
-        """Add a value to the Prometheus counter `name`, which omits the `_total` suffix."""
-        if value is not None:
-            family = self._family(CounterMetricFamily, name, help_text, labels)
-            family.add_sample(f"{family.name}_total", labels, float(value))
-
-    def histogram(self, name: str, value: Histogram, help_text: str, /, **labels: str) -> None:
-        """Add a distribution of durations to the Prometheus histogram `name`."""
-        family = self._family(HistogramMetricFamily, name, help_text, labels)
-        assert isinstance(family, HistogramMetricFamily)
-        family.add_metric(list(labels.values()), value.buckets(), value.seconds)
-
-
-# --------------------------------------------------------------------------------------------- Jobs
-
-
+POLL_INTERVAL = 10.0
+REPLY_TIMEOUT = 0.5
 STATES = (
     "starting",
     "running",
@@ -77,362 +39,324 @@ STATES = (
     "failed",
     "stopped",
 )
+_log = log.get("monitor")
 
-
-def add_job(metrics: MetricSet, job: str, view: View, now: float) -> None:
-    """Add the Prometheus metrics of one job. `now` is the current monotonic time."""
-    summary = report(view.status, now)
-    _add_progress(metrics, job, summary)
-    _add_workers_and_alerts(metrics, job, view, summary)
-    _add_reduction_servers(metrics, job, summary)
-    if view.is_abridged:
-        return  # Prometheus would take a partial count for a reset, and the full count for a burst.
-    if view.status.mode == "ring":
-        _add_step_totals(metrics, job, view)
-    _add_totals(metrics, job, view)
-    _add_goodput(metrics, job, view.report())
-
-
-def _add_progress(metrics: MetricSet, job: str, summary: dict[str, Any]) -> None:
-    progress = summary["progress"]
-    world = summary["world"]
-    for state in STATES:
-        metrics.gauge(
-            "job_state",
-            state == summary["state"],
-            "1 for the job's current state, else 0.",
-            job_name=job,
-            state=state,
-        )
-    metrics.gauge(
-        "step",
-        progress["committed"],
-        "Completed steps of the current run. Decreases after a restore.",
-        job_name=job,
-    )
-    metrics.gauge("planned_steps", progress["steps"], "Total steps of the run.", job_name=job)
-    metrics.gauge("epoch", progress["epoch"], "Current epoch, starting at 0.", job_name=job)
-    metrics.gauge(
-        "step_time_seconds",
-        progress["step_seconds"],
-        "Recent mean duration of a step.",
-        job_name=job,
-    )
-    metrics.gauge(
-        "snapshot_step",
-        progress["snapshot_step"],
-        "Step of the latest snapshot in memory.",
-        job_name=job,
-    )
-    help_text = "Recent rate of the collectives of rank 0, in restart mode."
-    metrics.gauge("collectives_per_second", progress["collective_rate"], help_text, job_name=job)
-    help_text = (
-        "Latest loss: the mean over all workers in ring mode, and the value from reknit.log in "
-        "restart mode."
-    )
-    metrics.gauge("loss", progress["loss"], help_text, job_name=job)
-    for name, value in progress["metrics"].items():
-        help_text = "Latest value of a metric from reknit.log or step.log. NaN if it is not finite."
-        sample = math.nan if value is None else value
-        metrics.gauge("script_metric", sample, help_text, job_name=job, metric=name)
-    metrics.gauge(
-        "loss_finite",
-        progress["loss_finite"],
-        "1 if the loss is finite, 0 if it is NaN or infinite.",
-        job_name=job,
-    )
-    metrics.gauge(
-        "world_generation",
-        world["generation"],
-        "Current generation of the worker group.",
-        job_name=job,
-    )
-    metrics.gauge(
-        "checkpoint_step",
-        summary["checkpoint"]["step"],
-        "Step of the latest checkpoint, or -1 if there is none.",
-        job_name=job,
-    )
-
-
-def _add_step_totals(metrics: MetricSet, job: str, view: View) -> None:
-    """Add the totals that need a record of each step in the event log, which only ring mode has."""
-    totals = view.totals
-    metrics.counter(
-        "steps", totals.steps, "Committed steps over all runs of the job.", job_name=job
-    )
-    metrics.counter("samples", totals.samples, "Samples in committed steps.", job_name=job)
-    metrics.counter(
-        "slots_recomputed",
-        totals.recomputed,
-        "Micro-batches that were recomputed after worker failures.",
-        job_name=job,
-    )
-    metrics.histogram(
-        "step_duration_seconds",
-        totals.step_times,
+# The labels and the help text of each metric. Its name omits `reknit_` and a counter's `_total`.
+_GAUGES = {
+    "job_state": ("job_name state", "1 for the job's current state, else 0."),
+    "step": ("job_name", "Completed steps of the current run. Decreases after a restore."),
+    "planned_steps": ("job_name", "Total steps of the run."),
+    "epoch": ("job_name", "Current epoch, starting at 0."),
+    "step_time_seconds": ("job_name", "Recent mean duration of a step."),
+    "snapshot_step": ("job_name", "Step of the latest snapshot in memory."),
+    "collectives_per_second": (
+        "job_name",
+        "Recent rate of the collectives of rank 0, in restart mode.",
+    ),
+    "loss": (
+        "job_name",
+        (
+            "Latest loss: the mean over all workers in ring mode, and the value from reknit.log in "
+            "restart mode."
+        ),
+    ),
+    "script_metric": (
+        "job_name metric",
+        "Latest value of a metric from reknit.log or step.log. NaN if it is not finite.",
+    ),
+    "loss_finite": ("job_name", "1 if the loss is finite, 0 if it is NaN or infinite."),
+    "world_generation": ("job_name", "Current generation of the worker group."),
+    "checkpoint_step": ("job_name", "Step of the latest checkpoint, or -1 if there is none."),
+    "checkpoint_last_success_timestamp_seconds": (
+        "job_name",
+        "Unix time at which the latest checkpoint was committed.",
+    ),
+    "checkpoint_size_bytes": ("job_name", "Size of the latest checkpoint."),
+    "alerts": ("job_name alert severity", "Currently active alerts."),
+    "workers": ("job_name state", "Workers by state."),
+    "workers_wanted": ("job_name", "Requested number of active workers."),
+    "nodes": ("job_name", "Nodes whose agent is up."),
+    "worker_slots": ("job_name worker", "Micro-batches that a worker computes per step."),
+    "worker_slot_duration_seconds": (
+        "job_name worker",
+        "Recent mean compute time of a worker per micro-batch, excluding waits for other workers.",
+    ),
+    "worker_heartbeat_age_seconds": (
+        "job_name worker",
+        "Time since a worker's latest heartbeat. Workers send four heartbeats per second.",
+    ),
+    "reduction_server_up": ("job_name server", "1 if a reduction server sends heartbeats, else 0."),
+    "reduction_server_share": (
+        "job_name server",
+        "Fraction of the gradients that a reduction server adds.",
+    ),
+    "goodput_ratio": (
+        "job_name",
+        (
+            "Share of the wall time that was training, from 0 to 1, over a run and the runs that "
+            "it resumes."
+        ),
+    ),
+    "goodput_is_upper_bound": (
+        "job_name",
+        "1 if the goodput is an upper bound because the script does not use State, else 0.",
+    ),
+    "lost_seconds": (
+        "job_name phase",
+        (
+            "Wall time that was not training, by phase. It can decrease when a later event "
+            "corrects an incident."
+        ),
+    ),
+    "process_resident_memory_bytes": ("job_name process name", "Resident memory of a process."),
+    "broker_connections": ("name", "Connections to a broker."),
+    "broker_store_bytes": ("name", "JetStream storage used by a broker."),
+    "broker_store_limit_bytes": ("name", "JetStream storage limit of a broker."),
+    "node_memory_available_bytes": ("job_name node", "Available memory of a node."),
+    "node_load1": ("job_name node", "One-minute load average of a node."),
+    "build_info": ("version", "Always 1. The version label holds the monitor's version."),
+    "service_up": (
+        "service",
+        "1 if a service replies, 0 if it has not replied for about 20 seconds.",
+    ),
+}
+_COUNTERS = {
+    "steps": ("job_name", "Committed steps over all runs of the job."),
+    "samples": ("job_name", "Samples in committed steps."),
+    "slots_recomputed": ("job_name", "Micro-batches that were recomputed after worker failures."),
+    "world_changes": ("job_name cause", "Membership changes, by cause."),
+    "worker_failures": ("job_name cause", "Unexpected worker exits, by cause."),
+    "checkpoint_failures": ("job_name", "Checkpoints that failed."),
+    "alerts_raised": ("job_name alert severity", "Number of times that an alert was raised."),
+    "reduction_server_chunks": (
+        "job_name server",
+        "Chunks that a reduction server has added since its process started.",
+    ),
+    "reduction_server_received_bytes": (
+        "job_name server",
+        "Bytes that a reduction server has received since its process started.",
+    ),
+    "reduction_server_failed_rounds": (
+        "job_name server",
+        "All-reduces for which a reduction server failed to add its share.",
+    ),
+    "reduction_server_rejected_connections": (
+        "job_name server",
+        "Connections that a reduction server closed because of an invalid or stale frame.",
+    ),
+    "process_cpu_seconds": ("job_name process name", "CPU time used by a process."),
+    "broker_slow_consumers": (
+        "name",
+        "Connections that a broker closed because the client read too slowly.",
+    ),
+    "notifications": ("to outcome", "Alert notifications, by outcome."),
+}
+_HISTOGRAMS = {
+    "step_duration_seconds": (
+        "job_name",
         "Time between consecutive committed steps within a generation.",
-        job_name=job,
-    )
-
-
-def _add_totals(metrics: MetricSet, job: str, view: View) -> None:
-    totals = view.totals
-    for planned, times in sorted(totals.recoveries.items()):
-        help_text = "Time from detecting a membership change to the next committed step."
-        metrics.histogram(
-            "recovery_duration_seconds",
-            times,
-            help_text,
-            job_name=job,
-            cause=_cause(planned=planned),
-        )
-    for planned, count in sorted(totals.worlds.items()):
-        cause = _cause(planned=planned)
-        metrics.counter(
-            "world_changes", count, "Membership changes, by cause.", job_name=job, cause=cause
-        )
-    for cause, count in sorted(totals.exits.items()):
-        metrics.counter(
-            "worker_failures",
-            count,
-            "Unexpected worker exits, by cause.",
-            job_name=job,
-            cause=cause,
-        )
-    metrics.histogram(
-        "checkpoint_duration_seconds",
-        totals.save_times,
+    ),
+    "recovery_duration_seconds": (
+        "job_name cause",
+        "Time from detecting a membership change to the next committed step.",
+    ),
+    "checkpoint_duration_seconds": (
+        "job_name",
         "Time from requesting a checkpoint to committing it.",
-        job_name=job,
-    )
-    metrics.counter(
-        "checkpoint_failures", totals.failed_saves, "Checkpoints that failed.", job_name=job
-    )
-    if totals.saved_at is not None:
-        help_text = "Unix time at which the latest checkpoint was committed."
-        metrics.gauge(
-            "checkpoint_last_success_timestamp_seconds", totals.saved_at, help_text, job_name=job
-        )
-        metrics.gauge(
-            "checkpoint_size_bytes",
-            totals.saved_bytes,
-            "Size of the latest checkpoint.",
-            job_name=job,
-        )
-    for (alert, severity), count in sorted(totals.alerts.items()):
-        help_text = "Number of times that an alert was raised."
-        metrics.counter(
-            "alerts_raised", count, help_text, job_name=job, alert=alert, severity=severity
-        )
+    ),
+}
+METRICS = {"gauge": _GAUGES, "counter": _COUNTERS, "histogram": _HISTOGRAMS}
+
+# The key in the `progress` of the JSON status that supplies each of these metrics.
+_PROGRESS = {
+    "step": "committed",
+    "planned_steps": "steps",
+    "epoch": "epoch",
+    "step_time_seconds": "step_seconds",
+    "snapshot_step": "snapshot_step",
+    "collectives_per_second": "collective_rate",
+    "loss": "loss",
+    "loss_finite": "loss_finite",
+}
+
+# The name of a metric, its value or None if that is unknown, and the values of its labels.
+Samples = Iterator[tuple[Any, ...]]
 
 
-def _cause(*, planned: bool) -> str:
-    return "planned" if planned else "unplanned"
+@dataclass(eq=False)  # A collector must be hashable.
+class Sources:
+    """What the metrics and the dashboard read. This is also a Prometheus collector."""
+
+    views: Callable[[], Mapping[str, View]]
+    bus: Bus | None  # None if only the stored event log of a job is available.
+    watcher: ServiceWatcher = field(default_factory=ServiceWatcher)
+    senders: Sequence[Sender] = ()
+    is_ready: Callable[[], bool] = lambda: True
+    clock: Callable[[], float] = time.monotonic
+    polled: Sequence[tuple[Any, ...]] = ()  # The latest samples of the services and brokers.
+
+    async def poll(self, bus: Bus) -> None:
+        """Request the statistics of the services and brokers, until the task is canceled."""
+        while True:
+            try:
+                services = await bus.discover_services(REPLY_TIMEOUT, "STATS")
+                self.polled = [
+                    *service_samples(list(services.values())),
+                    *broker_samples(await bus.broker_statistics(REPLY_TIMEOUT)),
+                ]
+            except ReknitError:
+                pass  # The samples remain while the broker is down.
+            except Exception as error:  # noqa: BLE001 - A malformed reply must not stop "
+                _log.warning("the failed to parse process statistics", error=repr(error))
+            await asyncio.sleep(POLL_INTERVAL)
+
+    def collect(self) -> Iterator[Metric]:
+        """Yield the metrics that have a value."""
+        from prometheus_client.core import Metric  # noqa: PLC0415 - Only a scrape needs it.
+
+        samples = defaultdict(list)
+        for name, value, *labels in self._samples():
+            if value is not None:
+                samples[name].append((value, labels))
+        for kind, declarations in METRICS.items():
+            for name, (label_names, help_text) in declarations.items():
+                metric = Metric(f"reknit_{name}", help_text, kind)
+                for value, labels in samples[name]:
+                    _add_sample(metric, dict(zip(label_names.split(), labels, strict=True)), value)
+                if metric.samples:
+                    yield metric
+
+    def _samples(self) -> Samples:
+        from importlib.metadata import version  # noqa: PLC0415 - Only a scrape needs it.
+
+        yield "build_info", 1, version("reknit")
+        for job, view in self.views().items():
+            summary = report(view.status, self.clock())
+            for name, value, *labels in (
+                *_job(view, summary),
+                *_cluster(view, summary),
+                *_totals(view),
+            ):
+                yield name, value, job, *labels
+        for service, is_up in self.watcher.health.items():
+            yield "service_up", is_up, service
+        for sender in self.senders:
+            yield "notifications", sender.sent, sender.recipient, "sent"
+            yield "notifications", sender.dropped, sender.recipient, "dropped"
+        yield from self.polled
 
 
-def _add_workers_and_alerts(
-    metrics: MetricSet, job: str, view: View, summary: dict[str, Any]
-) -> None:
-    raised = Counter((event.alert, event.severity) for event in view.status.alerts.values())
-    for (alert, severity), count in sorted(raised.items()):
-        metrics.gauge(
-            "alerts",
-            count,
-            "Currently active alerts.",
-            job_name=job,
-            alert=alert,
-            severity=severity,
-        )
-
-    states = Counter(str(worker["state"]) for worker in summary["workers"])
-    for state, count in sorted(states.items()):
-        metrics.gauge("workers", count, "Workers by state.", job_name=job, state=state)
-    metrics.gauge(
-        "workers_wanted",
-        view.status.requested_workers,
-        "Requested number of active workers.",
-        job_name=job,
-    )
-    metrics.gauge(
-        "nodes",
-        sum(node.up for node in view.status.nodes.values()),
-        "Nodes whose agent is up.",
-        job_name=job,
-    )
-    for worker in summary["workers"]:
-        if worker["state"] not in GONE and "slots" in worker:
-            labels = {"job_name": job, "worker": str(worker["worker"])}
-            metrics.gauge(
-                "worker_slots",
-                worker["slots"],
-                "Micro-batches that a worker computes per step.",
-                **labels,
-            )
-            help_text = (
-                "Recent mean compute time of a worker per micro-batch, excluding waits for other "
-                "workers."
-            )
-            metrics.gauge(
-                "worker_slot_duration_seconds", worker["compute_seconds"], help_text, **labels
-            )
-            help_text = (
-                "Time since a worker's latest heartbeat. Workers send four heartbeats per second."
-            )
-            metrics.gauge("worker_heartbeat_age_seconds", worker["silent"], help_text, **labels)
-
-
-def _add_reduction_servers(metrics: MetricSet, job: str, summary: dict[str, Any]) -> None:
-    for server in summary["reduction"]["servers"]:
-        labels = {"job_name": job, "server": str(server["server"])}
-        up = server["state"] != "silent"
-        metrics.gauge(
-            "reduction_server_up", up, "1 if a reduction server sends heartbeats, else 0.", **labels
-        )
-        help_text = "Fraction of the gradients that a reduction server adds."
-        metrics.gauge("reduction_server_share", server["share"], help_text, **labels)
-        if not up:
-            continue  # Only heartbeats report the totals.
-        help_text = "Chunks that a reduction server has added since its process started."
-        metrics.counter("reduction_server_chunks", server["chunks"], help_text, **labels)
-        help_text = "Bytes that a reduction server has received since its process started."
-        metrics.counter(
-            "reduction_server_received_bytes", server["received_bytes"], help_text, **labels
-        )
-        help_text = "All-reduces for which a reduction server failed to add its share."
-        metrics.counter(
-            "reduction_server_failed_rounds", server["failed_rounds"], help_text, **labels
-        )
-        help_text = (
-            "Connections that a reduction server closed because of an invalid or stale frame."
-        )
-        metrics.counter(
-            "reduction_server_rejected_connections", server["rejected"], help_text, **labels
-        )
-
-
-def _add_goodput(metrics: MetricSet, job: str, job_report: dict[str, Any]) -> None:
-    if job_report["goodput"] is None or job_report["has_lost_events"]:
+def _add_sample(metric: Metric, labels: dict[str, str], value: float | Histogram) -> None:
+    name = metric.name
+    if not isinstance(value, Histogram):
+        metric.add_sample(f"{name}_total" if metric.type == "counter" else name, labels, value)
         return
-    help_text = (
-        "Share of the wall time that was training, from 0 to 1, over a run and the runs that it "
-        "resumes."
-    )
-    metrics.gauge("goodput_ratio", job_report["goodput"], help_text, job_name=job)
-    help_text = "1 if the goodput is an upper bound because the script does not use State, else 0."
-    metrics.gauge(
-        "goodput_is_upper_bound", job_report["goodput_is_upper_bound"], help_text, job_name=job
-    )
-    help_text = (
-        "Wall time that was not training, by phase. It can decrease when a later event corrects "
-        "an incident."
-    )
-    for phase in job_report["phases"]:
-        if phase["phase"] != "training":
-            metrics.gauge(
-                "lost_seconds", phase["seconds"], help_text, job_name=job, phase=phase["phase"]
-            )
+    cumulative = 0
+    for index in range(LAST_BUCKET):
+        cumulative += value.counts[index]
+        metric.add_sample(f"{name}_bucket", labels | {"le": repr(bound(index))}, cumulative)
+    metric.add_sample(f"{name}_bucket", labels | {"le": "+Inf"}, value.counts.total())
+    metric.add_sample(f"{name}_count", labels, value.counts.total())
+    metric.add_sample(f"{name}_sum", labels, value.seconds)
 
 
-# --------------------------------------------------------------------- Processes, brokers and nodes
+# The next three functions omit the first label, which is the name of the job.
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Process:
-    """The latest reported memory and CPU use of one process."""
-
-    kind: str  # `worker`, `agent`, or the name of a service.
-    name: str  # The name of the worker or node, or the host of a service.
-    memory: int  # Resident memory in bytes.
-    cpu: float  # CPU seconds since the process started.
-
-
-def processes_of(status: Status) -> Iterator[Process]:
-    """Yield the resource use of a job's running workers and agents."""
-    for worker in status.workers.values():
-        if worker.heartbeat is not None and worker.state not in GONE:
-            yield Process(
-                "worker", worker.worker, worker.heartbeat.rss, worker.heartbeat.cpu_seconds
-            )
-    for node in status.nodes.values():
-        if node.heartbeat is not None and node.up:
-            yield Process("agent", node.node, node.heartbeat.rss, node.heartbeat.cpu_seconds)
+def _job(view: View, summary: dict[str, Any]) -> Samples:
+    for state in STATES:
+        yield "job_state", state == summary["state"], state
+    for name, key in _PROGRESS.items():
+        yield name, summary["progress"][key]
+    for name, value in summary["progress"]["metrics"].items():
+        yield "script_metric", math.nan if value is None else value, name
+    yield "world_generation", summary["world"]["generation"]
+    yield "checkpoint_step", summary["checkpoint"]["step"]
+    yield "workers_wanted", view.status.requested_workers
+    for state, count in Counter(worker["state"] for worker in summary["workers"]).items():
+        yield "workers", count, state
+    alerts = Counter((alert.alert, alert.severity) for alert in view.status.alerts.values())
+    for labels, count in alerts.items():
+        yield "alerts", count, *labels
 
 
-def services_in(replies: Iterable[dict[str, Any]]) -> list[Process]:
+def _cluster(view: View, summary: dict[str, Any]) -> Samples:
+    for row in summary["workers"]:
+        name = row["worker"]
+        worker = view.status.workers[name].heartbeat
+        if worker and row["state"] not in GONE:
+            yield "worker_slots", row["slots"], name
+            yield "worker_slot_duration_seconds", row["compute_seconds"], name
+            yield "worker_heartbeat_age_seconds", row["silent"], name
+            yield from _process(worker.rss, worker.cpu_seconds, "worker", name)
+
+    nodes = [node for node in view.status.nodes.values() if node.up]
+    yield "nodes", len(nodes)
+    for node in nodes:
+        if agent := node.heartbeat:
+            yield "node_memory_available_bytes", agent.memory_free, node.node
+            yield "node_load1", agent.load, node.node
+            yield from _process(agent.rss, agent.cpu_seconds, "agent", node.node)
+
+    for server in summary["reduction"]["servers"]:
+        name = server["server"]
+        is_up = server["state"] != "silent"
+        yield "reduction_server_up", is_up, name
+        yield "reduction_server_share", server["share"], name
+        if is_up:  # Only heartbeats report the totals.
+            yield "reduction_server_chunks", server["chunks"], name
+            yield "reduction_server_received_bytes", server["received_bytes"], name
+            yield "reduction_server_failed_rounds", server["failed_rounds"], name
+            yield "reduction_server_rejected_connections", server["rejected"], name
+
+
+def _totals(view: View) -> Samples:
+    if view.status.is_abridged:
+        return  # Prometheus would take a partial count for a reset, and the full count for a burst.
+    # These start at 0, so that Prometheus notices their first increase.
+    names = ["checkpoint_failures", "checkpoint_duration_seconds"]
+    if view.status.mode == "ring":  # Only ring mode records each step in the event log.
+        names += ["steps", "samples", "slots_recomputed", "step_duration_seconds"]
+    totals: dict[tuple[str, ...], float | Histogram] = {
+        (name,): Histogram() if name in _HISTOGRAMS else 0 for name in names
+    }
+    for (name, *labels), value in (totals | view.history.totals | view.history.histograms).items():
+        yield name, value, *labels
+
+    summary = view.report()
+    if summary["goodput"] is not None and not summary["has_lost_events"]:
+        yield "goodput_ratio", summary["goodput"]
+        yield "goodput_is_upper_bound", summary["goodput_is_upper_bound"]
+        for phase in summary["phases"]:
+            if phase["phase"] != "training":
+                yield "lost_seconds", phase["seconds"], phase["phase"]
+
+
+def _process(memory: float, cpu_seconds: float, *labels: str) -> Samples:
+    yield "process_resident_memory_bytes", memory, *labels
+    yield "process_cpu_seconds", cpu_seconds or None, *labels
+
+
+def service_samples(replies: Sequence[dict[str, Any]]) -> Samples:
     """Sum the resource use in `$SRV.STATS` replies for each service and host."""
-    processes: dict[tuple[str, str], Process] = {}
+    instances = defaultdict(list)
     for reply in replies:
-        kind = str(reply.get("name", "")).removeprefix("reknit-")
-        endpoints = reply.get("endpoints") or [{}]
-        data = endpoints[0].get("data") or {}
-        metadata = reply.get("metadata") or {}
-        host = str(metadata.get("node", ""))
-        if "cpu_seconds" in data:
-            previous = processes.get((kind, host), Process(kind, host, 0, 0.0))
-            processes[kind, host] = Process(
-                kind,
-                host,
-                previous.memory + int(data["rss"]),
-                previous.cpu + float(data["cpu_seconds"]),
-            )
-    return list(processes.values())
+        match reply:
+            case {"name": name, "endpoints": [{"data": {"rss": rss, "cpu_seconds": cpu}}, *_]}:
+                host = str((reply.get("metadata") or {}).get("node", ""))
+                instances[name.removeprefix("reknit-"), host].append((rss, cpu))
+    for labels, usage in instances.items():
+        memory, cpu_seconds = zip(*usage, strict=True)
+        yield from _process(sum(memory), sum(cpu_seconds), "", *labels)
 
 
-def add_processes(metrics: MetricSet, job: str, processes: Iterable[Process]) -> None:
-    """Add the memory and CPU metrics of processes.
-
-    `job` is empty for services that are shared by all jobs.
-    """
-    for process in processes:
-        labels = {"job_name": job, "process": process.kind, "name": process.name}
-        metrics.gauge(
-            "process_resident_memory_bytes",
-            process.memory,
-            "Resident memory of a process.",
-            **labels,
-        )
-        metrics.counter(
-            "process_cpu_seconds", process.cpu or None, "CPU time used by a process.", **labels
-        )
-
-
-def add_brokers(metrics: MetricSet, brokers: Iterable[dict[str, Any]]) -> None:
-    """Add metrics for the statistics that the NATS brokers report."""
+def broker_samples(brokers: Sequence[dict[str, Any]]) -> Samples:
+    """Convert the statistics that the brokers report."""
     for broker in brokers:
         name = str(broker["name"])
-        labels = {"job_name": "", "process": "broker", "name": name}
-        metrics.gauge(
-            "process_resident_memory_bytes",
-            broker.get("mem"),
-            "Resident memory of a process.",
-            **labels,
-        )
-        metrics.gauge(
-            "broker_connections", broker.get("connections"), "Connections to a broker.", name=name
-        )
-        slow = "Connections that a broker closed because the client read too slowly."
-        metrics.counter("broker_slow_consumers", broker.get("slow_consumers"), slow, name=name)
         store = broker.get("jetstream") or {}
-        stats = store.get("stats") or {}
-        config = store.get("config") or {}
-        used = stats.get("storage")
-        limit = config.get("max_storage")
-        metrics.gauge("broker_store_bytes", used, "JetStream storage used by a broker.", name=name)
-        metrics.gauge(
-            "broker_store_limit_bytes", limit, "JetStream storage limit of a broker.", name=name
-        )
-
-
-def add_nodes(metrics: MetricSet, job: str, status: Status) -> None:
-    """Add the available memory and the load average of a job's nodes."""
-    for node in status.nodes.values():
-        if node.heartbeat is not None and node.up:
-            labels = {"job_name": job, "node": node.node}
-            help_text = "Available memory of a node."
-            metrics.gauge(
-                "node_memory_available_bytes", node.heartbeat.memory_free, help_text, **labels
-            )
-            metrics.gauge(
-                "node_load1", node.heartbeat.load, "One-minute load average of a node.", **labels
-            )
+        yield "process_resident_memory_bytes", broker.get("mem"), "", "broker", name
+        yield "broker_connections", broker.get("connections"), name
+        yield "broker_slow_consumers", broker.get("slow_consumers"), name
+        yield "broker_store_bytes", (store.get("stats") or {}).get("storage"), name
+        yield "broker_store_limit_bytes", (store.get("config") or {}).get("max_storage"), name

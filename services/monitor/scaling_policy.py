@@ -2,258 +2,207 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
-import statistics
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from statistics import median
+from typing import NamedTuple
 
 from reknit.config.scaling_goal import Goal
-from reknit.events import Event, JobScaled, MilestoneReached, NodesRequested, WorkerHeartbeat
-from reknit.job.status.model import Status
+from reknit.events import WorkerHeartbeat
 
-from .throughput import MEASUREMENT_TTL, Throughput, ThroughputModel
-
-# ------------------------------------------------------------------------------ The step time model
-# A step has a fixed number of slots, so more workers help only if the busiest worker gets fewer
-# slots: 8 slots take as long on 5 workers as on 4. The remaining overhead of a step (all-reduce and
-# optimizer) is measured for each worker count that the run has had. Other counts use the nearest
-# measurement. Measurements expire, because network load varies during the day.
-
-
-SMOOTHING = 0.9  # Weight of the previous value in the exponential moving averages.
+MEASUREMENT_TTL = 6 * 3600.0  # Measurements expire, because network load varies during the day.
+SMOOTHING = 0.9  # Ring mode: the weight of the previous value in a moving average.
+DECAY_SECONDS = 600.0  # Restart mode: the time constant of the moving average.
+MIN_MEASURED_SECONDS = 10.0
+MAX_EXTRAPOLATION = 2  # The factor by which a candidate may exceed the measured sizes.
+# The number of workers changes only if the improvement exceeds this measurement noise.
+EFFICIENCY_TOLERANCE = 0.05
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclass
 class StepTimeModel:
-    """Predicts the step time for any number of workers from compute times and overheads.
+    """The speed of a ring.
 
-    Attributes:
-        slots: Slots per step.
-        slot_seconds: Compute time per slot, or 0 before the first measurement.
-        overheads: For each worker count, the overhead per step in seconds and the monotonic time of
-            its latest measurement.
+    More workers help only if the busiest one gets fewer slots: 8 slots take as long on 5 workers as
+    on 4. The rest of a step is an overhead, for which the nearest measured worker count is used.
     """
 
     slots: int = 0
     slot_seconds: float = 0.0
-    overheads: Mapping[int, tuple[float, float]] = dataclasses.field(default_factory=dict)
+    # For each worker count, the overhead and the time of its latest measurement.
+    overheads: dict[int, tuple[float, float]] = field(default_factory=dict)
 
-    def with_heartbeats(
-        self, heartbeats: Sequence[WorkerHeartbeat], slots: int, now: float
-    ) -> StepTimeModel:
-        """Return the step time model updated with the timings in worker heartbeats.
-
-        Call this only if no worker has joined or left recently. `now` is a monotonic time.
-        """
-        active = [
-            heartbeat
-            for heartbeat in heartbeats
-            if heartbeat.slots > 0 and heartbeat.compute_seconds > 0 and heartbeat.step_seconds > 0
-        ]
-        if not active or slots <= 0:
-            return self
-        median_seconds = statistics.median(heartbeat.compute_seconds for heartbeat in active)
-        slot_seconds = self.slot_seconds or median_seconds
-        slot_seconds = SMOOTHING * slot_seconds + (1 - SMOOTHING) * median_seconds
+    def measure(self, heartbeats: Sequence[WorkerHeartbeat], slots: int, now: float) -> None:
+        """Add the timings of the workers that compute micro-batches."""
+        active = [heartbeat for heartbeat in heartbeats if heartbeat.step_seconds > 0]
+        if not active or not slots:
+            return
         workers = len(active)
-        step_seconds = statistics.median(heartbeat.step_seconds for heartbeat in active)
-        compute_seconds = max_slots_per_worker(slots, workers) * median_seconds
-        overhead = max(0.0, step_seconds - compute_seconds)
+        slot_seconds = median(heartbeat.compute_seconds for heartbeat in active)
+        step_seconds = median(heartbeat.step_seconds for heartbeat in active)
+        self.slots = slots
+        self.slot_seconds = _smoothed(self.slot_seconds or slot_seconds, slot_seconds)
 
-        overheads = {
-            count: (seconds, at)
-            for count, (seconds, at) in self.overheads.items()
-            if now - at < MEASUREMENT_TTL
-        }
-        previous, _ = overheads.get(workers, (overhead, now))
-        overheads[workers] = (SMOOTHING * previous + (1 - SMOOTHING) * overhead, now)
-        return StepTimeModel(slots, slot_seconds, overheads)
+        for count, (_, at) in list(self.overheads.items()):
+            if now - at >= MEASUREMENT_TTL:
+                del self.overheads[count]
+        overhead = max(0.0, step_seconds - self._most_slots(workers) * slot_seconds)
+        previous, _ = self.overheads.get(workers, (overhead, now))
+        self.overheads[workers] = _smoothed(previous, overhead), now
 
     def step_seconds(self, workers: int) -> float:
-        """Return the predicted duration of a step with `workers` workers, in seconds."""
-        overhead = 0.0
-        if self.overheads:
-            nearest = min(self.overheads, key=lambda count: (abs(count - workers), count))
-            overhead, _ = self.overheads[nearest]
-        return max_slots_per_worker(self.slots, workers) * self.slot_seconds + overhead
+        """Predict the duration of a step."""
+        nearest = min(self.overheads, key=lambda count: (abs(count - workers), count))
+        overhead, _ = self.overheads[nearest]
+        return self._most_slots(workers) * self.slot_seconds + overhead
 
     def efficiency(self, workers: int) -> float:
-        """Return the predicted speedup over a single worker, divided by `workers`."""
+        """Predict the throughput per worker, relative to a single worker."""
         return self.step_seconds(1) / (workers * self.step_seconds(workers))
 
-    def candidate_counts(self, minimum: int, maximum: int) -> list[int]:
-        """Return the candidate worker counts for autoscaling, from `minimum` to `maximum`.
+    def candidates(self, minimum: int, maximum: int) -> list[int]:
+        """Return `minimum` and the counts whose last worker helps, or none before a measurement."""
+        return [
+            count
+            for count in range(minimum, min(maximum, self.slots) + 1)
+            if count == minimum or self._most_slots(count) < self._most_slots(count - 1)
+        ]
 
-        The candidates are `minimum` and every count at which the busiest worker has fewer slots
-        than at the preceding count. There are none before the first measurement.
-        """
-        if self.slot_seconds <= 0:
-            return []
-        counts = range(minimum, min(maximum, self.slots) + 1)
-        return [count for count in counts if count == minimum or self._last_worker_helps(count)]
-
-    def _last_worker_helps(self, workers: int) -> bool:
-        without_last = max_slots_per_worker(self.slots, workers - 1)
-        return max_slots_per_worker(self.slots, workers) < without_last
+    def _most_slots(self, workers: int) -> int:
+        return math.ceil(self.slots / workers)
 
 
-# The models of ring mode and of restart mode, which have the same methods for predictions.
-SpeedModel = StepTimeModel | ThroughputModel
+def _smoothed(previous: float, value: float) -> float:
+    return SMOOTHING * previous + (1 - SMOOTHING) * value
 
 
-def max_slots_per_worker(slots: int, workers: int) -> int:
-    """Return the number of micro-batches that the busiest worker computes per step."""
-    return math.ceil(slots / workers)
+class Throughput:
+    """The speed of a run in restart mode at each world size.
 
-
-# ----------------------------------------------------------------------- The scaling state of a run
-
-
-# Seconds for which autoscaling is suspended after a user scales the job.
-MANUAL_OVERRIDE_SECONDS = 600.0
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class ScalingState:
-    """The autoscaler's state for one run: its step time model and the latest scaling requests.
-
-    Attributes:
-        speed: The step time measurements in ring mode.
-        throughput: Replaces `speed` in restart mode.
-        manually_scaled_at: When a user last scaled the job, on the broker's clock.
-        wanted: Worker count that the autoscaler last set, or 0 if there is none or a user has
-            overridden it.
-        request: The latest request for nodes.
-        requested_at: The time of `request`, on the broker's clock.
-        request_seq: Stream sequence of that request, for the next compare-and-set.
+    Step times are not comparable: an epoch of 100 steps with 2 ranks has 50 steps with 4 ranks. The
+    ranks therefore report the *work* of a step, which is 1/100 and 1/50 in this example.
     """
 
-    speed: StepTimeModel = dataclasses.field(default_factory=StepTimeModel)
-    throughput: Throughput = dataclasses.field(default_factory=Throughput)
-    manually_scaled_at: float = float("-inf")
-    wanted: int = 0
-    request: NodesRequested | None = None
-    requested_at: float = 0.0
-    request_seq: int = 0
+    def __init__(self) -> None:
+        # For each size, the recent work, its duration, and the time of the latest measurement.
+        self._by_size: dict[int, tuple[float, float, float]] = {}
+        self.start_attempt()
 
-    def apply(
-        self, event: Event, before: Status, after: Status, at: float, seq: int
-    ) -> ScalingState:
-        """Return the state after one event, given the job status before and after it.
+    def start_attempt(self) -> None:
+        """Forget the progress of the previous attempt, but keep its measurements."""
+        self._step: int | None = None
+        self._step_at: float | None = None
 
-        `at` is the event's time on the broker's clock.
-        """
-        if after.run != before.run:
-            return ScalingState(request_seq=self.request_seq)
-        match event:
-            case JobScaled():
-                is_from_autoscaler = bool(event.alert)  # It scales through the remedy of an alert.
-                if is_from_autoscaler:
-                    return dataclasses.replace(self, wanted=event.workers)
-                return dataclasses.replace(self, wanted=0, manually_scaled_at=at)
-            case MilestoneReached(run=after.run, milestone="first_step"):
-                # A new attempt keeps the measurements, but not the previous attempt's progress.
-                throughput = Throughput(by_size=self.throughput.by_size, first_step=event)
-                return dataclasses.replace(self, throughput=throughput)
-            case NodesRequested():
-                return dataclasses.replace(
-                    self, request=event, requested_at=at, request_seq=max(seq, self.request_seq)
-                )
-        return self
+    def measure(self, size: int, step: int, step_work: float, now: float) -> None:
+        """Record the current step. Only whole steps count, so its first change starts the clock."""
+        previous, self._step = self._step, step
+        if previous is None or step == previous:
+            return
+        for measured_size, (_, _, at) in list(self._by_size.items()):
+            if now - at >= MEASUREMENT_TTL:
+                del self._by_size[measured_size]
+        if self._step_at is not None and step > previous:
+            work, seconds, at = self._by_size.get(size, (0.0, 0.0, now))
+            weight = math.exp((at - now) / DECAY_SECONDS)
+            work = weight * work + (step - previous) * step_work
+            self._by_size[size] = work, weight * seconds + now - self._step_at, now
+        self._step_at = now
 
-    def with_heartbeats(
-        self, heartbeats: Sequence[WorkerHeartbeat], slots: int, now: float
-    ) -> ScalingState:
-        """Return the state with step time estimates that include the given heartbeats."""
-        speed = self.speed.with_heartbeats(heartbeats, slots, now)
-        if speed is self.speed:
-            return self
-        return dataclasses.replace(self, speed=speed)
+    def step_times(self, step_work: float) -> dict[int, float]:
+        """Return how long an amount of work takes at each measured size."""
+        return {
+            size: step_work * seconds / work
+            for size, (work, seconds, _) in self._by_size.items()
+            if seconds >= MIN_MEASURED_SECONDS
+        }
 
 
-# ------------------------------------------------------------------- Choosing the number of workers
-# The tolerance adds hysteresis: the worker count changes only if the improvement exceeds the
-# measurement noise.
+@dataclass
+class AmdahlModel:
+    """Predicts that a step in restart mode takes ``fixed + divisible / size`` seconds."""
+
+    step_times: Mapping[int, float]  # At least one measurement.
+    sizes: Sequence[int]  # At least one usable size, in ascending order.
+    waiting: float  # The fraction of their time that the ranks spend in collectives.
+
+    def step_seconds(self, size: int) -> float:
+        """Fit the two nearest sizes: 6 s with 2 ranks and 4 s with 4 predict 3 s with 8."""
+        # The time depends on ratios of sizes, so 4 and 16 are equally near to 8.
+        nearest, *others = sorted(self.step_times, key=lambda other: abs(math.log(other / size)))
+        seconds = self.step_times[nearest]
+        if others:
+            divisible = (seconds - self.step_times[others[0]]) / (1 / nearest - 1 / others[0])
+            # Noisy measurements could otherwise make one of the two parts negative.
+            fixed = min(max(seconds - divisible / nearest, 0.0), seconds)
+        else:
+            # One measurement cannot separate the two parts. The fixed part is between 0 and the
+            # time in collectives, which may overlap with computation. Choose the bound that
+            # predicts the shorter time, so that the job tries a second size and measures it.
+            fixed = self.waiting * seconds if size < nearest else 0.0
+        return fixed + (seconds - fixed) * nearest / size
+
+    def efficiency(self, size: int) -> float:
+        """Predict the throughput per rank, relative to the smallest usable size."""
+        smallest = self.sizes[0]
+        return smallest * self.step_seconds(smallest) / (size * self.step_seconds(size))
+
+    def candidates(self, minimum: int, maximum: int) -> list[int]:
+        """Return the usable sizes in a range that are not too large to predict."""
+        allowed = [size for size in self.sizes if minimum <= size <= maximum]
+        largest = max(self.step_times)
+        # The next size is always a candidate, or a job with the sizes 1 and 4 could never grow.
+        next_size = next((size for size in allowed if size > largest), 0)
+        return [size for size in allowed if size <= max(next_size, MAX_EXTRAPOLATION * largest)]
 
 
-# Efficiency by which the current count may miss the goal. A larger count must beat it by half this.
-EFFICIENCY_TOLERANCE = 0.05
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Bounds:
-    """The current worker count of a job, and the range within which the autoscaler may choose."""
-
-    current: int
-    minimum: int
-    maximum: int  # The number of workers that the available nodes can run.
-    per_node: int = 1  # The number of workers that one node can run.
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Choice:
+class Choice(NamedTuple):
     """A recommended number of workers, with an explanation for the user."""
 
     workers: int
     reason: str
 
 
-def choose(goal: Goal, speed: SpeedModel, bounds: Bounds) -> Choice | None:
-    """Recommend a number of workers, or None if no change is needed or nothing is measured."""
-    maximum = max(bounds.maximum, bounds.minimum)
-    candidates = speed.candidate_counts(bounds.minimum, maximum)
-    if not candidates:
-        return None
-    # A worker count outside the allowed range is evaluated as if it were at the nearest bound.
-    current = min(max(bounds.current, bounds.minimum), maximum)
-    choice = _choose_by_efficiency(goal.efficiency, speed, candidates, current)
-    if choice is None and current != bounds.current:
-        choice = Choice(
-            current,
-            f"the job has {bounds.current} workers, but the allowed range is {bounds.minimum} to "
-            f"{maximum}",
-        )
-    if choice is None or choice.workers == bounds.current:
-        return None
-    return choice
-
-
-def _choose_by_efficiency(
-    target: float, speed: SpeedModel, candidates: list[int], current: int
+def choose(
+    goal: Goal, speed: StepTimeModel | AmdahlModel, workers: int, minimum: int, maximum: int
 ) -> Choice | None:
-    """Choose a worker count whose parallel efficiency is about `target` or better.
+    """Recommend a count other than `workers`, if one is better.
 
-    With a target of 80% and an `EFFICIENCY_TOLERANCE` of 5%, the first of these rules applies:
+    For a goal of 80% efficiency:
 
     1. Grow to the largest count that reaches 82.5%.
-    2. Keep the current count if it reaches 75%.
-    3. Choose the largest count that reaches 80%, or the smallest candidate if none does.
+    2. Otherwise, keep the current count if it reaches 75%.
+    3. Otherwise, choose the largest count that reaches 80%, or the smallest one if none does.
     """
-    larger = [
-        count
-        for count in candidates
-        if count > current and speed.efficiency(count) >= target + EFFICIENCY_TOLERANCE / 2
-    ]
-    if larger:
-        count = max(larger)
-        faster = speed.step_seconds(current) / speed.step_seconds(count)
-        reason = f"{count} workers would be {faster:.1f} times as fast"
-        return Choice(count, f"{reason}, at {speed.efficiency(count):.0%} efficiency")
-    if speed.efficiency(current) >= target - EFFICIENCY_TOLERANCE:
+    maximum = max(maximum, minimum)
+    candidates = speed.candidates(minimum, maximum)
+    if not candidates:
         return None
-    efficient = [count for count in candidates if speed.efficiency(count) >= target]
-    count = max(efficient, default=candidates[0])
-    return Choice(count, _compare_efficiency(speed, current, count))
 
+    def largest_with(efficiency: float) -> int:
+        return max((n for n in candidates if speed.efficiency(n) >= efficiency), default=0)
 
-def _compare_efficiency(speed: SpeedModel, current: int, count: int) -> str:
-    """Describe the effect of scaling to `count` workers. Speeds within 5% are called the same."""
-    slower = speed.step_seconds(count) / speed.step_seconds(current)
-    efficiency = speed.efficiency(current)
-    other = speed.efficiency(count)
-    summary = f"{current} workers have {efficiency:.0%} efficiency; {count} would have {other:.0%}"
-    if slower > 1.05:
-        return f"{summary} and take {slower:.1f} times as long"
-    if slower < 0.95:
-        return f"{summary} and be {1 / slower:.1f} times as fast"
-    return f"{summary} at the same speed"
+    current = min(max(workers, minimum), maximum)
+    count = largest_with(goal.efficiency + EFFICIENCY_TOLERANCE / 2)
+    if count > current:
+        faster = speed.step_seconds(current) / speed.step_seconds(count)
+        reason = (
+            f"{count} workers would be {faster:.1f} times as fast, at "
+            f"{speed.efficiency(count):.0%} efficiency"
+        )
+    elif speed.efficiency(current) >= goal.efficiency - EFFICIENCY_TOLERANCE:
+        count = current
+        reason = f"the job has {workers} workers, but the allowed range is {minimum} to {maximum}"
+    else:
+        count = largest_with(goal.efficiency) or candidates[0]
+        slower = speed.step_seconds(count) / speed.step_seconds(current)
+        effect = "at the same speed"
+        if slower > 1.05:
+            effect = f"and take {slower:.1f} times as long"
+        elif slower < 0.95:
+            effect = f"and be {1 / slower:.1f} times as fast"
+        reason = (
+            f"{current} workers have {speed.efficiency(current):.0%} efficiency; {count} would "
+            f"have {speed.efficiency(count):.0%} {effect}"
+        )
+    return None if count == workers else Choice(count, reason)

@@ -1,281 +1,263 @@
-"""The monitor's immutable state for one job, derived from the event log and from heartbeats.
-
-`with_event` applies an event immediately. `with_heartbeat` only buffers a heartbeat, so call
-`flush_heartbeats` before applying an event or evaluating the alert rules.
-
-To start quickly in a long job, the monitor first replays an *abridged* log, which omits old events
-such as earlier checkpoints and steps. That suffices for alerts, but not for charts and counters.
-The service runner then calls `mark_abridged`, replays the whole log into a second `View` in the
-background, and merges the two with `with_history`.
-"""
+"""The view of a job: the model that all displays share, and what only the monitor measures."""
 
 from __future__ import annotations
 
 import copy
-import dataclasses
-from collections.abc import Mapping
+import math
+from collections import defaultdict, deque
+from statistics import linear_regression
 from typing import Any
 
 from reknit.bus.reducer_types import ReducerInput
 from reknit.events import (
     Alert,
     AnyHeartbeat,
+    DrainRequested,
     Event,
-    ServerHeartbeat,
+    JobFinished,
+    JobScaled,
+    JobSubmitted,
+    MilestoneReached,
+    NodeHeartbeat,
+    NodesRequested,
+    WorkerFailed,
     WorkerHeartbeat,
+    WorldChanged,
 )
-from reknit.job.status.alerts import AlertType
 from reknit.job.status.goodput import summarize
-from reknit.job.status.model import AlertKey, Status
-from reknit.job.status.timeline import Timeline
+from reknit.job.status.model import Status
 
-from .alerting import PendingAlerts
-from .counters import Totals
-from .history import JobHistory
-from .scaling_policy import ScalingState
-from .trends import HealthSignals
-from .unresolved_failures import UnresolvedFailures
+from .alerting import AlertTimers
+from .history import History
+from .scaling_policy import StepTimeModel, Throughput
 
-# Seconds for which a heartbeat is considered current. Agents send at least two per second, so this
-# limit and `OUTAGE_SECONDS` both tolerate several missed heartbeats.
+# Agents send at least two heartbeats per second, so both limits tolerate several missed ones.
 MAX_HEARTBEAT_AGE = 3.0
-# Maximum number of heartbeats that are buffered before they are applied.
-MAX_QUEUED = 2000
-# After this many seconds without any heartbeat, the monitor suspects its own connection.
-OUTAGE_SECONDS = 2.0
+OUTAGE_SECONDS = 2.0  # Without any heartbeat, the monitor suspects its own connection.
+
+LINK_FAILURE_WINDOW = 600.0
+SAMPLE_INTERVAL = 2.0
+MAX_SAMPLES = 90
+MIN_TREND_SECONDS = 8.0
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+class Trend:
+    """The samples of a value in about the last three minutes."""
+
+    def __init__(self) -> None:
+        self._times: deque[float] = deque(maxlen=MAX_SAMPLES)
+        self.values: deque[float] = deque(maxlen=MAX_SAMPLES)
+
+    def add(self, now: float, value: float) -> None:
+        """Add a sample, unless the previous one is too recent."""
+        if not self._times or now - self._times[-1] >= SAMPLE_INTERVAL:
+            self._times.append(now)
+            self.values.append(value)
+
+    @property
+    def span(self) -> float:
+        """The time between the first and the last sample."""
+        return self._times[-1] - self._times[0]
+
+    def slope(self, min_growth: float = -math.inf) -> float:
+        """Return the growth per second, or 0 if it is uncertain or has leveled off."""
+        if len(self.values) < 4 or self.span < MIN_TREND_SECONDS:
+            return 0.0
+        if self.values[-1] - self.values[0] < min_growth:
+            return 0.0
+        times, values = list(self._times), list(self.values)
+        last_third = max(len(times) // 3, 3)
+        overall = linear_regression(times, values).slope
+        recent = linear_regression(times[-last_third:], values[-last_third:]).slope
+        return overall if 0 < overall < 2 * recent else 0.0
+
+
 class View:
-    """The monitor's state for one job, which the alert rules and the dashboard read.
+    """The monitor's state for one job. `instance_id` is set if the monitor has a provider."""
 
-    Attributes:
-        status: Derived from the event log and from heartbeats.
-        history: The job's history, for the dashboard.
-        timeline: The use of the job's time, for the report.
-        is_abridged: Whether `history`, `timeline` and `totals` still lack the old periodic events.
-        traced_incidents: The number of the timeline's incidents that have ended and were handled,
-            so that the trace of each recovery is exported only once.
-        failures: Failures that are not resolved yet.
-        signals: Trends from which failures are predicted.
-        scaling: The state of the autoscaler.
-        has_provider: Whether a node provider is configured.
-        instance_id: The unique name of this monitor instance, which identifies its own requests for
-            nodes.
-        totals: Counters for Prometheus.
-        pending_alerts: Timers of the alerts that are about to be raised or cleared.
-        pending_heartbeats: Heartbeats that are not applied yet, with their receive times.
-        subscribed_at: Monotonic time at which the replay of the event log ended, or None during
-            replay.
-        last_heartbeat: Monotonic time of the latest heartbeat from any worker or agent.
-        rules_evaluated_at: Monotonic time at which the rules were last evaluated.
-        is_evaluation_deferred: Whether a burst of events has postponed the evaluation of the rules.
-        clock_offset: The broker's clock minus the local monotonic clock, in seconds. It is 0 until
-            the first tick; see `knows_broker_time`.
-        model_evaluated_at: Monotonic time at which a worker last started an evaluation batch.
-    """
+    def __init__(self, status: Status, instance_id: str | None = None) -> None:
+        self.status = status
+        self.job = status.job
+        self.instance_id = instance_id
+        self.history = History()
+        self.timers = AlertTimers()
+        self.traced_incidents = 0
+        self.node_request_seq = 0  # For the compare-and-set of the next `NodesRequested`.
 
-    status: Status
-    history: JobHistory = dataclasses.field(default_factory=JobHistory)
-    timeline: Timeline = dataclasses.field(default_factory=Timeline)
-    is_abridged: bool = False
-    traced_incidents: int = 0
-    failures: UnresolvedFailures = dataclasses.field(default_factory=UnresolvedFailures)
-    signals: HealthSignals = dataclasses.field(default_factory=HealthSignals)
-    scaling: ScalingState = dataclasses.field(default_factory=ScalingState)
-    has_provider: bool = False
-    instance_id: str = ""
-    totals: Totals = dataclasses.field(default_factory=Totals)
-    pending_alerts: PendingAlerts = dataclasses.field(default_factory=PendingAlerts)
-    pending_heartbeats: tuple[tuple[AnyHeartbeat, float], ...] = ()
-    subscribed_at: float | None = None
-    last_heartbeat: float = float("-inf")
-    rules_evaluated_at: float = float("-inf")
-    is_evaluation_deferred: bool = False
-    clock_offset: float = 0.0
-    model_evaluated_at: float = float("-inf")
+        self.clock_offset = 0.0  # The broker's clock minus the monotonic clock.
+        self.subscribed_at = math.inf  # The end of the replay, when heartbeats start to arrive.
+        self.last_heartbeat = -math.inf  # From any worker or agent.
+        self.model_evaluated_at = -math.inf  # When a worker was last seen in an evaluation.
+        self.is_evaluation_deferred = False
+
+        # `decide` sets these before it evaluates the rules.
+        self.now = -math.inf
+        self.heartbeats: list[WorkerHeartbeat] = []  # The current ones of the members.
+        self._start_run()
+
+    def _start_run(self) -> None:
+        # Restart mode: the root cause whose alert was cleared after the ranks had restarted.
+        self.cleared_failure: WorkerFailed | None = None
+        self.first_step: MilestoneReached | None = None  # Of the latest attempt that had a step.
+
+        # The signals from which rules predict failures.
+        self.memory: dict[tuple[str, int], Trend] = defaultdict(Trend)  # By worker process.
+        self.disk_use: dict[str, Trend] = defaultdict(Trend)  # Offset by an unknown constant.
+        self.slowness: dict[str, Trend] = {}
+        self.broken_links: list[tuple[float, tuple[str, ...]]] = []  # Broker time, and two nodes.
+        self.slow_nodes: set[str] = set()  # On these, a worsening straggler was replaced.
+
+        # The state of the autoscaler, whose times are on the broker's clock.
+        self.ring_speed = StepTimeModel()
+        self.throughput = Throughput()
+        self.wanted_workers = 0  # The autoscaler's latest choice, unless a user has overridden it.
+        self.manually_scaled_at = -math.inf
+        self.requested_nodes: int | None = None
+        self.nodes_requested_at = 0.0
 
     @property
-    def job(self) -> str:
-        """The job's name."""
-        return self.status.job
-
-    @property
-    def raised(self) -> Mapping[AlertKey, Alert]:
-        """The active alerts, according to the event log."""
-        return self.status.alerts
-
-    @property
-    def min_nodes(self) -> int:
-        """The number of nodes that the job needs."""
-        return self.status.spec.min_nodes if self.status.spec else 1
+    def broker_time(self) -> float:
+        """`now` on the broker's clock."""
+        return self.now + self.clock_offset
 
     @property
     def lacks_state(self) -> bool:
-        """Whether a script in restart mode has not started a loop of ``reknit.State``."""
-        if self.status.mode != "restart":
-            return False
-        has_step_in_heartbeats = self.status.reported.step is not None
-        has_step_in_event_log = self.scaling.throughput.first_step is not None
-        return not (has_step_in_heartbeats or has_step_in_event_log)
+        """Whether a script in restart mode has not started a loop of `reknit.State`."""
+        return self.status.completed_steps is None and not self.first_step
 
     @property
-    def knows_broker_time(self) -> bool:
-        """Whether a tick has supplied the offset that `broker_time` needs."""
-        return self.clock_offset != 0.0
+    def computing(self) -> list[WorkerHeartbeat]:
+        """The current heartbeats of the ring workers that compute micro-batches."""
+        return [worker for worker in self.heartbeats if worker.slots and worker.compute_seconds]
 
-    def broker_time(self, now: float) -> float:
-        """Convert a local monotonic time to Unix time on the broker's clock."""
-        return now + self.clock_offset
+    def has_heartbeats(self, seconds: float = 0.0) -> bool:
+        """Return whether heartbeats arrive, and the monitor has been subscribed for some time."""
+        is_connected = self.now - self.last_heartbeat <= OUTAGE_SECONDS
+        return is_connected and self.now - self.subscribed_at >= seconds
 
-    def is_raised(self, alert: AlertType, subject: str) -> bool:
-        """Return whether any variant of an alert is active for a subject."""
-        return (alert.value.name, subject) in self.raised
+    def is_current(self, heartbeat_time: float | None) -> bool:
+        """Return whether a heartbeat is recent enough to describe the present."""
+        return heartbeat_time is not None and self.now - heartbeat_time <= MAX_HEARTBEAT_AGE
 
     def report(self) -> dict[str, Any]:
-        """Compute the job's report, which docs/reference/report.md describes.
+        """Return the job's report, without the time since its nodes have vanished."""
+        until = self.last_heartbeat + self.clock_offset
+        return summarize(self.status, until if math.isfinite(until) else None)
 
-        The report ends at the latest heartbeat or event, because the time after nodes have vanished
-        is not training.
-        """
-        has_heartbeats = self.last_heartbeat > float("-inf")
-        until = self.broker_time(self.last_heartbeat) if has_heartbeats else None
-        return summarize(self.status, until)
+    def apply(self, event: Event, item: ReducerInput) -> None:
+        """Apply an event to the model, and then to the monitor's own state."""
+        status = self.status
+        at = item.broker_time or item.now + self.clock_offset
+        if isinstance(event, NodesRequested):  # The broker also counts a late one of another run.
+            self.node_request_seq = item.seq
+        committed = status.committed
+        # Only these events can start a run.
+        before = copy.copy(status) if isinstance(event, JobSubmitted | WorldChanged) else status
+        if not status.apply(
+            event, item.now, item.publisher_time, item.seq, stored=at, trace=item.trace
+        ):
+            return
+        if status.timeline is not before.timeline:
+            self.traced_incidents = 0
+        if status.run != before.run:
+            self.history.start_run(before, at)
+            self._start_run()
+        self.history.apply(event, status, committed, at)
+        self._observe(event, at)
 
-    def seconds_subscribed(self, now: float) -> float:
-        """Return for how many seconds the monitor has been subscribed to live heartbeats."""
-        if self.subscribed_at is not None:
-            return now - self.subscribed_at
-        return 0.0
+    def _observe(self, event: Event, at: float) -> None:
+        status = self.status
+        match event:
+            case Alert(alert="worker-failed", state="cleared") if (
+                status.restart.recovery_generation
+            ):
+                failure = status.restart.failure
+                if failure and event.subject == self.subject_of(failure):
+                    self.cleared_failure = failure
+            case WorldChanged(mode="restart"):
+                self.memory.clear()
+            case WorldChanged():
+                self._observe_ring(event, at)
+            case MilestoneReached(milestone="first_step"):
+                self.first_step = event
+                self.throughput.start_attempt()
+                self.memory.clear()  # Collectives during the setup may have started a trend.
+            case DrainRequested(replace=True) if event.alert.startswith("straggler/"):
+                if worker := status.workers.get(event.target):
+                    self.slow_nodes.add(worker.node)
+            case JobScaled() if event.alert:  # The autoscaler acts through the remedy of an alert.
+                self.wanted_workers = event.workers
+            case JobScaled():
+                self.wanted_workers = 0
+                self.manually_scaled_at = at
+            case NodesRequested():
+                self.requested_nodes = event.nodes
+                self.nodes_requested_at = at
+            case JobFinished():
+                self.history.shrink()
 
-    def heartbeats_stopped(self, now: float) -> bool:
-        """Return whether no worker or agent of the job has sent a heartbeat recently.
+    def subject_of(self, failure: WorkerFailed) -> str:
+        """Return the subject of the alert about a root cause."""
+        return self.job if failure.unattributed else failure.worker
 
-        This suggests a broker or network outage rather than the failure of individual workers.
-        """
-        return now - self.last_heartbeat > OUTAGE_SECONDS
+    def _observe_ring(self, world: WorldChanged, at: float) -> None:
+        processes = {(member.worker, member.incarnation) for member in world.members}
+        for process in self.memory.keys() - processes:
+            del self.memory[process]
+        if world.removed or world.planned:
+            return
+        nodes = {member.worker: member.node for member in world.members}
+        links = set()
+        for evidence in world.evidence:
+            ends = {nodes[name] for name in (evidence.about, evidence.observer) if name in nodes}
+            if evidence.source == "ring" and len(ends) == 2:
+                links.add((at, tuple(sorted(ends))))
+        self.broken_links = self.recent_broken_links(at) + sorted(links)
 
-    def recent_heartbeats(self, now: float) -> list[WorkerHeartbeat]:
-        """Return the latest heartbeat of each member that has sent one recently."""
-        heartbeats = []
-        for worker in self.status.members:
-            if worker.heartbeat is None or worker.last_heartbeat is None:
-                continue
-            if now - worker.last_heartbeat <= MAX_HEARTBEAT_AGE:
-                heartbeats.append(worker.heartbeat)
-        return heartbeats
+    def recent_broken_links(self, until: float) -> list[tuple[float, tuple[str, ...]]]:
+        """Return the connections between nodes that broke although no worker failed."""
+        return [(at, nodes) for at, nodes in self.broken_links if until - at < LINK_FAILURE_WINDOW]
 
-
-def with_event(view: View, event: Event, item: ReducerInput) -> View:
-    """Return the monitor's state after applying one event from the event log."""
-    before = view.status
-    status = copy.deepcopy(before)
-    # If an event lacks the broker's timestamp, the dashboard shows that of its publisher. Rules
-    # compare times with `View.broker_time`, so they need an estimate on that clock instead.
-    display_time = item.broker_time or item.publisher_time
-    at = item.broker_time or view.broker_time(item.now)
-    status.apply(event, item.now, item.publisher_time, item.seq, stored=at)
-    history = view.history.apply(
-        event, before, status, time=display_time, trace=item.trace, source=item.source
-    )
-    failures = view.failures if status.run == before.run else UnresolvedFailures()
-    timeline = status.timeline
-    # A run that does not continue the previous training starts a new list of incidents.
-    is_same_timeline = timeline.first_run == view.timeline.first_run
-    traced = view.traced_incidents if is_same_timeline else 0
-    return dataclasses.replace(
-        view,
-        status=status,
-        history=history,
-        failures=failures.apply(event, status),
-        signals=view.signals.apply(event, before, status, at),
-        scaling=view.scaling.apply(event, before, status, at, item.seq),
-        totals=view.totals.apply(event, before, status, item.publisher_time),
-        timeline=timeline,
-        traced_incidents=traced,
-    )
-
-
-def with_services(view: View, services: Mapping[str, bool]) -> View:
-    """Return the monitor's state with the current health of the services."""
-    if services == view.status.services:
-        return view
-    return dataclasses.replace(view, status=dataclasses.replace(view.status, services=services))
-
-
-def mark_abridged(view: View) -> View:
-    """Mark the history, the timeline and the totals as incomplete until `with_history`."""
-    return dataclasses.replace(view, is_abridged=True)
-
-
-def with_history(view: View, complete: View) -> View:
-    """Return `view` with the history and totals of `complete`, a replay of the whole log.
-
-    That includes the timeline and the cumulative fields of `status`, such as each node's restarts.
-    The rest remains as in `view`, which has the live heartbeats and the alert timers.
-    """
-    past = complete.status
-    nodes = {
-        name: dataclasses.replace(node, restarts=past.nodes.get(name, node).restarts)
-        for name, node in view.status.nodes.items()
-    }
-    return dataclasses.replace(
-        view,
-        is_abridged=False,
-        status=dataclasses.replace(
-            view.status, computed_again=past.computed_again, worlds=past.worlds, nodes=nodes
-        ),
-        history=complete.history,
-        timeline=complete.timeline,
-        traced_incidents=complete.traced_incidents,
-        totals=complete.totals,
-    )
-
-
-def with_heartbeat(view: View, heartbeat: AnyHeartbeat, now: float) -> View:
-    """Buffer one heartbeat.
-
-    Heartbeats are applied in batches, because a large job sends thousands per second.
-    """
-    # A reduction server can outlive the job's nodes, so its heartbeats must not hide that theirs
-    # have stopped.
-    last = view.last_heartbeat if isinstance(heartbeat, ServerHeartbeat) else now
-    view = dataclasses.replace(
-        view, pending_heartbeats=(*view.pending_heartbeats, (heartbeat, now)), last_heartbeat=last
-    )
-    if len(view.pending_heartbeats) < MAX_QUEUED:
-        return view
-    return flush_heartbeats(view)
-
-
-def flush_heartbeats(view: View) -> View:
-    """Return the monitor's state after applying all buffered heartbeats."""
-    if not view.pending_heartbeats:
-        return view
-    status = copy.copy(view.status)
-    for heartbeat, now in view.pending_heartbeats:
+    def apply_heartbeat(self, heartbeat: AnyHeartbeat, now: float) -> None:
+        """Apply a heartbeat to the model, the curves and the trends."""
+        status = self.status
         status.apply_heartbeat(heartbeat, now)
-    signals = view.signals
-    evaluated = view.model_evaluated_at
-    for heartbeat, now in view.pending_heartbeats:
-        if isinstance(heartbeat, ServerHeartbeat):
-            continue
-        if isinstance(heartbeat, WorkerHeartbeat):
-            if heartbeat.worker not in status.workers:
-                continue
-            if heartbeat.phase == "evaluate":
-                evaluated = max(evaluated, now)
-        signals = signals.apply_heartbeat(heartbeat, now)
-    history = view.history
-    if status.reported is not view.status.reported and view.knows_broker_time:
-        _, received_at = view.pending_heartbeats[-1]
-        time = view.broker_time(received_at)
-        history = history.with_progress(view.status.reported, status.reported, time)
-    return dataclasses.replace(
-        view,
-        status=status,
-        history=history,
-        signals=signals,
-        model_evaluated_at=evaluated,
-        pending_heartbeats=(),
-    )
+        # The memory that a worker allocates before it trains does not count as growth.
+        training: tuple[WorkerHeartbeat, ...] = ()
+        match heartbeat:
+            case WorkerHeartbeat():
+                if heartbeat.phase == "evaluate":
+                    self.model_evaluated_at = now
+                if heartbeat.current and heartbeat.phase not in ("starting", "sync"):
+                    training = (heartbeat,)
+            case NodeHeartbeat(progress=progress):
+                if heartbeat.disk_free is not None:
+                    self.disk_use[heartbeat.node].add(now, -heartbeat.disk_free)
+                if progress:
+                    if progress.collective_rate if progress.step is None else progress.step_seconds:
+                        training = heartbeat.ranks
+                    # The node of rank 0 sets the pace of the curves, regardless of the job's size.
+                    has_rank_0 = any(status.ranks.get(rank.worker) == 0 for rank in heartbeat.ranks)
+                    if has_rank_0 and status.is_running:
+                        self.history.add_progress(status.reported, now + self.clock_offset)
+            case _:
+                return  # A reduction server can outlive the nodes, and must not hide their loss.
+        self.last_heartbeat = now
+        for worker in training:
+            if worker.rss:
+                self.memory[worker.worker, worker.incarnation].add(now, worker.rss)
+
+    # In a long job, the service runner first replays an abridged log, which suffices for alerts.
+    # It then replays the whole log into a second view in the background.
+
+    def mark_abridged(self) -> View:
+        """Withhold the counters and the report until `adopt_history`."""
+        self.status.is_abridged = True
+        return self
+
+    def adopt_history(self, complete: View) -> View:
+        """Take the history from a replay of the whole log, and keep the heartbeats and timers."""
+        self.status.adopt_history(complete.status)
+        self.history = complete.history
+        self.traced_incidents = complete.traced_incidents
+        return self

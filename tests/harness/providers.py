@@ -7,14 +7,14 @@ import sys
 from pathlib import Path
 
 from reknit.events import JobSubmitted
-from reknit.services.monitor.providers.kubernetes import Kubernetes
-from reknit.services.monitor.providers.provider import ProviderRequest
+from reknit.services.monitor.autoscaler import ProviderRequest
+from reknit.services.monitor.providers import Kubernetes
 
 _REQUEST_NODES = """
 import asyncio, sys
 from reknit.events import JobSubmitted
-from reknit.services.monitor.providers.provider import ProviderRequest
-from reknit.services.monitor.providers.provision import create_provider
+from reknit.services.monitor.autoscaler import ProviderRequest
+from reknit.services.monitor.providers import create_provider
 provider, job, nodes, *present = sys.argv[1:]
 wanted = ProviderRequest(job, int(nodes), tuple(present), JobSubmitted(run="r", script="/train.py"))
 print(*asyncio.run(create_provider(provider).provide(wanted)))

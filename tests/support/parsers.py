@@ -55,7 +55,7 @@ with (
     from reknit.network.gossip.packets import Packet, PacketCodec
     from reknit.network.links import listener, mutual_tls, peer_connection, ring_links
     from reknit.security import authority, key_file
-    from reknit.services.monitor.dashboard import actions
+    from reknit.services.monitor.dashboard import routes
     from reknit.worker.leases import value_bytes
     from reknit.worker.ring import agreement, ledger
     from reknit.worker.ring.gradients import layout
@@ -248,7 +248,7 @@ add(
     codec.pack(example(tuple[int, list[ledger._Record]])),
 )
 add("gossip", gossip, codec.pack(example(Packet)))
-add("page", actions.read, json.dumps(example(actions.ActionRequest)).encode())
+add("page", routes.read_action, json.dumps(example(routes.ActionRequest)).encode())
 for url, response in {
     "/latest/meta-data/": b'{"action": "stop", "time": "2026-01-01T00:00:00Z"}',
     "/metadata/scheduledevents": (

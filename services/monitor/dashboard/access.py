@@ -17,7 +17,7 @@ from reknit.security.dashboard_token import view_token
 _PROBES = ("/livez", "/readyz")
 # The paths for which the view-only token suffices. Any other protected path, including one that is
 # added later, needs the access token.
-_VIEWS = ("/stream", "/charts", "/change", "/report", "/runs", "/metrics")
+_VIEWS = ("/stream", "/charts", "/report", "/runs", "/metrics")
 
 _HOST = re.compile(r"(?:\[(?P<ipv6>[0-9a-f:.]+)\]|(?P<name>[\w.-]+))(?::\d+)?")
 

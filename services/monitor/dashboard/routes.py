@@ -1,45 +1,60 @@
-"""The HTTP routes of the dashboard. `access` decides which requests reach them.
+"""The web application. `access` decides which requests reach its routes.
 
 | Path | Response |
 |---|---|
 | `/`, `/page/…` | The static files. |
 | `/stream?job=` | Server-sent events: one `whole` snapshot, followed by `patch` events. |
-| `/charts?job=&since=&until=&most=` | The time series of the current run, as columns. |
-| `/change?job=&generation=` | The spans of one membership change. |
+| `/charts?job=&since=&until=&most=` | The curves of the current run, as columns. |
 | `/report?job=` | The goodput, the incidents and the advice, as in `reknit report --json`. |
 | `/runs?job=` | The loss of each run, by step. |
 | `/output?job=&worker=` | The latest output of a worker. |
 | `POST /ask` | Requests a drain, scale, checkpoint or stop. |
+| `/metrics`, `/livez`, `/readyz` | The Prometheus metrics and the health probes. |
 """
 
 from __future__ import annotations
 
 import asyncio
-import dataclasses
+import contextlib
+import json
 import math
 import mimetypes
 import os
-from collections.abc import Awaitable, Callable, Mapping
-from importlib.resources import files
-from typing import Any
+import time
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
 
+import msgspec
+import uvicorn
+from prometheus_client import CollectorRegistry
+from prometheus_client.exposition import choose_encoder
+from starlette.applications import Starlette
+from starlette.datastructures import Headers
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import JSONResponse, Response, StreamingResponse
+from starlette.responses import JSONResponse, PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
+from starlette.types import ASGIApp, Receive, Scope, Send
 
-from reknit._utils.errors import ReknitError
+from reknit._utils.errors import MALFORMED, ReknitError, UsageError
 from reknit._utils.state_files import read_tail, service_of
-from reknit.bus.bus import Bus
 from reknit.config.home import Home
-from reknit.events import Event
+from reknit.events import Event, JobStopRequested
+from reknit.job.status import requests
+from reknit.job.status.model import Status
+from reknit.services.monitor.metrics import Sources
 from reknit.services.monitor.state import View
 
-from .actions import action_to_event, read
-from .event_stream import JobStream, messages
-from .snapshot import curves, runs, snapshot, spans, state_of
+from .access import AccessPolicy
+from .snapshot import Json, charts, columns, patch, snapshot, state_of
 
-_HEADERS = {
+UPDATE_INTERVAL = 0.25
+MAX_CPU_FRACTION = 0.05  # Limits the time spent on snapshots, so large jobs update less often.
+KEEP_ALIVE = 15.0
+AGENT_TIMEOUT = 1.5
+
+_STATIC = Path(__file__).with_name("static")
+_PAGE_HEADERS = {
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; "
         "connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
@@ -48,113 +63,122 @@ _HEADERS = {
     "Referrer-Policy": "no-referrer",
     "Cache-Control": "no-cache",
 }
-MAX_STREAMS = 16  # Maximum number of jobs whose latest snapshot is cached.
 _UNCACHED = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Jobs:
-    """The interface through which the dashboard reads and controls jobs.
+class Server(uvicorn.Server):
+    """A uvicorn server that runs until an event is set."""
 
-    Attributes:
-        views: Returns the state of each job, by name.
-        clock: Returns the time on the clock that the views use.
-        publish: Publishes an event for a job. None if the dashboard is read-only.
-        output: Returns the latest output of a worker.
-        live: False if the jobs are not running, and only their event log is available.
-    """
+    def __init__(self, app: ASGIApp, stop: asyncio.Event) -> None:
+        config = uvicorn.Config(
+            app, log_config=None, access_log=False, lifespan="off", timeout_graceful_shutdown=1
+        )
+        super().__init__(config)
+        self._stop = stop
 
-    views: Callable[[], Mapping[str, View]]
-    clock: Callable[[], float]
-    publish: Callable[[str, Event], Awaitable[object]] | None = None
-    output: Callable[[View, str], Awaitable[str]] | None = None
-    live: bool = True
+    async def main_loop(self) -> None:
+        """Wait for the event. The inherited loop wakes up ten times per second."""
+        await self._stop.wait()
+
+    @contextlib.contextmanager
+    def capture_signals(self) -> Iterator[None]:
+        """Leave signal handling to the surrounding process."""
+        yield
 
 
-def routes(jobs: Jobs) -> list[Route]:
-    """Return the HTTP routes of the dashboard."""
-    handlers = _Handlers(jobs)
+def application(sources: Sources, policy: AccessPolicy) -> ASGIApp:
+    """Return the routes behind an access policy."""
+    app = Starlette(routes=routes(sources))
+
+    async def guarded(scope: Scope, receive: Receive, send: Send) -> None:
+        rejection = policy.check(scope["path"], Headers(scope=scope))
+        handler = PlainTextResponse(rejection.message, rejection.status) if rejection else app
+        await handler(scope, receive, send)
+
+    return guarded
+
+
+def routes(sources: Sources) -> list[Route]:
+    """Return the routes without any protection."""
+    handlers = _Handlers(sources)
     return [
         Route("/", handlers.file),
         Route("/page/{name:path}", handlers.file),
         Route("/stream", handlers.stream),
         Route("/charts", handlers.charts),
-        Route("/change", handlers.change),
         Route("/report", handlers.report),
         Route("/runs", handlers.runs),
         Route("/output", handlers.output),
-        Route("/ask", handlers.ask, methods=["POST"]),
+        Route("/ask", handlers.act, methods=["POST"]),
+        Route("/metrics", handlers.metrics),
+        Route("/livez", PlainTextResponse("alive\n")),
+        Route("/readyz", handlers.readiness),
     ]
 
 
-def _read_static_files() -> dict[str, bytes]:
-    """Return the contents of the static files, by their path below `/page/`."""
-    package = files("reknit.services.monitor.dashboard")
-    contents = {}
-    for prefix, directory in (("", "static"), ("vendor/", "static/vendor")):
-        for file in package.joinpath(directory).iterdir():
-            if file.is_file():
-                contents[prefix + file.name] = file.read_bytes()
-    return contents
-
-
 class _Handlers:
-    """The request handlers. The module docstring lists the path and the response of each."""
+    """All handlers are coroutines, because another thread must not read a view while it changes."""
 
-    def __init__(self, jobs: Jobs) -> None:
-        self._jobs = jobs
-        self._streams: dict[str, JobStream] = {}
-        self._files = _read_static_files()
+    def __init__(self, sources: Sources) -> None:
+        self._sources = sources
+        self._is_live = sources.bus is not None
+        self._snapshots: dict[str, Json] = {}  # The browsers that display a job share its snapshot.
+        self._files = {
+            str(file.relative_to(_STATIC)): file.read_bytes() for file in _STATIC.rglob("*.*")
+        }
+
+    def _find(self, job: str) -> View | None:
+        """Return the view of a job, or of the latest job if the name is empty."""
+        views = self._sources.views()
+        if job:
+            return views.get(job)
+        return max(views.values(), key=lambda view: view.history.started, default=None)
+
+    def _view(self, request: Request) -> View:
+        if view := self._find(request.query_params.get("job", "")):
+            return view
+        raise HTTPException(404, "job not found")
+
+    def _state(self, view: View) -> str:
+        return state_of(view.status, has_heartbeats=self._is_live)
 
     async def file(self, request: Request) -> Response:
         name = request.path_params.get("name", "index.html")
         if name not in self._files:
             raise HTTPException(404)
         media_type = mimetypes.guess_type(name)[0] or "text/plain"
-        return Response(self._files[name], media_type=media_type, headers=_HEADERS)
-
-    def _find(self, job: str) -> View | None:
-        """Return the state of the named job, or of the latest job if the name is empty."""
-        views = self._jobs.views()
-        if job:
-            return views.get(job)
-        return max(views.values(), key=lambda view: view.history.started, default=None)
-
-    def _snapshot(self, job: str) -> dict[str, Any]:
-        view = self._find(job)
-        if view is None:
-            return {}
-        now = self._jobs.clock() if self._jobs.live else None
-        return snapshot(view, now)
-
-    def _states(self) -> dict[str, str]:
-        return {
-            name: state_of(view.status, has_heartbeats=self._jobs.live)
-            for name, view in self._jobs.views().items()
-        }
-
-    def _view(self, request: Request) -> View:
-        view = self._find(request.query_params.get("job", ""))
-        if view is None:
-            raise HTTPException(404, "job not found")
-        return view
-
-    # ----------------------------------------------------------------------------- Read-only routes
+        return Response(self._files[name], media_type=media_type, headers=_PAGE_HEADERS)
 
     async def stream(self, request: Request) -> Response:
-        job = request.query_params.get("job", "")
-        if job:
-            self._view(request)  # Responds with 404 if the job does not exist.
-        stream = self._streams.get(job)
-        if stream is None:
-            # Clients that use the evicted stream keep their reference to it.
-            if len(self._streams) >= MAX_STREAMS:
-                self._streams.pop(next(iter(self._streams)))
-            stream = JobStream(lambda: self._snapshot(job), self._states)
-            self._streams[job] = stream
+        job = self._view(request).job if request.query_params.get("job") else ""
         return StreamingResponse(
-            messages(stream, self._jobs.clock), media_type="text/event-stream", headers=_UNCACHED
+            self._updates(job), media_type="text/event-stream", headers=_UNCACHED
         )
+
+    async def _updates(self, job: str) -> AsyncIterator[str]:
+        sent: Json = {}
+        idle_seconds = 0.0
+        while True:
+            current = self._snapshots.get(job) or self._take_snapshot(job)
+            if current is not sent and (changes := patch(sent, current)):
+                yield f"event: {'patch' if sent else 'whole'}\ndata: {json.dumps(changes)}\n\n"
+                idle_seconds = 0.0
+            elif idle_seconds >= KEEP_ALIVE:
+                yield ": keep-alive\n\n"
+                idle_seconds = 0.0
+            sent = current
+            await asyncio.sleep(UPDATE_INTERVAL)
+            idle_seconds += UPDATE_INTERVAL
+
+    def _take_snapshot(self, job: str) -> Json:
+        started = time.perf_counter()
+        fields = {"jobs": {name: self._state(view) for name, view in self._sources.views().items()}}
+        if view := self._find(job):
+            fields |= snapshot(view, self._sources.clock() if self._is_live else None)
+        self._snapshots[job] = fields
+        lifetime = max(UPDATE_INTERVAL, (time.perf_counter() - started) / MAX_CPU_FRACTION)
+        asyncio.get_running_loop().call_later(lifetime, self._snapshots.pop, job)
+        return fields
 
     async def charts(self, request: Request) -> Response:
         query = request.query_params
@@ -163,92 +187,108 @@ class _Handlers:
             until = float(query.get("until", math.inf))
             max_points = int(query.get("most", 600))
         except ValueError:
-            raise HTTPException(
-                400, "the parameters 'since', 'until' and 'most' must be numbers"
-            ) from None
-        return JSONResponse(
-            curves(self._view(request).history, since, until, max_points), headers=_UNCACHED
-        )
-
-    async def change(self, request: Request) -> Response:
-        history = self._view(request).history
-        try:
-            generation = int(request.query_params.get("generation", ""))
-        except ValueError:
-            return JSONResponse([], headers=_UNCACHED)
-        return JSONResponse(spans(history, generation), headers=_UNCACHED)
+            message = "the parameters 'since', 'until' and 'most' must be numbers"
+            raise HTTPException(400, message) from None
+        return _json(charts(self._view(request).history, since, until, max_points))
 
     async def report(self, request: Request) -> Response:
         view = self._view(request)
-        if view.is_abridged:
-            return JSONResponse(
-                {"error": "the monitor is still reading the job's history"}, 503, headers=_UNCACHED
-            )
-        return JSONResponse(
-            view.report() | {"state": state_of(view.status, has_heartbeats=self._jobs.live)},
-            headers=_UNCACHED,
-        )
+        if view.status.is_abridged:
+            return _json({"error": "the monitor is still reading the job's history"}, 503)
+        return _json(view.report() | {"state": self._state(view)})
 
     async def runs(self, request: Request) -> Response:
         view = self._view(request)
-        return JSONResponse(runs(view.history, view.status), headers=_UNCACHED)
-
-    # --------------------------------------------------------- Routes that require the access token
-
-    async def output(self, request: Request) -> Response:
-        view = self._view(request)
-        worker = request.query_params.get("worker", "")
-        if worker not in view.status.workers or self._jobs.output is None:
-            raise HTTPException(404, "worker not found")
-        return Response(
-            await self._jobs.output(view, worker), media_type="text/plain", headers=_UNCACHED
+        return _json(
+            {run: columns(loss) for run, (_, loss) in view.history.runs(view.status) if loss}
         )
 
-    async def ask(self, request: Request) -> Response:
-        if self._jobs.publish is None:
-            return JSONResponse(
+    async def output(self, request: Request) -> Response:
+        """Try the worker's agent, then the local log file, and then the worker's exit event."""
+        view = self._view(request)
+        name = request.query_params.get("worker", "")
+        worker = view.status.workers.get(name)
+        if not worker:
+            raise HTTPException(404, "worker not found")
+        output = None
+        if self._sources.bus and worker.node:
+            with contextlib.suppress(ReknitError):
+                output = await self._sources.bus.request_once(
+                    service_of(view.job), worker.node, name.encode(), timeout=AGENT_TIMEOUT
+                )
+        if not output:
+            directory = Home.at(os.getenv("REKNIT_HOME", "")).job(view.job).logs
+            output = await asyncio.to_thread(read_tail, directory, name)
+        text = ""
+        if output:
+            text = output.decode(errors="replace")
+        elif exited := worker.exit:
+            text = exited.error.traceback if exited.error else exited.stderr_tail
+        return PlainTextResponse(text, headers=_UNCACHED)
+
+    async def act(self, request: Request) -> Response:
+        if not self._sources.bus:
+            return _json(
                 {"error": "the dashboard is read-only because the job is not running"}, 409
             )
         try:
-            action = read(await request.body())
-            view = self._jobs.views().get(action.job)
-            if view is None:
+            action = read_action(await request.body())
+            view = self._sources.views().get(action.job)
+            if not view:
                 raise HTTPException(404, "job not found")
-            event, message = action_to_event(action, view.status)
-            await self._jobs.publish(action.job, event)
+            event, message = _to_event(action, view.status)
+            await self._sources.bus.publish(action.job, event)
         except ReknitError as error:
-            return JSONResponse({"error": str(error), "hint": error.hint}, 409)
-        return JSONResponse({"message": message})
+            return _json({"error": str(error), "hint": error.hint}, 409)
+        return _json({"message": message})
+
+    async def metrics(self, request: Request) -> Response:
+        registry = CollectorRegistry()
+        registry.register(self._sources)
+        encode, content_type = choose_encoder(request.headers.get("accept", ""))
+        return Response(encode(registry), headers={"Content-Type": content_type})
+
+    async def readiness(self, _request: Request) -> Response:
+        if self._sources.is_ready():
+            return PlainTextResponse("ready\n")
+        return PlainTextResponse("not ready\n", 503)
 
 
-# ------------------------------------------------------------------------------------ Worker output
+def _json(content: Json, status: int = 200) -> Response:
+    return JSONResponse(content, status, _UNCACHED)
 
 
-AGENT_TIMEOUT = 1.5  # Seconds to wait for the agent's reply.
+class ActionRequest(msgspec.Struct):
+    """The JSON body of a request for an action."""
+
+    job: str
+    action: str
+    target: str = ""  # The node or worker to drain.
+    workers: int = 0  # The number of workers to scale to.
 
 
-async def worker_output(bus: Bus | None, view: View, worker: str) -> str:
-    """Return the latest output of a worker.
+def read_action(body: bytes) -> ActionRequest:
+    """Parse a request for an action, or raise `UsageError`."""
+    try:
+        return msgspec.json.decode(body, type=ActionRequest)
+    except MALFORMED as error:
+        raise UsageError(f"invalid request: {error}") from error
 
-    The output is requested from the worker's agent. If `bus` is None or the agent does not reply,
-    it is read from the local log file, or else from the worker's exit event.
-    """
-    worker_status = view.status.workers[worker]
-    output: bytes | None = None
-    if bus is not None and worker_status.node:
-        try:
-            output = await bus.request_once(
-                service_of(view.job), worker_status.node, worker.encode(), timeout=AGENT_TIMEOUT
-            )
-        except ReknitError:
-            output = None
-    if not output:
-        directory = Home.at(os.environ.get("REKNIT_HOME", "")).job(view.job).logs
-        output = await asyncio.to_thread(read_tail, directory, worker)
-    if output:
-        return output.decode(errors="replace")
-    if worker_status.exit is None:
-        return ""
-    if worker_status.exit.error is None:
-        return worker_status.exit.stderr_tail
-    return worker_status.exit.error.traceback
+
+def _to_event(request: ActionRequest, status: Status) -> tuple[Event, str]:
+    """Return the event that carries out an action, and a confirmation for the user."""
+    if status.finished:
+        raise UsageError(f"job {status.job!r} has already finished: {status.finished.outcome}")
+    if not status.spec or status.interrupted:
+        raise UsageError(f"job {status.job!r} is not running")
+    reason = "requested on the dashboard"
+    match request.action:
+        case "drain":
+            return requests.drain(status, request.target, reason), f"Draining {request.target}."
+        case "scale":
+            return requests.scale(status, request.workers), f"Scaling to {request.workers} workers."
+        case "checkpoint":
+            return requests.checkpoint(status, reason), "Checkpoint requested."
+        case "stop":
+            return JobStopRequested(reason=reason), "Stopping the run after a final checkpoint."
+    raise UsageError(f"unknown dashboard action {request.action!r}")

@@ -1,271 +1,205 @@
-"""Converts the state and the history of a job to the JSON values that the dashboard displays.
+"""Converts a view to the JSON values that the scripts in `static/` read.
 
-Most values are taken from `json_report.report`. The dashboard's scripts read the resulting keys, so
-a key must be renamed in both places.
+A *snapshot* holds everything except the curves and the report. Its collections are objects instead
+of lists, so that a patch contains only the entries that have changed.
 """
 
 from __future__ import annotations
 
-import dataclasses
-import itertools
-import math
 from collections.abc import Sequence
 from typing import Any
 
+from reknit._utils.formatting import format_names
+from reknit.job.status.cluster import MembershipRecord, NodeStatus
 from reknit.job.status.json_report import report
 from reknit.job.status.model import Status
-from reknit.services.monitor.history import JobHistory, Run
-from reknit.services.monitor.membership_changes import Change
+from reknit.services.monitor.history import History, Point, Series
 from reknit.services.monitor.state import View
-from reknit.services.monitor.time_series import Point, Series, points_between, rate_of_change
 
-# -------------------------------------------------------------------------------- The current state
-# Collections (workers, alerts, membership changes) are keyed by name, so that a patch contains only
-# the entries that changed. Null values are omitted, because null marks a deletion in a patch.
+Json = dict[str, Any]
 
-
-JsonObject = dict[str, Any]
-# Seconds that a phase or a heartbeat gap must last to be displayed. Shorter ones would flicker.
-MIN_DISPLAY_SECONDS = 2.0
-
-ROUTINE_PHASES = ("compute", "reduce", "user")
-_MAX_LISTED_WORKERS = 4
-_PROGRESS_FIELDS = (
-    "committed",
-    "steps",
-    "epoch",
-    "epochs",
-    "loss",
-    "loss_finite",
-    "step_seconds",
-    "computed_again",
-    "snapshot_step",
-)
-_WORLD_FIELDS = ("generation", "status", "size", "spares", "awaiting", "restarts")
-
-
-def state_of(status: Status, *, has_heartbeats: bool) -> str:
-    """Return the job's state for the dashboard.
-
-    A stored event log cannot show whether nodes are still running.
-    """
-    is_open = status.spec is not None and status.finished is None
-    if is_open and not has_heartbeats and not status.interrupted:
-        return "unknown"
-    return status.state
-
-
-def snapshot(view: View, now: float | None) -> JsonObject:
-    """Return what the dashboard displays for a job, except for its time series and spans.
-
-    `now` is the current monotonic time, or None if the job is not running and only its event log is
-    available.
-    """
-    status = view.status
-    details = report(view.status, now)
-    state = state_of(status, has_heartbeats=now is not None)
-    # The reason applies only to the state in the event log.
-    reason = details["reason"] if state == status.state else ""
-    resume = details["resume"]["mismatch"] or details["resume"]["test"]
-    is_live = now is not None and status.finished is None and not status.interrupted
-    fields = {
-        **_select(details, ("job", "run", "script", "mode", "root_worker", "state_hash")),
-        "state": state,
-        "services": details["services"],
-        "resume": resume,
-        "rollbacks": details["numerical_faults"]["rollbacks"],
-        "reason": reason,
-        "started": view.history.started,
-        "training_started": view.history.training_started,
-        "latest": view.history.latest,
-        "live": is_live,
-        "progress": _progress(details["progress"]),
-        "world": _select(details["world"], _WORLD_FIELDS),
-        "leases": {lease["lease"]: lease for lease in details["leases"]},
-        "slots": status.slots,
-        "ring": details["world"]["members"],
-        "workers": {worker["worker"]: _worker_row(worker) for worker in details["workers"]},
-        "nodes": {node["node"]: _node(status, node, now) for node in details["nodes"]},
-        "servers": {server["server"]: server for server in details["reduction"]["servers"]},
-        "reduction": details["reduction"]["reason"],
-        "alerts": {f"{alert['alert']} {alert['subject']}": alert for alert in details["alerts"]},
-        "checkpoint": _select(details["checkpoint"], ("requested", "failed")),
-        **_history_fields(view.history, status, has_heartbeats=now is not None),
-    }
-    return _without_none(fields)
-
-
-def _select(fields: JsonObject, names: Sequence[str]) -> JsonObject:
-    return {name: fields[name] for name in names}
-
-
-def _progress(progress: JsonObject) -> JsonObject:
-    fields = _select(progress, _PROGRESS_FIELDS)
-    fields["rate"] = _round_significant(progress["rate"])
-    fields["collective_rate"] = _round_significant(progress["collective_rate"])
-    fields["seconds_left"] = _round_significant(progress["seconds_left"], 2)
-    return _without_none(fields)
-
-
-def _history_fields(history: JobHistory, status: Status, *, has_heartbeats: bool) -> JsonObject:
-    changes = history.changes
-    checkpoints = {}
-    for time, event in history.checkpoints:
-        fields = {name: getattr(event, name) for name in ("step", "bytes", "seconds", "path")}
-        checkpoints[event.checkpoint] = _without_none({"time": time, **fields})
-    return {
-        "changes": {str(change.generation): _summarize_change(change) for change in changes.recent},
-        "discarded": changes.discarded,
-        "checkpoints": checkpoints,
-        "compared": history.verified_slots,
-        "curves": {"logged": list(history.logged), "measured": list(history.evaluations)},
-        "runs": {
-            run.run: _run(run, status, has_heartbeats=has_heartbeats)
-            for run in history.all_runs(status)
-        },
-    }
-
-
-def _summarize_change(change: Change) -> JsonObject:
-    """Return the JSON summary of a membership change that the dashboard shows on its timeline."""
-    names = ("time", "kind", "reason", "step", "size", "recovered", "planned", "trace")
-    fields = {name: getattr(change, name) for name in names}
-    fields["added"] = list(change.added[:_MAX_LISTED_WORKERS])
-    fields["removed"] = list(change.removed[:_MAX_LISTED_WORKERS])
-    return _without_none(fields)
-
-
-def _run(run: Run, status: Status, *, has_heartbeats: bool) -> JsonObject:
-    names = ("started", "ended", "outcome", "steps", "samples", "changes", "workers")
-    fields = {name: getattr(run, name) for name in names}
-    if run.run == status.run:
-        fields["outcome"] = state_of(status, has_heartbeats=has_heartbeats)
-        if has_heartbeats and status.finished is None:
-            fields["ended"] = 0.0  # In the dashboard's JSON, this marks a run that is in progress.
-    if run.loss:
-        fields["loss"] = run.loss[-1].mean
-    return _without_none(fields)
-
-
-def _worker_row(worker: JsonObject) -> JsonObject:
-    """Return a worker's row in the dashboard's table.
-
-    The worker's current phase (such as compute or reduce) changes constantly, so it is included
-    only if it is unusual or has lasted long.
-    """
-    fields = {
-        name: worker[name] for name in ("node", "state", "pid", "stuck", "note") if worker[name]
-    }
-    if "rank" in worker:
-        fields.setdefault("note", f"rank {worker['rank']}")
-    phase = worker.get("phase")
-    if phase is None:
-        return fields
-    if phase not in ROUTINE_PHASES or worker["in_phase"] >= MIN_DISPLAY_SECONDS:
-        fields["phase"] = phase
-        fields["in_phase"] = int(worker["in_phase"])
-    fields["slots"] = worker["slots"]
-    fields["slot_seconds"] = _round_significant(worker["compute_seconds"], 2)
-    fields["memory"] = _round_significant(worker["rss"], 2)
-    silent = worker.get("silent")
-    if silent is not None and silent >= MIN_DISPLAY_SECONDS:
-        fields["silent"] = int(silent)
-    return _without_none(fields)
-
-
-def _node(status: Status, details: JsonObject, now: float | None) -> JsonObject:
-    node = status.nodes[details["node"]]
-    fields = {"host": node.host, "up": node.up, "restarts": details["restarts"]}
-    if node.leave_reason:
-        fields["left"] = node.leave_reason
-    if node.labels:
-        fields["labels"] = dict(node.labels)
-    if node.heartbeat is not None:
-        fields["load"] = _round_significant(node.heartbeat.load, 2)
-        fields["memory_free"] = _round_significant(node.heartbeat.memory_free, 2)
-        fields["workers"] = len(node.heartbeat.workers)
-    if node.last_heartbeat is not None and now is not None:
-        silent = now - node.last_heartbeat
-        if node.up and silent >= MIN_DISPLAY_SECONDS:
-            fields["silent"] = int(silent)
-    return _without_none(fields)
-
-
-def _without_none(fields: JsonObject) -> JsonObject:
-    return {name: value for name, value in fields.items() if value is not None}
-
-
-def _round_significant(value: float | None, digits: int = 3) -> float | None:
-    """Round to significant digits, so that measurement noise does not update the dashboard."""
-    if value is not None:
-        return float(f"{value:.{digits}g}")
-    return None
-
-
-# ------------------------------------------------------------------------------------------- Charts
-
-
+MIN_DISPLAY_SECONDS = 2.0  # A shorter routine phase or heartbeat gap would flicker.
+MIN_RATE_INTERVAL = 0.5
 MAX_POINTS = 2000
 
 
-def curves(
-    history: JobHistory, since: float = 0.0, until: float = math.inf, max_points: int = 600
-) -> JsonObject:
-    """Return the current run's time series between two Unix times, limited to `max_points`."""
-    max_points = min(max(max_points, 2), MAX_POINTS)
+def state_of(status: Status, *, has_heartbeats: bool) -> str:
+    """Return the job's state. A stored event log cannot show whether nodes are still running."""
+    is_open = status.spec and not status.finished and not status.interrupted
+    return "unknown" if is_open and not has_heartbeats else status.state
 
-    def cut(curve: Series) -> list[Point]:
-        return points_between(curve, since, until, max_points)
 
+def snapshot(view: View, now: float | None) -> Json:
+    """Return a job's snapshot. `now` is None if only its stored event log is available."""
+    status, history = view.status, view.history
+    details = report(status, now)
+    state = state_of(status, has_heartbeats=now is not None)
+    is_open = now is not None and not status.finished
+
+    progress = details["progress"]
+    runs = {run: summary.row for run, summary in history.runs(status)}
+    if status.run:
+        runs[status.run].update(outcome=state, ended=0.0 if is_open else history.latest)
+    fields = {
+        **_select(details, "job run script mode root_worker state_hash services"),
+        "state": state,
+        "reason": details["reason"] if state == details["state"] else "",
+        "live": is_open and not status.interrupted,
+        "resume": details["resume"]["mismatch"] or details["resume"]["test"],
+        "rollbacks": details["numerical_faults"]["rollbacks"],
+        "started": history.started,
+        "training_started": history.training_started,
+        "latest": history.latest,
+        "progress": {
+            **_select(progress, "committed steps epoch epochs loss loss_finite step_seconds"),
+            **_select(progress, "computed_again snapshot_step"),
+            "rate": _rounded(progress["rate"], 3),
+            "collective_rate": _rounded(progress["collective_rate"], 3),
+            "seconds_left": _rounded(progress["seconds_left"]),
+        },
+        "world": _select(details["world"], "generation status size spares awaiting restarts"),
+        "slots": status.slots,
+        "ring": details["world"]["members"],
+        "workers": {worker["worker"]: _worker(worker) for worker in details["workers"]},
+        "nodes": {name: _node(node, now) for name, node in status.nodes.items()},
+        "leases": {lease["lease"]: lease for lease in details["leases"]},
+        "servers": {server["server"]: server for server in details["reduction"]["servers"]},
+        "reduction": details["reduction"]["reason"],
+        "alerts": {f"{alert['alert']} {alert['subject']}": alert for alert in details["alerts"]},
+        "changes": {str(world.generation): _change(world) for world in status.worlds},
+        "checkpoint": _select(details["checkpoint"], "requested failed"),
+        "checkpoints": {
+            name: {"time": time, "step": event.step, "bytes": event.bytes, "path": event.path}
+            for name, (time, event) in history.checkpoints.items()
+        },
+        "compared": history.verified_slots,
+        "curves": {"logged": list(history.logged), "measured": list(history.evaluations)},
+        "runs": runs,
+    }
+    return _without_none(fields)
+
+
+def _worker(worker: Json) -> Json:
+    row = {name: worker[name] for name in ("node", "state", "pid", "stuck", "note") if worker[name]}
+    if "rank" in worker:
+        row.setdefault("note", f"rank {worker['rank']}")
+    if phase := worker.get("phase"):
+        if phase not in ("compute", "reduce", "user") or _if_long(worker["in_phase"]):
+            row.update(phase=phase, in_phase=int(worker["in_phase"]))
+        row.update(
+            slots=worker["slots"],
+            slot_seconds=_rounded(worker["compute_seconds"]),
+            memory=_rounded(worker["rss"]),
+            silent=_if_long(worker["silent"]),
+        )
+    return row
+
+
+def _node(node: NodeStatus, now: float | None) -> Json:
+    row: Json = {
+        "host": node.host,
+        "up": node.up,
+        "restarts": node.restarts,
+        "left": node.leave_reason or None,
+        "labels": node.labels or None,
+    }
+    if heartbeat := node.heartbeat:
+        row.update(
+            load=_rounded(heartbeat.load),
+            memory_free=_rounded(heartbeat.memory_free),
+            workers=len(heartbeat.workers),
+        )
+    if node.up and node.last_heartbeat and now:
+        row["silent"] = _if_long(now - node.last_heartbeat)
+    return row
+
+
+def _change(world: MembershipRecord) -> Json:
     return {
-        "loss": _columns(cut(history.loss)),
-        "rate": _columns(rate_of_change(cut(history.samples))),
-        "step_seconds": _columns(cut(history.step_seconds)),
-        "collective_rate": _columns(cut(history.collective_rate)),
-        "workers": _columns(_step_function(history.workers, since, until, max_points)),
-        "logged": {name: _columns(cut(curve)) for name, curve in history.logged.items()},
-        "measured": {name: _columns(cut(curve)) for name, curve in history.evaluations.items()},
+        "time": world.stored,
+        "kind": world.kind,
+        "reason": world.reason,
+        "step": world.step,
+        "recovered": world.recovery_seconds,
+        "trace": world.trace,
+        "added": format_names(world.added, 4),
+        "removed": format_names(world.removed, 4),
     }
 
 
-def _step_function(curve: Series, since: float, until: float, max_points: int) -> list[Point]:
-    """Return the points of a step function in a time range, and the last point before it."""
-    before = [point for point in itertools.chain(*curve) if point.time < since]
-    return [*sorted(before)[-1:], *points_between(curve, since, until, max_points)]
+def _select(fields: Json, names: str) -> Json:
+    return {name: fields[name] for name in names.split()}
 
 
-def _columns(points: Sequence[Point]) -> JsonObject:
-    """Convert time series points to one list per field, for a dashboard chart.
+def _if_long(seconds: float | None) -> int | None:
+    return int(seconds) if seconds and seconds >= MIN_DISPLAY_SECONDS else None
 
-    The minimum and maximum are included only if the series was downsampled.
-    """
-    fields: JsonObject = {
+
+def _rounded(value: float | None, digits: int = 2) -> float | None:
+    """Round to significant digits, so that measurement noise does not update the dashboard."""
+    return None if value is None else float(f"{value:.{digits}g}")
+
+
+def _without_none(fields: Json) -> Json:
+    """Return a copy without None, which marks a deletion in a patch."""
+    return {
+        name: _without_none(value) if isinstance(value, dict) else value
+        for name, value in fields.items()
+        if value is not None
+    }
+
+
+def patch(before: Json, after: Json) -> Json:
+    """Return the JSON merge patch (RFC 7386) that turns one snapshot into another."""
+    changes: Json = {name: None for name in before if name not in after}
+    for name, value in after.items():
+        old = before.get(name)
+        if old != value:
+            are_objects = isinstance(old, dict) and isinstance(value, dict)
+            changes[name] = patch(before[name], value) if are_objects else value
+    return changes
+
+
+def charts(history: History, since: float, until: float, max_points: int) -> Json:
+    """Return the curves of the current run between two Unix times."""
+
+    def cut(series: Series) -> list[Point]:
+        return series.points(min(max(max_points, 2), MAX_POINTS), since, until)
+
+    curves = history.curves
+    # The number of workers is a step function, which also needs its last earlier value.
+    earlier = [point for point in curves["workers"].points() if point.time < since]
+    return {
+        **{
+            name: columns(cut(curves[name])) for name in ("loss", "step_seconds", "collective_rate")
+        },
+        "rate": columns(_rates(cut(curves["samples"]))),
+        "workers": columns(earlier[-1:] + cut(curves["workers"])),
+        "logged": {name: columns(cut(series)) for name, series in history.logged.items()},
+        "measured": {name: columns(cut(series)) for name, series in history.evaluations.items()},
+    }
+
+
+def _rates(totals: Sequence[Point]) -> list[Point]:
+    """Return the increase per second of a cumulative series."""
+    if not totals:
+        return []
+    rates = []
+    before = totals[0]
+    for point in totals:
+        if (seconds := point.time - before.time) >= MIN_RATE_INTERVAL:
+            rate = (point.high - before.high) / seconds
+            rates.append(Point(point.time, point.step, rate, rate, rate))
+            before = point
+    return rates
+
+
+def columns(points: Sequence[Point]) -> Json:
+    """Return one list per field. The extremes are included only if values were merged."""
+    is_merged = any(point.low != point.high for point in points)
+    names = ("mean", "low", "high") if is_merged else ("mean",)
+    return {
         "time": [round(point.time, 2) for point in points],
         "step": [point.step for point in points],
-        "mean": [_round_for_chart(point.mean) for point in points],
+        **{name: [_rounded(getattr(point, name), 6) for point in points] for name in names},
     }
-    if any(point.low != point.high for point in points):
-        fields |= {
-            "low": [_round_for_chart(point.low) for point in points],
-            "high": [_round_for_chart(point.high) for point in points],
-        }
-    return fields
-
-
-def _round_for_chart(value: float) -> float:
-    return float(f"{value:.6g}")
-
-
-def spans(history: JobHistory, generation: int) -> list[JsonObject]:
-    """Return the stages of a membership change, from its detection to the first committed step."""
-    stages: list[JsonObject] = []
-    for change in history.changes.recent:
-        if change.generation == generation:
-            stages += [dataclasses.asdict(span) for span in change.spans]
-    stages.sort(key=lambda span: (span["stage"] == "first commit", span["begin"], span["end"]))
-    return stages
-
-
-def runs(history: JobHistory, status: Status) -> JsonObject:
-    """Return the loss curve of each run of a job, for the dashboard chart that compares runs."""
-    return {run.run: _columns(run.loss) for run in history.all_runs(status) if run.loss}

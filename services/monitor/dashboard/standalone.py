@@ -1,14 +1,12 @@
-"""A process that serves the dashboard of one job from its event log, without the monitor service.
+"""A process that serves the dashboard of one job without the monitor service, and raises no alerts.
 
-It raises no alerts. By default it reads the log once and disconnects from the broker, and the
-arguments after the job's name are the nodes whose launchers are known to have exited. With `--live`
-it keeps following the job.
+With the arguments `JOB --live`, it follows the job. With `JOB [NODE ...]`, it reads the event log
+once, and treats the launchers of those nodes as exited.
 """
 
 from __future__ import annotations
 
 import asyncio
-import functools
 import os
 import signal
 import sys
@@ -22,77 +20,53 @@ from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
 from reknit.config.resolve import from_environment
 from reknit.config.settings import MonitorSettings
 from reknit.deploy.service_health import ServiceWatcher
-from reknit.events import AnyHeartbeat
 from reknit.job.status.model import Status
-from reknit.services.monitor.exporter import MetricsCollector
-from reknit.services.monitor.state import (
-    View,
-    flush_heartbeats,
-    with_event,
-    with_heartbeat,
-    with_services,
-)
+from reknit.services.monitor.metrics import Sources
+from reknit.services.monitor.state import View
 
-from .auth import load_policy
-from .routes import Jobs, worker_output
-from .server import application, serving
-
-LIVE = "--live"
+from .server import serving
 
 
-def main() -> None:
-    """Serve the dashboard until SIGTERM or SIGINT."""
-    job, *arguments = sys.argv[1:]
-    live = arguments == [LIVE]
-    exited = [] if live else arguments
-    run_process("dashboard", _run(job, exited, live=live))
-
-
-async def _run(job: str, exited: list[str], *, live: bool) -> None:
+async def _run(job: str, *arguments: str) -> None:
     log.setup("dashboard")
     settings = from_environment(MonitorSettings, os.environ)
     stopped = asyncio.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
+    for number in signal.SIGTERM, signal.SIGINT:
         asyncio.get_running_loop().add_signal_handler(number, stopped.set)
     bus = await Bus.connect(from_env(ENDPOINT, Endpoint), source="dashboard")
-    views = {job: View(Status(job), clock_offset=bus.clock_offset)}
+    watcher = ServiceWatcher()
+    views: dict[str, View] = {}
+
+    def start_log() -> None:
+        views[job] = View(Status(job))
+        views[job].clock_offset = bus.clock_offset
 
     def on_event(received: Received) -> None:
-        reducer_input = to_reducer_input(received, time.monotonic(), live=False)
-        views[job] = with_event(views[job], received.event, reducer_input)
+        views[job].apply(received.event, to_reducer_input(received, time.monotonic(), live=False))
 
-    def on_heartbeat(_job: str, heartbeat: AnyHeartbeat) -> None:
-        views[job] = flush_heartbeats(with_heartbeat(views[job], heartbeat, time.monotonic()))
+    def current_views() -> dict[str, View]:
+        views[job].status.services = watcher.health
+        return views
 
-    bus.add_new_log_callback(
-        lambda: views.update({job: View(Status(job), clock_offset=bus.clock_offset)})
-    )
+    start_log()
+    bus.add_new_log_callback(start_log)
     await bus.follow(on_event, job=job)
-    if live:
-        await bus.subscribe_heartbeats(on_heartbeat, job=job)
-    else:
-        await bus.close()  # Disconnect so that the broker can be stopped.
-        views[job].status.mark_launchers_exited(exited)
-
-    connected_bus = bus if live else None
-    publish = bus.publish if live else None
-    watcher = ServiceWatcher()
-    jobs = Jobs(
-        views=lambda: {job: with_services(views[job], watcher.health)},
-        clock=time.monotonic,
-        publish=publish,
-        output=functools.partial(worker_output, connected_bus),
-        live=live,
-    )
-    policy, _ = load_policy(settings, secured=bool(from_env(ENDPOINT, Endpoint).key))
-    collector = MetricsCollector(jobs.views, jobs.clock, watcher=watcher)
-    app = application(jobs, collector, ready=lambda: True, policy=policy)
-    async with serving(app, settings, on_listening=lambda _address, _port: None), Tasks() as tasks:
-        if live:
+    is_live = arguments == ("--live",)
+    async with Tasks() as tasks:
+        if is_live:
+            await bus.subscribe_heartbeats(
+                lambda _, heartbeat: views[job].apply_heartbeat(heartbeat, time.monotonic()),
+                job=job,
+            )
             tasks.start(watcher.run(bus))
-        await stopped.wait()
+        else:
+            await bus.close()  # The broker can now be stopped.
+            views[job].status.mark_launchers_exited(arguments)
+        sources = Sources(current_views, bus if is_live else None, watcher)
+        async with serving(sources, settings, {}, secured=bool(bus.endpoint.key)):
+            await stopped.wait()
     await bus.close()
 
 
 if __name__ == "__main__":
-    main()
+    run_process("dashboard", _run(*sys.argv[1:]))

@@ -1,122 +1,188 @@
-"""Alert rules for script exceptions, out-of-memory kills, the restart budget and failed jobs."""
+"""Rules about failed and lost workers, and about a job that does not recover from them."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterable
-
+from reknit.job.run import sizes
 from reknit.job.status.alerts import AlertType
-from reknit.job.status.text import failure_line
+from reknit.job.status.model import Status
+from reknit.job.status.text import (
+    ADD_WORKERS_HINT,
+    describe_worker_exit,
+    failure_line,
+)
 from reknit.services.monitor.alerting import Finding
-from reknit.services.monitor.state import View
+from reknit.services.monitor.state import (
+    View,
+)
 
-from .rule import Rule
+from . import Findings, rule
 
+RECOVERED_AFTER = 10.0  # Restarted ranks must run this long before `worker-failed` is cleared.
 BUDGET_WARNING_FRACTION = 0.8
-# Seconds for which restarted ranks must run before their failure alert is cleared.
-RECOVERED_AFTER = 10.0
+# The wait for the removal of a dead worker, whose reason explains more than the exit does.
+REMOVAL_SECONDS = 2.0
+# A ring's recovery has stalled after this time or this many steps, whichever is longer.
+RECOVERY_SECONDS = 10.0
+RECOVERY_STEPS = 3
+SYNC_SECONDS = 120.0
 
 
-def check_script_errors(view: View, now: float) -> Iterable[Finding]:
-    """Report workers whose training script raised an exception and that have not been replaced yet.
-
-    In restart mode, report the rank that failed most recently.
-    """
-    if view.status.mode == "ring":
-        return _failed_workers(view)
-    return _failed_rank(view, now)
-
-
-def _failed_rank(view: View, now: float) -> Iterable[Finding]:
-    """Report the latest root cause, until the restarted ranks have run for `RECOVERED_AFTER`."""
+@rule(AlertType.WORKER_FAILED, outlasts_run=True)
+def failed_workers(view: View) -> Findings:
+    """Find the latest root cause in restart mode, or the exceptions of unreplaced ring workers."""
     status = view.status
-    failure = status.restart.failure
-    world = status.world
-    if failure is None or world is None or status.state in ("completed", "stopped"):
+    if status.mode == "ring":
+        yield from _failed_ring_workers(status)
         return
-    # `recovery_generation` is the first generation that has started ranks after the failure.
+    failure, world = status.restart.failure, status.world
+    if not failure or not world or (status.finished and status.finished.outcome != "failed"):
+        return
     if status.restart.recovery_generation is not None:
-        is_recent = (
+        has_just_restarted = (
             world.generation == status.restart.recovery_generation
-            and now - status.running_since < RECOVERED_AFTER
+            and failure.worker in world.removed
+            and view.now - status.running_since < RECOVERED_AFTER
         )
-        replaces_failed_rank = failure.worker in world.removed
-        if not (is_recent and replaces_failed_rank):
+        # To a restarted monitor, the replayed restart of the ranks also appears to be recent.
+        if not has_just_restarted or failure is view.cleared_failure:
             return
-
-    subject = view.job if failure.unattributed else failure.worker
+    subject = view.subject_of(failure)
     yield Finding(AlertType.WORKER_FAILED, subject, failure.error, details=failure.traceback)
 
 
-def _failed_workers(view: View) -> Iterable[Finding]:
-    for name, event in view.failures.failed.items():
-        where = f" in step {event.step}" if event.step >= 0 else ""
-        slot = f", slot {event.slot}" if event.slot >= 0 else ""
-        exit_ = view.failures.exited.get(name)
+def _failed_ring_workers(status: Status) -> Findings:
+    for name, failure in status.failures.failed.items():
+        step = f" in step {failure.step}" if failure.step >= 0 else ""
+        slot = f", slot {failure.slot}" if failure.slot >= 0 else ""
         hint = "see `reknit events --area worker`"
-        if exit_ and exit_.log:
-            hint = f"the full traceback is in {exit_.log}"
-        yield Finding(
-            AlertType.WORKER_FAILED,
-            name,
-            f"{name} failed{where}{slot}: {failure_line(event)}",
-            hint,
-        )
+        if (exited := status.failures.exited.get(name)) and exited.log:
+            hint = f"the full traceback is in {exited.log}"
+        reason = f"{name} failed{step}{slot}: {failure_line(failure)}"
+        yield Finding(AlertType.WORKER_FAILED, name, reason, hint)
 
 
-def out_of_memory(view: View, _now: float) -> Iterable[Finding]:
-    """Report workers that the OOM killer terminated and that have not been replaced yet."""
-    for name, event in view.failures.exited.items():
+@rule(AlertType.OUT_OF_MEMORY, outlasts_run=True)
+def _out_of_memory(view: View) -> Findings:
+    for name, event in view.status.failures.exited.items():
         if event.out_of_memory:
-            reason = (
-                f"{name} on {event.node} ran out of memory and was killed after step "
-                f"{event.last_step}"
-            )
             yield Finding(
                 AlertType.OUT_OF_MEMORY,
                 name,
-                reason,
+                f"{name} on {event.node} ran out of memory and was killed after step "
+                f"{event.last_step}",
                 "run fewer workers per node, or use a smaller micro-batch",
             )
 
 
-def check_restart_budget(view: View, _now: float) -> Iterable[Finding]:
-    """Report that the job has used most of its allowed restarts."""
-    status = view.status
-    if status.world is None or status.spec is None or status.finished is not None:
+@rule(AlertType.RESTART_BUDGET_LOW)
+def _restart_budget(view: View) -> Findings:
+    spec, world = view.status.spec, view.status.world
+    # Without --max-restarts, restart mode does not limit the total number of restarts.
+    if not spec or not world or (spec.mode == "restart" and spec.stop_on_repeat):
         return
-    if status.mode != "ring" and status.spec.stop_on_repeat:
-        return  # Without --max-restarts, the total number of restarts is not limited.
-    limit = status.spec.max_restarts
-    used = status.world.restarts
-    if used and used >= math.ceil(BUDGET_WARNING_FRACTION * limit):
-        reason = (
-            f"{used} of {limit} restarts have been used; the job fails if it exceeds this limit"
-        )
+    if world.restarts and world.restarts >= BUDGET_WARNING_FRACTION * spec.max_restarts:
         yield Finding(
             AlertType.RESTART_BUDGET_LOW,
             view.job,
-            reason,
+            f"{world.restarts} of {spec.max_restarts} restarts have been used; the job fails if it "
+            "exceeds this limit",
             "find out why workers fail with `reknit events`",
         )
 
 
-def job_failed(view: View, _now: float) -> Iterable[Finding]:
-    """Report that the run has failed."""
+@rule(AlertType.JOB_FAILED, outlasts_run=True)
+def _failed_job(view: View) -> Findings:
     end = view.status.finished
-    if end is not None and end.outcome == "failed":
+    if end and end.outcome == "failed":
         root = f" (root cause: {end.root_worker})" if end.root_worker else ""
+        hint = "fix the error and run the job again"
+        yield Finding(AlertType.JOB_FAILED, view.job, end.reason + root, hint)
+
+
+@rule(AlertType.WORKER_LOST, AlertType.WORKER_PARTITIONED)
+def _lost_workers(view: View) -> Findings:
+    status = view.status
+    hint = "see how the worker exited with `reknit events --area worker`"
+    # A dead worker remains a member while the membership service is down.
+    for name, event in status.failures.exited.items():
+        if status.is_running and status.find_member(name, event.incarnation):
+            reason = f"{name} on {event.node} has died: {describe_worker_exit(event)}"
+            yield Finding(AlertType.WORKER_LOST, name, reason, hint, hold=REMOVAL_SECONDS)
+
+    has_resumed = status.is_running and not _is_recovering(status)
+    for name, reason in status.lost.items():
+        worker = status.workers.get(name)
+        node = status.nodes.get(worker.node) if worker else None
+        if worker and name in status.partitioned:
+            yield Finding(
+                AlertType.WORKER_PARTITIONED,
+                name,
+                f"{name} on {worker.node} is running but partitioned: {reason}",
+                "check the network between its host and the other hosts; the worker rejoins "
+                "automatically",
+            )
+        elif not has_resumed or not node or node.up:  # Otherwise, no agent will replace it.
+            yield Finding(AlertType.WORKER_LOST, name, reason, hint)
+
+
+def _is_recovering(status: Status) -> bool:
+    """Return whether a ring has not committed a step since its latest membership change."""
+    if not status.world or not status.is_running or status.progressed_at is None:
+        return False
+    return len(status.worlds) > 1 and status.commit_generation < status.world.generation
+
+
+@rule(AlertType.SYNC_STALLED, AlertType.RECOVERY_STALLED)
+def _stalled_recovery(view: View) -> Findings:
+    """Find a ring that pauses for too long. A state transfer has its own limit."""
+    members, world = view.status.members, view.status.world
+    syncing = [worker for worker in members if worker.state == "syncing"]
+    for worker in syncing:
         yield Finding(
-            AlertType.JOB_FAILED,
+            AlertType.SYNC_STALLED,
+            worker.worker,
+            f"{worker.worker} on {worker.node} has not caught up within {SYNC_SECONDS:.0f} s",
+            "check the worker's log and its network; the ring waits until it has the state",
+            hold=SYNC_SECONDS,
+        )
+    if world and not syncing and _is_recovering(view.status):
+        step_times = [worker.heartbeat.step_seconds for worker in members if worker.heartbeat]
+        hold = max(RECOVERY_SECONDS, RECOVERY_STEPS * max(step_times, default=0.0))
+        yield Finding(
+            AlertType.RECOVERY_STALLED,
             view.job,
-            f"{end.reason}{root}",
-            "fix the error and run the job again",
+            f"no step was committed in generation {world.generation} for {hold:.0f} s "
+            f"({world.reason})",
+            "check the phase of each worker with `reknit status`",
+            hold,
         )
 
 
-RULES = (
-    Rule((AlertType.WORKER_FAILED,), check_script_errors),
-    Rule((AlertType.OUT_OF_MEMORY,), out_of_memory),
-    Rule((AlertType.RESTART_BUDGET_LOW,), check_restart_budget),
-    Rule((AlertType.JOB_FAILED,), job_failed),
-)
+@rule(AlertType.INSUFFICIENT_WORKERS, AlertType.INSUFFICIENT_WORKERS_AFTER_FAILURE)
+def _paused_job(view: View) -> Findings:
+    world = view.status.world
+    if not world or world.status != "paused" or view.status.interrupted:
+        return
+    if world.mode == "restart" and not world.awaiting:
+        return  # The ranks are being stopped for a restart.
+    alert, hold = AlertType.INSUFFICIENT_WORKERS, 60.0
+    if view.status.lost:
+        # The hold avoids a false alarm if the remaining nodes are now leaving gracefully.
+        alert, hold = AlertType.INSUFFICIENT_WORKERS_AFTER_FAILURE, 5.0
+    cause = f"waiting for {world.awaiting}" if world.awaiting else world.reason
+    yield Finding(alert, view.job, f"paused: {cause}", ADD_WORKERS_HINT, hold)
+
+
+@rule(AlertType.RESIZE_FAILED)
+def _failed_sizes(view: View) -> Findings:
+    status = view.status
+    is_training = status.reported.step_seconds is not None or status.reported.collective_rate
+    for failed in sizes.in_effect(status.size_limits, view.broker_time).failed:
+        subject = f"size-{failed.size}"
+        # Training at the size clears the alert. It stays cleared while the ranks run, even if a
+        # restarted monitor has no heartbeats yet.
+        key = ("resize-failed", subject)
+        was_cleared = status.is_running and key in status.alert_numbers and key not in status.alerts
+        if failed.size != len(status.ranks) or not (is_training or was_cleared):
+            hint = "the job avoids this size for now; after fixing the cause, run `reknit restart`"
+            yield Finding(AlertType.RESIZE_FAILED, subject, sizes.describe_failed(failed), hint)

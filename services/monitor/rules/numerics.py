@@ -1,12 +1,13 @@
-"""Alert rules for numerical mismatches between workers, and for non-finite losses and gradients."""
+"""Rules about results that differ between workers or attempts, and about non-finite values."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
 
-from reknit.events import SlotNotFinite, StepNotFinite, WorkerDiverged
+from reknit.events import StepNotFinite
+from reknit.job.run.numerical_faults import describe_report
 from reknit.job.status.alerts import AlertType
+from reknit.job.status.model import Status
 from reknit.job.status.text import (
     advise_rollback,
     describe_check,
@@ -14,236 +15,205 @@ from reknit.job.status.text import (
     describe_spike,
 )
 from reknit.services.monitor.alerting import Finding
-from reknit.services.monitor.state import View
-
-from .rule import Rule
-
-# --------------------------------------------------------------------------------------- Divergence
-
-
-REPEAT_THRESHOLD = 2  # A node's memory is suspected after this many divergences in one run.
-# The key in `Status.inexact` for a cause that concerns no particular worker.
-_WHOLE_JOB = ""
-# Both tables list the values of `WorkerDiverged.quantity` that evict a worker. After the values in
-# `_DIFFERENCES`, the worker resyncs instead.
-_EVICTION_REASONS = {
-    "data": "has different data or labels than the other workers",
-    "gradient": (
-        "computed different gradients than the other workers from the same data and weights"
-    ),
-}
-_EVICTION_HINTS = {
-    "data": (
-        "compare the node's data files with another node's; no result of this worker was used in "
-        "that step"
-    ),
-    "gradient": (
-        "check whether the script depends on untracked state, a file or an environment variable; "
-        "if it does not, test the node's CPU and memory. No result of this worker was used in "
-        "that step"
-    ),
-}
-_DETERMINISM_HINT = (
-    "The code after the micro-batch loop must behave identically on all workers, so it must not "
-    "depend on the time, local files, ring.id, the worker's local loss or untracked state"
+from reknit.services.monitor.state import (
+    View,
 )
+
+from . import Findings, rule
+
+_MAX_SLOTS_SHOWN = 3
+_MAX_SAMPLES_SHOWN = 8
+# The reason and the hint for each quantity whose divergence evicts a worker.
+_EVICTIONS = {
+    "data": (
+        "has different data or labels than the other workers",
+        (
+            "compare the node's data files with another node's; no result of this worker was used "
+            "in that step"
+        ),
+    ),
+    "gradient": (
+        "computed different gradients than the other workers from the same data and weights",
+        (
+            "check whether the script depends on untracked state, a file or an environment "
+            "variable; if it does not, test the node's CPU and memory. No result of this "
+            "worker was used in that step"
+        ),
+    ),
+}
+_DIFFERENCES = {"weights": "different weights in", "state": "a different state after"}
 _MIXED_WORKERS_HINT = (
     "the weights must still be identical on all workers; if they diverge repeatedly, the "
     "optimizer step rounds differently on some of them, and the job needs workers with the same "
     "hardware and settings"
 )
-_DETECTED_BY = {
-    "majority": "it differs from the majority",
-    "script": "the difference is so large that the script must have caused it",
-}
-_DIFFERENCES = {
-    "weights": "different weights in",
-    "state": "a different state after",
-}
 
 
-def _check_divergence(view: View, _now: float) -> Iterable[Finding]:
-    """Report workers whose state or results have diverged, until they have resynced."""
-    for event in view.failures.diverged.values():
-        if event.quantity in _EVICTION_REASONS:
-            reason = (
-                f"{event.worker} on {event.node} {_EVICTION_REASONS[event.quantity]} (step "
-                f"{event.step}); it was evicted"
-            )
-            yield Finding(
-                AlertType.DIVERGED_WORKER_EVICTED,
-                event.worker,
-                reason,
-                _EVICTION_HINTS[event.quantity],
-            )
+@rule(AlertType.WORKER_DIVERGED, AlertType.DIVERGED_WORKER_EVICTED, outlasts_run=True)
+def _diverged_workers(view: View) -> Findings:
+    for name, event in view.status.failures.diverged.items():
+        if event.quantity in _EVICTIONS:
+            problem, hint = _EVICTIONS[event.quantity]
+            reason = f"{name} on {event.node} {problem} (step {event.step}); it was evicted"
+            yield Finding(AlertType.DIVERGED_WORKER_EVICTED, name, reason, hint)
             continue
-        hint = (
-            f"a single occurrence can be transient; if it recurs on {event.node}, test that "
-            "node's memory"
-        )
         if event.attribution == "script":
+            evidence = "the difference is so large that the script must have caused it"
             hint = (
-                "check the worker's log; the worker will be evicted if it diverges again. "
-                + _DETERMINISM_HINT
+                "check the worker's log; the worker will be evicted if it diverges again. The code "
+                "after the micro-batch loop must behave identically on all workers, so it must not "
+                "depend on the time, local files, ring.id, the worker's local loss or untracked "
+                "state"
             )
-        yield Finding(
-            AlertType.WORKER_DIVERGED,
-            event.worker,
-            f"{_describe_divergence(event)}; the worker is resyncing",
-            hint,
+        else:
+            evidence = "it differs from the majority"
+            hint = (
+                f"a single occurrence can be transient; if it recurs on {event.node}, test that "
+                "node's memory"
+            )
+        reason = (
+            f"{name} on {event.node} had {_DIFFERENCES[event.quantity]} step {event.step} "
+            f"({evidence}); no corrupted data was committed; the worker is resyncing"
         )
+        yield Finding(AlertType.WORKER_DIVERGED, name, reason, hint)
 
 
-def _repeated_divergence(view: View, _now: float) -> Iterable[Finding]:
-    """Report nodes whose workers have diverged more than once in this run."""
-    for node, events in view.failures.nodes_diverged.items():
-        if len(events) >= REPEAT_THRESHOLD:
+@rule(AlertType.REPEATED_DIVERGENCE, outlasts_run=True)
+def _repeated_divergence(view: View) -> Findings:
+    for node, events in view.status.failures.nodes_diverged.items():
+        if len(events) > 1:
             steps = ", ".join(str(event.step) for event in events)
             reason = f"workers on {node} diverged {len(events)} times in this run (steps {steps})"
             hint = (
                 f"run `reknit drain {node}`, and then test the node's memory (memtest86+, "
                 "edac-util, rasdaemon)"
             )
-            if _has_mixed_workers(view):
+            if any(view.status.inexact):  # A worker was admitted although its numerics differ.
                 hint = f"{_MIXED_WORKERS_HINT}. Otherwise {hint}"
             else:
                 reason += "; faulty memory is likely"
             yield Finding(AlertType.REPEATED_DIVERGENCE, node, reason, hint)
 
 
-def _has_mixed_workers(view: View) -> bool:
-    """Return whether a worker was admitted although its numerical settings or data differ."""
-    return any(worker != _WHOLE_JOB for worker in view.status.inexact)
-
-
-def _nondeterministic(view: View, _now: float) -> Iterable[Finding]:
-    """Report that different workers or nondeterministic gradients make the run irreproducible."""
+@rule(AlertType.RUN_NONDETERMINISTIC)
+def _nondeterminism(view: View) -> Findings:
     for worker, difference in view.status.inexact.items():
-        reason = (
-            f"the run is not bitwise reproducible: {describe_nondeterminism(worker, difference)}"
+        yield Finding(
+            AlertType.RUN_NONDETERMINISTIC,
+            worker or view.job,
+            f"the run is not bitwise reproducible: {describe_nondeterminism(worker, difference)}",
+            _MIXED_WORKERS_HINT if worker else "",
         )
-        if worker == _WHOLE_JOB:
-            yield Finding(AlertType.RUN_NONDETERMINISTIC, view.job, reason)
-        else:
-            yield Finding(AlertType.RUN_NONDETERMINISTIC, worker, reason, _MIXED_WORKERS_HINT)
 
 
-def _resume_differs(view: View, _now: float) -> Iterable[Finding]:
-    """Report that a resume changed the results.
-
-    Later resumes cannot undo that, so the alert lasts for the run.
-    """
-    if (check := view.status.resumes.mismatch) is not None:
+@rule(AlertType.RESUME_DIFFERS, outlasts_run=True)
+def _inexact_resume(view: View) -> Findings:
+    if check := view.status.resumes.mismatch:
         hint = "`reknit report` shows the likely cause; check a correction with --test-resume"
         yield Finding(AlertType.RESUME_DIFFERS, view.job, describe_check(check), hint)
 
 
-def _loss_spikes(view: View, _now: float) -> Iterable[Finding]:
-    """Report each spike until the loss has recovered.
-
-    Each has its own subject, so that it cannot hide a later one.
-    """
+@rule(AlertType.LOSS_SPIKE, outlasts_run=True)
+def _loss_spikes(view: View) -> Findings:
     for spike in view.status.loss_spikes:
         if not spike.has_recovered:
             command = f"reknit restart --job {view.job} --rollback-to {spike.good_step}"
             hint = advise_rollback(spike, view.job, command)
+            # Each spike has its own subject, so that it cannot hide a later one.
             yield Finding(AlertType.LOSS_SPIKE, f"step-{spike.step}", describe_spike(spike), hint)
 
 
-def _describe_divergence(event: WorkerDiverged) -> str:
-    summary = f"{event.worker} on {event.node} had {_DIFFERENCES[event.quantity]} step {event.step}"
-    return f"{summary} ({_DETECTED_BY[event.attribution]}); no corrupted data was committed"
+@rule(AlertType.TRANSIENT_FAULT)
+def _corrected_faults(view: View) -> Findings:
+    world = view.status.world
+    for report in view.status.numerical_faults.latest.values():
+        if report.outcome == "transient" and world and world.generation == report.generation:
+            subject = report.fault.node or view.job
+            yield Finding(AlertType.TRANSIENT_FAULT, subject, describe_report(report))
 
 
-# -------------------------------------------------------------------------------- Non-finite values
-# Occasional non-finite gradients are normal in mixed precision training, where the `GradScaler`
-# skips those steps.
+@rule(AlertType.NON_FINITE_STATE, outlasts_run=True)
+def _non_finite_state(view: View) -> Findings:
+    report = view.status.numerical_faults.latest.get("non-finite")
+    if report and report.outcome in ("recurred", "ignored"):
+        yield Finding(AlertType.NON_FINITE_STATE, view.job, describe_report(report))
 
 
-_MAX_SLOTS_SHOWN = 3
-_MAX_SAMPLES_SHOWN = 8
-# Seconds. A script may log a non-finite loss for a single step, which it then skips.
-LOGGED_LOSS_HOLD = 3.0
-# Seconds without a non-finite gradient after which the alert is cleared.
-GRADIENT_RELEASE = 10.0
+@rule(AlertType.REPLICAS_DIFFER, AlertType.REPLICA_OUTLIER, outlasts_run=True)
+def _different_replicas(view: View) -> Findings:
+    report = view.status.numerical_faults.latest.get("replicas-differ")
+    if not report or not view.status.world:
+        return
+    reason = describe_report(report)
+    if report.outcome in ("detected", "transient"):
+        # A rollback handles these outcomes, so they matter only if the job has stopped comparing.
+        if view.status.world.numerical_checks.compare_replicas:
+            return
+        reason += "; several rollbacks made no progress, so the replicas are no longer compared"
+    if node := report.fault.node:
+        hint = (
+            "a majority of the replicas agrees; unless the script treats that rank differently, "
+            f"test {node}"
+        )
+        yield Finding(AlertType.REPLICA_OUTLIER, node, reason, hint)
+    else:
+        hint = "this is harmless if the script intends it, as in local SGD"
+        yield Finding(AlertType.REPLICAS_DIFFER, view.job, reason, hint)
 
 
-def _non_finite_loss(view: View, _now: float) -> Iterable[Finding]:
-    """Report that the loss is NaN or infinite."""
-    status = view.status
-    if status.mode != "ring":
-        yield from _non_finite_logged_loss(view)
-    elif status.losses.non_finite_since is not None:
-        reason = "the loss has been non-finite"
-        if status.losses.latest is not None and math.isnan(status.losses.latest):
-            reason += " (nan)"
-        reason += f" since step {status.losses.non_finite_since}"
-        events = view.failures.not_finite
-        if events is not None and events.first.step <= status.losses.non_finite_since:
-            reason += _origin(events.first)
-
+@rule(AlertType.NON_FINITE_LOSS, AlertType.NON_FINITE_GRADIENT, outlasts_run=True)
+def _non_finite_steps(view: View) -> Findings:
+    losses, saving = view.status.losses, view.status.saving
+    since, steps = losses.non_finite_since, losses.not_finite
+    if view.status.mode == "restart":
+        yield from _non_finite_logged_loss(view.status)
+    elif since is not None:
+        kind = " (nan)" if math.isnan(losses.latest or 0.0) else ""
+        reason = f"the loss has been non-finite{kind} since step {since}"
+        if steps and steps.first.step <= since:
+            reason += _origin(steps.first)
         hint = "stop the job, and check the samples and the learning rate of that step"
-        if not status.saving.finite:
-            hint += f"; {status.saving.non_finite_warning}"
-        elif status.saving.step is not None:
-            hint += f"; the latest checkpoint is at step {status.saving.step}"
+        if not saving.finite:
+            hint += f"; {saving.non_finite_warning}"
+        elif saving.step is not None:
+            hint += f"; the latest checkpoint is at step {saving.step}"
         yield Finding(AlertType.NON_FINITE_LOSS, view.job, reason, hint)
+    elif steps:
+        yield Finding(
+            AlertType.NON_FINITE_GRADIENT,
+            view.job,
+            f"the gradient of step {steps.latest.step} is not finite{_origin(steps.latest)}",
+            "this is normal occasionally with a GradScaler; without one, the weights are now "
+            "corrupted",
+            release=10.0,
+        )
 
 
-def _non_finite_logged_loss(view: View) -> Iterable[Finding]:
-    """Report a non-finite loss from `reknit.log`, unless a rollback or a restore undoes it."""
-    status = view.status
+def _non_finite_logged_loss(status: Status) -> Findings:
     loss = status.reported.metrics.get("loss")
-    if loss is None or math.isfinite(loss.value):
+    if not loss or math.isfinite(loss.value):
         return
     is_rolling_back = any(report.ends_attempt for report in status.numerical_faults.latest.values())
-    current_step = status.reported.step or 0
-    was_restored_to_earlier_step = loss.step is not None and loss.step > current_step
-    if not is_rolling_back and not was_restored_to_earlier_step:
+    was_undone = (loss.step or 0) > (status.reported.step or 0)
+    if not is_rolling_back and not was_undone:
         # `loss.step` counts the steps that were complete when the script logged the loss.
         where = "" if loss.step is None else f" in step {loss.step + 1}"
-        reason = f"the script has logged a loss of {loss.value}{where}"
-        hint = "check the data and the learning rate"
-        yield Finding(AlertType.NON_FINITE_LOSS, view.job, reason, hint, hold=LOGGED_LOSS_HOLD)
-
-
-def _non_finite_gradient(view: View, _now: float) -> Iterable[Finding]:
-    """Report a NaN or infinite gradient while the loss is finite."""
-    events = view.failures.not_finite
-    if events is not None and view.status.losses.non_finite_since is None:
-        latest = events.latest
-        reason = f"the gradient of step {latest.step} is not finite{_origin(latest)}"
-        hint = (
-            "this is normal occasionally with a GradScaler; without one, the weights are now "
-            "corrupted"
-        )
         yield Finding(
-            AlertType.NON_FINITE_GRADIENT, view.job, reason, hint, release=GRADIENT_RELEASE
+            AlertType.NON_FINITE_LOSS,
+            status.job,
+            f"the script has logged a loss of {loss.value}{where}",
+            "check the data and the learning rate",
+            hold=3.0,  # A script may log such a loss for a single step, which it then skips.
         )
 
 
 def _origin(event: StepNotFinite) -> str:
-    if not event.slots:
-        return ""
-    slots = ", ".join(_slot(slot) for slot in event.slots[:_MAX_SLOTS_SHOWN])
-    if len(event.slots) > _MAX_SLOTS_SHOWN:
-        slots += f" and {len(event.slots) - _MAX_SLOTS_SHOWN} more slots"
-    return f": it came from {slots} of step {event.step}"
-
-
-def _slot(slot: SlotNotFinite) -> str:
-    ids = ", ".join(map(str, slot.samples[:_MAX_SAMPLES_SHOWN]))
-    if len(slot.samples) > _MAX_SAMPLES_SHOWN:
-        ids += ", …"
-    return f"slot {slot.slot} ({slot.worker}, samples {ids})"
-
-
-RULES = (
-    Rule((AlertType.WORKER_DIVERGED, AlertType.DIVERGED_WORKER_EVICTED), _check_divergence),
-    Rule((AlertType.REPEATED_DIVERGENCE,), _repeated_divergence),
-    Rule((AlertType.RUN_NONDETERMINISTIC,), _nondeterministic, clears_at_end=True),
-    Rule((AlertType.LOSS_SPIKE,), _loss_spikes),
-    Rule((AlertType.RESUME_DIFFERS,), _resume_differs),
-    Rule((AlertType.NON_FINITE_LOSS,), _non_finite_loss),
-    Rule((AlertType.NON_FINITE_GRADIENT,), _non_finite_gradient),
-)
+    slots = []
+    for slot in event.slots[:_MAX_SLOTS_SHOWN]:
+        samples = ", ".join(map(str, slot.samples[:_MAX_SAMPLES_SHOWN]))
+        if len(slot.samples) > _MAX_SAMPLES_SHOWN:
+            samples += ", …"
+        slots.append(f"slot {slot.slot} ({slot.worker}, samples {samples})")
+    omitted = len(event.slots) - len(slots)
+    more = f" and {omitted} more slots" if omitted else ""
+    return f": it came from {', '.join(slots)}{more} of step {event.step}" if slots else ""

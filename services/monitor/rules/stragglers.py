@@ -1,283 +1,262 @@
-"""Alert rules for slow workers and unevenly distributed micro-batches.
+"""Rules about slow workers.
 
-Workers are compared by their compute time per micro-batch, because the all-reduce makes their step
-times equal. A node with a label such as `speed=0.5` is compared with the speed that it declares.
+Collectives give all workers the same step time. Restart mode therefore compares the share of time
+that each rank has measured in collectives, and ring mode the compute time per micro-batch.
 """
 
 from __future__ import annotations
 
 import bisect
-import dataclasses
-from collections.abc import Iterable
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from statistics import fmean
+from typing import NamedTuple
 
-from reknit._utils.formatting import format_count
+from reknit._utils.formatting import format_count, format_names
 from reknit.config.labels import speed_of
+from reknit.events import Waits
+from reknit.events.heartbeats import WAIT_WINDOW_SECONDS, WAIT_WINDOWS
 from reknit.job.sampling.micro_batch_assignment import optimal_step_seconds
 from reknit.job.status.alerts import AlertType
 from reknit.services.monitor.alerting import Finding
-from reknit.services.monitor.state import View
-from reknit.services.monitor.trends import SAMPLE_INTERVAL
+from reknit.services.monitor.state import (
+    SAMPLE_INTERVAL,
+    Trend,
+    View,
+)
 
-from . import remediation
-from .rule import Rule
+from . import Findings, rule, with_drain, with_replacement
 
-# A straggler exceeds this multiple of the other workers' median compute time.
-RAISE_AT = 2.0
-# An active alert uses this lower multiple, so that it does not flap.
-CLEAR_AT = 1.5
-# Seconds for which a problem must last before its alert is raised.
+
+class Threshold(NamedTuple):
+    """A limit that is lower for an active alert, so that the alert does not flap."""
+
+    raise_at: float
+    clear_at: float
+
+    def of(self, view: View, subject: str) -> float:
+        """Return the limit that currently applies to a subject."""
+        return self.clear_at if ("straggler", subject) in view.status.alerts else self.raise_at
+
+
+LOST_TIME = Threshold(0.15, 0.08)  # The share of their time that the other ranks lose to one rank.
+SLOWNESS = Threshold(2.0, 1.5)  # A worker's compute time, relative to the median of the others.
+IDLE_TIME = Threshold(0.25, 0.125)  # The share of a step's compute time in which workers are idle.
+
 HOLD = 10.0
-# Seconds for which a problem must be absent before its alert is cleared.
-RELEASE = 5.0
-# Smaller differences in the compute time per slot are treated as noise.
-NOISE_SECONDS = 0.002
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class _ComputeTime:
-    """A worker's seconds per micro-batch."""
-
-    actual: float
-    expected: float  # The other workers' median, adjusted for the declared speeds of the nodes.
-
-    @property
-    def slowness(self) -> float:
-        """The ratio of the actual to the expected time, or 1 unless it is measurably higher."""
-        return self.actual / self.expected if self.actual - self.expected >= NOISE_SECONDS else 1.0
-
-    def exceeds(self, factor: float) -> bool:
-        """Return whether the worker is measurably slow, and by more than `factor`."""
-        return self.slowness > 1 and self.actual > factor * self.expected
-
-
-def _compute_times(view: View, now: float) -> dict[str, _ComputeTime]:
-    """Return each worker's compute time, or nothing if there is only one worker."""
-    seconds = _seconds_per_micro_batch(view, now)
-    speeds = {worker: _declared_speed(view, worker) for worker in seconds}
-    ordered = sorted(actual * speeds[worker] for worker, actual in seconds.items())
-    if len(ordered) < 2:
-        return {}
-    return {
-        worker: _ComputeTime(
-            actual, median_without(ordered, actual * speeds[worker]) / speeds[worker]
-        )
-        for worker, actual in seconds.items()
-    }
-
-
-def slowness(view: View, now: float) -> dict[str, float]:
-    """Return each worker's ratio of actual to expected compute time, or 1 within the noise."""
-    return {worker: time.slowness for worker, time in _compute_times(view, now).items()}
-
-
-def _straggler(view: View, now: float) -> Iterable[Finding]:
-    """Report workers that compute much more slowly than the others."""
-    times = _compute_times(view, now)
-    for worker, time in times.items():
-        limit = CLEAR_AT if view.is_raised(AlertType.STRAGGLER, worker) else RAISE_AT
-        if not time.exceeds(limit):
-            continue
-        node = view.status.workers[worker].node
-        speed = _declared_speed(view, worker)
-        comparison = f"{time.slowness:.1f} times as long"
-        if speed != 1:
-            comparison += f" as expected for speed={speed:g}"
-        peer_time = f"{time.expected * speed * 1e3:.0f} ms"
-        if any(_declared_speed(view, peer) != 1 for peer in times if peer != worker):
-            peer_time += " when normalized to speed=1"
-        reason = (
-            f"{worker} on {node} takes {time.actual * 1e3:.0f} ms per micro-batch, and the "
-            f"other workers take {peer_time} ({comparison})"
-        )
-        hint = (
-            f"check what else runs on {node}; the worker is assigned fewer micro-batches in the "
-            "meantime. If the machine is simply slower, start it with --label "
-            f"speed={speed * time.expected / time.actual:.1g}"
-        )
-        yield Finding(AlertType.STRAGGLER, worker, reason, hint, hold=HOLD, release=RELEASE)
-
-
-def _seconds_per_micro_batch(view: View, now: float) -> dict[str, float]:
-    """Return the compute time per micro-batch of each worker that computes any."""
-    return {
-        heartbeat.worker: heartbeat.compute_seconds
-        for heartbeat in view.recent_heartbeats(now)
-        if heartbeat.slots > 0 and heartbeat.compute_seconds > 0
-    }
-
-
-def _declared_speed(view: View, worker: str) -> float:
-    """Return the relative speed in the `speed` label of a worker's node, or 1 by default."""
-    node = view.status.nodes.get(view.status.workers[worker].node)
-    if node is None:
-        return 1.0
-    return speed_of(node.labels) or 1.0
+SLOW_RANK_RELEASE = 2 * WAIT_WINDOW_SECONDS
+NOISE_SECONDS = 0.002  # Smaller differences in the time per micro-batch are ignored.
+MIN_IDLE_SECONDS = 0.02
+DRAIN_THRESHOLD = 0.8  # A drain is suggested if it cuts the compute time to this fraction.
+# A worsening straggler has reached this slowness, and has slowed by this factor within its trend.
+MIN_SLOWDOWN = 3.0
+MIN_WORSENING = 1.5
+MIN_WORSENING_SECONDS = 60.0
 
 
 def median_without(ordered: list[float], value: float) -> float:
     """Return the median of at least two sorted values, excluding one occurrence of `value`."""
     excluded = bisect.bisect_left(ordered, value)
-    count = len(ordered) - 1
-
-    def nth(i: int) -> float:
-        return ordered[i] if i < excluded else ordered[i + 1]
-
-    return (nth((count - 1) // 2) + nth(count // 2)) / 2
+    middle = ((len(ordered) - 2) // 2, (len(ordered) - 1) // 2)
+    return sum(ordered[index if index < excluded else index + 1] for index in middle) / 2
 
 
-# ----------------------------------------------------------------------------------- Load imbalance
+class Delay(NamedTuple):
+    """How one rank affects its peers, as fractions of their time in each window."""
+
+    lost: list[float]
+    waiting: list[float]  # Their time in collectives, for any reason.
+
+    def exceeds(self, limit: float) -> bool:
+        """Return whether the mean loss reaches a limit, and is not due to a single long pause."""
+        return min(self.lost) >= limit / 2 and fmean(self.lost) >= limit
 
 
-# Fraction of the compute time that workers must be idle for a load imbalance alert.
-IDLE_FRACTION = 0.25
-# An active alert uses this lower fraction, so that it does not flap.
-CLEAR_IDLE_FRACTION = IDLE_FRACTION / 2
-# Minimum idle seconds per step for that alert.
-MIN_IDLE_SECONDS = 0.02
-# Suggest draining the slowest worker if that cuts the step's compute time to this fraction.
-DRAIN_THRESHOLD = 0.8
-# The factors by which an alert may suggest multiplying the number of slots.
-SLOT_FACTORS = range(2, 9)
-# Seconds for which an imbalance must last, or be absent, before its alert is raised or cleared.
-IMBALANCE_HOLD = 3 * HOLD
+def find_delays(waits: Mapping[int, Waits]) -> dict[int, Delay]:
+    """Return each rank's delay. If ranks wait 40%, 40% and 10%, the last costs its peers 30%."""
+    # A rank without a collective in some window hangs, or does not take part in training.
+    ranks = [rank for rank in waits if all(window.active for window in waits[rank].windows)]
+    if len(ranks) < 2:
+        return {}
+    delays = {rank: Delay([], []) for rank in ranks}
+    for windows in zip(*(waits[rank].windows for rank in ranks), strict=False):
+        ordered = sorted(window.waiting for window in windows)
+        for rank, own in zip(ranks, windows, strict=True):
+            peer_wait = median_without(ordered, own.waiting)
+            lost = peer_wait - own.waiting
+            if rank == 0:  # Scripts evaluate and save on rank 0, so its extra pauses are intended.
+                peer_pause = median_without(sorted(window.paused for window in windows), own.paused)
+                lost -= max(own.paused - peer_pause, 0.0)
+            delays[rank].lost.append(lost)
+            delays[rank].waiting.append(peer_wait)
+    return delays
 
 
-class _StepEstimate:
-    """The compute time of a step with the best possible assignment of its slots."""
+@rule(AlertType.SLOW_RANK, heartbeats=0.0)
+def _slow_ranks(view: View) -> Findings:
+    members = view.status.world.members if view.status.world else ()
+    reports = {(rank.worker, rank.incarnation): rank.waits for rank in view.heartbeats}
+    waits = {
+        rank: report
+        for rank, member in enumerate(members)
+        if (report := reports.get((member.worker, member.incarnation)))
+    }
+    delays = find_delays(waits)
+    by_node = defaultdict(list)  # A slow node usually slows all of its ranks.
+    for rank, delay in delays.items():
+        node = members[rank].node
+        if delay.exceeds(LOST_TIME.of(view, node)):
+            by_node[node].append(rank)
 
-    def __init__(self, slots: int, seconds_per_slot: dict[str, float]) -> None:
-        self.slots = slots
-        self.seconds_per_slot = seconds_per_slot
-        self._durations = list(seconds_per_slot.values())
-        self.seconds = optimal_step_seconds(slots, self._durations)
-        # The ideal time assumes that slots can be divided freely. Two workers that need 10 ms per
-        # slot compute three slots in 20 ms, but ideally in 15 ms.
-        self.ideal_seconds = slots / sum(1 / duration for duration in self._durations)
-
-    def seconds_if_split(self, factor: int) -> float:
-        """Return the compute time if each micro-batch were split into `factor` parts."""
-        return optimal_step_seconds(factor * self.slots, self._durations) / factor
-
-    def seconds_without(self, worker: str) -> float:
-        """Return the compute time if a worker were drained."""
-        remaining = [seconds for name, seconds in self.seconds_per_slot.items() if name != worker]
-        return optimal_step_seconds(self.slots, remaining)
-
-
-def _load_imbalance(view: View, now: float) -> Iterable[Finding]:
-    """Report idle workers, if smaller micro-batches or draining the slowest worker would help."""
-    seconds = _seconds_per_micro_batch(view, now)
-    slots = view.status.slots
-    terms = view.status.terms
-    if len(seconds) < 2 or terms is None:
-        return
-    if sum(heartbeat.slots for heartbeat in view.recent_heartbeats(now)) != slots:
-        return  # The heartbeats of some workers are missing.
-
-    step = _StepEstimate(slots, seconds)
-    is_raised = view.is_raised(AlertType.LOAD_IMBALANCE, view.job)
-    idle_limit = CLEAR_IDLE_FRACTION if is_raised else IDLE_FRACTION
-    if step.seconds - step.ideal_seconds < max(MIN_IDLE_SECONDS, idle_limit * step.seconds):
-        return
-
-    hints = [hint for hint in (_split_hint(step, terms.micro_batch), _drain_hint(step)) if hint]
-    if hints:
+    for node, ranks in by_node.items():
+        rank = max(ranks, key=lambda rank: (bool(waits[rank].stack), fmean(delays[rank].lost)))
+        lost, waiting = map(fmean, delays[rank])
         reason = (
-            f"{format_count(slots, 'slot')} cannot be balanced across these "
-            f"{format_count(len(seconds), 'worker')}, which are idle for "
-            f"{1 - step.ideal_seconds / step.seconds:.0%} of the {step.seconds * 1e3:.0f} ms of "
-            "compute time per step"
+            f"rank {rank} on {node} is slow: the other ranks spent {lost:.0%} of the last "
+            f"{WAIT_WINDOWS * WAIT_WINDOW_SECONDS:.0f} s waiting for it, which is "
+            f"{lost / waiting:.0%} of their time in collectives"
         )
+        if others := [f"rank {other}" for other in ranks if other != rank]:
+            reason += f"; also slow on this node: {format_names(others, 8)}"
+        yield Finding(
+            AlertType.SLOW_RANK,
+            node,
+            reason,
+            f"the stack shows where rank {rank} was most often found outside collectives; check "
+            f"its data loading, its device and what else runs on {node}, or remove the node with "
+            f"`reknit drain {node}`",
+            release=SLOW_RANK_RELEASE,
+            details=waits[rank].stack,
+        )
+
+
+def _declared_speeds(view: View) -> dict[str, float]:
+    """Return the `speed` label of each computing worker's node, or 1 by default."""
+    speeds = {}
+    for worker in view.computing:
+        node = view.status.nodes.get(view.status.workers[worker.worker].node)
+        speeds[worker.worker] = speed_of(node.labels if node else {}) or 1.0
+    return speeds
+
+
+def _slow_workers(view: View, speeds: Mapping[str, float]) -> Iterable[tuple[str, float, float]]:
+    """Yield each measurably slow worker, with its actual and its expected time per micro-batch."""
+    if len(speeds) < 2:
+        return
+    ordered = sorted(worker.compute_seconds * speeds[worker.worker] for worker in view.computing)
+    for worker in view.computing:
+        actual, speed = worker.compute_seconds, speeds[worker.worker]
+        expected = median_without(ordered, actual * speed) / speed
+        if actual - expected >= NOISE_SECONDS:
+            yield worker.worker, actual, expected
+
+
+def measure(view: View) -> None:
+    """Extend the trends of the slow ring workers, and forget those of all others."""
+    previous, view.slowness = view.slowness, {}
+    for worker, actual, expected in _slow_workers(view, _declared_speeds(view)):
+        if actual / expected >= SLOWNESS.clear_at:
+            trend = view.slowness[worker] = previous.get(worker, Trend())
+            trend.add(view.now, actual / expected)
+
+
+@rule(AlertType.STRAGGLER, heartbeats=HOLD)
+def _stragglers(view: View) -> Findings:
+    speeds = _declared_speeds(view)
+    for worker, actual, expected in _slow_workers(view, speeds):
+        if actual <= SLOWNESS.of(view, worker) * expected:
+            continue
+        node = view.status.workers[worker].node
+        speed = speeds[worker]
+        declared = "" if speed == 1 else f" as expected for speed={speed:g}"
+        has_labeled_peers = any(speeds[peer] != 1 for peer in speeds if peer != worker)
+        normalized = " when normalized to speed=1" if has_labeled_peers else ""
+        yield Finding(
+            AlertType.STRAGGLER,
+            worker,
+            f"{worker} on {node} takes {_ms(actual)} per micro-batch, and the other workers take "
+            f"{_ms(expected * speed)}{normalized} ({actual / expected:.1f} times as "
+            f"long{declared})",
+            f"check what else runs on {node}; the worker is assigned fewer micro-batches in the "
+            "meantime. If the machine is simply slower, start it with --label "
+            f"speed={speed * expected / actual:.1g}",
+            HOLD,
+            release=5.0,
+        )
+
+
+@rule(AlertType.STRAGGLER_WORSENING, heartbeats=SAMPLE_INTERVAL)
+def _worsening_stragglers(view: View) -> Findings:
+    for worker, trend in view.slowness.items():
+        if trend.span < MIN_WORSENING_SECONDS or not trend.slope():
+            continue
+        values = list(trend.values)
+        third = len(values) // 3
+        first, last = fmean(values[:third]), fmean(values[-third:])
+        if last < max(MIN_SLOWDOWN, MIN_WORSENING * first):
+            continue
+        node = view.status.workers[worker].node
+        finding = Finding(
+            AlertType.STRAGGLER_WORSENING,
+            worker,
+            f"{worker} on {node} is slowing down: it takes {last:.1f} times as long per "
+            f"micro-batch as the other workers, up from {first:.1f} times {trend.span / 60:.0f} "
+            "minutes ago",
+            f"check what else runs on {node}, and whether its CPU is overheating",
+            HOLD,
+            release=10.0,
+        )
+        if node in view.slow_nodes:  # A replacement has also slowed, so the machine is at fault.
+            yield with_drain(view, node, finding)
+        else:
+            yield with_replacement(view, finding)
+
+
+@rule(AlertType.LOAD_IMBALANCE, heartbeats=HOLD)
+def _load_imbalance(view: View) -> Findings:
+    """Find idle workers, if smaller micro-batches or draining the slowest worker would help."""
+    terms, slots = view.status.terms, view.status.slots
+    workers = sorted(view.computing, key=lambda worker: (worker.compute_seconds, worker.worker))
+    has_all_heartbeats = sum(worker.slots for worker in view.heartbeats) == slots
+    if len(workers) < 2 or not terms or not has_all_heartbeats:
+        return
+    # Two workers that need 10 ms per slot compute three slots in 20 ms, but ideally in 15 ms.
+    durations = [worker.compute_seconds for worker in workers]
+    seconds = optimal_step_seconds(slots, durations)
+    ideal = slots / sum(1 / duration for duration in durations)
+    if seconds - ideal < max(MIN_IDLE_SECONDS, IDLE_TIME.of(view, view.job) * seconds):
+        return
+
+    hints = []
+    size = terms.micro_batch
+    for parts in range(2, 9):
+        if not size or size % parts:
+            continue
+        # The split must remove more than half of the idle time.
+        if optimal_step_seconds(parts * slots, durations) / parts < (seconds + ideal) / 2:
+            hints.append(
+                f"split the same batch into smaller micro-batches: use --slots {parts * slots} and "
+                f"a micro-batch size of {size // parts} instead of {size}"
+            )
+            break
+    drained = optimal_step_seconds(slots, durations[:-1])
+    if drained < DRAIN_THRESHOLD * seconds:
+        hints.append(
+            f"run `reknit drain {workers[-1].worker}`, which would reduce the compute time to "
+            f"{_ms(drained)}"
+        )
+    if hints:
         yield Finding(
             AlertType.LOAD_IMBALANCE,
             view.job,
-            reason,
+            f"{format_count(slots, 'slot')} cannot be balanced across these "
+            f"{format_count(len(workers), 'worker')}, which are idle for {1 - ideal / seconds:.0%} "
+            f"of the {_ms(seconds)} of compute time per step",
             "; or ".join(hints),
-            hold=IMBALANCE_HOLD,
-            release=IMBALANCE_HOLD,
+            hold=30.0,
+            release=30.0,
         )
 
 
-def _split_hint(step: _StepEstimate, micro_batch_size: int) -> str | None:
-    """Suggest smaller micro-batches, if they would remove over half of the idle time."""
-    if not micro_batch_size:
-        return None
-    target_seconds = (step.seconds + step.ideal_seconds) / 2
-    for factor in SLOT_FACTORS:
-        if micro_batch_size % factor == 0 and step.seconds_if_split(factor) < target_seconds:
-            return (
-                "split the same batch into smaller micro-batches: use --slots "
-                f"{factor * step.slots} and a micro-batch size of {micro_batch_size // factor} "
-                f"instead of {micro_batch_size}"
-            )
-    return None
-
-
-def _drain_hint(step: _StepEstimate) -> str | None:
-    """Suggest draining the slowest worker, if that would shorten the step enough."""
-    slowest = max(step.seconds_per_slot, key=lambda worker: (step.seconds_per_slot[worker], worker))
-    drained_seconds = step.seconds_without(slowest)
-    if drained_seconds >= DRAIN_THRESHOLD * step.seconds:
-        return None
-    return (
-        f"run `reknit drain {slowest}`, which would reduce the compute time to "
-        f"{drained_seconds * 1e3:.0f} ms"
-    )
-
-
-# ----------------------------------------------------------------------------- Worsening stragglers
-
-
-# Minimum ratio of the worker's compute time to that of the others.
-MIN_SLOWDOWN = 3.0
-# Minimum ratio of the slowdown in the last third of the samples to that in the first third.
-MIN_WORSENING = 1.5
-# Minimum number of seconds that the samples must span.
-MIN_WORSENING_SECONDS = 60.0
-# Seconds for which the worsening must be absent before its alert is cleared.
-WORSENING_RELEASE = 10.0
-
-
-def _check_worsening_stragglers(view: View, _now: float) -> Iterable[Finding]:
-    """Report slow workers whose compute time continues to increase."""
-    for worker, trend in view.signals.slowness.items():
-        worker_status = view.status.workers.get(worker)
-        if worker_status is None or trend.span < MIN_WORSENING_SECONDS or trend.slope() <= 0:
-            continue
-        values = [value for _, value in trend.samples]
-        third = len(values) // 3  # At least 1, because a positive slope requires four samples.
-        first = sum(values[:third]) / third
-        last = sum(values[-third:]) / third
-        if last < MIN_SLOWDOWN or last < MIN_WORSENING * first:
-            continue
-        reason = (
-            f"{worker} on {worker_status.node} is slowing down: it takes {last:.1f} times as long "
-            f"per micro-batch as the other workers, up from {first:.1f} times "
-            f"{trend.span / 60:.0f} minutes ago"
-        )
-        hint = f"check what else runs on {worker_status.node}, and whether its CPU is overheating"
-        if worker_status.node in view.signals.replaced:
-            # A replacement has also slowed down, so the machine is at fault.
-            action = remediation.drain(view, worker_status.node, hint)
-        else:
-            action = remediation.replace(view, worker)
-        yield Finding(
-            AlertType.STRAGGLER_WORSENING,
-            worker,
-            reason,
-            **action,
-            hold=HOLD,
-            release=WORSENING_RELEASE,
-        )
-
-
-RULES = (
-    Rule((AlertType.STRAGGLER,), _straggler, clears_at_end=True, heartbeat_seconds=HOLD),
-    Rule((AlertType.LOAD_IMBALANCE,), _load_imbalance, clears_at_end=True, heartbeat_seconds=HOLD),
-    Rule(
-        (AlertType.STRAGGLER_WORSENING,),
-        _check_worsening_stragglers,
-        clears_at_end=True,
-        heartbeat_seconds=SAMPLE_INTERVAL,
-    ),
-)
+def _ms(seconds: float) -> str:
+    return f"{seconds * 1e3:.0f} ms"

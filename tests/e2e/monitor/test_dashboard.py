@@ -89,6 +89,7 @@ def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(
         page.shows("#stats", "samples/s")
         page.shows("#state", "running")
         assert token not in driver.current_url
+        assert driver.find_elements(By.CSS_SELECTOR, "main > :first-child #alerts")
         page.shows("#metrics", "mean_error")
         page.shows("#metrics", "outside")
         until(

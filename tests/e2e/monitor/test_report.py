@@ -146,7 +146,7 @@ def test_lost_time_agrees_with_the_timestamps_of_the_script(sandbox: Sandbox, mo
             assert {span["name"] for span in phases} >= {
                 f"recovery.{phase['phase']}"
                 for phase in incident["phases"]
-                if phase["seconds"] > 0.1
+                if phase["seconds"] > 0.1 and phase["phase"] != "stopping"
             }
         assert not [
             span

@@ -24,7 +24,7 @@ from reknit.config.settings import NAMES, NodeSettings, env_names
 from reknit.deploy import broker_lookup
 from reknit.deploy.service_health import SERVICES
 from reknit.services.monitor.metrics import STATES
-from reknit.services.monitor.providers import kubernetes
+from reknit.services.monitor.providers import Kubernetes
 from support.reference_pages import documented_metrics
 
 INFRA = Path(__file__).parents[3] / "infra"
@@ -208,7 +208,7 @@ def test_scaling_role_grants_only_what_the_provider_uses() -> None:
         kubernetes_validate.validate(document, "1.34", strict=True)
     assert binding["roleRef"]["name"] == role["metadata"]["name"]
     assert binding["subjects"][0]["name"] == account["metadata"]["name"]
-    code = inspect.getsource(kubernetes)
+    code = inspect.getsource(Kubernetes)
     for rule in role["rules"]:
         (group,), (resource,) = rule["apiGroups"], rule["resources"]
         assert (

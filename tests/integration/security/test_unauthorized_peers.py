@@ -39,7 +39,7 @@ from support.runs.step_notes import SCRIPT, wait_until_training_together
 
 pytestmark = pytest.mark.slow
 
-DASHBOARD_PATHS = ("/runs", "/charts", "/change", "/metrics")
+DASHBOARD_PATHS = ("/runs", "/charts", "/report", "/metrics")
 
 
 def read_events(url: str, key: str) -> list[Event]:

@@ -13,7 +13,7 @@ from reknit._utils.atomic_file import own_directory
 from reknit._utils.errors import StateError, UsageError, WireError
 from reknit.checkpoint import codec, export
 from reknit.config.settings import MonitorSettings
-from reknit.services.monitor.providers.provision import Provisioner
+from reknit.services.monitor.providers import may_provide
 from reknit.worker.ring.gradients.layout import unpack_schema
 
 
@@ -29,9 +29,9 @@ def test_export_rejects_file_names_chosen_by_checkpoint(tmp_path: Path) -> None:
     ("listed", "starts"), [("", False), ("other", False), ("other,mine", True)]
 )
 def test_provider_serves_only_listed_jobs_when_secured(listed: str, starts: bool) -> None:
-    provision = Provisioner(MonitorSettings(provider="local", provider_jobs=listed))
-    assert provision.serves("mine", secured=True) == starts
-    assert provision.serves("mine", secured=False)
+    settings = MonitorSettings(provider="local", provider_jobs=listed)
+    assert may_provide(settings, "mine", secured=True) == starts
+    assert may_provide(settings, "mine", secured=False)
 
 
 def test_enum_decoding_does_not_trigger_module_getattr(monkeypatch) -> None:

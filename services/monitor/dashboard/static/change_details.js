@@ -1,9 +1,9 @@
-// The details of one membership change: its detection, the decision and the recovery, displayed as a waterfall.
+// The details of one membership change: its reason, its workers and the duration of the recovery.
 
-import { $, clock, draw, make, seconds, table } from "./elements.js";
-import { fetchJson, job, on } from "./job_state.js";
+import { $, clock, make, seconds } from "./elements.js";
+import { job, on } from "./job_state.js";
 
-let selected = null, siblings = [], rendered = "";
+let selected = null, siblings = [];
 
 /** Return the generation whose details are open, or null. */
 export const selectedGeneration = () => selected;
@@ -17,30 +17,18 @@ export function open(changes, mostSevere) {
 }
 
 function choose(generation) {
-  [selected, rendered] = [generation, ""];
-  refresh();
+  selected = generation;
+  render();
 }
 
 function close() {
-  [selected, rendered] = [null, ""];
+  selected = null;
   $("change").hidden = true;
 }
 
-/** Fetch and render the spans of the selected change. Recent changes are fetched again, because spans can arrive late. */
-async function refresh() {
+function render() {
   const generation = selected, change = job.changes?.[generation];
   if (!change) return close();
-  const signature = JSON.stringify(change);
-  if (signature === rendered && job.latest - change.time > 30) return;
-  rendered = signature;
-  let spans = [];
-  try {
-    spans = await fetchJson("change", { generation });
-  } catch { /* If the monitor is unreachable, show the heading without the spans. */ }
-  if (generation === selected) render(generation, change, spans);
-}
-
-function render(generation, change, spans) {
   const panel = $("change");
   panel.hidden = false;
   panel.dataset.kind = change.kind;
@@ -54,7 +42,7 @@ function render(generation, change, spans) {
     make("h3", {}, make("span", {}, change.reason || "first generation"),
       make("span", {}, navButton("previous", at - 1), navButton("next", at + 1), make("button", { type: "button", click: closeAndRefocus }, "close"))),
     make("p", { class: "soft" }, `${clock(change.time)}${step}, generation ${generation}${after}${trace}`),
-    make("div", { class: "scroll" }, waterfall(spans, change.reason)));
+    ...["removed", "added"].filter(key => change[key]).map(key => make("p", {}, `${key}: ${change[key]}`)));
   if (focus) [...panel.querySelectorAll("button")].find(button => button.textContent === focus)?.focus();
 }
 
@@ -64,25 +52,5 @@ function closeAndRefocus() {
   $("marks").children[at]?.focus(); // The click replaced the marker's element.
 }
 
-/** Return a table with one row per span, in which a bar shows the span's start and duration. */
-function waterfall(spans, reason) {
-  const element = make("table", { class: "waterfall", "aria-label": "Stages of the membership change" });
-  if (!spans.length) return element;
-  const begin = Math.min(...spans.map(span => span.begin)), end = Math.max(...spans.map(span => span.end));
-  const duration = Math.max(end - begin, .001);
-  const bar = span => {
-    const x = (span.begin - begin) / duration * 100, width = Math.max((span.end - span.begin) / duration * 100, .8);
-    return draw("svg", { "aria-hidden": "true", viewBox: "0 0 100 10", preserveAspectRatio: "none" },
-      draw("rect", { x: Math.min(x, 99.2), y: 1, width, height: 8, rx: .6 }));
-  };
-  table(element, [
-    ["stage", span => span.stage], ["source", span => span.source], ["", bar],
-    ["start", span => seconds(span.begin - begin) || "0", "number"], ["duration", span => span.end - span.begin > .0005 ? seconds(span.end - span.begin) : "", "number"],
-    ["", span => span.note],
-  ], spans.map((span, i) => ({ ...span, i, note: span.message === reason || spans.findIndex(other => other.message === span.message) < i ? "" : span.message })), span => span.i);
-  [...element.tBodies[0].rows].forEach((row, i) => row.classList.toggle("failed", spans[i].failed));
-  return element;
-}
-
-on(["changes", "latest"], () => { if (selected) refresh(); });
+on(["changes"], () => { if (selected) render(); });
 document.addEventListener("keydown", event => { if (event.key === "Escape" && selected && !$("dialog").open) closeAndRefocus(); });

@@ -13,7 +13,15 @@ let report = null; // See docs/reference/report.md for the fields.
 let outdated = false, busy = false, all = false;
 
 const percent = share => `${number(100 * share, 1)}%`;
-const duration = value => value ? seconds(value) : "0 s";
+
+/** Format a duration to the second or better, so that the durations match their percentages. */
+function duration(value) {
+  if (!value) return "0 s";
+  if (value < 10) return seconds(value);
+  if (value < 60) return `${number(value, 1)} s`;
+  const whole = Math.round(value), hours = Math.floor(whole / 3600);
+  return `${hours ? `${number(hours)} h ` : ""}${Math.floor(whole / 60) % 60} min ${whole % 60} s`;
+}
 
 /** Request the report if it is outdated and the page is visible. The report of a running job is always outdated. */
 async function refresh() {

@@ -4,11 +4,11 @@ documentation.
 
 from __future__ import annotations
 
-import dataclasses
 import shutil
 import subprocess
 
 import pytest
+from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from reknit.config.settings import MonitorSettings
@@ -29,10 +29,8 @@ from reknit.events import (
     WorkerHeartbeat,
 )
 from reknit.job.sampling.micro_batch_assignment import split
-from reknit.services.monitor.counters import Histogram
-from reknit.services.monitor.exporter import MetricsCollector, ProcessStatsPoller
-from reknit.services.monitor.metrics import Process, services_in
-from reknit.services.monitor.notifications.delivery import recipients
+from reknit.services.monitor.metrics import Sources, broker_samples, service_samples
+from reknit.services.monitor.notifications import recipients
 from support.reference_pages import documented_metrics
 from support.services.watched import MonitoredJob
 
@@ -56,17 +54,16 @@ def job_with_all_metrics() -> MonitoredJob:
 
 def scrape(job: MonitoredJob) -> str:
     senders = recipients(MonitorSettings(alert_webhook="http://x/", alert_command="true"))
-    services = [Process("shards", "h", 1, 2.0)]
+    services = [{"name": "reknit-shards", "endpoints": [{"data": {"rss": 1, "cpu_seconds": 2}}]}]
     store = {"stats": {"storage": 5}, "config": {"max_storage": 9}}
     brokers = [{"name": "b", "mem": 1, "connections": 2, "slow_consumers": 0, "jetstream": store}]
-    others = ProcessStatsPoller()
-    others.services, others.brokers = services, brokers
+    polled = [*service_samples(services), *broker_samples(brokers)]
     watcher = ServiceWatcher()
     watcher.health = {"membership": False, "monitor": True}
-    collector = MetricsCollector(
-        lambda: {"j": job.state}, lambda: job.now, others, senders, watcher
+    sources = Sources(
+        lambda: {"j": job.state}, None, watcher, senders, clock=lambda: job.now, polled=polled
     )
-    return collector.render("")[0].decode()
+    return generate_latest(sources).decode()
 
 
 def samples(text: str) -> dict[str, float]:
@@ -96,9 +93,11 @@ def test_counters_match_event_log_and_survive_monitor_restart() -> None:
         found["reknit_reduction_server_up s"],
         found["reknit_reduction_server_chunks_total s"],
     ) == (1, 7)
-    totals = job.state.totals
     job.restart_monitor()
-    assert job.state.totals == totals
+    replayed = samples(scrape(job))
+    for name, value in found.items():
+        if name.split()[0].endswith(("_total", "_bucket", "_sum")) and "reduction" not in name:
+            assert replayed[name] == value
 
 
 def test_steps_are_counted_once_per_commit_and_again_after_restore() -> None:
@@ -122,13 +121,14 @@ def test_steps_are_counted_once_per_commit_and_again_after_restore() -> None:
     commit(0, 9)
     commit(5, 14, 1)
     commit(5, 14, 1)
-    assert (job.state.totals.steps, job.state.totals.samples) == (15, 120)
-    assert sum(job.state.totals.step_times.counts) == 10, (
+    found = samples(scrape(job))
+    assert (found["reknit_steps_total"], found["reknit_samples_total"]) == (15, 120)
+    assert found["reknit_step_duration_seconds_count"] == 10, (
         "step times of overlapping records cannot be attributed and must be skipped"
     )
     job.publish(CheckpointRestored(run="r1", checkpoint="c", step=10, worker="w1-0", generation=2))
     commit(10, 14, 2)
-    assert job.state.totals.steps == 20
+    assert samples(scrape(job))["reknit_steps_total"] == 20
 
 
 def test_goodput_and_lost_seconds_end_at_the_latest_heartbeat() -> None:
@@ -148,9 +148,7 @@ def test_goodput_is_omitted_after_the_event_log_was_lost() -> None:
     job = MonitoredJob("w1-0", mode="ring")
     job.advance(5)
     assert "reknit_goodput_ratio" in samples(scrape(job))
-    job.state = dataclasses.replace(
-        job.state, timeline=dataclasses.replace(job.state.timeline, has_lost_events=True)
-    )
+    job.state.status.timeline.has_lost_events = True
     assert not [
         name
         for name in samples(scrape(job))
@@ -168,8 +166,15 @@ def test_unknown_lost_seconds_are_omitted() -> None:
 
 
 def test_histogram_buckets_are_cumulative() -> None:
-    histogram = Histogram().observe(0.0009).observe(0.1).merge({7: 3, 99: 1}, 5000.0)
-    buckets = dict(histogram.buckets())
+    job = MonitoredJob("a")
+    times = {0: 1, 7: 4, 99: 1}
+    job.publish(
+        StepsCommitted(run="r1", first=0, last=5, generation=1, ranges=(), slots=4, times=times)
+    )
+    found = samples(scrape(job))
+    buckets = {
+        name.split()[1]: found[name] for name in found if "step_duration_seconds_bucket" in name
+    }
     assert (buckets["0.001"], buckets["0.064"], buckets["0.128"], buckets["+Inf"]) == (1, 1, 5, 6)
     assert list(buckets.values()) == sorted(buckets.values())
 
@@ -180,15 +185,17 @@ def test_process_stats_are_summed_and_foreign_services_ignored() -> None:
         "metadata": {"node": "h"},
         "endpoints": [{"data": {"rss": 5, "cpu_seconds": 1.5}}],
     }
-    found = services_in([one, one, {"name": "other"}, {"name": "x", "endpoints": []}])
-    assert found == [Process("shards", "h", 10, 3.0)]
+    found = service_samples([one, one, {"name": "other"}, {"name": "x", "endpoints": []}])
+    assert list(found) == [
+        ("process_resident_memory_bytes", 10, "", "shards", "h"),
+        ("process_cpu_seconds", 3.0, "", "shards", "h"),
+    ]
 
 
 def test_documented_metrics_match_scraped_metrics() -> None:
     ring, restart = job_with_all_metrics(), job_with_all_metrics()
     progress = NodeProgress(5, 0.1, 4, 20.0, {"accuracy": LoggedValue(0.5)})
-    status = dataclasses.replace(restart.state.status, mode="restart", reported=progress)
-    restart.state = dataclasses.replace(restart.state, status=status)
+    restart.state.status.mode, restart.state.status.reported = "restart", progress
     found = [
         family for job in (ring, restart) for family in text_string_to_metric_families(scrape(job))
     ]
@@ -237,10 +244,6 @@ def test_promtool_accepts_metrics() -> None:
         [program, "check", "metrics"], input=exposition, capture_output=True, text=True, check=False
     )
     assert (found.returncode, found.stdout + found.stderr) == (0, "")
-
-
-def test_histogram_adds_up_the_counts_beyond_its_last_bucket() -> None:
-    assert Histogram().merge({998: 2, 999: 3}, 1.0).counts[-1] == 5
 
 
 def test_health_of_each_service_is_exported() -> None:

@@ -18,9 +18,9 @@ from reknit.bus.bus import Received
 from reknit.config.child_process_env import Endpoint
 from reknit.config.settings import MonitorSettings
 from reknit.events import Alert, JobFinished
-from reknit.services.monitor.notifications import formats
-from reknit.services.monitor.notifications.delivery import recipients
-from reknit.services.monitor.notifications.formats import SEVERITIES, Notification
+from reknit.services.monitor import notifications
+from reknit.services.monitor.alerting import Notification
+from reknit.services.monitor.notifications import SEVERITIES, recipients
 from support.buses import joined, until
 from support.servers.webhook_receiver import WebhookReceiver
 from support.services.monitored import RUNS, STUCK, submit_job
@@ -57,7 +57,7 @@ LOST = notices(
 
 
 def test_slack_message_has_one_attachment_per_alert_type() -> None:
-    body = formats.slack(LOST)
+    body = notifications.slack(LOST)
     assert body["text"] == "job digits: heartbeats-missed (warning) and 2 more alerts"
     titles = [(a["title"], a["color"]) for a in body["attachments"]]
     assert titles == [
@@ -66,7 +66,7 @@ def test_slack_message_has_one_attachment_per_alert_type() -> None:
         ("straggler resolved", "good"),
     ]
     assert body["attachments"][0]["text"] == "n-0 &lt;died&gt; &amp; left (and 1 more: n-1)\n_look_"
-    assert formats.headline(LOST[3:]) == "job digits: 1 alert cleared"
+    assert notifications.headline(LOST[3:]) == "job digits: 1 alert cleared"
 
 
 def test_url_selects_the_format_and_settings_list_all_choices() -> None:
@@ -75,10 +75,10 @@ def test_url_selects_the_format_and_settings_list_all_choices() -> None:
         ("https://discord.com/api/webhooks/1/x/slack", "slack"),
         ("https://example.org/hook", "json"),
     ):
-        assert formats.format_for(url) == name
+        assert notifications.format_for(url) == name
     assert recipients(MonitorSettings()) == []
     types = get_type_hints(MonitorSettings)
-    assert set(get_args(types["alert_format"])) == {"auto", *formats.FORMATS}
+    assert set(get_args(types["alert_format"])) == {"auto", "json", "slack"}
     assert get_args(types["alert_severity"]) == SEVERITIES
 
 

@@ -15,7 +15,6 @@ from unittest.mock import Mock
 
 import httpx
 import pytest
-from starlette.applications import Starlette
 
 from reknit.bus.bus import Received
 from reknit.config.child_process_env import Endpoint
@@ -23,6 +22,7 @@ from reknit.config.settings import MonitorSettings
 from reknit.events import Alert, CheckpointFailed, StepsCommitted
 from reknit.job.sampling.micro_batch_assignment import split
 from reknit.services.monitor.dashboard import server
+from reknit.services.monitor.metrics import Sources
 from support.buses import Broker, joined, until
 from support.services.monitored import RUNS, STUCK, sending_heartbeats, submit_job
 from support.services.service_process import ServiceProcess, ready
@@ -223,36 +223,37 @@ async def test_port_in_use_is_logged_once_and_bound_when_free(
     monkeypatch.setattr(
         server,
         "_log",
-        SimpleNamespace(error=lambda *_, **fields: errors.append(fields["reason"]), info=print),
+        SimpleNamespace(error=lambda *_, **fields: errors.append(fields["reason"]), info=Mock()),
     )
     monkeypatch.setattr(
         server, "listen", lambda *place, listen=server.listen: (next(attempts), listen(*place))[1]
     )
-    bound_ports: list[int] = []
+    address: dict[str, Any] = {}
     with socket.socket() as holder:
         holder.bind(("127.0.0.1", 0))
         holder.listen()
         port = holder.getsockname()[1]
-        settings = MonitorSettings(monitor_port=port)
+        settings = MonitorSettings(monitor_port=port, monitor_token_file=str(tmp_path / "token"))
         monkeypatch.setenv("REKNIT_MONITOR_PORT_FILE", str(port_file))
-        async with server.serving(
-            Starlette(), settings, lambda _address, port: bound_ports.append(port)
-        ):
+        async with server.serving(Sources(dict, None), settings, address, secured=False):
             await until(lambda: next(attempts) > 20, "repeated bind attempts")
             assert len(errors) == 1
             assert port_file.read_text().startswith(
                 f"cannot listen on 127.0.0.1:{port}: Address already in use; set "
             )
             holder.close()
-            await until(lambda: bound_ports == [port], "the dashboard to start")
+            await until(lambda: address.get("port") == port, "the dashboard to start")
             assert port_file.read_text() == f"{port}\n"
 
 
-async def test_crash_of_the_dashboard_is_logged(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_crash_of_the_dashboard_is_logged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = MonitorSettings(monitor_token_file=str(tmp_path / "token"))
     log = Mock()
     error = RuntimeError("unexpected")
     monkeypatch.setattr(server, "_log", log)
     monkeypatch.setattr(server, "listen", Mock(side_effect=error))
-    async with server.serving(Starlette(), MonitorSettings(), Mock()):
+    async with server.serving(Sources(dict, None), settings, {}, secured=False):
         await until(lambda: log.error.called, "the log message")
     assert log.error.call_args.kwargs["exc_info"] is error

@@ -12,12 +12,15 @@ import pytest
 
 from reknit._utils.errors import UsageError
 from reknit.events import JobSubmitted
-from reknit.services.monitor.providers import local
-from reknit.services.monitor.providers.command import Command
-from reknit.services.monitor.providers.kubernetes import Kubernetes
-from reknit.services.monitor.providers.local import LocalProvider, command
-from reknit.services.monitor.providers.provider import ProviderRequest
-from reknit.services.monitor.providers.provision import create_provider
+from reknit.services.monitor import providers
+from reknit.services.monitor.autoscaler import ProviderRequest
+from reknit.services.monitor.providers import (
+    Command,
+    Kubernetes,
+    LocalProvider,
+    create_provider,
+    local_command,
+)
 from support.servers.api_server import TOKEN, ApiServer
 
 SPEC = JobSubmitted(
@@ -114,7 +117,7 @@ async def test_local_provider_starts_missing_nodes_and_returns_surplus(
         started.append(node)
         return RunningProcess()
 
-    monkeypatch.setattr(local, "start", start)
+    monkeypatch.setattr(providers, "start_local_node", start)
     provider = LocalProvider()
     assert await provider.provide(wanted(3, "box")) == ()
     assert started == ["local-1", "local-2"]
@@ -128,7 +131,7 @@ async def test_local_provider_starts_missing_nodes_and_returns_surplus(
 
 
 def test_local_node_command_line() -> None:
-    argv = command(wanted(2), "local-1")
+    argv = local_command(wanted(2), "local-1")
     flags = [
         "--job",
         "digits",
@@ -144,7 +147,7 @@ def test_local_node_command_line() -> None:
     ]
     assert argv[argv.index("run") + 1 :] == [*flags, "/w/train.py", "--lr", "1"]
     module = JobSubmitted(run="r1", script="pack.train")
-    assert command(wanted(2, spec=module), "local-1")[-2:] == ["-m", "pack.train"]
+    assert local_command(wanted(2, spec=module), "local-1")[-2:] == ["-m", "pack.train"]
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from reknit.events import Alert, JobSubmitted
 from reknit.job.status.alerts import AlertType, group_alerts
 from reknit.job.status.json_report import report
 from reknit.job.status.model import Status
-from reknit.services.monitor.decide import ALL_RULES
+from reknit.services.monitor.rules import RULES
 from support.services.history import member, world
 from support.status import after_event
 
@@ -32,7 +32,7 @@ def job(*events: Alert) -> Status:
 
 
 def test_alert_type_belongs_to_exactly_one_rule() -> None:
-    assert sorted(alert.name for rule in ALL_RULES for alert in rule.alerts) == sorted(
+    assert sorted(alert.name for rule in RULES for alert in rule.alerts) == sorted(
         AlertType.__members__
     )
 

@@ -127,13 +127,13 @@ def test_alert_is_active_until_lost_server_returns() -> None:
     job = MonitoredJob("w1-0")
     job.publish(JOINED)
     job.advance(20)
-    assert ("heartbeats-missed", "s") in job.state.raised
+    assert ("heartbeats-missed", "s") in job.state.status.alerts
     job.heartbeat(HEARTBEAT)
     job.advance(2)
-    assert ("heartbeats-missed", "s") not in job.state.raised
+    assert ("heartbeats-missed", "s") not in job.state.status.alerts
 
 
 def test_server_heartbeats_do_not_hide_that_the_job_is_unresponsive() -> None:
     job = MonitoredJob("w1-0")
     job.heartbeat(HEARTBEAT)
-    assert job.state.heartbeats_stopped(job.now)
+    assert not job.state.has_heartbeats()

@@ -6,21 +6,15 @@ from __future__ import annotations
 
 import random
 
-import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from reknit.events import Alert, ProcessStateChanged, WorkerCaughtUp, WorkerExited
-from reknit.job.status.alerts import AlertType, with_alert
+from reknit.job.status.alerts import AlertType
+from reknit.job.status.json_report import report
 from reknit.job.status.model import Status
-from reknit.services.monitor.alerting import (
-    Finding,
-    PendingAlerts,
-    alert_id,
-    reconcile,
-    release_for_flapping,
-)
+from reknit.services.monitor.alerting import AlertTimers, Finding
 from support.services.history import random_history
 from support.services.watched import MonitoredJob, fresh
 
@@ -41,7 +35,7 @@ def test_alert_number_increments_per_incident() -> None:
         ("raised", 2),
         ("cleared", 2),
     ]
-    assert alert_id("j", alerts[0]) == "alert/j/worker-stuck/w2-0/1/raised"
+    assert job.published[0].id == "alert/j/worker-stuck/w2-0/1/raised"
 
 
 @pytest.mark.slow
@@ -67,14 +61,6 @@ def test_flapping_condition_is_damped() -> None:
     assert len(job.events(Alert)) < 12
     job.advance(320)
     assert job.events(Alert)[-1].state == "cleared"
-    assert [release_for_flapping((1.0,) * n) for n in (0, 1, 2, 3, 4, 20)] == [
-        0.0,
-        0.0,
-        0.0,
-        10.0,
-        20.0,
-        300.0,
-    ]
 
 
 def test_alert_is_not_duplicated_when_monitor_restarts() -> None:
@@ -155,40 +141,20 @@ def test_random_histories_give_paired_alerts_and_replay_to_same_status(seed: int
     # The run completed, so no alert other than job-failed may remain open.
     assert {alert for alert, _ in open_now} <= {"job-failed"}, open_now
     replayed = job.replayed(fresh()).status
-    times = {
-        "progressed_at": None,
-        "running_since": 0.0,
-        "world_changed_at": 0.0,
-        "heartbeat_progress": (0, 0),
-    }
-    assert _plain(replayed, times) == _plain(job.state.status, times)
-
-
-def _plain(status: object, times: dict[str, object]) -> object:
-    """Return the status as plain data, without the times at which events were received."""
-    import dataclasses
-
-    plain = {f.name: getattr(status, f.name) for f in dataclasses.fields(status)} | times
-    plain["workers"] = {n: dataclasses.replace(w, since=0.0) for n, w in plain["workers"].items()}
-    plain["saving"] = dataclasses.replace(plain["saving"], at=None)
-    return msgspec.to_builtins(
-        {k: v for k, v in plain.items() if k not in ("alerts", "alert_numbers")}
-    ) | {
-        "alerts": {repr(k): v for k, v in plain["alerts"].items()},
-        "alert_numbers": {repr(k): v for k, v in plain["alert_numbers"].items()},
-    }
+    assert report(replayed) == report(job.state.status)
+    assert replayed.alert_numbers == job.state.status.alert_numbers
 
 
 def test_variant_supersedes_earlier_variant_until_it_clears() -> None:
     slow = Finding(AlertType.STRAGGLER, "w", "slow")
     worse = Finding(AlertType.STRAGGLER_WORSENING, "w", "slower", hold=2.0)
-    pending, status, published = PendingAlerts(), Status("j"), []
+    timers, status, published = AlertTimers(), Status("j"), []
     for now, findings in enumerate([[slow], *[[worse, slow]] * 4, [slow], [slow], []]):
-        pending, publications = reconcile(pending, status, findings, set(AlertType), now)
+        publications = timers.reconcile(status, findings, (), now)
         for publication in publications:
             alert = publication.event
             assert isinstance(alert, Alert)
-            status = with_alert(status, alert, now)
+            status.apply(alert, now)
             published.append((now, alert.variant, alert.state, alert.number))
     assert published == [
         (0, "", "raised", 1),
@@ -208,14 +174,19 @@ def test_alert_is_cleared_when_its_name_is_unknown() -> None:
         reason="old",
         number=1,
     )
-    _, (publication,) = reconcile(PendingAlerts(), with_alert(Status("j"), alert, 0.0), [], (), 1.0)
+    status = Status("j")
+    status.apply(alert)
+    (publication,) = AlertTimers().reconcile(status, [], (), 1.0)
     assert publication.id == "alert/j/removed-rule/j/1/cleared"
 
 
 def test_retried_publication_does_not_count_as_a_flap() -> None:
-    finding = Finding(next(iter(AlertType)), "j", "a problem")
-    pending = PendingAlerts()
-    for now in (0.0, 100.0, 200.0):
-        pending, publications = reconcile(pending, Status("j"), [finding], (), now)
-        assert len(publications) == 1
-    assert list(pending.raised_at.values()) == [{1: 0.0}]
+    job = MonitoredJob("w1-0", "w2-0")
+    job.lose = True
+    job.publish(stuck("T stopped"))
+    job.advance(10)
+    job.lose = False
+    job.advance(3)
+    assert len(job.published) > 3
+    job.publish(stuck("R running"))
+    assert [alert.state for alert in job.events(Alert)] == ["raised", "cleared"]

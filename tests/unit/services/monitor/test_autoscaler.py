@@ -4,8 +4,8 @@ time.
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
+import math
 import random
 from typing import Any
 
@@ -30,12 +30,7 @@ from reknit.events import (
     WorkerExited,
     WorkerLeaving,
 )
-from reknit.services.monitor.scaling_policy import (
-    Bounds,
-    StepTimeModel,
-    choose,
-    max_slots_per_worker,
-)
+from reknit.services.monitor.scaling_policy import StepTimeModel, choose
 from support.services.history import member
 from support.services.watched import MonitoredJob
 
@@ -52,34 +47,34 @@ def speed(
     ("goal", "bounds", "expected"),
     [
         # With 8 slots, 5 to 7 workers are no faster than 4.
-        ("efficiency=0.8", Bounds(2, 1, 7), 4),
-        ("efficiency=0.8", Bounds(2, 1, 8), 8),
-        ("efficiency=0.9", Bounds(2, 1, 8), 4),
-        ("efficiency=0.8", Bounds(4, 1, 7), None),
-        ("efficiency=0.8", Bounds(7, 1, 7), 4),
+        ("efficiency=0.8", (2, 1, 7), 4),
+        ("efficiency=0.8", (2, 1, 8), 8),
+        ("efficiency=0.9", (2, 1, 8), 4),
+        ("efficiency=0.8", (4, 1, 7), None),
+        ("efficiency=0.8", (7, 1, 7), 4),
         # The current number of workers is out of bounds.
-        ("efficiency", Bounds(8, 1, 2, 2), 2),
-        ("efficiency", Bounds(1, 3, 3), 3),
+        ("efficiency", (8, 1, 2), 2),
+        ("efficiency", (1, 3, 3), 3),
     ],
 )
 def test_choose_returns_worker_count_that_meets_goal(
-    goal: str, bounds: Bounds, expected: int | None
+    goal: str, bounds: tuple[int, int, int], expected: int | None
 ) -> None:
     wanted = parse(goal)
     assert wanted is not None
-    choice = choose(wanted, speed(), bounds)
+    choice = choose(wanted, speed(), *bounds)
     assert (choice.workers if choice else None) == expected
     assert choice is None or choice.reason
 
 
 def test_choose_reports_speedup_when_larger_count_barely_meets_goal() -> None:
-    choice = choose(Goal(efficiency=0.85), speed(), Bounds(7, 1, 8))
+    choice = choose(Goal(efficiency=0.85), speed(), 7, 1, 8)
     assert choice is not None
     assert choice.reason.endswith("8 would have 85% and be 1.8 times as fast")
 
 
 def test_choose_returns_none_without_measurements() -> None:
-    assert choose(Goal(), StepTimeModel(), Bounds(1, 1, 8)) is None
+    assert choose(Goal(), StepTimeModel(), 1, 1, 8) is None
 
 
 @given(
@@ -102,13 +97,13 @@ def test_choice_is_within_bounds_and_stable(
 ) -> None:
     """Applying a recommendation does not immediately produce a different recommendation."""
     goal = Goal(efficiency=share)
-    bounds = Bounds(min(now, slots), min(least, slots), min(max(most, least), slots), 4)
+    current, minimum, maximum = min(now, slots), min(least, slots), min(max(most, least), slots)
     known = StepTimeModel(slots, slot, {1: (rest, 0.0)})
-    choice = choose(goal, known, bounds)
+    choice = choose(goal, known, current, minimum, maximum)
     if choice is None:
         return
-    assert bounds.minimum <= choice.workers <= max(bounds.maximum, bounds.minimum)
-    again = choose(goal, known, dataclasses.replace(bounds, current=choice.workers))
+    assert minimum <= choice.workers <= max(maximum, minimum)
+    again = choose(goal, known, choice.workers, minimum, maximum)
     assert again is None, (choice, again)
 
 
@@ -179,7 +174,7 @@ class Cluster(MonitoredJob):
             self.apply_recommendation()
 
     def send_heartbeats(self) -> None:
-        slots = max_slots_per_worker(4, len(self.workers))
+        slots = math.ceil(4 / len(self.workers))
         for worker in self.workers:
             slot = 0.1 * self.rng.uniform(0.9, 1.1)
             more = {
@@ -272,7 +267,7 @@ def test_suggest_mode_reports_scale_command() -> None:
 
 def test_missing_nodes_are_requested_from_provider_once() -> None:
     job = Cluster(1, 1, max_nodes=2)
-    job.state = dataclasses.replace(job.state, has_provider=True, instance_id="m1")
+    job.state.instance_id = "m1"
     job.names = ["n0-0", "n0-1", "n1-0", "n1-1"]
     job.advance_hours(0.05)
     requested = job.events(NodesRequested)
@@ -285,7 +280,7 @@ def test_missing_nodes_are_requested_from_provider_once() -> None:
 
 def test_new_node_is_kept_when_it_has_higher_capacity() -> None:
     job = Cluster(1, 1, max_nodes=2, capacity=1, autoscale="act,efficiency=0.5,max=2")
-    job.state = dataclasses.replace(job.state, has_provider=True, instance_id="m1")
+    job.state.instance_id = "m1"
     job.names = ["n0-0", "n1-0"]
     while not job.events(NodesRequested):
         job.advance_hours(0.01)
@@ -297,7 +292,7 @@ def test_new_node_is_kept_when_it_has_higher_capacity() -> None:
 
 def test_unneeded_nodes_are_released() -> None:
     job = Cluster(2, 4, max_nodes=2)
-    job.state = dataclasses.replace(job.state, has_provider=True, instance_id="m1")
+    job.state.instance_id = "m1"
     job.rest = 0.5
     while not job.events(NodesRequested):
         job.advance_hours(0.01)
@@ -312,7 +307,7 @@ def test_unneeded_nodes_are_released() -> None:
 def test_nodes_are_not_replaced_when_run_is_ending(end: Event) -> None:
     """A node that started at that point would start a new run of the job."""
     job = Cluster(1, 1, max_nodes=2)
-    job.state = dataclasses.replace(job.state, has_provider=True, instance_id="m1")
+    job.state.instance_id = "m1"
     job.names = ["n0-0", "n0-1", "n1-0", "n1-1"]
     job.advance_hours(0.05)
     job.join("n1")
@@ -327,7 +322,7 @@ def test_nodes_are_not_replaced_when_run_is_ending(end: Event) -> None:
 
 def test_previous_node_count_is_requested_when_all_nodes_are_lost() -> None:
     job = Cluster(1, 1, max_nodes=4)
-    job.state = dataclasses.replace(job.state, has_provider=True, instance_id="m1")
+    job.state.instance_id = "m1"
     job.names = ["n0-0", "n0-1", "n1-0", "n1-1"]
     job.advance_hours(0.05)
     job.join("n1")

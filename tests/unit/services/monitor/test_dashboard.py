@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-import itertools
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -28,13 +28,11 @@ from reknit.job.status.cluster import WorkerStatus
 from reknit.job.status.model import Status
 from reknit.security.dashboard_token import view_token
 from reknit.services.monitor.dashboard.access import AccessPolicy
-from reknit.services.monitor.dashboard.event_stream import UPDATE_INTERVAL, JobStream, patch
-from reknit.services.monitor.dashboard.routes import Jobs, routes
-from reknit.services.monitor.dashboard.server import application
-from reknit.services.monitor.dashboard.snapshot import snapshot
+from reknit.services.monitor.dashboard.routes import application, routes
+from reknit.services.monitor.dashboard.snapshot import patch, snapshot
 from reknit.services.monitor.decide import decide
-from reknit.services.monitor.exporter import MetricsCollector
-from reknit.services.monitor.state import View, flush_heartbeats, with_event, with_heartbeat
+from reknit.services.monitor.metrics import Sources
+from reknit.services.monitor.state import View
 from support.services.history import member, registered, world
 from support.services.watched import TERMS
 
@@ -81,9 +79,7 @@ def make_view(workers: int = 2) -> View:
         ),
     ]
     for at, event in enumerate(events):
-        view = with_event(
-            view, event, ReducerInput("j", event, float(at), publisher_time=100.0 + at)
-        )
+        view.apply(event, ReducerInput("j", event, float(at), broker_time=100.0 + at))
     return view
 
 
@@ -92,14 +88,15 @@ def with_heartbeats(view: View, step: int, now: float) -> View:
         heartbeat = WorkerHeartbeat(
             worker=name, incarnation=1, generation=1, step=step, committed=step, phase="compute"
         )
-        view = with_heartbeat(view, heartbeat, now)
-    return flush_heartbeats(view)
+        view.apply_heartbeat(heartbeat, now)
+    return view
 
 
 def test_patch_for_one_step_is_independent_of_worker_count() -> None:
     view = with_heartbeats(make_view(50), 10, 20.0)
+    before = snapshot(view, 20.0)
     later = with_heartbeats(view, 11, 20.2)
-    updates = patch(snapshot(view, 20.0), snapshot(later, 20.2))
+    updates = patch(before, snapshot(later, 20.2))
     assert updates == {"progress": {"committed": 11}}
 
 
@@ -113,7 +110,7 @@ def test_evaluation_does_not_compare_workers_pairwise(monkeypatch: pytest.Monkey
     monkeypatch.setattr(WorkerStatus, "__eq__", compared)
     for now in (40.0, 41.0):
         view = decide(view, ReducerInput("j", Tick(), now)).state
-    assert view.rules_evaluated_at == 41.0
+    assert view.now == 41.0
     assert len(snapshot(view, 41.0)["workers"]) == 8
 
 
@@ -121,26 +118,11 @@ def test_events_of_large_job_are_evaluated_in_batches() -> None:
     view = decide(with_heartbeats(make_view(70), 10, 40.0), ReducerInput("j", Tick(), 40.0)).state
     event = CheckpointFailed(checkpoint="c", reason="disk full")
     soon = decide(view, ReducerInput("j", event, 40.01))
-    assert (soon.publications, soon.wake, soon.state.rules_evaluated_at) == ((), 0.1, 40.0)
+    assert (soon.publications, soon.wake, soon.state.now) == ((), 0.1, 40.0)
     events_out = [
         out.event for out in decide(soon.state, ReducerInput("j", Tick(), 40.11)).publications
     ]
     assert "checkpoint-failed" in {event.alert for event in events_out if isinstance(event, Alert)}
-
-
-def test_slow_client_receives_missed_patches_or_full_snapshot() -> None:
-    counter = itertools.count()
-    stream = JobStream(lambda: {"n": next(counter)}, dict)
-    stream.refresh(0.0)
-    number, (first,) = stream.since(0)
-    assert first.startswith("event: whole\n")
-    for n in range(1, 4):
-        stream.refresh(n * 10 * UPDATE_INTERVAL)
-    number, updates = stream.since(number)
-    assert [text.splitlines()[1] for text in updates] == [f'data: {{"n": {n}}}' for n in (1, 2, 3)]
-    for n in range(4, 40):
-        stream.refresh(n * 10 * UPDATE_INTERVAL)
-    assert [text.splitlines()[0] for text in stream.since(number)[1]] == ["event: whole"]
 
 
 @pytest.fixture
@@ -155,20 +137,19 @@ def http(published: list[Event]) -> httpx.AsyncClient:
     async def publish(_job: str, event: Event) -> None:
         published.append(event)
 
-    async def output(_view: View, worker: str) -> str:
-        return f"output of {worker}"
+    async def output(_service: str, _node: str, worker: bytes, timeout: float) -> bytes:
+        return b"output of " + worker
 
-    jobs = Jobs(views=lambda: {"j": view}, clock=lambda: 20.0, publish=publish, output=output)
+    bus: Any = SimpleNamespace(publish=publish, request_once=output)
     return httpx.AsyncClient(
-        transport=httpx.ASGITransport(
-            application(jobs, MetricsCollector(jobs.views, jobs.clock), lambda: True, POLICY)
-        ),
+        transport=httpx.ASGITransport(application(Sources(lambda: {"j": view}, bus), POLICY)),
         base_url="http://here",
     )
 
 
 async def test_only_static_files_are_served_without_a_token(http: httpx.AsyncClient) -> None:
-    for path in {route.path for route in routes(Jobs(dict, float))} - {"/", "/page/{name:path}"}:
+    public = {"/", "/page/{name:path}", "/metrics", "/livez", "/readyz"}
+    for path in {route.path for route in routes(Sources(dict, None))} - public:
         assert (await http.get(path)).status_code == 401, path
     assert (await http.get("/page/%2e%2e/report")).status_code == 404
     assert (await http.get("/", headers={"Host": "evil.example"})).status_code == 403
@@ -219,14 +200,11 @@ async def test_invalid_action_returns_error_with_hint(
     assert published == []
 
 
-async def test_charts_and_changes_are_served_as_columns(http: httpx.AsyncClient) -> None:
+async def test_charts_are_served_as_columns(http: httpx.AsyncClient) -> None:
     http.headers["Authorization"] = f"Bearer {view_token('secret')}"
     charts = (await http.get("/charts?job=j&most=100")).json()
     assert charts["loss"] == {"time": [104.0], "step": [5], "mean": [0.5]}
     assert charts["workers"]["mean"] == [2.0]
-    (decided,) = (await http.get("/change?job=j&generation=1")).json()
-    assert decided["stage"] == "decided"
-    assert (await http.get(f"/change?job=j&generation={'9' * 4301}")).json() == []
     assert (await http.get("/runs?job=j")).json() == {"r1": charts["loss"]}
     assert (await http.get("/charts?job=j&since=x")).status_code == 400
     assert (await http.get("/charts?job=k")).status_code == 404
@@ -235,7 +213,8 @@ async def test_charts_and_changes_are_served_as_columns(http: httpx.AsyncClient)
 
 def test_snapshot_awaits_no_worker_when_paused_job_has_no_processes() -> None:
     paused = world(2, status="paused", removed=("n-0", "n-1"), awaiting="a worker")
-    view = with_event(make_view(), paused, ReducerInput("j", paused, 9.0, publisher_time=109.0))
+    view = make_view()
+    view.apply(paused, ReducerInput("j", paused, 9.0, broker_time=109.0))
     assert snapshot(view, 9.0)["reason"] == "waiting for a worker"
     stored = snapshot(view, None)
     assert (stored["state"], stored["reason"]) == ("unknown", "")

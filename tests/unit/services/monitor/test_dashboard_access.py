@@ -9,7 +9,7 @@ import pytest
 from reknit.config.settings import MonitorSettings
 from reknit.deploy.control_plane import with_token
 from reknit.services.monitor.dashboard.access import AccessPolicy
-from reknit.services.monitor.dashboard.auth import load_policy
+from reknit.services.monitor.dashboard.server import load_policy
 
 POLICY = AccessPolicy("secret", ("Node7",))
 

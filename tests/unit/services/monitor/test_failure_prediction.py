@@ -8,12 +8,8 @@ import random
 from typing import Any
 
 import pytest
-from reknit.job.status.reducer import apply_event
 
-from reknit.events import DrainRequested, Evidence, Member, NodeQuarantined, WorldChanged
-from reknit.job.status.cluster import WorkerStatus
-from reknit.job.status.model import Status
-from reknit.services.monitor.trends import HealthSignals, Trend
+from reknit.events import DrainRequested, Evidence, NodeQuarantined
 from support.services.watched import MonitoredJob
 
 MIB = 1 << 20
@@ -217,13 +213,8 @@ def test_membership_change_resets_memory_trend_of_restarted_worker(
     incarnation: int, keeps_trend: bool
 ) -> None:
     """The membership change reveals a restart if the monitor has missed the worker's events."""
-    before = Status("job", run="run", workers={"w1-0": WorkerStatus("w1-0", 1)})
-    member = Member(
-        worker="w1-0", incarnation=incarnation, node="w1", pid=1, address="w1:1", role="active"
-    )
-    event = WorldChanged(generation=2, run="run", status="running", members=(member,))
-    signals = HealthSignals(memory={"w1-0": Trend().add(0.0, 500 * MIB)})
-
-    signals = signals.apply(event, before, apply_event(before, event, now=1.0), at=1.0)
-
-    assert ("w1-0" in signals.memory) == keeps_trend
+    job = MonitoredJob("w1-0")
+    job.advance(1)
+    job.incarnations["w1-0"] = incarnation
+    job.change("w1-0")
+    assert bool(job.state.memory) == keeps_trend

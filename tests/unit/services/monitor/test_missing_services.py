@@ -8,8 +8,7 @@ from reknit.deploy.control_plane import warn_if_unmonitored
 from reknit.deploy.service_health import MAX_FAILED_CHECKS, SERVICES, ServiceWatcher
 from reknit.events import JobFinished, WorkerExited, WorkerStarted
 from reknit.services.monitor.dashboard.snapshot import snapshot
-from reknit.services.monitor.rules.membership import REMOVAL_SECONDS
-from reknit.services.monitor.state import with_services
+from reknit.services.monitor.rules.failures import REMOVAL_SECONDS
 from support.services.watched import MonitoredJob
 
 ALL_UP = dict.fromkeys(SERVICES, True)
@@ -24,7 +23,7 @@ def watch(job: MonitoredJob, *checks: dict[str, bool]) -> None:
     watcher = ServiceWatcher()
     for replies in checks:
         watcher.record(replies)
-        job.state = with_services(job.state, watcher.health)
+        job.state.status.services = watcher.health
         job.advance(1)
 
 

@@ -8,10 +8,12 @@ from typing import Any
 
 import pytest
 
+from reknit.bus.reducer_types import ReducerInput
 from reknit.cli import status_lines
 from reknit.events import (
     AgentJoined,
     Alert,
+    FailedSize,
     FaultKind,
     FaultOutcome,
     HistoryChanged,
@@ -25,11 +27,13 @@ from reknit.events import (
     MilestoneReached,
     NodeHeartbeat,
     NodeProgress,
+    NodeQuarantined,
     NodeReady,
     NodeUnhealthy,
     NumericalFault,
     NumericalFaultReported,
     ResumeChecked,
+    SizeLimits,
     Stall,
     StepRanges,
     WorkerFailed,
@@ -359,5 +363,44 @@ def test_rollback_by_an_operator_clears_the_alert_of_a_later_nan() -> None:
     job.publish(
         HistoryChanged("r", job.generation, HistoryRequest("id", rollback_to=80), StepRanges(), 130)
     )
+    job.tick(1.0)
+    assert [alert.state for alert in job.events(Alert)] == ["raised", "cleared"]
+
+
+@pytest.mark.parametrize("unattributed", [False, True])
+def test_restarted_monitor_reports_each_failure_once(unattributed: bool) -> None:
+    job = Job()
+    for is_monitor_down in False, True:
+        job.lose = is_monitor_down
+        job.publish(
+            WorkerFailed("a-0", job.incarnation, "killed", "", rank=0, unattributed=unattributed)
+        )
+        job.start(removed=("a-0",))
+        for _ in range(3):
+            job.tick(RECOVERED_AFTER + 1)
+            job.restart(fresh())
+            job.lose = False
+    assert [alert.number for alert in job.raised("worker-failed")] == [1, 2]
+
+
+def test_restarted_monitor_ignores_an_expired_quarantine_before_its_first_tick() -> None:
+    job = Job()
+    job.lose = True
+    job.publish(NodeQuarantined(node="a", run="r", cause="flapping", until=1e9, seconds=5, count=4))
+    item = ReducerInput("j", WorkerStarted("a-2", 1, "a", 1), job.now, broker_time=1e9 + 60)
+    assert decide(job.replayed(fresh()), item).publications == ()
+
+
+def test_restarted_monitor_does_not_repeat_the_alert_of_a_size_that_works_again() -> None:
+    job = Job()
+    job.start(
+        size_limits=SizeLimits(
+            failed=(FailedSize(2, "out of memory", None, 1, 0.0, False),), retry_at=1e9
+        )
+    )
+    ranks = (WorkerHeartbeat("a-0", job.incarnation, 0, 0, 0),)
+    job.heartbeat(NodeHeartbeat(node="a", ranks=ranks, progress=NodeProgress(5, 0.1)))
+    job.tick(1.0)
+    job.restart(fresh())
     job.tick(1.0)
     assert [alert.state for alert in job.events(Alert)] == ["raised", "cleared"]

@@ -18,7 +18,7 @@ class Job(ReducerHarness[View]):
     """A job with one rank per node, whose global batch has 12 micro-batches."""
 
     def __init__(self, **spec: Any) -> None:
-        super().__init__(decide, View(Status("j"), has_provider=True))
+        super().__init__(decide, View(Status("j"), instance_id="m1"))
         self.generation = 0
         self.members: tuple[events.Member, ...] = ()
         self.step = 1.0
@@ -71,7 +71,9 @@ class Job(ReducerHarness[View]):
 
     @property
     def recommended(self) -> list[str]:
-        return [alert.target for alert in self.state.raised.values() if alert.remedy == "scale"]
+        return [
+            alert.target for alert in self.state.status.alerts.values() if alert.remedy == "scale"
+        ]
 
 
 @pytest.mark.parametrize("counts_micro_batches", [True, False])
@@ -102,12 +104,14 @@ def test_alerts_explain_why_a_job_without_state_is_not_changed() -> None:
     job = Job(autoscale="act", predict_failures="act")
     job.start(2, None)
     job.train(90, None)
-    assert ("scaling-recommended", "j") not in job.state.raised, "a long setup is no evidence"
+    assert ("scaling-recommended", "j") not in job.state.status.alerts, (
+        "a long setup is no evidence"
+    )
     job.collective_rate = 5.0
     job.train(90, None, pressure={"memory": 0.5})
     assert not job.recommended
-    assert "reknit.State" in job.state.raised["scaling-recommended", "j"].reason
-    assert "reknit.State" in job.state.raised["memory-low", "n0"].suggestion
+    assert "reknit.State" in job.state.status.alerts["scaling-recommended", "j"].reason
+    assert "reknit.State" in job.state.status.alerts["memory-low", "n0"].suggestion
 
 
 def test_leak_that_recurs_soon_after_a_restart_is_a_new_incident() -> None:

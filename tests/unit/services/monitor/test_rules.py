@@ -95,7 +95,7 @@ def test_no_progress_is_raised_when_sync_stalls() -> None:
     assert job.alert("no-progress").reason.startswith("w3-0 on w3 has not caught up within 120 s")
     job.publish(WorkerCaughtUp(worker="w3-0", incarnation=1, generation=1, step=9))
     assert ("no-progress", "w3-0", "cleared") in job.alert_log("warning")
-    assert ("no-progress", "w3-0") not in job.state.raised
+    assert ("no-progress", "w3-0") not in job.state.status.alerts
 
 
 def test_worker_lost_clears_when_its_node_is_gone_and_training_continues() -> None:

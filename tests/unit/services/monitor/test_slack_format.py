@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from reknit.events import Alert
-from reknit.services.monitor.notifications.formats import Notification, slack
+from reknit.services.monitor.alerting import Notification
+from reknit.services.monitor.notifications import slack
 
 
 def test_reason_cannot_mention_a_channel() -> None:
@@ -15,6 +16,6 @@ def test_reason_cannot_mention_a_channel() -> None:
         reason="<!channel>",
         number=1,
     )
-    (attachment,) = slack([Notification(alert, job="j", since=0.0)])["attachments"]
+    (attachment,) = slack([Notification(alert, id="", job="j", since=0.0)])["attachments"]
     assert "&lt;!channel&gt;" in attachment["text"]
     assert "&lt;!channel&gt;" in attachment["fallback"]

@@ -20,7 +20,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.services.monitor.decide import decide
-from reknit.services.monitor.rules.slow_ranks import RAISE_AT, RELEASE_SECONDS, find_delays
+from reknit.services.monitor.rules.stragglers import LOST_TIME, SLOW_RANK_RELEASE, find_delays
 from reknit.services.monitor.state import View
 from reknit.worker.restart.wait_sampler import SAMPLE_INTERVAL, WaitSampler
 from support.services.reducer_harness import ReducerHarness
@@ -59,7 +59,7 @@ def simulate(
     named: dict[int, list[int]] = {}
     for second, waits in enumerate(reports):
         for rank, delay in find_delays(waits).items():
-            if delay.exceeds(RAISE_AT):
+            if delay.exceeds(LOST_TIME.raise_at):
                 named.setdefault(rank, []).append(second)
     return named
 
@@ -182,5 +182,5 @@ def test_slow_ranks_of_a_node_share_one_alert_until_they_recover() -> None:
         "rank 3 on b is slow: the other ranks spent 30% of the last 40 s waiting for it, "
         "which is 75% of their time in collectives; also slow on this node: rank 2"
     )
-    assert run(2 * RELEASE_SECONDS, {"b-1": 0.3}) == [alert]
-    assert [alert.state for alert in run(2 * RELEASE_SECONDS, {})] == ["raised", "cleared"]
+    assert run(2 * SLOW_RANK_RELEASE, {"b-1": 0.3}) == [alert]
+    assert [alert.state for alert in run(2 * SLOW_RANK_RELEASE, {})] == ["raised", "cleared"]

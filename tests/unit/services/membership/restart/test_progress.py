@@ -25,8 +25,8 @@ from reknit.events import (
 from reknit.job.status.json_report import report
 from reknit.job.status.model import Status
 from reknit.launcher.console import restart_mode_line
-from reknit.services.monitor.history import JobHistory
-from reknit.services.monitor.metrics import MetricSet, add_job
+from reknit.services.monitor.history import History
+from reknit.services.monitor.metrics import Sources
 from reknit.services.monitor.state import View
 from reknit.worker.agent.rank import RankProgress, RateMeter
 from reknit.worker.process.step_counter import CounterReading
@@ -96,8 +96,7 @@ def test_unknown_values_are_not_shown_as_zero() -> None:
     }
     assert ("steps", "unknown") in status_lines.summary_lines(summary)
     assert restart_mode_line(status) == ""
-    metrics = MetricSet()
-    add_job(metrics, "job", View(status), 0.0)
+    metrics = Sources(lambda: {"job": View(status)}, None).collect()
     names = {family.name for family in metrics}
     assert not {
         name
@@ -142,14 +141,14 @@ def test_non_finite_loss_is_named_and_is_valid_json() -> None:
 
 
 def test_curve_gets_one_point_for_a_value_that_several_heartbeats_repeat() -> None:
-    history, before = JobHistory(), NodeProgress()
+    history = History()
     for step in (10, 20, 30):
         now = NodeProgress(
             step=step, metrics={"loss": LoggedValue(1.0, step), "val_loss": LoggedValue(2.0, 5)}
         )
-        history, before = history.with_progress(before, now, float(step)), now
-    assert [point.step for point in history.loss[0]] == [10, 20, 30]
-    assert [point.step for point in history.logged["val_loss"][0]] == [5]
+        history.add_progress(now, float(step))
+    assert [point.step for point in history.curves["loss"].points()] == [10, 20, 30]
+    assert [point.step for point in history.logged["val_loss"].points()] == [5]
 
 
 def test_worked_time_excludes_the_setup_and_a_final_hang() -> None:

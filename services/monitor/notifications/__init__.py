@@ -1,1 +1,0 @@
-"""Sends alert notifications to a webhook or a command."""
