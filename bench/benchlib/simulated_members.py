@@ -19,8 +19,8 @@ from typing import Any
 
 from benchlib.job import NAME, SCRIPTS
 from harness.sandbox import Sandbox
-from reknit.config.address import split
 from reknit.config.child_process_env import Endpoint
+from reknit.config.hosts import split
 from reknit.events import heartbeats
 
 BEAT = heartbeats.INTERVAL

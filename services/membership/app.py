@@ -17,7 +17,7 @@ from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import ReknitError, UsageError
 from reknit.bus.bus import Bus
 from reknit.bus.service import Service, run_process, run_service
-from reknit.config.address import split
+from reknit.config.hosts import split
 
 from .decide import QUIET_TICK, decide, is_quiet
 from .job_expiry import expire_periodically

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping, Sequence
 
-from reknit.config import host_list
+from reknit.config.hosts import HostIndex, unresolved
 from reknit.events import ListedHost
 
 from .participants import Node
@@ -15,7 +15,7 @@ from .topology import natural_sort_key
 
 def match_hosts(nodes: Mapping[str, Node], hosts: Sequence[ListedHost]) -> dict[str, Node]:
     """Return the nodes, each annotated with its entry in the host list."""
-    index = host_list.HostIndex(hosts)
+    index = HostIndex(hosts)
     return {
         name: _with_entry(node, index.find(node.node, node.host, node.labels))
         for name, node in nodes.items()
@@ -40,7 +40,7 @@ def unlisted_nodes(log_state: LogState) -> tuple[Node, ...]:
     entries = [node.host_entry for node in log_state.present_nodes.values()]
     if all(entry is None for entry in entries):
         return ()  # The list is probably premature, or meant for a different cluster.
-    if not host_list.unresolved(log_state.hosts, entries):
+    if not unresolved(log_state.hosts, entries):
         return unlisted
 
     # An unresolved hostname could belong to any of these nodes. A node is therefore drained only if

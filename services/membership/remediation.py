@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from reknit.config.scaling_goal import parse
+from reknit.config.value_types import parse_goal
 from reknit.events import Alert, DrainRequested, JobScaled
 
 from .state import LogState
@@ -98,5 +98,5 @@ def _is_actionable(log_state: LogState, alert: Alert) -> bool:
         return log_state.settings.predict_failures == "act"
     if not alert.target.isdecimal():
         return False
-    goal = parse(log_state.settings.autoscale)
+    goal = parse_goal(log_state.settings.autoscale)
     return goal is not None and goal.act

@@ -15,7 +15,7 @@ import re
 import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from reknit.config.labels import LEVELS
+from reknit.config.hosts import LEVELS
 
 from .local_state import LocalObservations
 from .participants import Node

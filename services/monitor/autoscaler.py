@@ -13,7 +13,7 @@ from statistics import fmean
 
 from reknit._utils.formatting import format_count
 from reknit.bus.reducer_types import Publication
-from reknit.config.scaling_goal import Goal, parse
+from reknit.config.value_types import Goal, parse_goal
 from reknit.events import JobSubmitted, NodesRequested
 from reknit.job.run import sizes
 from reknit.job.status.alerts import AlertType
@@ -83,7 +83,7 @@ def _step_work(view: View) -> float:
 def _better_size(view: View) -> Findings | None:
     status = view.status
     spec = status.spec
-    if not spec or not (goal := parse(spec.autoscale)):
+    if not spec or not (goal := parse_goal(spec.autoscale)):
         return []
     if view.lacks_state:
         # A script that runs no collectives may be in a long setup, and create its `State` later.
@@ -193,7 +193,7 @@ def nodes_due(view: View) -> tuple[Publication, ...]:
         return ()
     # While the nodes shut down, an additional node would start a new run.
     is_finishing = status.world and status.world.status == "finished"
-    goal = parse(spec.autoscale)
+    goal = parse_goal(spec.autoscale)
     if status.finished or status.stop_reason or is_finishing or not goal or not goal.act:
         return ()
 

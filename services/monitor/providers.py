@@ -22,8 +22,8 @@ from reknit._utils import log
 from reknit._utils.errors import ReknitError, UsageError
 from reknit._utils.formatting import format_count
 from reknit.bus.bus import Bus
-from reknit.config.address import join
 from reknit.config.home import Home
+from reknit.config.hosts import join
 from reknit.config.resolve import NOT_FOR_NEW_NODES
 from reknit.config.settings import MonitorSettings
 from reknit.events import DrainRequested

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from statistics import median
 from typing import NamedTuple
 
-from reknit.config.scaling_goal import Goal
+from reknit.config.value_types import Goal
 from reknit.events import WorkerHeartbeat
 
 MEASUREMENT_TTL = 6 * 3600.0  # Measurements expire, because network load varies during the day.

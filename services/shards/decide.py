@@ -23,7 +23,7 @@ from reknit.bus.reducer_types import (
     Tick,
     not_yet_requested,
 )
-from reknit.config import labels
+from reknit.config.hosts import speed_of
 from reknit.events import (
     AgentJoined,
     CheckpointRestored,
@@ -138,7 +138,7 @@ class ShardsState:
                 self._start_run(event.run)
             case JobFinished() if lifecycle.is_run_end(event, self._run, over=self._is_over):
                 self._is_over = True
-            case AgentJoined() if speed := labels.speed_of(event.labels):
+            case AgentJoined() if speed := speed_of(event.labels):
                 self._speeds[event.node] = {"": speed}
             case WorkerRegistered():
                 self._registered[event.worker] = event

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from reknit.config.address import join
+from reknit.config.hosts import join
 from reknit.network.links.listener import Identity, connect
 from reknit.network.links.peer_connection import Refused
 from reknit.security.key_file import key_path, read_key

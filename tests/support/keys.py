@@ -10,8 +10,8 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 from reknit.bus.connection import Connection
-from reknit.config.address import split
 from reknit.config.child_process_env import Endpoint
+from reknit.config.hosts import split
 from reknit.security import authority
 from reknit.security.key_file import key_path
 

@@ -49,7 +49,9 @@ with (
     from reknit.bus.envelope import StoredMessage, decode_event
     from reknit.checkpoint import chunks, export, manifest
     from reknit.checkpoint.description import Description
-    from reknit.config import address, home, host_list, labels, resolve, scaling_goal
+    from reknit.config import home, resolve
+    from reknit.config.hosts import parse_host_list, parse_labels, speed_of, split
+    from reknit.config.value_types import parse_goal
     from reknit.events import AREAS
     from reknit.launcher import preemption
     from reknit.network.gossip.packets import Packet, PacketCodec
@@ -347,12 +349,12 @@ add(
     lambda data: resolve.resolve({}, {}, file("reknit.toml", data).parent),
     b'nnodes = "1:2"\nslots = 8\ngrace = 1.5\nlabels = {a = "b"}',
 )
-add("hosts", lambda data: host_list.parse(text(data)), b"a:2\nb # c\n[::1]:1")
-add("labels", lambda data: labels.speed_of(labels.parse(text(data))), b"rack=a,speed=1.5")
-add("address", lambda data: address.split(text(data)), b"[::1]:80", raises=(ValueError,))
+add("hosts", lambda data: parse_host_list(text(data)), b"a:2\nb # c\n[::1]:1")
+add("labels", lambda data: speed_of(parse_labels(text(data))), b"rack=a,speed=1.5")
+add("address", lambda data: split(text(data)), b"[::1]:80", raises=(ValueError,))
 add(
     "goal",
-    lambda data: scaling_goal.parse(text(data)),
+    lambda data: parse_goal(text(data)),
     b"act,efficiency=0.8,max=16",
     raises=(ValueError,),
 )

@@ -24,8 +24,8 @@ from reknit._utils.errors import ReknitError
 from reknit._utils.formatting import format_count, format_names
 from reknit._utils.imports import import_nats_without_websockets
 from reknit._utils.prctl import adopt_orphans
-from reknit.config import socket_directory
 from reknit.config.child_process_env import AGENT, AGENT_GATE, AgentContext, from_env
+from reknit.config.sockets import make_socket_directory
 from reknit.worker.process.environment import choose_threads, foreign_variables
 
 from .forkserver import Forkserver
@@ -43,7 +43,7 @@ def _run() -> int:
     del os.environ[AGENT]
     notices = _prepare_environment(context)
     adopt_orphans()
-    stdlib_internals.set_temp_dir(socket_directory.make())
+    stdlib_internals.set_temp_dir(make_socket_directory())
     will = LastWill(context)
     forkserver = Forkserver(context.mode, will.text)
 

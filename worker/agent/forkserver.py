@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from reknit._compat import stdlib_internals
-from reknit.config import socket_directory
+from reknit.config.sockets import restore_socket_directory
 from reknit.events import Mode
 from reknit.worker.process.preloading.record import TORCH
 
@@ -74,7 +74,7 @@ class Forkserver:
         # worker passes it on to its subprocesses, but a rank gets the environment of torchrun.
         variables = {} if "PYTHONHASHSEED" in os.environ else {"PYTHONHASHSEED": "0"}
         hides_hash_seed = bool(variables) and self._mode != "ring"
-        setup = os.getpid(), self._mode, self._will, socket_directory.restore(), hides_hash_seed
+        setup = os.getpid(), self._mode, self._will, restore_socket_directory(), hides_hash_seed
         variables[preload.SETUP_VARIABLE] = json.dumps(setup)
         os.environ.update(variables)
         try:
@@ -107,7 +107,7 @@ class Forkserver:
         """Start the forkserver that imports `modules`, unless it is running."""
         if self.is_running(modules):
             return
-        address = f"{socket_directory.restore()}/sock-{os.urandom(6).hex()}"
+        address = f"{restore_socket_directory()}/sock-{os.urandom(6).hex()}"
         status, child_status = multiprocessing.Pipe()
         with socket.socket(socket.AF_UNIX) as listener, child_status:
             listener.bind(address)

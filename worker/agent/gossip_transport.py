@@ -15,7 +15,7 @@ from typing import Any
 
 from reknit._utils import log
 from reknit._utils.errors import WireError
-from reknit.config.address import Address, join, split
+from reknit.config.hosts import Address, join, split
 from reknit.network.gossip.config import LocalNode, Preset
 from reknit.network.gossip.dissemination import GossipEvent
 from reknit.network.gossip.packets import PacketCodec

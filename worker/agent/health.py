@@ -12,8 +12,8 @@ from http import HTTPStatus
 from pathlib import Path
 
 from reknit._utils import memfd
-from reknit.config.address import join
-from reknit.config.settings import usable_cores
+from reknit.config.child_process_env import usable_cores
+from reknit.config.hosts import join
 from reknit.job.status.text import describe_exit_code
 
 from . import procfs

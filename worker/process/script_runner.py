@@ -28,8 +28,8 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from reknit._compat import stdlib_internals
 from reknit._utils import process_title
 from reknit._utils.prctl import die_with_parent
-from reknit.config import socket_directory
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.config.sockets import is_outside_tmpdir, restore_socket_directory
 
 if TYPE_CHECKING:
     from .liveness_lock import LivenessLock
@@ -71,10 +71,10 @@ def become_main_process() -> None:
     multiprocessing.set_start_method(None, force=True)
     stdlib_internals.reset_current_process()
     stdlib_internals.forget_forkserver()
-    if socket_directory.is_fallback(stdlib_internals.temp_dir()):
+    if is_outside_tmpdir(stdlib_internals.temp_dir()):
         # TMPDIR is unsuitable for sockets, so the script uses the agent's directory.
         with suppress(OSError):
-            socket_directory.restore()
+            restore_socket_directory()
     else:
         # As under torchrun, each loader worker creates a directory, even after a cleanup of TMPDIR.
         stdlib_internals.set_temp_dir(None)

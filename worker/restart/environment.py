@@ -9,8 +9,8 @@ import json
 from collections.abc import Mapping, Sequence
 
 from reknit._utils.errors import UsageError
-from reknit.config.address import split
 from reknit.config.child_process_env import RankOptions
+from reknit.config.hosts import split
 from reknit.events import WorldChanged
 
 

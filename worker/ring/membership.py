@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import xxhash
 
 from reknit._utils.errors import RefusedByJob
-from reknit.config.address import split
+from reknit.config.hosts import split
 from reknit.events import (
     Event,
     JobFinished,

@@ -30,7 +30,7 @@ from concurrent.futures import ThreadPoolExecutor
 import torch.distributed as dist
 
 from reknit._utils.errors import CheckpointError
-from reknit.config.address import split
+from reknit.config.hosts import split
 from reknit.events import History
 
 from .checkpoints.claim import claim_save

@@ -14,11 +14,11 @@ from typing import Any
 from reknit._utils import log
 from reknit._utils.background_tasks import Tasks, readable
 from reknit._utils.errors import UsageError
-from reknit.config.address import join
-from reknit.config.address_family import family_of, loopback
 from reknit.config.home import Home, write_private
+from reknit.config.hosts import join
 from reknit.config.resolve import MONITOR_PORT_FILE
 from reknit.config.settings import MonitorSettings
+from reknit.config.sockets import family_of, loopback
 from reknit.config.value_types import Port, convert, split_list
 from reknit.security.dashboard_token import TOKEN_FILE
 from reknit.services.monitor.metrics import Sources

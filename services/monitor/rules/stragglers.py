@@ -13,7 +13,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from reknit._utils.formatting import format_count, format_names
-from reknit.config.labels import speed_of
+from reknit.config.hosts import speed_of
 from reknit.events import Waits
 from reknit.events.heartbeats import WAIT_WINDOW_SECONDS, WAIT_WINDOWS
 from reknit.job.sampling.micro_batch_assignment import optimal_step_seconds

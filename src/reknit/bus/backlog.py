@@ -23,8 +23,8 @@ from contextlib import suppress
 
 from reknit._utils.errors import LogReplaced, ReknitError
 from reknit.events import JobSubmitted
-from reknit.events.settled_attempts import ATTEMPT_KINDS, Cut, find_cut
 from reknit.events.subjects import LEDGER_KIND, PERIODIC_KINDS, STANDING_KINDS, narrow, without
+from reknit.events.subscriptions import ATTEMPT_KINDS, Cut, find_cut
 
 from .envelope import Received, Sink, StoredMessage, belongs_to, decode_event, precedes
 from .streams import Stream

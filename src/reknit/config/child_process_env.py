@@ -306,3 +306,8 @@ def from_env(name: str, kind: type[C]) -> C:
         return from_json(value, kind)
     except ValueError as error:
         raise UsageError(f"{name} does not contain a valid {kind.__name__}: {error}") from error
+
+
+def usable_cores() -> int:
+    """Return the number of CPU cores that this process may run on."""
+    return len(os.sched_getaffinity(0))

@@ -30,6 +30,7 @@ import struct
 import tempfile
 import time
 from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from pathlib import Path
 
 import msgspec
@@ -41,7 +42,6 @@ from reknit.events.subjects import valid_name
 
 from .child_process_env import Endpoint
 
-SECRET_BYTES = 32
 _NOT_RUNNING = -1  # The start time of a process that has exited.
 _FALLBACK_PREFIX = "reknit-fallback-"
 _F_OFD_SETLK = 37  # Builds of Python for old versions of glibc lack this constant of Linux.
@@ -90,7 +90,7 @@ class NodeRun(msgspec.Struct, frozen=True, kw_only=True):
     script: str = ""
 
 
-class RunFile(msgspec.Struct, frozen=True, kw_only=True):
+class RunFile(msgspec.Struct, kw_only=True):
     """The contents of a job's `run.json`."""
 
     job: str
@@ -100,48 +100,22 @@ class RunFile(msgspec.Struct, frozen=True, kw_only=True):
     # The outcome of the job's latest run. Empty while `reknit run` is running, or if it was killed.
     ended: str = ""
 
-    def live_nodes(self, *, without: str) -> dict[str, NodeRun]:
-        """Return the nodes whose launchers still run, except for the node `without`."""
-        return {
-            name: run for name, run in self.nodes.items() if name != without and run.launcher.alive
-        }
 
-
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass
 class ControlDirectory:
-    """A directory with a NATS broker's data and logs, for one job or for `reknit up`."""
+    """A directory with a broker's store and logs, for one job or for `reknit up`."""
 
     path: Path
 
-    @property
-    def name(self) -> str:
-        """The name of the job, or `up` for the directory of `reknit up`."""
-        return self.path.name
-
-    @property
-    def home(self) -> Path:
-        """The root of reknit's state directory (`REKNIT_HOME`), which contains this directory."""
-        return self.path.parent
-
-    @property
-    def store(self) -> Path:
-        """The directory in which the NATS broker stores its data."""
-        return self.path / "broker"
-
-    @property
-    def logs(self) -> Path:
-        """The directory with the log files of services and workers."""
-        return self.path / "logs"
-
-    @property
-    def traces(self) -> Path:
-        """The directory with trace spans, in one JSONL file per process."""
-        return self.path / "traces"
-
-    @property
-    def endpoint_file(self) -> Path:
-        """The file with the broker's URL and credentials."""
-        return self.path / "endpoint.json"
+    def __post_init__(self) -> None:
+        path = self.path
+        self.name = path.name
+        self.home = path.parent  # The root of the state directory.
+        self.store = path / "broker"
+        self.logs = path / "logs"
+        self.traces = path / "traces"
+        self.endpoint_file = path / "endpoint.json"
+        self._lock_file = path / "control.lock"
 
     def make(self) -> None:
         """Create this directory and those for logs and traces, accessible only to the user."""
@@ -157,25 +131,20 @@ class ControlDirectory:
 
     def endpoint(self) -> Endpoint | None:
         """Return the broker's URL and credentials, or None if their file is missing or damaged."""
-        return read_endpoint(self.endpoint_file) if self.endpoint_file.is_file() else None
+        return read_endpoint(self.endpoint_file)
 
     def save_endpoint(self, endpoint: Endpoint) -> None:
         """Save the broker's URL and credentials in a file that only the user can read."""
         write_private(self.endpoint_file, to_json(endpoint, indent=2))
 
-    @contextlib.contextmanager
-    def lock_broker(self, owner: str, *, wait: float = 0.0) -> Iterator[bool]:
+    def lock_broker(self, owner: str, *, wait: float = 0.0) -> AbstractContextManager[bool]:
         """Acquire the file lock that a process must hold to run a broker in this directory.
 
         The context manager yields False if another process holds the lock. The kernel releases the
         lock when the process exits, even after a crash. Pass a positive `wait`, in seconds, if
         another process may be reading `is_broker_locked`.
         """
-        with _open_lock_file(self.path / "control.lock") as fd:
-            acquired = lock(fd, wait)
-            if acquired:
-                write_lock_holder(fd, f"{owner} {os.getpid()}")
-            yield acquired
+        return _locked(self._lock_file, wait, f"{owner} {os.getpid()}")
 
     @property
     def is_broker_locked(self) -> bool:
@@ -183,74 +152,49 @@ class ControlDirectory:
 
         This briefly takes a free lock, so a concurrent `lock_broker` without `wait` may fail.
         """
-        if not (self.path / "control.lock").is_file():
-            return False
-        with _open_lock_file(self.path / "control.lock") as fd:
-            return not lock(fd)
+        return self._lock_file.is_file() and _is_locked(self._lock_file)
 
     def holder(self) -> str:
         """Return `<name> <pid>` of the process that last locked this directory."""
         try:
-            return (self.path / "control.lock").read_text()
+            return self._lock_file.read_text()
         except OSError:
             return ""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
 class JobDirectory(ControlDirectory):
     """The directory with one job's logs, event log and, by default, checkpoints."""
 
-    @property
-    def home(self) -> Path:
-        """The root of reknit's state directory (`REKNIT_HOME`)."""
-        return self.path.parent.parent
-
-    @property
-    def checkpoints(self) -> Path:
-        """The default directory for the job's checkpoints."""
-        return self.path / "checkpoints"
-
-    @property
-    def records(self) -> Path:
-        """The directory for the run records of a job that cannot save checkpoints."""
-        return self.path / "records"
-
-    @property
-    def run_file(self) -> Path:
-        """The file that lists the job's processes on this machine."""
-        return self.path / "run.json"
+    def __init__(self, path: Path) -> None:
+        super().__init__(path)
+        self.home = path.parent.parent
+        self.checkpoints = path / "checkpoints"
+        self.records = path / "records"  # The run records of a job that cannot save checkpoints.
+        self.run_file = path / "run.json"
 
     def secret(self) -> str:
         """Return the job's shared secret, generating it on first use."""
         return stored_secret(self.path / "secret")
 
-    @contextlib.contextmanager
-    def lock_job_name(self) -> Iterator[bool]:
+    def lock_job_name(self) -> AbstractContextManager[bool]:
         """Lock the job's name for a single-node run.
 
         Yield False if another `reknit run` command holds the lock.
         """
-        with _open_lock_file(self.path / "name.lock") as fd:
-            yield lock(fd)
+        return _locked(self.path / "name.lock")
 
-    @contextlib.contextmanager
-    def lock_node_name(self, node: str) -> Iterator[bool]:
+    def lock_node_name(self, node: str) -> AbstractContextManager[bool]:
         """Lock a node name on this machine. Yield False if another launcher is using the name."""
         directory = self.path / "nodes"
         directory.mkdir(mode=0o700, exist_ok=True)
-        with _open_lock_file(directory / f"{node}.lock") as fd:
-            yield lock(fd)
+        return _locked(directory / f"{node}.lock")
 
     def launchers(self) -> dict[str, bool]:
         """Map each node that was launched from this directory to whether its launcher runs.
 
         This briefly takes each free lock. A launcher that fails to lock its name therefore retries.
         """
-        running = {}
-        for file in (self.path / "nodes").glob("*.lock"):
-            with self.lock_node_name(file.stem) as free:
-                running[file.stem] = not free
-        return running
+        return {file.stem: _is_locked(file) for file in self.path.glob("nodes/*.lock")}
 
     def claimed(self) -> set[str]:
         """Return the node names that launchers on this machine are currently using."""
@@ -269,24 +213,24 @@ class JobDirectory(ControlDirectory):
 
     def record_node(self, run: NodeRun, checkpoint_dir: str = "") -> None:
         """Record a node's processes in `run.json`, and the checkpoint directory if one is given."""
-        with self._lock_run_file() as before:
-            nodes = {**before.live_nodes(without=run.node), run.node: run}
-            self._write_run_file(nodes, checkpoint_dir or before.checkpoint_dir, ended="")
+        with self._update_run_file() as runs:
+            runs.nodes[run.node] = run
+            runs.checkpoint_dir = checkpoint_dir or runs.checkpoint_dir
+            runs.ended = ""
 
     def remove_node(self, name: str, *, ended: str = "") -> None:
         """Remove a node from `run.json`, and record the run's outcome."""
-        with self._lock_run_file() as before:
-            self._write_run_file(before.live_nodes(without=name), before.checkpoint_dir, ended)
+        with self._update_run_file() as runs:
+            runs.nodes.pop(name, None)
+            runs.ended = ended
 
     @contextlib.contextmanager
-    def _lock_run_file(self) -> Iterator[RunFile]:
-        with _open_lock_file(self.path / "run.lock") as fd:
-            lock(fd, math.inf)
-            yield self.runs()
-
-    def _write_run_file(self, nodes: dict[str, NodeRun], checkpoint_dir: str, ended: str) -> None:
-        file = RunFile(job=self.name, nodes=nodes, checkpoint_dir=checkpoint_dir, ended=ended)
-        write_private(self.run_file, to_json(file, indent=2))
+    def _update_run_file(self) -> Iterator[RunFile]:
+        with _locked(self.path / "run.lock", math.inf):
+            runs = self.runs()
+            runs.nodes = {name: run for name, run in runs.nodes.items() if run.launcher.alive}
+            yield runs
+            write_private(self.run_file, to_json(runs, indent=2))
 
     @property
     def running(self) -> bool:
@@ -307,7 +251,7 @@ class JobDirectory(ControlDirectory):
         return 0.0
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True)
 class Home:
     """The state directory, which holds the logs, event logs and checkpoints of local jobs."""
 
@@ -317,9 +261,7 @@ class Home:
     def at(cls, setting: str = "") -> Home:
         """Return the state directory at the given path, by default `~/.local/state/reknit`."""
         try:
-            if setting:
-                return cls(Path(setting).expanduser().absolute())
-            return cls(Path.home() / ".local" / "state" / "reknit")
+            return cls(Path(setting or "~/.local/state/reknit").expanduser().absolute())
         except RuntimeError as error:
             raise UsageError(
                 f"failed to determine the user's home directory: {error}", hint="set REKNIT_HOME"
@@ -363,13 +305,21 @@ class Home:
 
 
 @contextlib.contextmanager
-def _open_lock_file(path: Path) -> Iterator[int]:
-    """Open a lock file without locking it. Leaving the context releases any lock on it."""
-    fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+def _locked(path: Path, wait: float = 0.0, holder: str = "") -> Iterator[bool]:
+    """Lock a file for the duration of the context, and yield whether that has succeeded."""
+    fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
     try:
-        yield fd
+        is_acquired = lock(fd, wait)
+        if is_acquired and holder:
+            write_lock_holder(fd, holder)
+        yield is_acquired
     finally:
         os.close(fd)
+
+
+def _is_locked(path: Path) -> bool:
+    with _locked(path) as is_acquired:
+        return not is_acquired
 
 
 def lock(fd: int, wait: float = 0.0) -> bool:
@@ -423,7 +373,7 @@ def stored_secret(file: Path) -> str:
     """
     if not file.exists():
         new = file.with_name(f".secret.{os.getpid()}-{secrets.token_hex(4)}")
-        write_private(new, secrets.token_hex(SECRET_BYTES).encode())
+        write_private(new, secrets.token_hex(32).encode())
         try:
             os.link(new, file)
         except FileExistsError:

@@ -7,16 +7,26 @@ through the environment.
 
 from __future__ import annotations
 
-import tomllib
+import dataclasses
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, TypeVar, get_type_hints
+from typing import Any, TypeVar, cast
 
 from reknit._utils.errors import MALFORMED, UsageError
 from reknit._utils.formatting import closest_match, did_you_mean
 
-from .settings import GROUPS, NAMES, Settings, env_names, field_of, flag_of, get_help_text, masked
-from .value_types import InvalidValueError, convert
+from .settings import (
+    GROUPS,
+    NAMES,
+    Settings,
+    env_names,
+    field_of,
+    flag_of,
+    get_help_text,
+    masked,
+    modes_of,
+)
+from .value_types import InvalidValueError, convert, split_list
 
 G = TypeVar("G")
 # The unconverted value and its source, by the name of the setting.
@@ -79,9 +89,54 @@ def resolve(flags: Mapping[str, Any], env: Mapping[str, str], directory: Path) -
     }
     given = _given_in_directory(directory) | _given_in_environment(env) | from_flags
     groups = {attribute: _build(group, given) for attribute, group in GROUPS.items()}
-    sources = dict.fromkeys(NAMES, "default")
-    sources |= {name: source for name, (_, source) in given.items() if name in NAMES}
+    sources = {name: given[name][1] if name in given else "default" for name in NAMES}
     return Settings(**groups, sources=sources)
+
+
+def restrict_to_mode(settings: Settings) -> tuple[Settings, list[str]]:
+    """Drop the values that only the other mode uses, and return the settings and the warnings.
+
+    Jobs of both modes can share variables and config files. A flag belongs to one command, so a
+    flag of the other mode raises `UsageError` instead.
+    """
+    mode = settings.mode
+    other = "restart" if mode == "ring" else "ring"
+    flags = []
+    warnings = []
+    for name, value, source, _doc in settings.items():
+        field = field_of(name)
+        # In some lists, only single items or keys belong to one mode.
+        keys = [key for key, modes in field.metadata["value_modes"].items() if mode not in modes]
+        items = split_list(value) if keys else []
+        dropped = [item for item in items if item.partition("=")[0] in keys]
+        if not settings.given(name) or (mode in modes_of(name) and not dropped):
+            continue
+
+        detail = f" {','.join(dropped)}" if dropped else ""
+        if settings.is_from_flag(name):
+            flag = flag_of(name)
+            flags.append(flag.replace("--", "--no-") if value is False else flag + detail)
+        warnings.append(f"ignoring {name}{detail} (from {source}), which only {other} mode uses")
+        if remaining := [item for item in items if item not in dropped]:
+            settings = settings.with_value(name, ",".join(remaining), source)
+        else:
+            settings = settings.with_value(name, field.default, "default")
+
+    if flags:
+        listed = ", ".join(flags)
+        raise UsageError(
+            f"{listed} can be used only in {other} mode, but this job runs in {mode} mode",
+            hint=f"remove {listed}, or {_how_to_switch_modes(settings)}",
+        )
+    return settings, warnings
+
+
+def _how_to_switch_modes(settings: Settings) -> str:
+    if settings.mode == "restart":
+        return "add --ring if the script is written for ring mode"
+    if settings.is_from_flag("ring"):
+        return "remove --ring"
+    return f"add --no-ring to override the {settings.sources['ring']}"
 
 
 def from_environment(group: type[G], env: Mapping[str, str]) -> G:
@@ -100,22 +155,21 @@ def unknown_env(env: Mapping[str, str]) -> list[tuple[str, str]]:
 
 
 def _build(group: type[G], given: _Given) -> G:
-    types = get_type_hints(group, include_extras=True)
     values = {}
-    for name, kind in types.items():
-        if name in given:
-            value, source = given[name]
-            values[name] = _convert(name, kind, value, source)
+    for field in dataclasses.fields(cast("Any", group)):
+        name = field.name
+        if name not in given:
+            continue
+        value, source = given[name]
+        try:
+            values[name] = convert(value, field.type)
+        except InvalidValueError as error:
+            raise InvalidSettingError(
+                name, source, f"{error}, not {masked(name, value)!r}"
+            ) from None
+        except UsageError as error:
+            raise InvalidSettingError(name, source, f"cannot be used: {error}") from None
     return group(**values)
-
-
-def _convert(name: str, kind: Any, value: Any, source: str) -> Any:
-    try:
-        return convert(value, kind)
-    except InvalidValueError as error:
-        raise InvalidSettingError(name, source, f"{error}, not {masked(name, value)!r}") from None
-    except UsageError as error:
-        raise InvalidSettingError(name, source, f"cannot be used: {error}") from None
 
 
 def _given_in_environment(env: Mapping[str, str]) -> _Given:
@@ -157,6 +211,8 @@ def _given_in_table(file: Path, title: str, table: dict[str, Any]) -> _Given:
 
 
 def _read_toml(file: Path) -> dict[str, Any]:
+    import tomllib  # noqa: PLC0415 - most commands have no config file
+
     try:
         return tomllib.loads(file.read_text(encoding="utf-8"))
     except (OSError, UnicodeDecodeError) as error:

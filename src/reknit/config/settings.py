@@ -15,17 +15,17 @@ every field of the same name:
 - `JobSubmitted` and `NodeSettings` are copied to `RunContext` (`config/child_process_env.py`),
   which agents and workers read.
 
-The `modes` of a setting are those whose code reads it. `reknit.config.modes` checks them, and they
+The `modes` of a setting are those whose code reads it. `restrict_to_mode` checks them, and they
 select the section in `--help-all` and in the reference.
+
+The groups have no `repr`, which would reveal secrets. Annotations are not postponed here, because
+`resolve` reads the types of the fields.
 """
 
-from __future__ import annotations
-
 import dataclasses
-import os
 import re
 from collections.abc import Iterator, Mapping
-from typing import Any, Literal, get_type_hints
+from typing import Any, Literal, Self
 
 from reknit.events import Mode
 
@@ -64,16 +64,16 @@ MASK = "********"
 Modes = tuple[Mode, ...]
 RESTART: Modes = ("restart",)
 RING: Modes = ("ring",)
-BOTH: Modes = (*RESTART, *RING)
+BOTH: Modes = RESTART + RING
 
 
 def _setting(
     default: Any,
     doc: str,
     *,
-    modes: Modes,
+    modes: Modes = BOTH,
     value_modes: Mapping[str, Modes] | None = None,
-    env_aliases: tuple[str, ...] = (),
+    env: str = "",
     flags: str | None = "",
     metavar: str = "",
     secret: bool = False,
@@ -87,7 +87,7 @@ def _setting(
         modes: The modes that use the setting: `RESTART`, `RING` or `BOTH`.
         value_modes: The modes of single values, if they differ. In a list, this refers to an item
             or to its key.
-        env_aliases: Environment variables besides `REKNIT_<NAME>`.
+        env: Environment variables in addition to `REKNIT_<NAME>`, separated by spaces.
         flags: The flags, separated by spaces, if they differ from `--name`. With None, `reknit run`
             has no flag.
         metavar: The name of the value in the help. The default is N for integers and SECONDS for
@@ -101,29 +101,21 @@ def _setting(
         "doc": doc,
         "modes": modes,
         "value_modes": value_modes or {},
-        "env_aliases": env_aliases,
+        "env_aliases": env.split(),
         "flags": flag_names,
-        "metavar": metavar or _default_metavar(default),
+        "metavar": metavar or {int: "N", float: "SECONDS"}.get(type(default), "TEXT"),
         "secret": secret,
         "exported": exported,
     }
-    return dataclasses.field(default=default, repr=not secret, metadata=metadata)
+    return dataclasses.field(default=default, metadata=metadata)
 
 
-def _default_metavar(default: Any) -> str:
-    if isinstance(default, int):
-        return "N"
-    if isinstance(default, float):
-        return "SECONDS"
-    return "TEXT"
-
-
-def _exported_setting(default: Any, doc: str, *, modes: Modes, secret: bool = False) -> Any:
+def _exported_setting(default: Any, doc: str, *, secret: bool = False) -> Any:
     """Declare a setting that has no flag, and that child processes receive as a variable."""
-    return _setting(default, doc, modes=modes, flags=None, secret=secret, exported=True)
+    return _setting(default, doc, flags=None, secret=secret, exported=True)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, repr=False)
 class JobSettings:
     """Settings of the whole job, which must be the same on every node, except `nproc_per_node`."""
 
@@ -131,7 +123,6 @@ class JobSettings:
         "",
         "Name of the job. Default: derived from the Slurm job and the command, or else from "
         "--rdzv-id or the script.",
-        modes=BOTH,
         flags="--job -j",
         metavar="NAME",
     )
@@ -140,23 +131,20 @@ class JobSettings:
         "Scheduler-assigned ID of this run, the same on all nodes and across restarts. A node "
         "that starts after the run has finished exits without training. Default: the Slurm job "
         "and step ID.",
-        modes=BOTH,
         metavar="ID",
     )
     nnodes: NodeRange = _setting(
         ONE_NODE,
         "Number of nodes, or a range MIN:MAX for an elastic job. Restart mode also accepts "
         "MIN:MAX:STEP and a list such as 1,2,4, and keeps further nodes as spares.",
-        modes=BOTH,
-        env_aliases=("PET_NNODES",),
+        env="PET_NNODES",
         metavar="MIN:MAX",
     )
     nproc_per_node: WorkerCount = _setting(
         1,
         "Number of workers on this node. `gpu`, `xpu` or `cpu` starts one worker per device of "
         "that type; `auto` uses accelerators if there are any, and CPUs otherwise.",
-        modes=BOTH,
-        env_aliases=("PET_NPROC_PER_NODE",),
+        env="PET_NPROC_PER_NODE",
         metavar="N|auto|gpu|cpu",
     )
     slots: NonNegativeInt = _setting(
@@ -177,7 +165,6 @@ class JobSettings:
         -1,
         "Seed for Python, NumPy and torch, set in every process before the script starts. With "
         "-1, no seed is set, unless --ring is used, which selects a seed for each run.",
-        modes=BOTH,
     )
     spares: NonNegativeInt = _setting(
         0,
@@ -189,7 +176,6 @@ class JobSettings:
         False,
         "Run in ring mode, in which training continues without a restart when a worker fails. "
         "Scripts that call `reknit.join()` or `reknit.lease()` need this flag.",
-        modes=BOTH,
     )
     attach: bool = _setting(
         False,
@@ -207,14 +193,12 @@ class JobSettings:
         "Maximum number of restarts in the whole job. Set it if the script loads its own "
         "checkpoints. If it is not set, restart mode restarts only a script that uses "
         "reknit.State, for as long as the script makes progress.",
-        modes=BOTH,
-        env_aliases=("PET_MAX_RESTARTS",),
+        env="PET_MAX_RESTARTS",
     )
     stuck_after: NonNegativeFloat = _setting(
         0.0,
         "Seconds that the other workers wait for an unresponsive worker before it is treated as "
         "failed. With 0, ring mode uses 120 seconds and restart mode has no limit.",
-        modes=BOTH,
     )
     unresponsive_timeout: PositiveFloat = _setting(
         60.0,
@@ -291,16 +275,13 @@ class JobSettings:
         metavar="fp32|bf16",
     )
     allow_chaos: bool = _setting(
-        False,
-        "Allow `reknit debug chaos` to inject faults into the workers.",
-        modes=RING,
+        False, "Allow `reknit debug chaos` to inject faults into the workers.", modes=RING
     )
     gossip: Literal["train", "off"] = _setting(
         "train",
         "The gossip protocol that detects node failures over UDP. `train` detects an "
         "unresponsive node after 1.5 s, and `off` disables gossip. In restart mode, gossip only "
         "raises alerts.",
-        modes=BOTH,
         metavar="train|off",
     )
     predict_failures: Literal["suggest", "act"] = _setting(
@@ -308,7 +289,6 @@ class JobSettings:
         "Response to a predicted failure of a worker or node. `suggest` raises an alert that "
         "recommends a fix, such as replacing the worker, and `act` applies that fix. In restart "
         "mode, `act` needs reknit.State.",
-        modes=BOTH,
         metavar="suggest|act",
     )
     autoscale: ScalingGoal = _setting(
@@ -316,11 +296,10 @@ class JobSettings:
         "Goal for autoscaling the number of workers, such as `efficiency=0.8`. By default, reknit "
         "only suggests a number. Add the prefix `act,` to scale automatically. In restart mode, "
         "this needs reknit.State, and adds or removes whole nodes.",
-        modes=BOTH,
         metavar="GOAL",
     )
     last_call: NonNegativeFloat = _setting(
-        3.0, "Seconds to wait for more nodes after the minimum number has joined.", modes=BOTH
+        3.0, "Seconds to wait for more nodes after the minimum number has joined."
     )
     grow_after: NonNegativeFloat = _setting(
         4.0,
@@ -331,19 +310,16 @@ class JobSettings:
     )
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, repr=False)
 class NodeSettings:
     """Settings that apply only to this node."""
 
-    node: NodeName = _setting(
-        "", "Name of this node. Default: the hostname.", modes=BOTH, metavar="NAME"
-    )
+    node: NodeName = _setting("", "Name of this node. Default: the hostname.", metavar="NAME")
     host: str = _setting(
         "",
         "Address at which other nodes can reach this node. Default: the local address on the "
         "route to the broker.",
-        modes=BOTH,
-        env_aliases=("PET_LOCAL_ADDR",),
+        env="PET_LOCAL_ADDR",
         flags="--host --local-addr",
         metavar="ADDR",
     )
@@ -352,14 +328,12 @@ class NodeSettings:
         "Intra-op threads per worker. 0 uses OMP_NUM_THREADS. If that is unset, ring mode uses "
         "1, and restart mode behaves like torchrun. Results are bitwise reproducible only with "
         "the same thread count.",
-        modes=BOTH,
     )
     labels: Labels = _setting(
         "",
         "Add a label to this node; can be repeated. Workers with the same `region`, `zone` or "
         "`rack` label become neighbors in the all-reduce ring. `speed=0.5` declares that the "
         "node is half as fast as a node without that label (ring mode only).",
-        modes=BOTH,
         value_modes={"speed": RING},
         flags="--label",
         metavar="KEY=VALUE",
@@ -368,7 +342,6 @@ class NodeSettings:
         "",
         "Source of the list of participating hosts: script:PATH runs a script that prints the "
         "list, and file:PATH reads a file.",
-        modes=BOTH,
         metavar="script:…|file:…",
     )
     preload: bool = _setting(
@@ -376,13 +349,11 @@ class NodeSettings:
         "Speed up restarts with a standby process for each worker, which has already imported "
         "the script's third-party packages. With --no-preload, the packages are imported again "
         "on every restart.",
-        modes=BOTH,
     )
     preload_packages: str = _setting(
         "",
         "Comma-separated packages or modules that standby processes import, instead of all that "
         "the script imports.",
-        modes=BOTH,
         metavar="NAMES",
     )
     shared_memory: bool = _setting(
@@ -394,14 +365,12 @@ class NodeSettings:
         True,
         "In a secured cluster, encrypt the traffic between workers. Disable this only on a "
         "trusted network.",
-        modes=BOTH,
     )
     trust_network: bool = _setting(
         False,
         "In a secured cluster, allow features that use PyTorch's unauthenticated connections: "
         "restart mode across hosts, and --transport nccl. reknit's own connections stay "
         "authenticated and encrypted.",
-        modes=BOTH,
     )
     reduction_servers: NonNegativeInt = _setting(
         0,
@@ -414,13 +383,11 @@ class NodeSettings:
         "",
         "Local directory in which `reknit.open` caches files. Default: a subdirectory of the "
         "state directory.",
-        modes=BOTH,
         metavar="DIR",
     )
     data_size: NonNegativeInt = _setting(
         0,
         "Maximum size of the local data cache in GiB. 0 uses all but 10% of the disk.",
-        modes=BOTH,
         metavar="GIB",
     )
     snapshot_memory: NonNegativeInt = _setting(
@@ -428,14 +395,12 @@ class NodeSettings:
         "Host memory in MiB that this node may use for snapshots, which need three times its "
         "share of the training state and of the replicas. If they need more, only checkpoints "
         "are saved. 0 uses 80% of the free memory.",
-        modes=BOTH,
         metavar="MIB",
     )
     grace: NonNegativeFloat = _setting(
         30.0,
         "Seconds that workers have to exit after a stop signal before they are killed.",
-        modes=BOTH,
-        env_aliases=("PET_SHUTDOWN_TIMEOUT", "TORCH_ELASTIC_SHUTDOWN_TIMEOUT"),
+        env="PET_SHUTDOWN_TIMEOUT TORCH_ELASTIC_SHUTDOWN_TIMEOUT",
         flags="--grace --shutdown-timeout",
     )
     failure_grace: NonNegativeFloat = _setting(
@@ -468,25 +433,22 @@ class NodeSettings:
     health_port: Port = _setting(
         0,
         "Port for this node's /livez and /readyz health probes. 0 disables the probes.",
-        modes=BOTH,
         metavar="PORT",
     )
     preempt_url: str = _setting(
         "",
         "Metadata service to poll for preemption notices: aws, gcp, azure or a URL. After a "
         "notice, this node leaves the job gracefully.",
-        modes=BOTH,
         metavar="URL",
     )
     preempt_file: str = _setting(
         "",
         "File that signals preemption. When the file appears, this node leaves the job gracefully.",
-        modes=BOTH,
         metavar="PATH",
     )
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, repr=False)
 class CheckpointSettings:
     """Settings for the location, frequency and retention of checkpoints."""
 
@@ -494,7 +456,6 @@ class CheckpointSettings:
         "",
         "Directory for checkpoints, shared by all nodes, or an object store URL such as "
         "s3://bucket/runs. Default: a subdirectory of the job's state directory.",
-        modes=BOTH,
         metavar="DIR",
     )
     snapshot_every: NonNegativeInt = _setting(
@@ -504,20 +465,18 @@ class CheckpointSettings:
         modes=RESTART,
     )
     checkpoint_every_steps: NonNegativeInt = _setting(
-        0, "Save a checkpoint every N steps. 0 disables this schedule.", modes=BOTH
+        0, "Save a checkpoint every N steps. 0 disables this schedule."
     )
     checkpoint_every_seconds: NonNegativeFloat = _setting(
         0.0,
         "Save a checkpoint at this interval, in seconds. 0 disables this schedule. If no "
         "schedule is set, reknit saves every 300 seconds.",
-        modes=BOTH,
     )
-    keep: PositiveInt = _setting(3, "Number of recent checkpoints to keep.", modes=BOTH)
+    keep: PositiveInt = _setting(3, "Number of recent checkpoints to keep.")
     keep_every: Duration = _setting(
         0.0,
         "Also keep the first checkpoint of each interval of this length, such as 6h or 1d, for "
         "rollbacks. The unit is required. 0 keeps no such checkpoints.",
-        modes=BOTH,
         metavar="DURATION",
     )
     resume: RunToResume = _setting(
@@ -526,7 +485,6 @@ class CheckpointSettings:
         "command resumes its unfinished run. `latest`: resume from the job's latest checkpoint, "
         "even if the command has changed or the run has completed. `never`: start at step 0. A "
         "run ID from `reknit checkpoints ls`: resume from the latest checkpoint of that run.",
-        modes=BOTH,
         metavar="auto|latest|never|RUN",
     )
     rollback_to: OptionalStep = _setting(
@@ -547,14 +505,13 @@ class CheckpointSettings:
     )
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, repr=False)
 class ControlSettings:
     """Settings for finding or starting the control plane: the NATS broker and the services."""
 
     home: str = _setting(
         "",
         "State directory for the jobs on this machine. Default: ~/.local/state/reknit.",
-        modes=BOTH,
         flags=None,
     )
     nats: str = _setting(
@@ -562,33 +519,26 @@ class ControlSettings:
         "NATS broker to use: nats://user:password@host:port, host:port, a job's endpoint.json, "
         "or a credentials file. Separate the brokers of a cluster with commas. Default: the "
         "broker of `reknit up` if it is running, otherwise the job's own broker.",
-        modes=BOTH,
         metavar="URL",
     )
     nats_replicas: NonNegativeInt = _setting(
         0,
         "Number of brokers in a NATS cluster that store each event. 0 uses 3 if the cluster has "
         "at least 3 brokers.",
-        modes=BOTH,
     )
     port: Port = _setting(
-        0,
-        "Port of the broker, if this command starts one. 0 selects a free port.",
-        modes=BOTH,
-        metavar="PORT",
+        0, "Port of the broker, if this command starts one. 0 selects a free port.", metavar="PORT"
     )
     secret_file: str = _setting(
         "",
         "File that holds the job's secret, which must be the same on all nodes. Default: derived "
         "from REKNIT_SECRET, or generated in the job's directory.",
-        modes=BOTH,
         metavar="FILE",
     )
     secret: str = _setting(
         "",
         "Secret that authenticates the nodes, from which each job's own secret is derived. It "
         "must be the same on all nodes. --secret-file takes precedence.",
-        modes=BOTH,
         flags=None,
         secret=True,
     )
@@ -596,93 +546,77 @@ class ControlSettings:
         "",
         "Password of the NATS user `system` on the broker given by --nats. reknit uses this "
         "account to be notified when a client disconnects.",
-        modes=BOTH,
         secret=True,
     )
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, repr=False)
 class MonitorSettings:
     """Settings of the monitor service. They apply to the command that starts the service."""
 
-    alert_webhook: HttpUrl = _exported_setting(
-        "", "URL to which alerts are posted.", modes=BOTH, secret=True
-    )
+    alert_webhook: HttpUrl = _exported_setting("", "URL to which alerts are posted.", secret=True)
     alert_format: Literal["auto", "json", "slack"] = _exported_setting(
-        "auto",
-        "Payload format of the alert webhook: json or slack. `auto` infers it from the URL.",
-        modes=BOTH,
+        "auto", "Payload format of the alert webhook: json or slack. `auto` infers it from the URL."
     )
     alert_command: str = _exported_setting(
         "",
         "Shell command to run for alerts. It receives the headline as $1, the text as $2, and "
         "JSON on stdin.",
-        modes=BOTH,
         secret=True,
     )
     alert_severity: Literal["info", "warning", "critical"] = _exported_setting(
         "info",
         "Minimum severity of the alerts that are sent to the alert webhook or command: info, "
         "warning or critical.",
-        modes=BOTH,
     )
     provider: str = _exported_setting(
         "",
         "Backend that starts and stops nodes for --autoscale: local, slurm:SCRIPT, "
         "kubernetes:job/NAME, kubernetes:statefulset/NAME or command:PATH.",
-        modes=BOTH,
     )
     provider_jobs: Names = _exported_setting(
-        "",
-        "In a secured cluster, the names of the jobs for which the autoscaler may start nodes.",
-        modes=BOTH,
+        "", "In a secured cluster, the names of the jobs for which the autoscaler may start nodes."
     )
     monitor_host: str = _exported_setting(
         "",
         "Address on which the dashboard and the metrics are served. Default: the loopback address.",
-        modes=BOTH,
     )
     monitor_allowed_hosts: str = _exported_setting(
         "",
         "Comma-separated host names, without ports, under which browsers open the dashboard, "
         "such as that of a proxy. IP addresses, localhost and this machine's hostname are always "
         "allowed.",
-        modes=BOTH,
     )
     monitor_port: Port = _exported_setting(
-        0, "Port of the dashboard and the metrics. 0 selects a free port.", modes=BOTH
+        0, "Port of the dashboard and the metrics. 0 selects a free port."
     )
     monitor_token_file: str = _exported_setting(
         "",
         "File in which `reknit service monitor` stores the dashboard's access token. Default: "
         "monitor.token in the state directory.",
-        modes=BOTH,
     )
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, repr=False)
 class LogSettings:
     """Settings for the logs of reknit's own processes."""
 
     log_level: LogLevel = _exported_setting(
-        "info", "Lowest level that reknit logs: debug, info, warning or error.", modes=BOTH
+        "info", "Lowest level that reknit logs: debug, info, warning or error."
     )
     log_format: LogFormat = _exported_setting(
-        "text", "Format of reknit's logs: text, or json for one object per line.", modes=BOTH
+        "text", "Format of reknit's logs: text, or json for one object per line."
     )
 
 
-def _ignored_flag(flag: str, *variables: str) -> Any:
+def _ignored_flag(flag: str, env: str = "") -> Any:
     """Declare a torchrun flag that is accepted for compatibility but has no effect."""
     return _setting(
-        "",
-        f"Accepted for compatibility with torchrun's {flag}. Has no effect.",
-        modes=BOTH,
-        env_aliases=variables,
+        "", f"Accepted for compatibility with torchrun's {flag}. Has no effect.", env=env
     )
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, repr=False)
 class TorchrunSettings:
     """The flags of torchrun that have no counterpart in the other groups.
 
@@ -690,97 +624,84 @@ class TorchrunSettings:
     """
 
     module: bool = _setting(
-        False,
-        "Run SCRIPT as a module, like python -m.",
-        modes=BOTH,
-        env_aliases=("PET_MODULE",),
-        flags="--module -m",
+        False, "Run SCRIPT as a module, like python -m.", env="PET_MODULE", flags="--module -m"
     )
     no_python: bool = _setting(
         False,
         "Execute SCRIPT directly, without the Python interpreter.",
         modes=RESTART,
-        env_aliases=("PET_NO_PYTHON",),
+        env="PET_NO_PYTHON",
         flags="--no-python",
     )
     run_path: bool = _setting(
         False,
         "Run SCRIPT as a Python file, even with --no-python or --module.",
-        modes=BOTH,
-        env_aliases=("PET_RUN_PATH",),
+        env="PET_RUN_PATH",
         flags="--run-path",
     )
     standalone: bool = _setting(
         False,
         "Start a broker for this job, even if `reknit up` is running. Overrides --rdzv-backend, "
         "--rdzv-endpoint and --rdzv-id.",
-        modes=BOTH,
-        env_aliases=("PET_STANDALONE",),
+        env="PET_STANDALONE",
         flags="--standalone",
     )
     rdzv_endpoint: str = _setting(
         "",
         "Rendezvous address of the job. The node at HOST starts the broker on PORT (default "
         "29400). Set the same REKNIT_SECRET on all nodes.",
-        modes=BOTH,
-        env_aliases=("PET_RDZV_ENDPOINT",),
+        env="PET_RDZV_ENDPOINT",
         metavar="HOST:PORT",
     )
     rdzv_id: str = _setting(
         "",
         "ID of the job, the same on all nodes. Ranks receive it as TORCHELASTIC_RUN_ID.",
-        modes=BOTH,
-        env_aliases=("PET_RDZV_ID",),
+        env="PET_RDZV_ID",
         metavar="ID",
     )
     rdzv_backend: str = _setting(
         "static",
         "Rendezvous backend, as in torchrun. With `static`, --node-rank determines the order of "
         "the nodes. With any other value, reknit assigns the node ranks.",
-        modes=BOTH,
-        env_aliases=("PET_RDZV_BACKEND",),
+        env="PET_RDZV_BACKEND",
     )
     rdzv_conf: KeyValues = _setting(
         "",
         "Rendezvous options as KEY=VALUE: join_timeout, timeout, last_call_timeout and is_host. "
         "join_timeout limits the wait for the broker and for missing nodes; its default is 600 "
         "seconds, and 0 means no limit.",
-        modes=BOTH,
-        env_aliases=("PET_RDZV_CONF",),
+        env="PET_RDZV_CONF",
     )
     node_rank: OptionalIndex = _setting(
         -1,
         "Rank of this node in a static rendezvous. Node 0 starts the broker. With -1, reknit "
         "assigns the node ranks.",
-        modes=BOTH,
-        env_aliases=("PET_NODE_RANK",),
+        env="PET_NODE_RANK",
     )
     master_addr: str = _setting(
         "127.0.0.1",
         "Address of node 0 in a static rendezvous.",
-        modes=BOTH,
-        env_aliases=("PET_MASTER_ADDR",),
+        env="PET_MASTER_ADDR",
         metavar="HOST",
     )
     master_port: Port = _setting(
         29500,
         "Port of the broker on node 0 in a static rendezvous. In a single-node job in restart "
         "mode, this sets MASTER_PORT, which is otherwise a free port.",
-        modes=BOTH,
-        env_aliases=("PET_MASTER_PORT",),
+        env="PET_MASTER_PORT",
         metavar="PORT",
     )
     role: str = _setting(
         "default",
         "Role name of the workers, as in torchrun. Sets ROLE_NAME and the line prefix of --tee.",
         modes=RESTART,
-        env_aliases=("PET_ROLE",),
+        env="PET_ROLE",
     )
     log_dir: str = _setting(
         "",
         "Base directory for the log files that --redirects and --tee write, and for error files.",
         modes=RESTART,
-        env_aliases=("PET_LOG_DIR",),
+        env="PET_LOG_DIR",
         metavar="DIR",
     )
     redirects: Streams = _setting(
@@ -788,7 +709,7 @@ class TorchrunSettings:
         "Redirect output to log files instead of the console: 1 for stdout, 2 for stderr, or 3 "
         "for both. To set a value per local rank, use a list such as 0:1,1:3.",
         modes=RESTART,
-        env_aliases=("PET_REDIRECTS",),
+        env="PET_REDIRECTS",
         flags="--redirects -r",
         metavar="STREAMS",
     )
@@ -797,7 +718,7 @@ class TorchrunSettings:
         "Write output to log files and, with a prefix, to the console. Takes the same values as "
         "--redirects.",
         modes=RESTART,
-        env_aliases=("PET_TEE",),
+        env="PET_TEE",
         flags="--tee -t",
         metavar="STREAMS",
     )
@@ -805,7 +726,7 @@ class TorchrunSettings:
         "",
         "Show only the output of these local ranks on the console.",
         modes=RESTART,
-        env_aliases=("PET_LOCAL_RANKS_FILTER",),
+        env="PET_LOCAL_RANKS_FILTER",
         metavar="RANKS",
     )
     duplicate_stdout_filters: str = _setting(
@@ -813,29 +734,28 @@ class TorchrunSettings:
         "Copy the stdout lines of --tee that contain one of these comma-separated strings to a "
         "separate file.",
         modes=RESTART,
-        env_aliases=("PET_DUPLICATE_STDOUT_FILTERS",),
+        env="PET_DUPLICATE_STDOUT_FILTERS",
     )
     duplicate_stderr_filters: str = _setting(
         "",
         "Copy the stderr lines of --tee that contain one of these comma-separated strings to a "
         "separate file.",
         modes=RESTART,
-        env_aliases=("PET_DUPLICATE_STDERR_FILTERS",),
+        env="PET_DUPLICATE_STDERR_FILTERS",
     )
     signals_to_handle: SignalNames = _setting(
         "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
         "Signals that are forwarded to the ranks and stop this node. SIGTERM and SIGINT are "
         "always included. SIGHUP applies only to restart mode.",
-        modes=BOTH,
         value_modes={"SIGHUP": RESTART},
-        env_aliases=("PET_SIGNALS_TO_HANDLE",),
+        env="PET_SIGNALS_TO_HANDLE",
         metavar="SIGNALS",
     )
     virtual_local_rank: bool = _setting(
         False,
         "Set LOCAL_RANK to 0 in every rank, and select the rank's GPU with CUDA_VISIBLE_DEVICES.",
         modes=RESTART,
-        env_aliases=("PET_VIRTUAL_LOCAL_RANK",),
+        env="PET_VIRTUAL_LOCAL_RANK",
         flags="--virtual-local-rank",
     )
     numa_binding: Literal["off", "node", "socket", "exclusive", "core-complex"] = _setting(
@@ -851,7 +771,7 @@ class TorchrunSettings:
     logs_specs: str = _ignored_flag("--logs-specs")
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True, repr=False)
 class Settings:
     """The values of all settings, by group."""
 
@@ -879,7 +799,7 @@ class Settings:
         """Return whether the value of the setting `name` comes from the command line."""
         return self.sources[name].startswith("flag ")
 
-    def with_value(self, name: str, value: Any, source: str) -> Settings:
+    def with_value(self, name: str, value: Any, source: str) -> Self:
         """Return a copy in which the setting `name` has another value and source."""
         attribute = group_of(name)
         group = dataclasses.replace(getattr(self, attribute), **{name: value})
@@ -889,10 +809,9 @@ class Settings:
 
     def items(self) -> Iterator[tuple[str, Any, str, str]]:
         """Yield the name, value, source and help text of every setting. Secrets are not masked."""
-        for attribute, group in GROUPS.items():
-            for field in dataclasses.fields(group):
-                value = getattr(getattr(self, attribute), field.name)
-                yield field.name, value, self.sources[field.name], field.metadata["doc"]
+        for attribute in GROUPS:
+            for name, value in vars(getattr(self, attribute)).items():
+                yield name, value, self.sources[name], get_help_text(name)
 
     def exported(self) -> dict[str, str]:
         """Return the environment variables through which child processes receive settings."""
@@ -904,7 +823,7 @@ class Settings:
 
 
 GROUPS: dict[str, Any] = {
-    name: group for name, group in get_type_hints(Settings).items() if name != "sources"
+    name: group for name, group in Settings.__annotations__.items() if name != "sources"
 }
 """Maps each attribute of `Settings`, such as `job` or `node`, to its dataclass."""
 _FIELDS: dict[str, dataclasses.Field[Any]] = {
@@ -936,11 +855,7 @@ def field_of(name: str) -> dataclasses.Field[Any]:
 
 def group_of(name: str) -> str:
     """Return the attribute of `Settings` that holds a setting, such as `job`."""
-    return next(
-        attribute
-        for attribute, group in GROUPS.items()
-        if _FIELDS[name] in dataclasses.fields(group)
-    )
+    return next(attribute for attribute, group in GROUPS.items() if hasattr(group, name))
 
 
 def modes_of(name: str) -> Modes:
@@ -966,8 +881,3 @@ def flag_of(name: str) -> str:
     if flags := _FIELDS[name].metadata["flags"]:
         return str(flags[0])
     return "--" + name.replace("_", "-")
-
-
-def usable_cores() -> int:
-    """Return the number of CPU cores that this process may run on."""
-    return len(os.sched_getaffinity(0))

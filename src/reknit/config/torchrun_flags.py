@@ -21,11 +21,11 @@ import hashlib
 import math
 import re
 import signal
-from typing import Any
+from typing import Any, NamedTuple
 
 from reknit._utils.errors import UsageError
-from reknit.config.address import MAX_PORT, join
 from reknit.config.child_process_env import RankOptions
+from reknit.config.hosts import MAX_PORT, join
 from reknit.config.settings import NAMES, Settings, TorchrunSettings, flag_of
 from reknit.config.value_types import (
     InvalidValueError,
@@ -66,7 +66,7 @@ _TORCHRUN_FLAGS = (
 )
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True)
 class Rendezvous:
     """The address and options with which the nodes of a job find each other."""
 
@@ -81,8 +81,7 @@ class Rendezvous:
         return join(self.host, self.port)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class TorchrunConfig:
+class TorchrunConfig(NamedTuple):
     """The job name, rendezvous and rank options that result from the torchrun flags."""
 
     # The job name from --job or --rdzv-id; empty if neither applies.
@@ -150,15 +149,36 @@ def interpret(settings: Settings, *, unique_id: str) -> TorchrunConfig:
     if not settings.given("last_call"):
         last_call = conf.get("last_call_timeout", last_call)
 
-    is_host = _is_host(flags, configured=conf.get("is_host"))
-    rendezvous = _rendezvous(settings, is_host=is_host, timeout=join_timeout or math.inf)
-    job, run_id = _job_and_run_id(settings, unique_id)
+    is_static = flags.rdzv_backend == "static" and not flags.standalone
+    node_rank = flags.node_rank if is_static else _NO_NODE_RANK
+    host, port = _address(settings)
+    rendezvous = None
+    master_port = 0
+    generates_id = flags.standalone
+    if settings.job.nnodes.maximum > 1:
+        if port and not settings.control.nats:
+            # Only an explicit rank selects the host. The default would make every node the host.
+            is_host = conf.get("is_host") if node_rank == _NO_NODE_RANK else node_rank == 0
+            rendezvous = Rendezvous(host, port, is_host, join_timeout or math.inf)
+            if is_static:
+                node_rank = max(node_rank, 0)  # torchrun's default rank is 0.
+    elif is_static:
+        if flags.rdzv_endpoint or settings.given("master_port"):
+            master_port = port
+        else:
+            generates_id = True
+
+    job = settings.job.job
+    run_id = unique_id if generates_id else _DEFAULT_RDZV_ID
+    if flags.rdzv_id and not flags.standalone:
+        run_id = flags.rdzv_id
+        job = job or name_from(run_id)
 
     ranks = RankOptions(
         run_id=run_id,
         role=flags.role,
-        node_rank=_node_rank(flags, rendezvous),
-        master_port=_master_port(settings),
+        node_rank=node_rank,
+        master_port=master_port,
         no_python=no_python,
         virtual_local_rank=flags.virtual_local_rank,
         numa_binding=flags.numa_binding,
@@ -171,84 +191,15 @@ def interpret(settings: Settings, *, unique_id: str) -> TorchrunConfig:
         stop_signals=_parse_signals(flags.signals_to_handle),
         tf_config=settings.job.tf_config,
     )
-    return TorchrunConfig(
-        job=job,
-        module=module,
-        rendezvous=rendezvous,
-        ranks=ranks,
-        last_call=last_call,
-        join_timeout=join_timeout,
-        notes=_notes(settings, unknown_keys),
-    )
+    notes = _notes(settings, unknown_keys)
+    return TorchrunConfig(job, module, rendezvous, ranks, last_call, join_timeout, notes)
 
 
-def _is_host(flags: TorchrunSettings, *, configured: bool | None) -> bool | None:
-    """Return `Rendezvous.is_host`. `configured` is the value from ``--rdzv-conf``."""
-    # Only an explicit rank selects the host. The default rank would make every node the host.
-    if _is_static(flags) and flags.node_rank != _NO_NODE_RANK:
-        return flags.node_rank == 0
-    return configured
-
-
-def _node_rank(flags: TorchrunSettings, rendezvous: Rendezvous | None) -> int:
-    if not _is_static(flags):
-        return _NO_NODE_RANK
-    if rendezvous is None:
-        return flags.node_rank
-    return max(flags.node_rank, 0)  # torchrun's default rank is 0.
-
-
-def _job_and_run_id(settings: Settings, unique_id: str) -> tuple[str, str]:
-    flags = settings.torchrun
-    if flags.rdzv_id and not flags.standalone:
-        job = settings.job.job or name_from(flags.rdzv_id)
-        return job, flags.rdzv_id
-    run_id = unique_id if _generates_id(settings) else _DEFAULT_RDZV_ID
-    return settings.job.job, run_id
-
-
-def _is_static(flags: TorchrunSettings) -> bool:
-    return flags.rdzv_backend == "static" and not flags.standalone
-
-
-def _is_static_single_node(settings: Settings) -> bool:
-    return settings.job.nnodes.maximum == 1 and _is_static(settings.torchrun)
-
-
-def _generates_id(settings: Settings) -> bool:
-    """Return whether torchrun would generate a run ID and select a free port."""
-    if settings.torchrun.standalone:
-        return True
-    if settings.torchrun.rdzv_endpoint or settings.given("master_port"):
-        return False
-    return _is_static_single_node(settings)
-
-
-def _master_port(settings: Settings) -> int:
-    """Return the port for the store of rank 0, or 0 to select a free port."""
-    address = _address(settings)
-    if address is None or _generates_id(settings):
-        return 0
-    _, port = address
-    return port if _is_static_single_node(settings) else 0
-
-
-def _rendezvous(settings: Settings, *, is_host: bool | None, timeout: float) -> Rendezvous | None:
-    """Return the rendezvous, or None if the job has one node or finds its broker otherwise."""
-    address = _address(settings)
-    if address is None or settings.control.nats:
-        return None
-    host, port = address
-    if port == 0 or settings.job.nnodes.maximum == 1:
-        return None
-    return Rendezvous(host, port, is_host, timeout)
-
-
-def _address(settings: Settings) -> tuple[str, int] | None:
-    """Return torchrun's rendezvous address, or None if the command does not use one."""
+def _address(settings: Settings) -> tuple[str, int]:
+    """Return torchrun's rendezvous address, whose port is 0 if the command does not use one."""
     flags = settings.torchrun
     if flags.standalone:
-        return None
+        return "", 0
     if flags.rdzv_endpoint or flags.rdzv_backend != "static":
         return parse_endpoint(flags.rdzv_endpoint or "localhost")
     # Node 0 of a static rendezvous needs no flag except --nnodes. With --job, its nodes meet
@@ -257,7 +208,7 @@ def _address(settings: Settings) -> tuple[str, int] | None:
     static_flags = ("node_rank", "master_addr", "master_port")
     if needs_address or any(settings.given(name) for name in static_flags):
         return flags.master_addr.strip("[]"), flags.master_port
-    return None
+    return "", 0
 
 
 def parse_endpoint(endpoint: str) -> tuple[str, int]:
@@ -320,7 +271,7 @@ def _parse_signals(text: str) -> tuple[int, ...]:
 def _notes(settings: Settings, unknown_conf_keys: list[str]) -> tuple[str, ...]:
     """Return a message for each flag that was given and has no effect.
 
-    The branches must follow the precedence of `_address` and `_rendezvous`.
+    The branches must follow the precedence of `_address` and `interpret`.
     """
     flags = settings.torchrun
     reasons = dict(_NO_EFFECT)

@@ -7,6 +7,7 @@ prepares the value before msgspec validates it.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import re
 import signal
@@ -17,13 +18,12 @@ from typing import Annotated, Any, Literal, get_args, get_origin
 import msgspec
 from msgspec import Meta
 
+from reknit._utils.errors import UsageError
 from reknit._utils.formatting import format_node_counts
 from reknit.events import StepRanges
 from reknit.events.subjects import MAX_NAME
 
-from . import labels, scaling_goal
-from .address import MAX_PORT
-from .host_discovery import source_of
+from .hosts import MAX_PORT, format_labels, parse_labels, source_of
 
 # The longest node name. A worker is called `<node>-<number>`, which must be a valid name too.
 MAX_NODE_NAME_LENGTH = 56
@@ -35,17 +35,14 @@ _BOOLEANS = {
     **dict.fromkeys(("0", "false", "no", "off"), False),
 }
 _SECONDS_PER_UNIT = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+_DEFAULT_EFFICIENCY = 0.8
+_GOAL_HINT = (
+    "use a goal such as efficiency=0.8,max=16; prefix it with `act,` to scale automatically"
+)
 
 
 class InvalidValueError(ValueError):
-    """Raised when a setting's value is invalid for its type.
-
-    ``expected`` describes the valid values.
-    """
-
-    def __init__(self, expected: str) -> None:
-        super().__init__(f"must be {expected}")
-        self.expected = expected
+    """A value does not match its type. The message starts with "must be"."""
 
 
 def convert(value: Any, kind: Any) -> Any:
@@ -69,15 +66,9 @@ def convert(value: Any, kind: Any) -> Any:
             value = base(value)
         return msgspec.convert(value, kind)
     except (ValueError, TypeError, msgspec.ValidationError):
-        raise InvalidValueError(meta.description or _describe_type(base)) from None
-
-
-def _describe_type(kind: Any) -> str:
-    if kind is str:
-        return "a string"
-    if kind is bool:
-        return "true or false"
-    return " or ".join(map(str, get_args(kind)))
+        plain = {str: "a string", bool: "true or false"}.get(base)
+        expected = meta.description or plain or " or ".join(get_args(base))
+        raise InvalidValueError(f"must be {expected}") from None
 
 
 def split_list(value: Any) -> list[str]:
@@ -87,7 +78,7 @@ def split_list(value: Any) -> list[str]:
     return [item for item in items if item]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(frozen=True)
 class NodeSpan:
     """The numbers of nodes that a job may use, as specified by `--nnodes`."""
 
@@ -104,26 +95,71 @@ ONE_NODE = NodeSpan()
 
 def _node_span(value: Any) -> NodeSpan:
     text = ",".join(map(str, value)) if isinstance(value, list) else str(value)
-    counts = _node_counts(text)
+    counts: Sequence[int]
+    if ":" in text:
+        minimum, maximum, *step = map(int, text.split(":"))
+        counts = range(minimum, maximum + 1, *step) if minimum <= maximum else ()
+    else:
+        counts = sorted({int(count) for count in text.split(",")})
     if not counts or counts[0] < 1 or counts[-1] > sys.maxsize:
         raise ValueError(value)
-    full_range_size = counts[-1] - counts[0] + 1
-    has_gaps = len(counts) < full_range_size
-    if has_gaps:
-        return NodeSpan(counts[0], counts[-1], tuple(counts))
-    return NodeSpan(counts[0], counts[-1])
+    has_gaps = len(counts) <= counts[-1] - counts[0]
+    return NodeSpan(counts[0], counts[-1], tuple(counts) if has_gaps else ())
 
 
-def _node_counts(text: str) -> Sequence[int]:
-    """Parse `1,2,4`, `MIN:MAX` or `MIN:MAX:STEP` into ascending numbers of nodes."""
-    if ":" not in text:
-        return sorted({int(count) for count in text.split(",")})
-    match [int(number) for number in text.split(":")]:
-        case [minimum, maximum]:
-            return range(minimum, maximum + 1)
-        case [minimum, maximum, step] if step > 0:
-            return range(minimum, maximum + 1, step)
-    raise ValueError(text)
+class Goal(msgspec.Struct, frozen=True):
+    """The objective of the autoscaler, and its limits."""
+
+    efficiency: float = _DEFAULT_EFFICIENCY  # The minimum scaling efficiency, from 0 to 1.
+    act: bool = False  # Whether to scale the job, instead of only suggesting a number of workers.
+    min_workers: int = 1
+    max_workers: int | None = None  # None leaves the limits of node capacity and micro-batch count.
+
+
+def parse_goal(text: str) -> Goal | None:
+    """Parse a goal such as `act,efficiency=0.8`. Return None for `off` or an empty string."""
+    options = split_list(text.replace(">=", "="))
+    if options in ([], ["off"]):
+        return None
+    fields: dict[str, Any] = {}
+    for option in options:
+        name, _, value = map(str.strip, option.partition("="))
+        if name in ("act", "suggest") and not value:
+            fields["act"] = name == "act"
+        elif name == "efficiency":
+            fields[name] = _efficiency(value) if value else _DEFAULT_EFFICIENCY
+        elif name in ("min", "max") and value.isdecimal() and int(value) > 0:
+            fields[f"{name}_workers"] = int(value)
+        else:
+            raise UsageError(f"invalid autoscaling goal {option!r}", hint=_GOAL_HINT)
+    goal = Goal(**fields)
+    if goal.max_workers and goal.max_workers < goal.min_workers:
+        raise UsageError(
+            f"invalid autoscaling goal: max={goal.max_workers} is below min={goal.min_workers}",
+            hint=_GOAL_HINT,
+        )
+    return goal
+
+
+def _efficiency(text: str) -> float:
+    with contextlib.suppress(ValueError):
+        share = float(text[:-1]) / 100 if text.endswith("%") else float(text)
+        if 0 < share <= 1:
+            return share
+    raise UsageError(f"efficiency={text} is not between 0 and 1", hint=_GOAL_HINT)
+
+
+def format_goal(goal: Goal | None) -> str:
+    """Format an autoscaling goal as a value for `--autoscale`. None becomes the empty string."""
+    if goal is None:
+        return ""
+    mode = "act" if goal.act else "suggest"
+    options = [mode, f"efficiency={goal.efficiency:.15g}"]
+    if goal.min_workers > 1:
+        options.append(f"min={goal.min_workers}")
+    if goal.max_workers is not None:
+        options.append(f"max={goal.max_workers}")
+    return ",".join(options)
 
 
 def _worker_count(value: Any) -> Any:
@@ -134,7 +170,7 @@ def _worker_count(value: Any) -> Any:
 
 
 def _optional_step(value: Any) -> Any:
-    return None if value is None else convert(value, PositiveInt)
+    return convert(value, PositiveInt)
 
 
 def _duration(value: Any) -> float:
@@ -154,13 +190,13 @@ def _signal_names(value: Any) -> str:
 
 
 def _labels(value: Any) -> str:
-    if not isinstance(value, dict):
-        value = split_list(value)
-    return labels.text_of(labels.parse(value))
+    return format_labels(
+        parse_labels(value if isinstance(value, dict) else _comma_separated(value))
+    )
 
 
 def _scaling_goal(value: Any) -> str:
-    return scaling_goal.text_of(scaling_goal.parse(_comma_separated(value)))
+    return format_goal(parse_goal(_comma_separated(value)))
 
 
 def _steps(value: Any) -> str:

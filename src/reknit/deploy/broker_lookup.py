@@ -15,9 +15,9 @@ import msgspec
 
 from reknit._utils.errors import ControlPlaneUnreachable, UsageError
 from reknit.bus.bus import Bus
-from reknit.config.address import join
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import ControlDirectory, Home, JobDirectory, read_endpoint
+from reknit.config.hosts import join
 from reknit.config.settings import masked
 from reknit.security.key_file import read_key
 

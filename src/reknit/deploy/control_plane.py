@@ -25,8 +25,6 @@ from reknit._utils.errors import ControlPlaneUnreachable, ReknitError
 from reknit._utils.prctl import with_parent_death_signal
 from reknit.bus.bus import Bus
 from reknit.bus.service import JOB
-from reknit.config.address import join
-from reknit.config.address_family import loopback
 from reknit.config.child_process_env import (
     ENDPOINT,
     REDUCTION_SERVER,
@@ -35,8 +33,10 @@ from reknit.config.child_process_env import (
     to_env,
 )
 from reknit.config.home import ControlDirectory, Home, JobDirectory, ProcessId
+from reknit.config.hosts import join
 from reknit.config.resolve import MONITOR_PORT_FILE, SECRET_ENV
 from reknit.config.settings import NodeSettings
+from reknit.config.sockets import loopback
 from reknit.security.dashboard_token import TOKEN_FILE, view_token
 
 from .broker_lookup import LOCK_TIMEOUT, READ_ONLY_HOLDER, READER_TIMEOUT

@@ -26,10 +26,10 @@ import msgspec
 from reknit._utils import state_files
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, UsageError
 from reknit._utils.prctl import with_parent_death_signal
-from reknit.config.address import join
-from reknit.config.address_family import family_of, loopback
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import lock, write_lock_holder, write_private
+from reknit.config.hosts import join
+from reknit.config.sockets import family_of, loopback
 from reknit.security.key_file import BROKER_NAME, broker_context, key_path, read_key
 
 from .broker_storage import SERVER_LOG, BrokerStorage

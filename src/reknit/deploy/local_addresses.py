@@ -8,7 +8,7 @@ import socket
 import urllib.parse
 
 from reknit._utils.errors import UsageError
-from reknit.config.address_family import loopback
+from reknit.config.sockets import loopback
 from reknit.config.value_types import MAX_NODE_NAME_LENGTH
 
 WILDCARDS = ("0.0.0.0", "::")  # noqa: S104 - these addresses are recognized, not bound

@@ -31,8 +31,8 @@ import msgspec
 from reknit._utils import output
 from reknit._utils.errors import RendezvousTimeout, Unauthorized, UsageError
 from reknit.bus.bus import Bus
-from reknit.config.address_family import loopback
 from reknit.config.home import Home, stored_secret
+from reknit.config.sockets import loopback
 from reknit.config.torchrun_flags import Rendezvous
 
 from .control_plane import ControlPlane

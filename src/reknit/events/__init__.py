@@ -1,8 +1,9 @@
 """Schemas of all events and heartbeats, as msgspec structs.
 
-Publish an event with `Bus.publish(job, event)`. Subscribers receive an instance of the same class.
-The NATS subject is derived from the event type by `subject_of`, and each event category (*area*)
-has its own closed union in `AREAS`.
+Read `job` and `world` first. An event's *kind* is its tag, such as `worker.failed`, whose first
+part is its *area*. Every event is a direct subclass of `Event` that this module imports. In restart
+mode, an *attempt* is one launch of all ranks. A *term* is a numbered period in which one run may
+commit and delete the job's checkpoints.
 
 The types in `STABLE_EVENTS` are a public interface (docs/reference/events.md). All other events and
 the heartbeats are internal and may change in any release.
@@ -18,32 +19,17 @@ import functools
 import operator
 from typing import Protocol, TypeAlias
 
-from .alert import Alert, NodesRequested
-from .checkpoint import (
-    CheckpointCommitted,
-    CheckpointDeleted,
-    CheckpointFailed,
-    CheckpointRequested,
-    CheckpointRestored,
-)
 from .common import (
     DatasetFingerprint,
     Event,
-    Evidence,
-    EvidenceSource,
     GradientDtype,
     Heartbeat,
     Layout,
-    ListedHost,
     Member,
     Mode,
-    Range,
-    RankError,
     Record,
     RunConfiguration,
-    SlotNotFinite,
 )
-from .evaluation import EvaluationFinished
 from .heartbeats import (
     MAX_METRICS,
     LoggedValue,
@@ -57,47 +43,23 @@ from .heartbeats import (
     WorkerHeartbeat,
     merge_metrics,
 )
-from .history import (
-    History,
-    HistoryChanged,
-    HistoryChangeRefused,
-    HistoryRequest,
-    JobRestartRequested,
-    RollbackPoint,
-    StepRanges,
-)
 from .job import (
-    ChaosRequested,
+    Alert,
     Continuation,
     DrainRequested,
     HostsListed,
     ImportsRecorded,
     JobExpired,
     JobFinished,
-    JobInexact,
     JobScaled,
     JobStopRequested,
     JobSubmitted,
-    LastStepReported,
-    Milestone,
-    MilestoneReached,
-    ResumeChecked,
-    ResumeVerdict,
+    ListedHost,
+    NodesRequested,
     RunEndRequested,
     RunRefused,
     RunRemembered,
     RunRequested,
-)
-from .lease import (
-    FailedShard,
-    Grant,
-    LeaseGranted,
-    ResultsPublished,
-    ShardResult,
-    ShardsReported,
-    ShardsRequeued,
-    Spans,
-    Taken,
 )
 from .node import (
     AgentJoined,
@@ -108,22 +70,62 @@ from .node import (
     NodeResizing,
     NodeUnhealthy,
 )
-from .numerics import (
+from .ring import (
+    ChaosRequested,
+    EvaluationFinished,
+    FailedShard,
+    Grant,
+    JobInexact,
+    LeaseGranted,
+    OrderDrawn,
+    Range,
+    ReductionSelected,
+    ReductionServerJoined,
+    ReductionServerLeft,
+    ResultsPublished,
+    RingBroken,
+    RingLinked,
+    RingRecovered,
+    ShardResult,
+    ShardsPlanned,
+    ShardsReported,
+    ShardsRequeued,
+    SlotNotFinite,
+    Spans,
+    StepNotFinite,
+    StepsCommitted,
+    Taken,
+)
+from .state import (
+    CheckpointCommitted,
+    CheckpointDeleted,
+    CheckpointFailed,
+    CheckpointRequested,
+    CheckpointRestored,
     FaultKind,
     FaultOutcome,
+    History,
+    HistoryChanged,
+    HistoryChangeRefused,
+    HistoryRequest,
+    JobRestartRequested,
+    LastStepReported,
     LossSpike,
     LossSpikesChanged,
+    Milestone,
+    MilestoneReached,
     NumericalChecks,
     NumericalFault,
     NumericalFaultReported,
+    ResumeChecked,
+    ResumeVerdict,
+    RollbackPoint,
+    StepRanges,
 )
-from .reduction import ReductionSelected, ReductionServerJoined, ReductionServerLeft
-from .ring import RingBroken, RingLinked, RingRecovered
-from .shards import OrderDrawn, ShardsPlanned, StepNotFinite, StepsCommitted
-from .sizes import FailedSize, SizeLimited, SizeLimits, UsableSizes, UsableSizesReported
 from .worker import (
     LeaseLoopChanged,
     ProcessStateChanged,
+    RankError,
     WorkerCaughtUp,
     WorkerDiverged,
     WorkerDying,
@@ -135,7 +137,20 @@ from .worker import (
     WorkerStarted,
     WorkerUnreachable,
 )
-from .world import GrowthDeferred, ResizePlanned, TargetsSet, WorkerRefused, WorldChanged
+from .world import (
+    Evidence,
+    EvidenceSource,
+    FailedSize,
+    GrowthDeferred,
+    ResizePlanned,
+    SizeLimited,
+    SizeLimits,
+    TargetsSet,
+    UsableSizes,
+    UsableSizesReported,
+    WorkerRefused,
+    WorldChanged,
+)
 
 AnyHeartbeat: TypeAlias = WorkerHeartbeat | NodeHeartbeat | ServerHeartbeat
 
@@ -157,9 +172,7 @@ field has a default. tests/unit/events/test_wire_format.py checks this against s
 
 def kind_of(event: Event | type[Event]) -> str:
     """Return an event's type tag, such as `job.finished`, which ends its NATS subject."""
-    tag = event.__struct_config__.tag
-    assert isinstance(tag, str)
-    return tag
+    return str(event.__struct_config__.tag)
 
 
 def _by_area() -> dict[str, object]:

@@ -8,7 +8,7 @@ from typing import Literal, TypeAlias
 import msgspec
 
 
-class Event(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind", omit_defaults=False):
+class Event(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind"):
     """Base class of all events in the event log.
 
     The tag `<area>.<name>` is the suffix of the NATS subject.
@@ -67,7 +67,7 @@ class RunConfiguration(Record, frozen=True):
     """The run configuration that a joining worker must share with the job to be admitted.
 
     Configurations are compared field by field, and the first difference is reported.
-    `field(name=...)` gives the name under which existing logs and checkpoints store a field.
+    `field(name=...)` gives the name under which event logs and checkpoints store a field.
     """
 
     # Micro-batches per step, across all workers.
@@ -136,75 +136,3 @@ class Member(Record, frozen=True, gc=False):
     # Whether the worker computes micro-batches (`active`) or only keeps its state up to date in
     # reserve (`spare`). The role does not indicate whether the worker is still syncing its state.
     role: Literal["active", "spare"] = "active"
-
-
-class RankError(Record, frozen=True):
-    """An uncaught exception in a rank (restart mode)."""
-
-    # The exception's type and the first line of its message.
-    summary: str
-    traceback: str
-    # The exception's type and the file and line that raised it. Identifies a repeated failure.
-    origin: str
-    # Raised by torch.distributed, so probably caused by another rank's failure.
-    communication: bool = False
-    # A restart cannot help, for example because the user quit the debugger.
-    fatal: bool = False
-
-
-class Range(Record, frozen=True):
-    """The micro-batch indices `[first, end)` that one worker computes in a training step."""
-
-    worker: str  # The worker that computes these slots.
-    first: int  # Index of the first slot.
-    end: int  # Index after the last slot. The range is empty if this equals `first`.
-
-
-class ListedHost(Record, frozen=True):
-    """An entry in the `--discover` list of the hosts that should take part in the job."""
-
-    # Host name as it appears in the host list.
-    host: str
-    # Total number of workers to run on the host. 0 keeps the number that its nodes started with.
-    slots: int = 0
-    # Addresses of the host, resolved on the node that read the list. May be empty.
-    addresses: tuple[str, ...] = ()
-
-
-class SlotNotFinite(Record, frozen=True):
-    """A micro-batch whose gradient or loss contains NaN or Inf."""
-
-    slot: int
-    worker: str  # The worker that computed the micro-batch.
-    samples: tuple[int, ...] = ()  # Dataset indices of the samples in the micro-batch.
-
-
-_Conclusive: TypeAlias = Literal[
-    "exit",  # The agent has collected the process's exit status.
-    "dying",  # The process is being terminated.
-    "refused",  # A TCP probe of the worker's port was refused.
-    "verification",  # The worker failed a redundant computation check.
-    "leave",  # The worker's agent has left.
-    "join",  # A newer process has taken the worker's name or address.
-]
-_Inconclusive: TypeAlias = Literal[
-    "disconnect",  # The connection to the broker has closed.
-    "heartbeat",  # Heartbeats are overdue.
-    "unreachable",  # A TCP probe has timed out.
-    "ring",  # A ring connection has broken.
-    "gossip",  # The node does not reply to the probes of other agents.
-    "progress",  # Other workers are waiting for this worker.
-    "frozen",  # The kernel reports that the process is stopped.
-    "asked",  # Accepted when decoding, but never published.
-]
-EvidenceSource: TypeAlias = Literal[_Conclusive, _Inconclusive]
-
-
-class Evidence(Record, frozen=True):
-    """An observation from which the membership service decides whether a worker or node failed."""
-
-    about: str  # Name of the worker or node that was observed.
-    source: EvidenceSource  # The kind of observation, such as `exit` or `heartbeat`.
-    observer: str  # Name of the worker, node or service that made the observation.
-    detail: str = ""  # Human-readable description of the observation.
-    certain: bool = False  # Whether the observation is conclusive without further evidence.

@@ -1,9 +1,4 @@
-"""Events that concern a whole job, published by users and by services.
-
-A *term* is a numbered period in which one run may commit and delete the job's checkpoints. A run
-*claims* a term by creating a record in the checkpoint directory (see `job.run.terms`). In restart
-mode, an *attempt* is one launch of all ranks.
-"""
+"""Events that concern a whole job: its runs, the requests of users, and alerts."""
 
 from __future__ import annotations
 
@@ -12,10 +7,8 @@ from typing import Literal
 
 from reknit._utils.formatting import format_node_counts
 
-from .checkpoint import CheckpointCommitted
-from .common import Event, GradientDtype, ListedHost, Mode, Record
-from .history import History, HistoryRequest
-from .numerics import NumericalFault
+from .common import Event, GradientDtype, Mode, Record
+from .state import CheckpointCommitted, History, HistoryRequest, NumericalFault
 from .world import WorldChanged
 
 JOIN_TIMEOUT = 600.0  # The default of torchrun, in seconds.
@@ -204,6 +197,17 @@ class ImportsRecorded(Event, frozen=True, tag="job.imports"):
     imports: bytes  # An encoded `worker.process.preloading.record.ImportRecord`.
 
 
+class ListedHost(Record, frozen=True):
+    """An entry in the `--discover` list of the hosts that should take part in the job."""
+
+    # Host name as it appears in the host list.
+    host: str
+    # Total number of workers to run on the host. 0 keeps the number that its nodes started with.
+    slots: int = 0
+    # Addresses of the host, resolved on the node that read the list. May be empty.
+    addresses: tuple[str, ...] = ()
+
+
 class HostsListed(Event, frozen=True, tag="job.hosts"):
     """Host discovery produced a new list of the hosts that should take part in the job."""
 
@@ -293,104 +297,6 @@ class RunEndRequested(Event, frozen=True, tag="job.end"):
     superseded: bool = False  # Another run or event log holds the term.
 
 
-class JobInexact(Event, frozen=True, tag="job.inexact"):
-    """The run is no longer bitwise reproducible.
-
-    Either a worker with different numerics was admitted, or the script or its kernels are not
-    deterministic.
-    """
-
-    run: str
-    # The worker whose numerics differ. Empty if redundant computation has found the difference.
-    worker: str
-    incarnation: int
-    node: str
-    # Description of the first difference.
-    difference: str
-
-
-ResumeVerdict = Literal["verified", "differs", "nondeterministic", "inconclusive", "not compared"]
-
-
-class ResumeChecked(Event, frozen=True, tag="job.resume_checked"):
-    """Reports whether the steps that were repeated after a restart gave the same results."""
-
-    run: str
-    # The generation of the attempt that repeated the steps.
-    generation: int
-    # The step after which the ranks resumed.
-    step: int
-    # A difference is `nondeterministic` if the kernels explain it, and `inconclusive` if a changed
-    # setup does.
-    verdict: ResumeVerdict
-    # The most serious difference, or what was compared, as a short clause.
-    detail: str
-    # Whether `--test-resume` restarted the ranks on purpose.
-    test: bool = False
-    compared_steps: int = 0
-    # Whether a test has restored a step after the first epoch.
-    tests_later_epoch: bool = False
-    # A higher number marks a more serious verdict.
-    severity: int = 0
-    # All findings with their likely causes, starting with the most serious. A later finding causes
-    # a further event for the same attempt.
-    findings: tuple[str, ...] = ()
-
-
-Milestone = Literal["setup", "restore", "first_step", "repeated_steps"]
-
-
-class MilestoneReached(Event, frozen=True, tag="job.milestone"):
-    """Reports that rank 0 has completed one part of a start or restart with `reknit.State`."""
-
-    run: str
-    # The generation of the attempt.
-    generation: int
-    # The part that is complete. `repeated_steps` is omitted if there are none.
-    milestone: Milestone
-    # The number of completed steps, once the state has been restored.
-    step: int
-    # With `restore`, the number of the following steps that an earlier attempt has completed.
-    repeated_steps: int = 0
-    # Seconds for which saving has blocked the rank in this attempt.
-    saving_seconds: float = 0.0
-    # The work of one step on all ranks, in a unit that does not depend on the world size. It is set
-    # from `first_step` on.
-    step_work: float | None = None
-
-
-class LastStepReported(Event, frozen=True, tag="job.last_step"):
-    """Reports how far a rank had trained when it exited in restart mode.
-
-    Ranks that stop after the same step share a message ID, so the broker stores only the first of
-    their reports.
-    """
-
-    run: str
-    generation: int  # The generation of the attempt.
-    step: int | None = None  # The number of steps that `reknit.State` has counted.
-    idle_seconds: float | None = None  # See `WorkerExited.idle_seconds`.
-    saving_before: float = 0.0  # Seconds for which saving blocked the rank before its last step.
-    saving_after: float = 0.0  # Seconds for which saving blocked the rank after its last step.
-
-
-class ChaosRequested(Event, frozen=True, tag="job.chaos"):
-    """A request to inject a fault into a worker.
-
-    It is ignored unless the job was started with `--allow-chaos`.
-    """
-
-    worker: str
-    fault: Literal["flip-bit"]
-    # The tensors to corrupt: parameters (`weights`), optimizer state (`moments`) or the next
-    # all-reduce `result`.
-    target: Literal["weights", "moments", "result"] = "weights"
-    # Earliest step at which to inject the fault. -1 means immediately.
-    at_step: int = -1
-    # Index of the bit to flip, counted from the target's first byte. -1 lets the worker choose.
-    bit: int = -1
-
-
 class JobFinished(Event, frozen=True, tag="job.finished"):
     """The run has completed, failed or been stopped."""
 
@@ -417,3 +323,52 @@ class JobFinished(Event, frozen=True, tag="job.finished"):
     left_loop_early: bool = False
     # Restart mode: the recurring fault that has failed the run.
     numerical_fault: NumericalFault | None = None
+
+
+class Alert(Event, frozen=True, tag="monitor.alert"):
+    """Reports that the monitor service raised or cleared an alert.
+
+    Each incident is raised and cleared once.
+    """
+
+    # Stable name of the alert rule, such as `worker-lost`.
+    alert: str
+    # Name of the worker, node, job or step that the alert concerns.
+    subject: str
+    # Whether the incident started (`raised`) or ended (`cleared`).
+    state: Literal["raised", "cleared"]
+    # How urgently the incident needs attention.
+    severity: Literal["info", "warning", "critical"]
+    # Human-readable description of the condition.
+    reason: str
+    # Recommended action for the user, or empty if there is none.
+    suggestion: str = ""
+    # Incident counter per alert and subject. The raise and the clear of an incident share it.
+    number: int = 0
+    # The automatic remediation that would help, or empty if there is none. The membership service
+    # applies the remediation only if the job has enabled that.
+    remedy: Literal["", "replace", "drain", "scale"] = ""
+    # The worker or node to remediate. For `scale`, the desired number of workers.
+    target: str = ""
+    # Further lines, such as a Python stack.
+    details: str = ""
+    # The form or stage of the condition. See `reknit.job.status.alerts.AlertType`.
+    variant: str = ""
+
+    @property
+    def incident(self) -> str:
+        """The ID of this occurrence, which ensures that a remediation is applied only once."""
+        return f"{self.alert}/{self.subject}/{self.number}"
+
+
+class NodesRequested(Event, frozen=True, tag="monitor.nodes"):
+    """The autoscaler requested a new total number of nodes from a provider such as Slurm.
+
+    The event is appended with compare-and-set, so only one of several monitor instances makes the
+    request.
+    """
+
+    run: str
+    nodes: int
+    reason: str = ""
+    decided_by: str = ""  # ID of the monitor instance that calls the provider.

@@ -1,6 +1,6 @@
 """Events about nodes and their agents.
 
-`field(name=...)` gives the name under which existing event logs store a field.
+`field(name=...)` gives the name of a field in the event log and in JSON output.
 """
 
 from __future__ import annotations
@@ -103,8 +103,7 @@ class AgentLeft(Event, frozen=True, tag="node.left"):
 
     # --- Set by the agent itself ---
     own_join_seq: int = field(default=0, name="joined")
-    # True if the run or the node's scripts have finished. False if the node was asked to leave or
-    # was lost.
+    # True if the run or the node's scripts have finished. False if the node was drained or lost.
     done: bool = False
     # The agent exited by itself, because its workers failed and it does not restart them.
     gave_up: bool = False

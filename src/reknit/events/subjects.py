@@ -1,7 +1,5 @@
 """NATS subjects of the form `reknit.<job>.<area>.<name>`, and validation of their names.
 
-The *kind* of an event is `<area>.<name>`, such as `worker.failed`. Its *area* is its category.
-
 `narrow` and `without` support three forms of subject *filters*, in which the job may be `*`::
 
     reknit.j.>              All areas.
@@ -28,8 +26,8 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
 # a job.
 DATA = f"{ROOT}-data"
 
-_STORED_AREAS = tuple(area for area in AREAS if area != "heartbeat")
-_KINDS = tuple(kind_of(event) for event in Event.__subclasses__())
+STORED_AREAS = [area for area in AREAS if area != "heartbeat"]
+KINDS = [kind_of(event) for event in Event.__subclasses__()]
 # The records of the sample ledger, which has its own stream.
 LEDGER_KIND = "shards.committed"
 LEDGER_SUBJECT = f"{ROOT}.*.{LEDGER_KIND}"
@@ -76,22 +74,21 @@ def without(filters: Iterable[str], kinds: Collection[str]) -> list[str]:
     selected = []
     for subject in filters:
         root, job, pattern = subject.split(".", 2)
-        matches_excluded_kind = bool(narrow([subject], kinds))
-        if not matches_excluded_kind:
+        if not narrow([subject], kinds):
             selected.append(subject)
         elif pattern == ">":
-            areas = [area for area in _STORED_AREAS if root_of(area) == root]
+            areas = [area for area in STORED_AREAS if root_of(area) == root]
             area_filters = [f"{root}.{job}.{area}.>" for area in areas]
             selected += without(area_filters, kinds)
         else:
-            remaining_kinds = [kind for kind in _KINDS if kind not in kinds]
+            remaining_kinds = [kind for kind in KINDS if kind not in kinds]
             selected += narrow([subject], remaining_kinds)
     return selected
 
 
 # The subjects of the event log. This must follow the definitions of the functions that it calls.
 STORED_SUBJECTS = tuple(
-    without((f"{root_of(area)}.*.{area}.>" for area in _STORED_AREAS), [LEDGER_KIND])
+    without((f"{root_of(area)}.*.{area}.>" for area in STORED_AREAS), [LEDGER_KIND])
 )
 
 

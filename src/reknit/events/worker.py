@@ -7,7 +7,7 @@ from typing import Literal
 
 import msgspec
 
-from .common import Event, RankError, RunConfiguration
+from .common import Event, Record, RunConfiguration
 from .heartbeats import Stall
 
 _HANG_SIGNATURE_PREFIX = "hang "
@@ -58,6 +58,20 @@ class WorkerDying(Event, frozen=True, tag="worker.dying"):
     others: dict[str, int] = {}
 
 
+class RankError(Record, frozen=True):
+    """An uncaught exception in a rank (restart mode)."""
+
+    # The exception's type and the first line of its message.
+    summary: str
+    traceback: str
+    # The exception's type and the file and line that raised it. Identifies a repeated failure.
+    origin: str
+    # Raised by torch.distributed, so probably caused by another rank's failure.
+    communication: bool = False
+    # A restart cannot help, for example because the user quit the debugger.
+    fatal: bool = False
+
+
 class WorkerExited(Event, frozen=True, tag="worker.exited"):
     """A worker process has exited, and its agent has collected the exit status."""
 
@@ -74,13 +88,13 @@ class WorkerExited(Event, frozen=True, tag="worker.exited"):
     seconds_alive: float = 0.0
     # In restart mode, the number of steps that `reknit.State` has counted. -1 if unknown.
     last_step: int = -1
-    # True if the worker had finished, or was asked to drain or stop.
+    # True if the worker had finished, or was requested to drain or stop.
     expected: bool = False
     # Path of the worker's log file on its node.
     log: str = ""
-    # Restart mode: the exception that the rank raised before it was asked to stop.
+    # Restart mode: the exception that the rank raised before it was requested to stop.
     error: RankError | None = None
-    # Ring mode: the worker was asked to exit, so its script may not have finished.
+    # Ring mode: the worker was requested to exit, so its script may not have finished.
     asked_to_leave: bool = False
     # Restart mode: seconds since the rank's last step or, if it hung without `reknit.State`, its
     # last collective.
@@ -223,7 +237,7 @@ class WorkerFinished(Event, frozen=True, tag="worker.finished"):
     state_hash: str = ""
     # The name of the first trained parameter that contains NaN, or empty if there is none.
     nan_parameter: str = ""
-    # The ring ended early, because its workers were asked to leave.
+    # The ring ended early, because its workers were requested to leave.
     interrupted: bool = False
     # Why this worker cannot confirm that the final checkpoint is durable.
     save_error: str | None = None

@@ -19,10 +19,10 @@ from reknit._utils import output
 from reknit._utils.errors import ControlPlaneUnreachable
 from reknit._utils.prctl import with_parent_death_signal
 from reknit.config import child_process_env
-from reknit.config.address import join
-from reknit.config.address_family import loopback
+from reknit.config.hosts import join
 from reknit.config.resolve import MONITOR_PORT_FILE
 from reknit.config.settings import Settings
+from reknit.config.sockets import loopback
 from reknit.deploy.control_plane import read_token, with_token
 from reknit.deploy.job_reader import JobReader, open_job
 from reknit.deploy.local_addresses import WILDCARDS, is_loopback

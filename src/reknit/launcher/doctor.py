@@ -25,11 +25,11 @@ from typing import Literal
 
 from reknit._compat import torch_features
 from reknit._utils.errors import ReknitError
-from reknit.config import socket_directory
-from reknit.config.address_family import family_of, loopback
+from reknit.config.child_process_env import usable_cores
 from reknit.config.home import Home
 from reknit.config.resolve import unknown_env
-from reknit.config.settings import Settings, usable_cores
+from reknit.config.settings import Settings
+from reknit.config.sockets import check_socket_directory, family_of, loopback
 
 from .storage_checks import HOME_HINT, probe_directory, probe_home
 
@@ -165,7 +165,7 @@ def _check_ports() -> str:
 
 
 def _check_temporary() -> str:
-    default, used = Path(tempfile.gettempdir()).absolute(), socket_directory.check()
+    default, used = Path(tempfile.gettempdir()).absolute(), check_socket_directory()
     if str(default) == used:
         return used
     return f"{default}; this path is too long for sockets, which use {used} instead"

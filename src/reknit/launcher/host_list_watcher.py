@@ -14,8 +14,7 @@ from subprocess import DEVNULL, PIPE
 
 from reknit._utils.errors import UsageError
 from reknit.checkpoint.storage import in_thread
-from reknit.config import host_list
-from reknit.config.host_discovery import HostSource
+from reknit.config.hosts import HostSource, parse_host_list
 from reknit.deploy.control_plane import Notify
 from reknit.deploy.local_addresses import is_loopback
 from reknit.events import ListedHost
@@ -129,7 +128,7 @@ async def read(source: HostSource, timeout: float = 10.0) -> dict[str, int]:
                 f"the host list is larger than {_MAX_BYTES >> 20} MiB",
                 hint="list only one HOST or HOST:SLOTS per line",
             )
-        return host_list.parse(data.decode())
+        return parse_host_list(data.decode())
     except UnicodeDecodeError as error:
         raise UsageError(
             f"{source}: the host list is not valid text: {error.reason} at byte {error.start}",

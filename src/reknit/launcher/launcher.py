@@ -35,12 +35,12 @@ from reknit._utils.errors import (
     UsageError,
 )
 from reknit.bus.bus import Bus
-from reknit.config import socket_directory
-from reknit.config.child_process_env import ROLE_OF_KEY
+from reknit.config.child_process_env import ROLE_OF_KEY, usable_cores
 from reknit.config.home import Home, NodeRun, ProcessId
-from reknit.config.host_discovery import HostSource
-from reknit.config.modes import restrict_to_mode
-from reknit.config.settings import Settings, usable_cores
+from reknit.config.hosts import HostSource
+from reknit.config.resolve import restrict_to_mode
+from reknit.config.settings import Settings
+from reknit.config.sockets import check_socket_directory
 from reknit.config.torchrun_flags import interpret
 from reknit.deploy import rendezvous
 from reknit.deploy.control_plane import ControlPlane, has_drained, server_program
@@ -100,7 +100,7 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
     for note in flags.notes:
         output.note(note)
     script = find(script_name, args, module=flags.module, no_python=flags.ranks.no_python)
-    socket_directory.check()
+    check_socket_directory()
     home = usable_home(Home.at(settings.control.home))
     if home.is_fallback:
         os.environ["REKNIT_HOME"] = str(home.root)  # Child processes must use it too.

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from reknit._utils import memfd, output
 from reknit._utils.errors import Unauthorized, UsageError
 from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT, storage_path
-from reknit.config import child_process_env, labels
+from reknit.config import child_process_env
 from reknit.config.child_process_env import (
     AGENT_GATE,
     AgentContext,
@@ -28,7 +28,7 @@ from reknit.config.child_process_env import (
     to_env,
 )
 from reknit.config.home import Home, JobDirectory, read_secret, secret_check
-from reknit.config.host_discovery import HostSource, source_of
+from reknit.config.hosts import HOSTNAME, HostSource, parse_labels, source_of
 from reknit.config.resolve import MEMORY_LIMIT, SECRET_ENV
 from reknit.config.settings import NodeSettings, Settings
 from reknit.config.torchrun_flags import TorchrunConfig
@@ -114,7 +114,7 @@ def build_launch_spec(
         spec,
         node=node.node or (rendezvous.node if rendezvous else node_name()),
         identity=identity,
-        labels={labels.HOSTNAME: socket.gethostname(), **labels.parse(node.labels)},
+        labels={HOSTNAME: socket.gethostname(), **parse_labels(node.labels)},
         hosts=source_of(node.discover) if node.discover else None,
         secret=secret,
         secured=key is not None,

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit._utils.errors import UsageError
-from reknit.config.address import join, split
-from reknit.config.address_family import family_of
+from reknit.config.hosts import join, split
+from reknit.config.sockets import family_of
 from reknit.deploy.embedded_broker import Broker
 from reknit.deploy.local_addresses import route_to
 from support.ipv6 import has_ipv6

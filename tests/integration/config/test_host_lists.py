@@ -13,9 +13,16 @@ import psutil
 import pytest
 
 from reknit._utils.errors import UsageError
-from reknit.config import host_list, labels
-from reknit.config.host_discovery import HostSource, source_of
-from reknit.config.host_list import HostIndex, unresolved
+from reknit.config.hosts import (
+    HostIndex,
+    HostSource,
+    format_labels,
+    parse_host_list,
+    parse_labels,
+    source_of,
+    speed_of,
+    unresolved,
+)
 from reknit.events import ListedHost
 from reknit.launcher.host_list_watcher import HostListWatcher, read, resolve_host
 
@@ -43,7 +50,7 @@ def test_host_list_is_parsed() -> None:
         "n1:4\n\n  n2  # in repair until Monday\n# "
         "n3\n10.0.0.7:2\n[fd00::7]:8\nfd00:0::8\n[fd00::9]\n"
     )
-    assert host_list.parse(text) == {
+    assert parse_host_list(text) == {
         "n1": 4,
         "n2": 0,
         "10.0.0.7": 2,
@@ -74,14 +81,14 @@ def test_host_list_is_parsed() -> None:
 )
 def test_invalid_line_is_reported_with_its_number(text: str, line: int, why: str) -> None:
     with pytest.raises(UsageError, match=why) as caught:
-        host_list.parse(text)
+        parse_host_list(text)
     assert f"line {line} " in str(caught.value)
     assert "HOST:SLOTS" in caught.value.hint
 
 
 def test_empty_list_is_rejected() -> None:
     with pytest.raises(UsageError, match="empty"):
-        host_list.parse("# nothing\n\n")
+        parse_host_list("# nothing\n\n")
 
 
 @pytest.mark.parametrize(
@@ -106,26 +113,25 @@ def test_invalid_discovery_source_is_rejected(text: str) -> None:
 
 
 def test_labels_are_parsed_and_formatted() -> None:
-    assert labels.parse("rack=r7, zone=b") == {"rack": "r7", "zone": "b"}
-    assert labels.parse(["rack=r7", "zone=b,room=1"]) == {"rack": "r7", "zone": "b", "room": "1"}
-    assert labels.parse({"rack": "r7"}) == {"rack": "r7"}
-    assert labels.text_of({"zone": "b", "rack": "r7"}) == "rack=r7,zone=b"
+    assert parse_labels("rack=r7, zone=b") == {"rack": "r7", "zone": "b"}
+    assert parse_labels({"rack": "r7"}) == {"rack": "r7"}
+    assert format_labels({"zone": "b", "rack": "r7"}) == "rack=r7,zone=b"
 
 
 def test_comma_in_mapping_value_is_rejected() -> None:
     with pytest.raises(UsageError, match="invalid label"):
-        labels.parse({"rack": "a,zone=b"})
+        parse_labels({"rack": "a,zone=b"})
 
 
 def test_speed_label_error_states_valid_range() -> None:
     with pytest.raises(UsageError, match=r"between 0\.000001 and 1000000"):
-        labels.parse("speed=1e7")
+        parse_labels("speed=1e7")
 
 
 def test_speed_label_is_parsed() -> None:
-    assert labels.speed_of(labels.parse("speed=0.5,rack=r7")) == 0.5
-    assert labels.speed_of({"rack": "r7"}) is None
-    assert labels.speed_of({"speed": "slow"}) is None, (
+    assert speed_of(parse_labels("speed=0.5,rack=r7")) == 0.5
+    assert speed_of({"rack": "r7"}) is None
+    assert speed_of({"speed": "slow"}) is None, (
         "an invalid value in an old event log must be ignored"
     )
 
@@ -139,7 +145,7 @@ def test_speed_label_is_parsed() -> None:
 )
 def test_invalid_label_is_rejected(text: str) -> None:
     with pytest.raises(UsageError):
-        labels.parse(text)
+        parse_labels(text)
 
 
 # --- Reading ---

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from reknit.config.address import split
+from reknit.config.hosts import split
 from reknit.network.gossip.config import TRAIN
 from reknit.network.gossip.packets import InvalidDatagramError, Packet
 from reknit.network.links import listener, peer_connection

@@ -24,9 +24,9 @@ from harness.state_directory import permission_violations
 from harness.step_log import StepLog
 from harness.waiting import TIMEOUT, until
 from reknit._utils.errors import ControlPlaneUnreachable, Unauthorized
-from reknit.config.address import split
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home
+from reknit.config.hosts import split
 from reknit.events import Event, RingBroken, WorldChanged
 from reknit.network.links.listener import Identity, connect
 from reknit.network.links.mutual_tls import MutualTls

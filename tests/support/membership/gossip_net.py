@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
-from reknit.config.address import Address
+from reknit.config.hosts import Address
 from reknit.network.gossip.config import TRAIN, LocalNode, Preset
 from reknit.network.gossip.dissemination import GossipEvent
 from reknit.network.gossip.members import MemberUpdate

@@ -10,7 +10,7 @@ import asyncio
 import json
 import sys
 
-from reknit.config.address import split
+from reknit.config.hosts import split
 from reknit.worker.agent.gossip_transport import GossipTransport
 from support.membership.gossip_timing import FAST
 

@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from harness.waiting import TIMEOUT
-from reknit.config.address import join, split
 from reknit.config.child_process_env import Endpoint, WorkerContext
+from reknit.config.hosts import join, split
 from reknit.events import Member, WorldChanged
 from reknit.network.links.listener import Identity, Listener
 from reknit.network.links.mutual_tls import MutualTls

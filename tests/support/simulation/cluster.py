@@ -16,7 +16,7 @@ import random
 from collections.abc import Callable, Collection, Sequence
 from typing import Literal, TypeAlias
 
-from reknit.config.address import Address
+from reknit.config.hosts import Address
 from reknit.events import JobSubmitted, WorldChanged
 from reknit.network.gossip.config import TRAIN, Preset
 from reknit.network.gossip.dissemination import GossipEvent

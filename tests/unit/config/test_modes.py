@@ -10,8 +10,7 @@ from typing import Any
 import pytest
 
 from reknit._utils.errors import UsageError
-from reknit.config.modes import restrict_to_mode
-from reknit.config.resolve import resolve
+from reknit.config.resolve import resolve, restrict_to_mode
 
 ONE_MODE = pytest.mark.parametrize(
     ("ring", "name", "value", "shown"),

@@ -8,7 +8,7 @@ import pytest
 
 from harness.waiting import TIMEOUT
 from reknit._utils.errors import UsageError
-from reknit.config.host_discovery import HostSource
+from reknit.config.hosts import HostSource
 from reknit.launcher.host_list_watcher import _run_script, read
 
 

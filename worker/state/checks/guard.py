@@ -21,8 +21,7 @@ from torch.utils.hooks import RemovableHandle, unserializable_hook
 from reknit._utils.errors import ReknitError
 from reknit.checkpoint.description import Description
 from reknit.checkpoint.storage import LISTING_TIMEOUT, in_background
-from reknit.events import LossSpike, LossSpikesChanged
-from reknit.events.numerics import FaultKind, FaultOutcome, NumericalFault
+from reknit.events import FaultKind, FaultOutcome, LossSpike, LossSpikesChanged, NumericalFault
 from reknit.worker.process.agent_channel import Attached, FaultFound, SpikesChanged, receive, send
 from reknit.worker.process.metrics import recorder
 from reknit.worker.state.group import Group

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from reknit._utils import memfd
 from reknit._utils.msgpack_codec import decode, deflate, encode, inflate
 from reknit.config.child_process_env import RunContext
-from reknit.config.labels import LEVELS
+from reknit.config.hosts import LEVELS
 from reknit.worker.process.agent_channel import (
     Attached,
     HoldFile,

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Literal
 
 from reknit._utils.formatting import format_names, format_time_of_day
-from reknit.config.host_list import HostIndex
+from reknit.config.hosts import HostIndex
 from reknit.events import ResumeChecked, ServerHeartbeat, ShardsPlanned, WorkerFailed, WorldChanged
 from reknit.job.leases.progress import progress_of
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from reknit.config.address import Address
+from reknit.config.hosts import Address
 
 _LARGE_CLUSTER_NODES = 1000
 

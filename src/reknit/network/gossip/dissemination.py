@@ -18,7 +18,7 @@ from typing import Literal
 from msgspec import Struct
 from msgspec.structs import replace
 
-from reknit.config.address import Address
+from reknit.config.hosts import Address
 
 from .config import LocalNode, Preset
 from .members import (

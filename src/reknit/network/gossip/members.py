@@ -16,7 +16,7 @@ from typing import Literal, TypeVar
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from reknit.config.address import Address
+from reknit.config.hosts import Address
 
 from .config import Preset
 

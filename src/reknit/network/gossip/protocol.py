@@ -21,7 +21,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from reknit.config.address import Address
+from reknit.config.hosts import Address
 
 from .config import LocalNode, Preset
 from .dissemination import GossipEvent, Peers

@@ -23,9 +23,9 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from reknit._utils import log, msgpack_codec
-from reknit.config.address import join, split
-from reknit.config.address_family import family_of
 from reknit.config.child_process_env import RunContext, WorkerContext
+from reknit.config.hosts import join, split
+from reknit.config.sockets import family_of
 
 from .mutual_tls import MutualTls
 from .peer_connection import (

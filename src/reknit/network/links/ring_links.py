@@ -28,9 +28,8 @@ import xxhash
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import ReknitError, WireError
-from reknit.config.address import split
-from reknit.config.child_process_env import WorkerContext
-from reknit.config.settings import usable_cores
+from reknit.config.child_process_env import WorkerContext, usable_cores
+from reknit.config.hosts import split
 from reknit.events import WorldChanged
 
 from .listener import RING, Identity, Listener, authenticate

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import pytest
 
-from reknit.config.address import split
+from reknit.config.hosts import split
 from reknit.network.gossip.config import TRAIN, Preset
 from reknit.network.gossip.observers import aggregate_reports, observers
 from reknit.worker.agent.gossip_transport import GossipTransport

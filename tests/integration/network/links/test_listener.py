@@ -12,7 +12,7 @@ import pytest
 
 from harness.waiting import TIMEOUT
 from reknit._utils import msgpack_codec
-from reknit.config.address import split
+from reknit.config.hosts import split
 from reknit.network.links.listener import RING, Identity, Listener, authenticate, connect
 from reknit.network.links.peer_connection import Broken, Hello, Refused, receive, send
 from support.keys import Tap

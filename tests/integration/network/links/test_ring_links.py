@@ -17,7 +17,7 @@ import pytest
 import xxhash
 
 from harness.waiting import TIMEOUT
-from reknit.config.address import join
+from reknit.config.hosts import join
 from reknit.network.links import ring_links
 from reknit.network.links.peer_connection import shutdown
 from reknit.network.links.ring_links import HEADER, MAGIC, LinkBroken

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from harness.waiting import until
 from reknit._utils import msgpack_codec
-from reknit.config.address import split
+from reknit.config.hosts import split
 from reknit.network.links.listener import Identity, connect
 from reknit.network.links.mutual_tls import MutualTls
 from reknit.network.links.peer_connection import Broken, Refused

@@ -79,7 +79,7 @@ from multiprocessing.connection import Listener
 from pathlib import Path
 from reknit._compat import stdlib_internals
 from reknit._utils import memfd
-from reknit.config import socket_directory
+from reknit.config.sockets import make_socket_directory
 from reknit.worker.agent import forkserver as module
 from reknit.worker.agent.forkserver import Forkserver
 from reknit.worker.process import script_runner, script_snapshot
@@ -106,7 +106,7 @@ if __name__ == "__main__":
     module.TORCH = ("json",)
     with tempfile.TemporaryDirectory(dir="/tmp") as directory:
         os.environ["TMPDIR"] = tempfile.tempdir = directory
-        stdlib_internals.set_temp_dir(socket_directory.make())
+        stdlib_internals.set_temp_dir(make_socket_directory())
         forkserver = Forkserver(mode=sys.argv[1])
         modules = () if sys.argv[1] == "ring" else module.TORCH
         sources = Path(f"/proc/{os.getpid()}/fd/{memfd.create('sources')}")

@@ -11,7 +11,7 @@ import random
 from collections.abc import Sequence
 from typing import Literal, Protocol, TypeAlias
 
-from reknit.config.address import Address
+from reknit.config.hosts import Address
 from reknit.events import (
     AgentJoined,
     NodeHeartbeat,

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from reknit._utils.errors import UsageError
 from reknit.bus.reducer_types import ReducerInput, Tick
-from reknit.config.scaling_goal import Goal, parse, text_of
+from reknit.config.value_types import Goal, format_goal, parse_goal
 from reknit.events import (
     AgentJoined,
     AgentLeft,
@@ -60,7 +60,7 @@ def speed(
 def test_choose_returns_worker_count_that_meets_goal(
     goal: str, bounds: tuple[int, int, int], expected: int | None
 ) -> None:
-    wanted = parse(goal)
+    wanted = parse_goal(goal)
     assert wanted is not None
     choice = choose(wanted, speed(), *bounds)
     assert (choice.workers if choice else None) == expected
@@ -119,8 +119,8 @@ def test_choice_is_within_bounds_and_stable(
     ],
 )
 def test_goal_round_trips_through_text(text: str, goal: Goal | None) -> None:
-    assert parse(text) == goal
-    assert parse(text_of(goal)) == goal
+    assert parse_goal(text) == goal
+    assert parse_goal(format_goal(goal)) == goal
 
 
 @pytest.mark.parametrize(
@@ -128,7 +128,7 @@ def test_goal_round_trips_through_text(text: str, goal: Goal | None) -> None:
 )
 def test_invalid_goal_is_rejected(text: str) -> None:
     with pytest.raises(UsageError):
-        parse(text)
+        parse_goal(text)
 
 
 class Cluster(MonitoredJob):

@@ -19,7 +19,7 @@ from reknit.events import (
     WorkerStarted,
     kind_of,
 )
-from reknit.events.settled_attempts import ATTEMPT_KINDS, SETTLED_AFTER, find_cut
+from reknit.events.subscriptions import ATTEMPT_KINDS, SETTLED_AFTER, find_cut
 from reknit.job.status.model import Status
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state import MembershipState

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from reknit.config.labels import LEVELS
+from reknit.config.hosts import LEVELS
 from reknit.events import Member
 from reknit.services.membership.participants import Node, Worker
 from reknit.services.membership.ring.order import first_order, neighbors, next_order, route_around

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from reknit.events.numerics import NumericalFault
+from reknit.events import NumericalFault
 from reknit.worker.state.checks.guard import Evidence, with_origin
 from reknit.worker.state.checks.numerics import (
     FiniteCheck,

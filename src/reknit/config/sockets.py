@@ -1,4 +1,4 @@
-"""Creates a temporary directory whose path is short enough for the Unix sockets of a run.
+"""Selects where sockets listen: the address family for TCP, and the directory for Unix sockets.
 
 A Unix socket path is limited to 107 bytes, and schedulers often give each job a long TMPDIR. In
 that case only reknit's and multiprocessing's sockets move elsewhere. The script's own temporary
@@ -7,11 +7,12 @@ files still go to TMPDIR.
 
 from __future__ import annotations
 
+import contextlib
 import os
+import socket
 import tempfile
 from pathlib import Path
 
-from reknit._compat import stdlib_internals
 from reknit._utils.atomic_file import own_directory
 from reknit._utils.errors import UsageError
 
@@ -23,7 +24,27 @@ _SUFFIX_LENGTH = len(f"/{_PREFIX}12345678/listener-12345678")
 _FALLBACKS = ("/tmp", "/var/tmp", "/dev/shm")  # noqa: S108 - mkdtemp creates a private directory
 
 
-def make() -> str:
+def loopback() -> str:
+    """Return the loopback address: `127.0.0.1`, or `::1` on an IPv6-only machine."""
+    for host in ("127.0.0.1", "::1"):
+        with contextlib.suppress(OSError), socket.socket(family_of(host)) as probe:
+            probe.bind((host, 0))
+            return host
+    return "127.0.0.1"  # Neither works. The caller reports the error when it binds.
+
+
+def family_of(host: str) -> socket.AddressFamily:
+    """Return the socket address family (IPv4 or IPv6) for `host`.
+
+    For a host name, its first address is used.
+    """
+    if ":" in host:
+        return socket.AF_INET6
+    family, *_ = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+    return family
+
+
+def make_socket_directory() -> str:
     """Create a private directory for Unix sockets, preferably in TMPDIR, and return its path."""
     tried: list[str] = []
     parents = (_preferred(), *_FALLBACKS, os.environ.get("XDG_RUNTIME_DIR"))
@@ -44,31 +65,33 @@ def make() -> str:
     )
 
 
-def restore() -> str:
+def restore_socket_directory() -> str:
     """Return the socket directory of `multiprocessing`, and recreate it if it was deleted.
 
     Raises:
         OSError: If no directory can be created.
     """
+    from reknit._compat import stdlib_internals  # noqa: PLC0415 - it imports multiprocessing
+
     try:
         own_directory(Path(stdlib_internals.temp_dir()))
     except OSError:  # Its parent was deleted too, or another user has taken the name.
         try:
-            stdlib_internals.set_temp_dir(make())
+            stdlib_internals.set_temp_dir(make_socket_directory())
         except UsageError as error:
             raise OSError(str(error)) from error
     return stdlib_internals.temp_dir()
 
 
-def is_fallback(directory: str) -> bool:
-    """Return whether a result of `make` is outside of TMPDIR."""
+def is_outside_tmpdir(directory: str) -> bool:
+    """Return whether a socket directory is outside of TMPDIR."""
     # `tempfile.gettempdir` caches its result, so a script could no longer set TMPDIR afterward.
     return Path(directory).parent != Path(os.environ.get("TMPDIR") or _FALLBACKS[0]).absolute()
 
 
-def check() -> str:
+def check_socket_directory() -> str:
     """Check that a directory for Unix sockets can be created, and return its parent."""
-    created = Path(make())
+    created = Path(make_socket_directory())
     created.rmdir()
     return str(created.parent)
 
@@ -77,5 +100,5 @@ def _preferred() -> str | None:
     try:
         # `Path.resolve` would follow symbolic links, which can make the path longer.
         return os.path.abspath(tempfile.gettempdir())  # noqa: PTH100
-    except OSError:  # No candidate is writable. `make` reports the reasons.
+    except OSError:  # No candidate is writable. The caller reports the reasons.
         return os.environ.get("TMPDIR")
