@@ -1,4 +1,4 @@
-"""Deletes the events and ledger records of finished jobs. `reknit.job.run.expiry` has the rules.
+"""Deletes the events and ledger records of finished jobs. `JobAge` has the rules.
 
 An expiry is irreversible, and has three steps:
 
@@ -20,7 +20,7 @@ from reknit._utils import log
 from reknit._utils.errors import ReknitError
 from reknit.bus.bus import Bus
 from reknit.events import JobExpired, LeaseGranted, StepsCommitted
-from reknit.job.run import expiry
+from reknit.job.run.lifecycle import JobAge
 
 _CHECK_INTERVAL = 600.0
 _LIFECYCLE = ("job.requested", "job.submitted", "job.finished", "job.expired")
@@ -58,7 +58,7 @@ async def expire_jobs(bus: Bus, now: float, *, may_start_expiry: bool = True) ->
     event_log = bus.event_log_id
     for job, age in (await _read_ages(bus, "*", now)).items():
         obsolete_through = age.obsolete_through
-        is_due = may_start_expiry and expiry.is_due(age, now)
+        is_due = may_start_expiry and age.is_due(now)
         # The event log is the only store of the progress and the results of `reknit.lease`.
         if is_due and await bus.last(job, LeaseGranted) is None:
             await _delete_ledger_and_mark_expired(bus, job, now)
@@ -75,7 +75,7 @@ async def _delete_ledger_and_mark_expired(bus: Bus, job: str, now: float) -> Non
     # the record was read, so the deletion cannot reach the records of a new run.
     record = await bus.last(job, StepsCommitted)
     age = (await _read_ages(bus, job, now))[job]
-    if not expiry.is_due(age, now):
+    if not age.is_due(now):
         return
     if record is not None:
         await bus.delete_records(job, record.seq)
@@ -83,11 +83,9 @@ async def _delete_ledger_and_mark_expired(bus: Bus, job: str, now: float) -> Non
     _log.info("the events of a finished job have expired", job=job)
 
 
-async def _read_ages(bus: Bus, job: str, now: float) -> dict[str, expiry.JobAge]:
+async def _read_ages(bus: Bus, job: str, now: float) -> dict[str, JobAge]:
     """Replay the lifecycle events of one job, or of all jobs if `job` is `*`."""
-    ages: dict[str, expiry.JobAge] = defaultdict(expiry.JobAge)
+    ages: dict[str, JobAge] = defaultdict(JobAge)
     for received in await bus.backlog(job=job, areas=_LIFECYCLE):
-        ages[received.job] = expiry.apply(
-            ages[received.job], received.event, received.seq, received.stored, now
-        )
+        ages[received.job].apply(received.event, received.seq, received.stored, now)
     return ages

@@ -42,7 +42,7 @@ from reknit.events import (
     RunRequested,
     WorldChanged,
 )
-from reknit.job.run.memory import generation_of
+from reknit.job.run.lifecycle import generation_of
 
 from .state import LogState, RunRequests
 from .state_updates import put

@@ -18,7 +18,7 @@ from reknit.config import child_process_env
 from reknit.config.home import Home
 from reknit.deploy.embedded_broker import Broker, binary
 from reknit.events import Alert, JobExpired
-from reknit.job.run import expiry
+from reknit.job.run import lifecycle
 from reknit.job.status.model import Status, sort_by_severity
 from reknit.services.membership.job_expiry import expire_jobs
 
@@ -54,7 +54,7 @@ async def expire_finished_jobs(home: Path) -> None:
     """Delete events from the broker of `reknit up`, as if their retention period had passed."""
     bus = await Bus.connect(Home(home).up.endpoint(), source="test", timeout=10.0)
     try:
-        await expire_jobs(bus, time.time() + expiry.RETENTION_SECONDS)
+        await expire_jobs(bus, time.time() + lifecycle.RETENTION_SECONDS)
         remaining = await bus.backlog(areas=("job", "world"))
         assert {type(received.event) for received in remaining} == {JobExpired}
     finally:

@@ -45,7 +45,7 @@ from reknit.events import (
     UsableSizes,
     Waits,
 )
-from reknit.job.run.resume_test_plan import ResumeTestPlan
+from reknit.job.run.retries import ResumeTestPlan
 from reknit.job.run.sizes import describe_unusable
 
 _MAX_MESSAGE_BYTES = 128 * 1024

@@ -34,7 +34,7 @@ from reknit.events import (
     Event,
     WorldChanged,
 )
-from reknit.job.run.grace import pending_checkpoint_timeout
+from reknit.job.run.stopping import pending_checkpoint_timeout
 from reknit.worker.process.devices import current_stream
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.state.checkpoints.committer import OUTAGE_TIMEOUT, STALL_TIMEOUT, Committer

@@ -31,7 +31,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from reknit.job.run.grace import accumulation_timeout, pending_checkpoint_timeout
+from reknit.job.run.stopping import accumulation_timeout, pending_checkpoint_timeout
 from reknit.worker.process import agent_channel, script_runner
 
 from .checkpoints.rank_checkpoints import Checkpoints

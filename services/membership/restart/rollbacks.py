@@ -11,7 +11,7 @@ from dataclasses import replace
 import msgspec
 
 from reknit.events import JobFinished, NumericalFault, NumericalFaultReported
-from reknit.job.run.numerical_faults import (
+from reknit.job.run.history import (
     checks_after,
     describe_failure,
     describe_fault,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from reknit.events import StepNotFinite
-from reknit.job.run.numerical_faults import describe_report
+from reknit.job.run.history import describe_report
 from reknit.job.status.alerts import AlertType
 from reknit.job.status.model import Status
 from reknit.job.status.text import (

@@ -35,7 +35,7 @@ from reknit._utils.atomic_file import make_directory, sync_directory
 from reknit._utils.errors import CheckpointError
 from reknit.events import JobSubmitted
 from reknit.job.run import terms
-from reknit.job.run.resume import RunRecord
+from reknit.job.run.terms import RunRecord
 
 from .directory import (
     RUN_RECORDS,

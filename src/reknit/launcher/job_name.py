@@ -27,7 +27,7 @@ from reknit.config.home import Home, JobDirectory, ProcessId
 from reknit.config.settings import Settings
 from reknit.config.torchrun_flags import Rendezvous, TorchrunConfig, name_from
 from reknit.deploy.local_addresses import is_loopback, node_name
-from reknit.job.run.resume import hash_command
+from reknit.job.run.lifecycle import hash_command
 
 from .preflight import Script
 from .requeue import Claim, Invocation, choose_claim, describe_uncertainty, fingerprint

@@ -55,8 +55,7 @@ from reknit.deploy.process_supervisor import (
 )
 from reknit.deploy.service_health import ACTIVE_RUN, run_service
 from reknit.events import AnyHeartbeat, DrainRequested, HostsListed, JobSubmitted
-from reknit.job.run.exit_code import NodeEnd, NodeOutcome, exit_code
-from reknit.job.run.storage_wait import STORAGE_TIMEOUT, StorageWait
+from reknit.job.run.stopping import STORAGE_TIMEOUT, NodeEnd, NodeOutcome, StorageWait, exit_code
 from reknit.telemetry import configuration_warning
 
 from . import summary
@@ -515,8 +514,7 @@ class Launcher:
         plane, wait = self._plane, StorageWait(time.monotonic())
 
         def on_heartbeat(_job: str, heartbeat: AnyHeartbeat) -> None:
-            nonlocal wait
-            wait = wait.after(heartbeat, time.monotonic())
+            wait.observe(heartbeat, time.monotonic())
 
         while not wait.has_expired(time.monotonic()):
             listener = None  # Receive the whole job's heartbeats only while the storage is failing.

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from reknit._utils.errors import MISSING_NODES_EXIT_CODE, ControlPlaneUnreachable, RunFailed
 from reknit.deploy.service_health import responding_nodes, run_service
 from reknit.events import AgentLeft
-from reknit.job.run.exit_code import NodeOutcome
 from reknit.job.run.lifecycle import describe_nan_weights
+from reknit.job.run.stopping import NodeOutcome
 from reknit.job.status.cluster import GONE
 from reknit.job.status.model import Status
 

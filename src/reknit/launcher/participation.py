@@ -33,7 +33,7 @@ from reknit.events import (
     subscriptions,
 )
 from reknit.events.job import JOIN_TIMEOUT
-from reknit.job.run.memory import remember
+from reknit.job.run.lifecycle import remember
 from reknit.job.run.terms import RENEW_SECONDS, SUPERSEDED, LeaseState, decide_registration
 from reknit.job.status.model import Status
 

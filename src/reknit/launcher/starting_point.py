@@ -46,7 +46,8 @@ from reknit.job.run.history import (
     with_records,
     without_repeated_rollback,
 )
-from reknit.job.run.resume import RunRecord, run_to_resume
+from reknit.job.run.join_policy import run_to_resume
+from reknit.job.run.terms import RunRecord
 from reknit.job.sampling.sample_order import schedule_of
 from reknit.job.status.text import format_worker_counts
 

@@ -38,9 +38,11 @@ from reknit.job.run.join_policy import (
     JoiningNode,
     StartDecision,
     decide_join,
+    is_log_outdated,
+    previous_run,
 )
 from reknit.job.run.lifecycle import RunState, apply_event
-from reknit.job.run.resume import RunRecord, is_log_outdated, previous_run
+from reknit.job.run.terms import RunRecord
 from reknit.job.status.text import format_worker_counts
 
 from .run_spec import LaunchSpec, check_torch_connections

@@ -109,7 +109,7 @@ async def wait_for_next_term(
     while True:
         latest, leases = await in_thread(call_with_retries, lambda: _read_leases(root, job), root)
         waited = time.monotonic() - started
-        watch = watch.with_reading(leases, waited)
+        watch.observe(leases, waited)
         # Live nodes of the previous run may reconnect to this broker until the join timeout.
         verdict = watch.verdict(
             broker, awaits_survivors=waited < (spec.join_timeout or JOIN_TIMEOUT)
@@ -141,7 +141,7 @@ def has_live_term(checkpoint_dir: str, job: str, notify: Callable[[str], None]) 
         _, leases = _read_leases(checkpoint_dir, job)
         if leases and watch.read_at is None:
             notify(f"checking for up to {EXPIRY_SECONDS:g} s whether job {job} is still running")
-        watch = watch.with_reading(leases, time.monotonic())
+        watch.observe(leases, time.monotonic())
         verdict = watch.verdict(broker="", awaits_survivors=False)
         if verdict != "wait":
             return verdict == "refuse"

@@ -16,7 +16,7 @@ from reknit.bus import backlog
 from reknit.bus.bus import Bus, Received
 from reknit.bus.reducer_types import Decision, ReducerInput
 from reknit.bus.service import HistoryHooks, Runner, Service
-from reknit.job.run import expiry, lifecycle
+from reknit.job.run import lifecycle
 from reknit.services.membership.job_expiry import expire_jobs
 from support.buses import Broker, joined, numbered, until
 from support.run_state import run_state_of
@@ -178,13 +178,13 @@ async def test_only_finished_jobs_expire(broker: Broker) -> None:
     async with joined(broker.endpoint) as bus, recording_service(bus) as runner:
         for job, events in {"j": finished, **kept}.items():
             await publish(bus, job, *events)
-        due = time.time() + expiry.RETENTION_SECONDS
+        due = time.time() + lifecycle.RETENTION_SECONDS
         await expire_jobs(bus, due - 3600)
         assert events_of(await bus.backlog()) == finished
         await expire_jobs(bus, due)
         assert events_of(await bus.backlog()) == [ev.JobExpired("r")]
         await until(lambda: runner.states.keys() == kept.keys())
-        await expire_jobs(bus, due + expiry.RETENTION_SECONDS)
+        await expire_jobs(bus, due + lifecycle.RETENTION_SECONDS)
         remaining = await bus.backlog()
         assert {one.job: events_of(remaining, one.job) for one in remaining} == kept
 

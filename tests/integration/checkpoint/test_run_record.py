@@ -16,8 +16,8 @@ from reknit.checkpoint.lineage import RunSelection, candidates
 from reknit.checkpoint.manifest import FORMAT, INDEX_NUMBER, Manifest, StoredFile
 from reknit.checkpoint.storage import storage_path
 from reknit.events import Continuation, JobSubmitted
-from reknit.job.run.resume import RunRecord, run_to_resume
-from reknit.job.run.terms import LauncherLease, decide_registration
+from reknit.job.run.join_policy import run_to_resume
+from reknit.job.run.terms import LauncherLease, RunRecord, decide_registration
 from reknit.launcher.starting_point import choose_starting_point
 from reknit.services.checkpoint.app import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog

@@ -23,7 +23,7 @@ from reknit.events import (
     JobSubmitted,
     WorkerFinished,
 )
-from reknit.job.run import join_policy, resume
+from reknit.job.run import join_policy
 from reknit.job.run.join_policy import ExitDecision, JoinDecision, JoiningNode, StartDecision
 from support.membership.fake_cluster import JOB
 from support.membership.fake_processes import TERMS
@@ -163,8 +163,8 @@ class Job(Workers):
             del self.launchers[node]
             return
         if isinstance(decision, StartDecision):
-            before = resume.run_to_resume(
-                JOB, spec, resume.previous_run(state, None), {run for run, _, _ in self.disk}
+            before = join_policy.run_to_resume(
+                JOB, spec, join_policy.previous_run(state, None), {run for run, _, _ in self.disk}
             )
             if before:
                 spec = msgspec.structs.replace(spec, resume=True, resume_run=before)

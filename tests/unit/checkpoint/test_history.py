@@ -27,8 +27,8 @@ from reknit.events import (
     StepRanges,
 )
 from reknit.job.run import history
-from reknit.job.run.memory import remember
-from reknit.job.run.resume import RunRecord
+from reknit.job.run.lifecycle import remember
+from reknit.job.run.terms import RunRecord
 from reknit.job.status import requests
 from reknit.job.status.model import SavingStatus, Status
 from reknit.launcher.starting_point import choose_starting_point, create_request

@@ -22,7 +22,7 @@ from reknit.checkpoint.lineage import (
 from reknit.checkpoint.lookup import find, find_listed, read_latest
 from reknit.checkpoint.manifest import Manifest, StoredFile
 from reknit.events import JobSubmitted
-from reknit.job.run.resume import RunRecord
+from reknit.job.run.terms import RunRecord
 from reknit.launcher.starting_point import check_previous_directory, choose_starting_point
 from reknit.launcher.summary import describe_stored
 from reknit.services.checkpoint.app import clean_up_checkpoints

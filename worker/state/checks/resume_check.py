@@ -24,8 +24,8 @@ from reknit._utils import log
 from reknit._utils.errors import StateError
 from reknit.config.child_process_env import RunContext
 from reknit.events import ResumeChecked
-from reknit.job.run.resume import hash_command
-from reknit.job.run.resume_test_plan import ResumeTestPlan, most_advanced
+from reknit.job.run.lifecycle import hash_command
+from reknit.job.run.retries import ResumeTestPlan, most_advanced
 from reknit.worker.process.agent_channel import (
     Attached,
     ResumeCompared,

@@ -14,9 +14,10 @@ docs/design/hangs.md.
 
 from __future__ import annotations
 
-import dataclasses
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+
+from msgspec import Struct
 
 from reknit._utils.formatting import format_names
 from reknit.events import Stall
@@ -29,8 +30,7 @@ NO_SUSPECT_TEXT = "no node was identified as the cause"
 _UNEVEN_COLLECTIVES = ("all_to_all", "gather", "scatter")
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Hang:
+class Hang(Struct, frozen=True):
     """The diagnosis of a job whose ranks make no progress."""
 
     rank: int | None  # The first suspect, or None if the evidence does not identify one node.
@@ -183,14 +183,14 @@ def _compare_calls(waiting: dict[int, Stall], size: int) -> tuple[list[int], str
         )
         return list(calls), text
 
-    minority = [rank for rank, call in calls.items() if call != common]
-    majority = [rank for rank, call in calls.items() if call == common]
-    is_tied = any(other_count == count for _, other_count in other_calls)
-    if is_tied:
+    _, runner_up_count = other_calls[0]
+    if runner_up_count == count:
         listed = format_names([f"rank {rank} waits in {call}" for rank, call in calls.items()], 4)
         text = f"the ranks have waited in different collectives for {seconds:.0f} s: {listed}"
         return list(calls), text
 
+    minority = [rank for rank, call in calls.items() if call != common]
+    majority = [rank for rank, call in calls.items() if call == common]
     text = (
         f"{_format_ranks(minority)} called {calls[minority[0]]} instead of {common}, "
         f"which {_format_ranks(majority)} entered {seconds:.0f} s ago"

@@ -1,4 +1,4 @@
-"""The rules for an operator's rollbacks and skipped steps.
+"""The rules for rollbacks and skipped steps, which an operator or a numerical fault causes.
 
 For example, an operator reacts to a loss spike with `--rollback-to 100 --skip-steps 101-120`:
 
@@ -8,9 +8,7 @@ For example, an operator reacts to a loss spike with `--rollback-to 100 --skip-s
 3. A `RecordedChange` next to the checkpoints preserves the change for later runs. They skip the
    same steps, and do not resume from the *abandoned* checkpoints after step 100.
 
-A run's *lineage* consists of the run and the runs that it was resumed from.
-
-All functions are pure. See docs/design/rollback.md.
+See docs/design/rollback.md.
 """
 
 from __future__ import annotations
@@ -20,6 +18,7 @@ from collections.abc import Collection, Sequence
 from msgspec.structs import replace
 
 from reknit._utils.errors import UsageError
+from reknit._utils.formatting import format_names
 from reknit.events import (
     Event,
     History,
@@ -28,10 +27,15 @@ from reknit.events import (
     HistoryRequest,
     JobRestartRequested,
     JobSubmitted,
+    NumericalChecks,
+    NumericalFault,
+    NumericalFaultReported,
     Record,
     RollbackPoint,
     StepRanges,
 )
+
+_MAX_SAMPLES = 64  # In the description of a fault.
 
 
 class RecordedChange(Record, frozen=True):
@@ -94,16 +98,12 @@ def _with_change(history: History, run: str, event: HistoryChanged) -> History:
     Only a rollback of `run` itself sets `rollback`, which refers to that run's generations.
     """
     history = replace(_without_request(history, event.request), skipped_steps=event.skipped_steps)
-    if event.request.rollback_to is None:
+    step = event.request.rollback_to
+    if step is None:
         return history
-    history = replace(
-        history, rollback_steps=tuple(sorted({*history.rollback_steps, event.request.rollback_to}))
-    )
-    if event.run != run:
-        return history
-    return replace(
-        history, rollback=RollbackPoint(generation=event.generation, step=event.request.rollback_to)
-    )
+    if event.run == run:
+        history = replace(history, rollback=RollbackPoint(generation=event.generation, step=step))
+    return replace(history, rollback_steps=tuple(sorted({*history.rollback_steps, step})))
 
 
 def _without_request(history: History, request: HistoryRequest) -> History:
@@ -200,3 +200,68 @@ def describe_change(event: HistoryChanged) -> str:
     if event.request.skip_steps is not None:
         parts.append(f"recorded the steps to skip: {event.skipped_steps}")
     return ", and ".join(parts)
+
+
+# --- Automatic rollbacks ---
+# A *fault* is a tensor that is non-finite or differs between the replicas. The job then rolls back
+# and *replays* the steps up to the fault, with a check after each. The ranks report these outcomes:
+#
+#   detected     The attempt ends, and the next one replays the fault.
+#   transient    The replay has passed, so training continues.
+#   recurred     The replay has the fault too. Non-finite values end the attempt again. If the
+#                replicas differ, training continues without comparing them.
+#   ignored      Training continues without a replay.
+
+
+def checks_after(checks: NumericalChecks, report: NumericalFaultReported) -> NumericalChecks:
+    """Return the checks that the next attempt must run after a report."""
+    if report.ends_attempt:
+        return replace(checks, replay=report.fault)
+    if report.outcome == "transient":
+        return replace(checks, replay=None)
+    if report.outcome == "recurred":  # The replicas differ again.
+        return without_replica_comparison(checks)
+    return checks
+
+
+def without_replica_comparison(checks: NumericalChecks) -> NumericalChecks:
+    """Return checks that accept differing replicas, but still replay a non-finite fault."""
+    replays_non_finite = checks.replay is not None and checks.replay.kind == "non-finite"
+    replay = checks.replay if replays_non_finite else None
+    return NumericalChecks(replay=replay, compare_replicas=False)
+
+
+def describe_fault(fault: NumericalFault) -> str:
+    """Return a clause that names the tensor and the step of a fault, and its origin if known."""
+    problem = "differed between the replicas"
+    if fault.kind == "non-finite":
+        problem = "contained NaN or infinity"
+    text = f"{fault.tensor} {problem} after step {fault.step}"
+    if fault.rank is None:
+        return text
+    origin = f"rank {fault.rank} on {fault.node}"
+    if fault.samples:
+        indices = format_names([str(index) for index in fault.samples], _MAX_SAMPLES)
+        origin += f", sample indices {indices}"
+    return f"{text} (origin: {origin})"
+
+
+def describe_failure(fault: NumericalFault) -> str:
+    """Return why a run fails whose fault has recurred."""
+    return (
+        f"{describe_fault(fault)}, and a rollback did not help; the data, the model or the "
+        "hardware may be the cause"
+    )
+
+
+def describe_report(report: NumericalFaultReported) -> str:
+    """Return a fault together with its consequence."""
+    consequences = {
+        "detected": f"rolling back to step {report.fault.good_step}",
+        "transient": "the fault was transient, and a rollback has corrected it",
+        "ignored": "training continued without a rollback",
+        "recurred": "this recurred after a rollback, so the replicas are no longer compared",
+    }
+    if report.is_recurring_non_finite:
+        consequences["recurred"] = "the fault recurred after a rollback"
+    return f"{describe_fault(report.fault)}; {consequences[report.outcome]}"

@@ -1,97 +1,68 @@
-"""Decides whether a node starts a run, joins one, or exits. All functions are pure.
+"""Decides whether a node starts a run, joins one or exits, and which run a new one resumes.
 
-A *job* is a name under which *runs* follow each other. Every node executes the same `reknit run`
-command (its *launcher*), so the first node starts a run, and later nodes join it. A node that the
-scheduler restarts after the run has completed must exit instead of training again.
-
-The first matching row applies. A run *can be rejoined* if it is in ring mode and has had a node.
-Such a run continues under the same ID even after all of its nodes have left.
-
-    The job's latest run                                        Decision
-    ----------------------------------------------------------  -----------------------
-    does not exist                                              start
-    has ended                                                   see `_decide_after_end`
-    cannot be rejoined, and has no launcher                     start, canceling it
-    can be rejoined, has no live node, and has another secret   start, canceling it
-    has another secret                                          `Unauthorized`
-    can be rejoined, has no live node, and `--resume` is new    start, canceling it
-    is any other open run                                       see `_join_open_run`
+The first node starts a run, and later nodes join it. An interrupted ring continues under the same
+ID. In restart mode, a new run replaces an interrupted one, and resumes from its checkpoints.
 """
 
 from __future__ import annotations
 
-import dataclasses
-import itertools
 import math
 from collections.abc import Collection
 
+from msgspec import Struct
+
 from reknit._utils.errors import Unauthorized, UsageError
-from reknit.events import (
-    JobFinished,
-    JobSubmitted,
-)
+from reknit.events import JobFinished, JobSubmitted
 
 from .history import has_same_options
-from .lifecycle import RunState
+from .lifecycle import RunState, first_difference, script_name
+from .terms import RunRecord
+
+_RESUME_HINT = (
+    "add --resume latest to resume that run with this command, add --resume never to start at "
+    "step 0, or choose another name with --job"
+)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class JoiningNode:
+class JoiningNode(Struct, frozen=True):
     """A node that is about to start or join a run, with the settings of its command."""
 
-    # The submission that the node would publish.
-    spec: JobSubmitted
-    # The node's name.
+    spec: JobSubmitted  # The submission that it would publish.
     node: str
-    # Whether the user chose the name. Otherwise a suffix is added if the name is taken.
-    is_name_explicit: bool = False
-    # The value of `--run-id` or the scheduler's ID, such as `slurm-123.0`, or empty. If it is the
-    # reknit ID of a run, the node was started only for that run, and exits if the run has ended.
+    is_name_explicit: bool = False  # Otherwise, a name that is taken gets a suffix.
+    # See `scheduler_run_id`. If this is the ID of a run, the node was started only for that run.
     identity: str = ""
-    # The node found the broker through torchrun's rendezvous flags.
-    rendezvous: bool = False
+    rendezvous: bool = False  # It found the broker through torchrun's rendezvous flags.
     hosts_broker: bool = False
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class StartDecision:
-    """The decision that a node requests a new run with the job submission `spec`.
-
-    `expect_last` is the sequence number of the previous submission, which prevents two nodes from
-    both starting a run.
-    """
+class StartDecision(Struct, frozen=True):
+    """The node requests a new run."""
 
     spec: JobSubmitted
-    expect_last: int
-    # True if the scheduler has requeued a command with `--resume never` (`spec.fresh`). Applying
-    # that option again would discard the progress since the first start.
+    expect_last: int  # The sequence number of the previous submission, so that only one node wins.
+    # The scheduler has requeued a command with `--resume never`. Applying that option again would
+    # discard the progress since the first start.
     is_fresh_already_applied: bool = False
-    # ID of the open run that the new run cancels.
-    canceled_run: str | None = None
+    canceled_run: str | None = None  # The open run that the new one replaces.
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class JoinDecision:
-    """The decision that a node joins an existing run under the name `node`.
-
-    `interrupted` is True if the run had no nodes left.
-    """
+class JoinDecision(Struct, frozen=True):
+    """The node joins the open run under the name `node`."""
 
     spec: JobSubmitted
     node: str
     interrupted: bool
-    # The number of workers to scale to, if the command overrides the previous size.
-    scale: int | None = None
+    scale: int | None = None  # The number of workers, if the command overrides the previous one.
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class ExitDecision:
-    """The decision to exit without training, because the node's run has already ended."""
+class ExitDecision(Struct, frozen=True):
+    """The node exits without training, because its run has already ended."""
 
     end: JobFinished
 
 
-def decide_join(
+def decide_join(  # noqa: PLR0911 - There is one return for each rule.
     job: str,
     run_state: RunState,
     joining: JoiningNode,
@@ -99,30 +70,46 @@ def decide_join(
     *,
     has_launcher: bool = True,
 ) -> StartDecision | JoinDecision | ExitDecision:
-    """Decide whether a node starts a run, joins the open run, or exits because its run ended.
-
-    ``live_nodes`` holds the node names that are in use. ``has_launcher`` is False if all launchers
-    have abandoned the run.
+    """Decide what a node does, given the node names in use and whether any launcher remains.
 
     Raises:
         Unauthorized: If the node's secret does not match the job's.
-        UsageError: If a job with this name is running or was interrupted with a different command,
-            if the node name is taken, or if the job has its maximum number of nodes.
+        UsageError: If the open run has a different command, has a node of this name, or is full.
     """
-    submitted = joining.spec
+    command = joining.spec
     spec = run_state.spec
     if spec is None:
-        return StartDecision(submitted, run_state.seq)
-    if run_state.end is not None:
-        return _decide_after_end(run_state, run_state.end, joining)
+        return StartDecision(command, run_state.seq)
 
-    has_other_secret = bool(spec.secret_check) and spec.secret_check != submitted.secret_check
-    awaits_rejoin = run_state.can_be_rejoined and not live_nodes
-    if not run_state.can_be_rejoined and not has_launcher:
-        return _start_after_unfinished(run_state, joining, canceled_run=spec.run)
-    if awaits_rejoin and has_other_secret:
+    is_same_command = not first_difference(spec, command)
+    is_requeued = (
+        is_same_command
+        and joining.identity in run_state.scheduler_run_ids
+        and command.fresh == spec.fresh
+        and has_same_options(command.history_request, spec.history_request)
+    )
+    # The `--resume` option of a command that the scheduler repeats has already been applied.
+    is_fresh_applied = is_requeued and command.fresh
+    has_new_resume_option = not is_requeued and (command.fresh or command.resume)
+
+    if end := run_state.end:
+        if joining.identity == spec.run:
+            return ExitDecision(end)
+        if end.outcome != "completed" or end.left_loop_early:
+            return StartDecision(command, run_state.seq, is_fresh_applied)
+        would_rejoin = spec.mode == "ring" and is_same_command and not has_new_resume_option
+        if is_requeued or (would_rejoin and _may_have_missed_end(run_state, joining.node)):
+            return ExitDecision(end)  # It would otherwise repeat the whole training.
+        return StartDecision(command, run_state.seq)
+
+    has_other_secret = spec.secret_check and spec.secret_check != command.secret_check
+    if run_state.can_be_rejoined:
         # A batch script may generate a new secret each time that it is requeued.
-        return _start_after_unfinished(run_state, joining, canceled_run=spec.run)
+        replaces_run = not live_nodes and (has_other_secret or has_new_resume_option)
+    else:
+        replaces_run = not has_launcher
+    if replaces_run:
+        return StartDecision(command, run_state.seq, is_fresh_applied, canceled_run=spec.run)
     if has_other_secret:
         raise Unauthorized(
             f"this node's secret does not match the secret of job {job!r}",
@@ -131,204 +118,114 @@ def decide_join(
                 "the file `secret` in the job's directory"
             ),
         )
-    if awaits_rejoin and _has_new_resume_option(run_state, joining):
-        return StartDecision(submitted, run_state.seq, canceled_run=spec.run)
-    return _join_open_run(job, run_state, joining, live_nodes)
+
+    node = _admit(job, spec, joining, live_nodes)
+    is_interrupted = run_state.can_be_rejoined and not (run_state.nodes and live_nodes)
+    # In a multi-node job, a command specifies only its own node's workers, so it cannot rescale.
+    may_scale = is_interrupted and spec.max_nodes == 1 and not is_requeued
+    size = run_state.requested_workers or spec.nproc_per_node
+    scale = command.nproc_per_node if may_scale and command.nproc_per_node != size else None
+    return JoinDecision(spec, node, is_interrupted, scale)
 
 
-def _start_after_unfinished(
-    run_state: RunState, joining: JoiningNode, *, canceled_run: str | None = None
-) -> StartDecision:
-    """Start the successor of a run that did not complete. A requeued command keeps its progress."""
-    return StartDecision(
-        joining.spec,
-        run_state.seq,
-        is_fresh_already_applied=joining.spec.fresh and _is_requeued_command(run_state, joining),
-        canceled_run=canceled_run,
-    )
-
-
-def _is_requeued_command(run_state: RunState, joining: JoiningNode) -> bool:
-    """Return whether the scheduler repeats the command that started the run."""
-    spec = run_state.spec
-    assert spec is not None
-    if joining.identity not in run_state.scheduler_run_ids:
-        return False
-    if _command_difference(spec, joining.spec) or joining.spec.fresh != spec.fresh:
-        return False
-    return has_same_options(joining.spec.history_request, spec.history_request)
-
-
-def _has_new_resume_option(run_state: RunState, joining: JoiningNode) -> bool:
-    if _is_requeued_command(run_state, joining):
-        return False  # The command's `--resume` option has already been applied.
-    return bool(joining.spec.fresh or joining.spec.resume)
-
-
-def _decide_after_end(
-    run_state: RunState, end: JobFinished, joining: JoiningNode
-) -> StartDecision | ExitDecision:
-    """Decide whether a node that finds an ended run starts a new one.
-
-    The node exits if it was started for exactly that run. It also exits if the run has completed
-    and the node only repeats its command or has missed the end, because it would otherwise repeat
-    the whole training.
-    """
-    if joining.identity == run_state.run:
-        return ExitDecision(end)
-
-    if end.outcome != "completed" or end.left_loop_early:
-        return _start_after_unfinished(run_state, joining)
-    if _is_requeued_command(run_state, joining) or _may_have_missed_end(run_state, joining):
-        return ExitDecision(end)
-    return StartDecision(joining.spec, run_state.seq)
-
-
-def _join_open_run(
-    job: str, run_state: RunState, joining: JoiningNode, live_nodes: Collection[str]
-) -> JoinDecision:
-    """Check that a node may join the open run, and choose its name.
-
-    As with torchrun, nodes that use the rendezvous flags in restart mode may have different
-    commands and exceed the maximum number. Any multi-node job in restart mode also accepts surplus
-    nodes, which wait as spares.
-    """
-    spec = run_state.spec
-    assert spec is not None
-    submitted = joining.spec
-    like_torchrun = joining.rendezvous and "ring" not in (run_state.mode, submitted.mode)
-    difference = _command_difference(spec, submitted)
-    if _replaces_host_of_other_job(spec, joining):
-        raise _running_job_error(job, difference, live_nodes)
-    if difference and not like_torchrun:
-        if live_nodes:
-            raise _running_job_error(job, difference, live_nodes)
-        raise _interrupted_job_error(job, difference)
-
-    node = _unique_node_name(job, joining, live_nodes)
-    can_wait_as_spare = run_state.mode == "restart" and spec.max_nodes > 1
-    if not like_torchrun and not can_wait_as_spare:
-        _check_capacity(job, spec, live_nodes)
-
-    has_lost_all_nodes = bool(run_state.participants) and not live_nodes
-    is_interrupted = run_state.phase == "interrupted" or has_lost_all_nodes
-    if run_state.mode != "ring" or not is_interrupted:
-        return JoinDecision(spec, node, interrupted=False)
-    return JoinDecision(
-        spec, node, interrupted=True, scale=_new_ring_size(run_state, spec, joining)
-    )
-
-
-def _new_ring_size(run_state: RunState, spec: JobSubmitted, joining: JoiningNode) -> int | None:
-    """Return the number of workers with which an interrupted ring resumes, if that changes."""
-    # In a multi-node job, each command only specifies its own node's workers, so it cannot rescale
-    # the job.
-    if spec.max_nodes != 1 or _is_requeued_command(run_state, joining):
-        return None
-    current_size = run_state.requested_workers or spec.nproc_per_node
-    new_size = joining.spec.nproc_per_node
-    return None if new_size == current_size else new_size
-
-
-def _replaces_host_of_other_job(spec: JobSubmitted, joining: JoiningNode) -> bool:
-    """Return whether this node's broker has received the run of a different script.
-
-    Suppose that the node with the broker of `a.py` fails, and a user starts `b.py` at the same
-    address under the same job name. The surviving nodes of `a.py` reconnect and register their run
-    with the new broker. The node of `b.py` must not join that run.
-    """
-    started_on_earlier_broker = spec.continuation is not None
-    is_replacement = joining.hosts_broker and started_on_earlier_broker
-    return is_replacement and _base_name(spec.script) != _base_name(joining.spec.script)
-
-
-def _may_have_missed_end(run_state: RunState, joining: JoiningNode) -> bool:
+def _may_have_missed_end(run_state: RunState, node: str) -> bool:
     """Return whether the node may have left the ring before the end, or replaces such a node.
 
     For example, node B fails, and node A completes the run. When B or its replacement starts, it
-    must exit. The same command on A, which has seen the end (`done`), requests a new run.
+    must exit. The same command on A, which has seen the end, requests a new run.
     """
-    assert run_state.spec is not None
-    if run_state.mode != "ring" or _command_difference(run_state.spec, joining.spec):
-        return False
-    if _has_new_resume_option(run_state, joining):
-        return False
-    participant = run_state.participants.get(joining.node)
-    if participant is not None and participant.done:
-        return False
-    return not all(participant.done for participant in run_state.participants.values())
+    done = {name for name, participant in run_state.participants.items() if participant.done}
+    return node not in done and len(done) < len(run_state.participants)
 
 
-def _running_job_error(job: str, difference: str, live_nodes: Collection[str]) -> UsageError:
-    location = ", ".join(sorted(live_nodes)) or "other nodes"
-    return UsageError(
-        f"job {job!r} is already running on {location} with a different {difference}",
-        hint=f"choose another name with --job, or stop the job first: reknit stop --job {job}",
+def _admit(job: str, spec: JobSubmitted, joining: JoiningNode, live_nodes: Collection[str]) -> str:
+    """Check that a node may join the open run, and return the name that it takes."""
+    # As with torchrun, such nodes may have different commands, and may exceed the maximum number.
+    like_torchrun = joining.rendezvous and "ring" not in (spec.mode, joining.spec.mode)
+    difference = first_difference(spec, joining.spec)
+    is_mismatch = difference and not like_torchrun
+    # Suppose that the node with the broker of `a.py` fails, and a user starts `b.py` at the same
+    # address under the same job name. The survivors of `a.py` then continue on the new broker.
+    hosts_other_job = (
+        joining.hosts_broker
+        and spec.continuation is not None
+        and script_name(spec) != script_name(joining.spec)
     )
+    listed = ", ".join(sorted(live_nodes))
+    if hosts_other_job or (is_mismatch and live_nodes):
+        raise UsageError(
+            f"job {job!r} is already running on {listed or 'other nodes'} with a different "
+            f"{difference}",
+            hint=f"choose another name with --job, or stop the job first: reknit stop --job {job}",
+        )
+    if is_mismatch:
+        raise UsageError(
+            f"job {job!r} has an interrupted run with a different {difference}", hint=_RESUME_HINT
+        )
 
-
-def _interrupted_job_error(job: str, difference: str) -> UsageError:
-    return UsageError(
-        f"job {job!r} has an interrupted run with a different {difference}",
-        hint=(
-            "add --resume latest to resume that run with this command, add --resume never to "
-            "start at step 0, or choose another name with --job"
-        ),
-    )
-
-
-def _unique_node_name(job: str, joining: JoiningNode, live_nodes: Collection[str]) -> str:
-    """Return the name of a joining node, with a numeric suffix if its default name is taken."""
     node = joining.node
-    if node in live_nodes:
-        if joining.is_name_explicit:
-            raise UsageError(
-                f"job {job!r} already has a node named {node!r}",
-                hint="choose another name with --node",
-            )
-        number = 2  # The separator is not a hyphen, because `host-2` is a worker of `host`.
-        while f"{node}_{number}" in live_nodes:
-            number += 1
-        node = f"{node}_{number}"
-    return node
+    if node in live_nodes and joining.is_name_explicit:
+        raise UsageError(
+            f"job {job!r} already has a node named {node!r}", hint="choose another name with --node"
+        )
+    number = 2
+    while node in live_nodes:
+        node = f"{joining.node}_{number}"  # Not a hyphen, because `host-2` is a worker of `host`.
+        number += 1
 
-
-def _check_capacity(job: str, spec: JobSubmitted, live_nodes: Collection[str]) -> None:
     limit = spec.max_nodes
     if spec.max_nodes > 1:  # A single-node job runs its spares on that node.
         limit += math.ceil(spec.spares / max(1, spec.nproc_per_node))
-    if len(live_nodes) >= limit:
+    can_wait_as_spare = spec.mode == "restart" and spec.max_nodes > 1
+    if len(live_nodes) >= limit and not like_torchrun and not can_wait_as_spare:
         raise UsageError(
-            f"job {job!r} is full: {len(live_nodes)} of {limit} nodes have joined "
-            f"({', '.join(sorted(live_nodes))})",
+            f"job {job!r} is full: {len(live_nodes)} of {limit} nodes have joined ({listed})",
             hint="to allow more nodes, start the job with a larger MAX in --nnodes MIN:MAX",
         )
+    return node
 
 
-def _command_difference(existing: JobSubmitted, submitted: JobSubmitted) -> str:
-    if existing.mode != submitted.mode:
-        return f"mode (--ring): {existing.mode} in the job, {submitted.mode} in this command"
-    return first_difference(existing, submitted)
+# --- The run that a new run resumes ---
 
 
-def first_difference(existing: JobSubmitted, submitted: JobSubmitted) -> str:
-    """Describe how a new command differs from that of the existing job; empty if they match."""
-    if _base_name(existing.script) != _base_name(submitted.script):
-        return (
-            f"script: {_base_name(existing.script)} in the job, "
-            f"{_base_name(submitted.script)} in this command"
+def is_log_outdated(run_state: RunState, record: RunRecord | None) -> bool:
+    """Return whether a launcher with another event log has since started or continued a run."""
+    if record is None or run_state.spec is None:
+        return record is not None
+    return record.run != run_state.run or record.term > (run_state.spec.term or 0)
+
+
+def previous_run(run_state: RunState, record: RunRecord | None) -> RunRecord | None:
+    """Return the job's latest run. The stored record takes precedence over an outdated log."""
+    if run_state.spec is None or is_log_outdated(run_state, record):
+        return record
+    previous = RunRecord.of(run_state.spec)
+    if run_state.end is not None and run_state.end.outcome == "completed":
+        return previous.after_success(left_loop_early=run_state.end.left_loop_early)
+    if record is not None and record.has_succeeded:
+        return previous.after_success(left_loop_early=record.left_loop_early)
+    return previous
+
+
+def run_to_resume(
+    job: str, command: JobSubmitted, previous: RunRecord | None, saved: Collection[str]
+) -> str:
+    """Return the run that a command with ``--resume auto`` resumes; empty if it starts at step 0.
+
+    ``saved`` holds the IDs of the runs that have checkpoints.
+
+    Raises:
+        UsageError: If there is a run to resume, but it was started with a different command.
+    """
+    if previous is None or previous.completed:
+        return ""
+    run = next((run for run in previous.runs if run in saved), "")
+    if not run:
+        return ""
+    if difference := previous.difference_from(command):
+        kind = "a run that ended early" if previous.left_loop_early else "an unfinished run"
+        raise UsageError(
+            f"job {job!r} has {kind} in {command.checkpoint_dir} with a different {difference}",
+            hint=_RESUME_HINT,
         )
-    arguments = itertools.zip_longest(
-        map(repr, existing.args), map(repr, submitted.args), fillvalue="nothing"
-    )
-    for number, (job_arg, command_arg) in enumerate(arguments, start=1):
-        if job_arg != command_arg:
-            return f"script argument {number}: {job_arg} in the job, {command_arg} in this command"
-    if existing.slots != submitted.slots:
-        return f"number of slots: {existing.slots} in the job, {submitted.slots} in this command"
-    return ""
-
-
-def _base_name(script: str) -> str:
-    # The same script may have a different path on another machine.
-    return script.rpartition("/")[2]
+    return run

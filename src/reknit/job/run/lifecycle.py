@@ -1,44 +1,114 @@
-"""The lifecycle of a run, derived from the event log. All functions are pure.
-
-A run ends when its last step is committed, when it fails, or when a user stops it. If all nodes
-leave before that, the run is *interrupted*. In ring mode, the same command then continues the run
-under the same ID. In the other modes, a new run replaces it, and the module `resume` selects the
-checkpoint from which that run starts.
-
-`join_policy` decides from this state whether a new node starts a run, joins one, or exits because
-the run has ended. See docs/design/runs.md.
-"""
+"""A run from its submission to the expiry of its events, as the event log shows it."""
 
 from __future__ import annotations
 
-import dataclasses
+import hashlib
+import itertools
 from collections.abc import Collection, Mapping, Sequence
-from typing import Literal
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from reknit.events import (
     AgentJoined,
     AgentLeft,
+    CheckpointCommitted,
     Event,
+    HistoryChanged,
+    HistoryChangeRefused,
+    HostsListed,
     JobExpired,
     JobFinished,
+    JobRestartRequested,
     JobScaled,
+    JobStopRequested,
     JobSubmitted,
-    Mode,
+    MilestoneReached,
+    NumericalFaultReported,
+    RunRemembered,
+    UsableSizesReported,
+    WorldChanged,
 )
 
-Phase = Literal["new", "started", "interrupted", "resumed", "completed", "failed", "stopped"]
-_PHASE_BY_OUTCOME: Mapping[str, Phase] = {
-    "completed": "completed",
-    "failed": "failed",
-    "stopped": "stopped",
-}
+from . import history, retries, sizes
+
+RETENTION_SECONDS = 14 * 24 * 3600.0  # For which the broker keeps a finished job.
+_HASH_ITERATIONS = 100_000  # Makes guessing a password among the arguments expensive.
+
+
+class Participation(Struct, frozen=True):
+    """The part of one node in a run."""
+
+    seq: int  # Of the node's latest join; 0 counts as unknown.
+    present: bool = True  # A lost node counts as present until its loss is reported.
+    done: bool = False  # The node left after it had seen the end of the run.
+
+
+class RunState(Struct, frozen=True):
+    """The state of a job's latest run."""
+
+    spec: JobSubmitted | None = None  # None if the job has never run.
+    seq: int = 0  # Of the latest submission, for compare-and-set.
+    end: JobFinished | None = None
+    participants: Mapping[str, Participation] = {}  # In the order of their latest joins.
+    scheduler_run_ids: frozenset[str] = frozenset()  # Those of the participants.
+    requested_workers: int | None = None  # From the latest `reknit scale`.
+
+    @property
+    def run(self) -> str:
+        """The run's ID; empty if the job has never run."""
+        return self.spec.run if self.spec is not None else ""
+
+    @property
+    def open(self) -> bool:
+        """Whether the run has been submitted and has not ended."""
+        return is_open(self.run, over=self.end is not None)
+
+    @property
+    def can_be_rejoined(self) -> bool:
+        """Whether the run can continue after all launchers have left: a ring that had a node."""
+        return self.spec is not None and self.spec.mode == "ring" and bool(self.participants)
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        """The nodes that have joined and have not left."""
+        return tuple(name for name, participant in self.participants.items() if participant.present)
+
+
+def apply_event(state: RunState, event: Event, seq: int) -> RunState:
+    """Return the state of the job's latest run after one event."""
+    match event:
+        case JobSubmitted() if is_run_start(event, state.run, over=state.end is not None):
+            state = RunState(event, seq)
+        case JobSubmitted():
+            # The next compare-and-set must expect even a submission that was ignored.
+            state = replace(state, seq=seq)
+        case JobFinished(run=state.run) if state.open:
+            state = replace(state, end=event)
+        case JobScaled() if state.open:
+            state = replace(state, requested_workers=event.workers)
+        case JobExpired() if not state.open:
+            state = RunState()
+        case AgentJoined(run=state.run) if state.spec is not None:
+            participants = dict(state.participants)
+            participants.pop(event.node, None)
+            participants[event.node] = Participation(seq)
+            ids = state.scheduler_run_ids
+            if event.identity:
+                ids |= {event.identity}
+            state = replace(state, participants=participants, scheduler_run_ids=ids)
+        case AgentLeft() if participant := state.participants.get(event.node):
+            if not is_stale_leave(event, participant.seq or None):
+                departed = replace(participant, present=False, done=event.done)
+                state = replace(state, participants={**state.participants, event.node: departed})
+    return state
+
+
+# --- The rules that every reader of the log applies ---
 
 
 def is_open(run: str, *, over: bool) -> bool:
-    """Return whether a run has been submitted and has not ended.
-
-    `run` is empty if the job has never run.
-    """
+    """Return whether a run is open. `run` is empty if the job has never run."""
     return bool(run) and not over
 
 
@@ -48,40 +118,13 @@ def is_run_start(event: JobSubmitted, run: str, *, over: bool) -> bool:
 
 
 def is_run_end(event: JobFinished, run: str, *, over: bool) -> bool:
-    """Return whether a `JobFinished` event ends the run in progress.
-
-    Duplicates and events of other runs do not.
-    """
+    """Return whether an event ends the open run. Duplicates and those of other runs do not."""
     return is_open(run, over=over) and event.run == run
 
 
 def is_interrupted(run: str, present: Collection[bool], *, over: bool) -> bool:
-    """Return whether all nodes of an unfinished run have left or were lost.
-
-    The run resumes when a node joins.
-
-    `present` holds, for each node that has ever joined, whether it is currently present.
-    """
+    """Return whether a run is interrupted, given the presence of each node that has ever joined."""
     return is_open(run, over=over) and bool(present) and not any(present)
-
-
-def describe_nan_weights(parameter: str) -> str:
-    """Return the reason for the failure of a run that finished with NaN in the given parameter."""
-    return f"the final weights contain NaN, first in {parameter}"
-
-
-def describe_unsaved_result(save_errors: Sequence[str | None]) -> str | None:
-    """Return why a run fails, or None if any worker has confirmed the final save.
-
-    `save_errors` holds the `save_error` of each finished worker.
-    """
-    if not save_errors or None in save_errors:
-        return None
-    # The writers finish last, and know the cause.
-    return (
-        f"training finished, but the final checkpoint was not saved: {save_errors[-1]}; check "
-        "that all nodes can write to the same checkpoint directory, and run the job again"
-    )
 
 
 def is_stale_leave(
@@ -108,122 +151,26 @@ def is_stale_leave(
     return join_seq is not None and event.lost_join_seq != join_seq
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Participation:
-    """When a node joined a run, whether it is present, and whether it stayed until the end."""
-
-    seq: int  # Stream sequence of the node's latest join; 0 counts as unknown.
-    present: bool = True  # Whether the node has joined and has not been reported as gone.
-    done: bool = False  # Whether the node left after it had seen the end of the run.
+def describe_nan_weights(parameter: str) -> str:
+    """Return the reason for the failure of a run that finished with NaN in the given parameter."""
+    return f"the final weights contain NaN, first in {parameter}"
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class RunState:
-    """The state of a job's latest run, derived from the event log."""
+def describe_unsaved_result(save_errors: Sequence[str | None]) -> str | None:
+    """Return why a run fails, or None if any worker has confirmed the final save.
 
-    # The run's submission; None if the job has never run.
-    spec: JobSubmitted | None = None
-    # Stream sequence of the latest submission, for compare-and-set; 0 if there is none.
-    seq: int = 0
-    # The event that ended the run, if any.
-    end: JobFinished | None = None
-    # Participation by node name.
-    participants: Mapping[str, Participation] = dataclasses.field(default_factory=dict)
-    # The scheduler-assigned run IDs of the participating nodes.
-    scheduler_run_ids: frozenset[str] = frozenset()
-    # Number of times that the run resumed after all nodes were gone.
-    resume_count: int = 0
-    # Number of workers last requested with `reknit scale`.
-    requested_workers: int | None = None
-    mode: Mode = "ring"
-
-    @property
-    def run(self) -> str:
-        """The run's ID; empty if the job has never run."""
-        return self.spec.run if self.spec is not None else ""
-
-    @property
-    def open(self) -> bool:
-        """Whether the run has been submitted and has not ended."""
-        return is_open(self.run, over=self.end is not None)
-
-    @property
-    def can_be_rejoined(self) -> bool:
-        """Whether the run can continue after all launchers have left: a ring that had a node."""
-        return self.mode == "ring" and bool(self.participants)
-
-    @property
-    def nodes(self) -> tuple[str, ...]:
-        """The nodes that have joined and have not left."""
-        return tuple(name for name, participant in self.participants.items() if participant.present)
-
-    @property
-    def phase(self) -> Phase:
-        """The run's lifecycle phase according to the event log.
-
-        A lost node counts as present until its loss is reported.
-        """
-        if self.spec is None:
-            return "new"
-        if self.end is not None:
-            return _PHASE_BY_OUTCOME[self.end.outcome]
-        present = [participant.present for participant in self.participants.values()]
-        if is_interrupted(self.run, present, over=False):
-            return "interrupted"
-        return "resumed" if self.resume_count else "started"
-
-
-def apply_event(run_state: RunState, event: Event, seq: int) -> RunState:
-    """Return the state of the job's latest run after one event."""
-    match event:
-        case JobSubmitted():
-            if is_run_start(event, run_state.run, over=run_state.end is not None):
-                return RunState(event, seq, mode=event.mode)
-            # Even an ignored submission advances the sequence that the next compare-and-set must
-            # expect.
-            return dataclasses.replace(run_state, seq=seq)
-        case JobFinished() if is_run_end(event, run_state.run, over=run_state.end is not None):
-            return dataclasses.replace(run_state, end=event)
-        case AgentJoined() if run_state.spec is not None and event.run == run_state.spec.run:
-            return _with_joined_node(run_state, event, seq)
-        case JobExpired() if not run_state.open:
-            run_state = RunState()
-        case JobScaled() if run_state.open:
-            return dataclasses.replace(run_state, requested_workers=event.workers)
-        case AgentLeft():
-            run_state = _with_departed_node(run_state, event)
-    return run_state
-
-
-def _with_joined_node(run_state: RunState, event: AgentJoined, seq: int) -> RunState:
-    participants = {
-        name: participant
-        for name, participant in run_state.participants.items()
-        if name != event.node
-    }
-    participants[event.node] = Participation(seq)
-    scheduler_run_ids = run_state.scheduler_run_ids
-    if event.identity:
-        scheduler_run_ids |= {event.identity}
-    resume_count = run_state.resume_count
-    if run_state.phase == "interrupted":
-        resume_count += 1
-    return dataclasses.replace(
-        run_state,
-        participants=participants,
-        scheduler_run_ids=scheduler_run_ids,
-        resume_count=resume_count,
+    `save_errors` holds the `save_error` of each finished worker.
+    """
+    if not save_errors or None in save_errors:
+        return None
+    # The writers finish last, and know the cause.
+    return (
+        f"training finished, but the final checkpoint was not saved: {save_errors[-1]}; check "
+        "that all nodes can write to the same checkpoint directory, and run the job again"
     )
 
 
-def _with_departed_node(run_state: RunState, event: AgentLeft) -> RunState:
-    participant = run_state.participants.get(event.node)
-    if participant is None or is_stale_leave(event, participant.seq or None):
-        return run_state
-    participant = dataclasses.replace(participant, present=False, done=event.done)
-    return dataclasses.replace(
-        run_state, participants={**run_state.participants, event.node: participant}
-    )
+# --- What identifies the command of a run ---
 
 
 def scheduler_run_id(given: str, env: Mapping[str, str], *, at_terminal: bool) -> str:
@@ -243,3 +190,103 @@ def scheduler_run_id(given: str, env: Mapping[str, str], *, at_terminal: bool) -
     if torchelastic_id not in ("", "none"):
         return f"torchelastic-{torchelastic_id}"
     return ""
+
+
+def script_name(spec: JobSubmitted) -> str:
+    """Return the script without its directory, which may differ between machines."""
+    return spec.script.rpartition("/")[2]
+
+
+def first_difference(existing: JobSubmitted, submitted: JobSubmitted) -> str:
+    """Describe how a new command differs from that of the existing job; empty if they match."""
+    arguments = itertools.zip_longest(
+        map(repr, existing.args), map(repr, submitted.args), fillvalue="nothing"
+    )
+    values = {
+        "mode (--ring)": (existing.mode, submitted.mode),
+        "script": (script_name(existing), script_name(submitted)),
+        **{f"script argument {number}": pair for number, pair in enumerate(arguments, start=1)},
+        "number of slots": (str(existing.slots), str(submitted.slots)),
+    }
+    for name, (in_job, in_command) in values.items():
+        if in_job != in_command:
+            return f"{name}: {in_job} in the job, {in_command} in this command"
+    return ""
+
+
+def hash_command(command: bytes, salt: bytes) -> str:
+    """Return a hash that may be public, although the command may contain a password."""
+    return hashlib.pbkdf2_hmac("sha256", command, salt, _HASH_ITERATIONS).hex()
+
+
+# --- What outlives a lost event log ---
+
+
+def remember(summary: RunRemembered, event: Event) -> RunRemembered:
+    """Return what a launcher remembers after the run's submission, or after a later event.
+
+    The summary holds the submission and only the latest membership, checkpoint and request of each
+    type. Other events are folded into these, so that a new event log need not replay them.
+    """
+    spec = retries.spec_after(summary.spec, event)
+    world = summary.world
+    checkpoint = summary.checkpoint
+    requests = summary.requests
+    match event:
+        case JobSubmitted(run=spec.run):
+            spec = event
+            checkpoint = None if event.continuation is None else event.continuation.checkpoint
+        case WorldChanged(run=spec.run) if event.generation > generation_of(summary):
+            # In restart mode, only a running membership starts an attempt.
+            if event.mode == "ring" or event.status == "running":
+                world = event
+        case NumericalFaultReported(run=spec.run) if world and event.generation == world.generation:
+            checks = history.checks_after(world.numerical_checks, event)
+            world = replace(world, numerical_checks=checks)
+        case UsableSizesReported() | MilestoneReached() if world:
+            # `limits_after` accepts only the events of the generation that the limits name.
+            limits = replace(world.size_limits, generation=world.generation)
+            world = replace(world, size_limits=sizes.limits_after(limits, event, spec.run))
+        case CheckpointCommitted():
+            checkpoint = event
+        case JobRestartRequested() | HistoryChanged() | HistoryChangeRefused():
+            spec = replace(spec, history=history.with_event(spec.history, spec.run, event))
+            if isinstance(event, HistoryChanged) and event.target:
+                checkpoint = event.target  # A rollback abandons the later checkpoints.
+        case JobScaled() | HostsListed() | JobStopRequested():
+            other_types = (request for request in requests if type(request) is not type(event))
+            requests = (*other_types, event)
+    return replace(summary, spec=spec, world=world, checkpoint=checkpoint, requests=requests)
+
+
+def generation_of(summary: RunRemembered) -> int:
+    """Return the generation of the remembered membership, or 0 if the run has had none."""
+    return 0 if summary.world is None else summary.world.generation
+
+
+# --- Expiry ---
+
+
+class JobAge(Struct):
+    """Decides which events of a job the broker deletes. Times are on the broker's clock.
+
+    One retention period after the job has ended, the membership service publishes `JobExpired`,
+    which makes all earlier events obsolete. See docs/design/event-log.md.
+    """
+
+    run_state: RunState = RunState()
+    changed_at: float = 0.0
+    obsolete_through: int | None = None  # A sequence number.
+
+    def apply(self, event: Event, seq: int, stored_at: float, now: float) -> None:
+        """Apply the job's next lifecycle event."""
+        if isinstance(event, JobExpired) and not self.run_state.open:
+            # The announcement stays for another period, because a disconnected service has yet to
+            # receive it.
+            self.obsolete_through = seq if now - stored_at >= RETENTION_SECONDS else seq - 1
+        self.run_state = apply_event(self.run_state, event, seq)
+        self.changed_at = stored_at
+
+    def is_due(self, now: float) -> bool:
+        """Return whether the latest run has ended, and no run was requested for a whole period."""
+        return self.run_state.end is not None and now - self.changed_at >= RETENTION_SECONDS

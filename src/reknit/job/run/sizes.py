@@ -6,8 +6,6 @@ Two kinds of limits exclude a size:
   It lasts until that source replaces it, or a later attempt reaches its first step without it.
 * A *failed* size is one at which the ranks failed before their first step. It expires at
   `retry_at`.
-
-All functions are pure.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""The rules by which one run at a time owns a job's checkpoints. All functions are pure.
+"""The rules by which one run at a time owns a job's checkpoints.
 
 A user can submit a job twice, and a network partition can leave one run with two brokers, each
-with its own event log. Ownership is therefore divided into numbered *terms*. In each term, one run,
-controlled by one event log, may commit and delete checkpoints. For example:
+with its own event log. Ownership is therefore divided into numbered terms. For example:
 
 1. Run A claims term 1 by creating a `RunRecord` in the checkpoint directory. Each of its launchers
    renews a *lease* file there every `RENEW_SECONDS`.
@@ -17,15 +16,16 @@ docs/design/runs.md.
 
 from __future__ import annotations
 
-import dataclasses
+import json
 from collections.abc import Container, Mapping
 from typing import Literal
 
 import msgspec
+from msgspec.structs import replace
 
-from reknit.events import JobSubmitted
+from reknit.events import HistoryRequest, JobSubmitted
 
-from .resume import RunRecord
+from .lifecycle import first_difference, hash_command
 
 RENEW_SECONDS = 5.0
 EXPIRY_SECONDS = 30.0
@@ -37,6 +37,71 @@ LeaseState = Literal["running", "disconnected", "stopping"]
 Standing = Literal["held", "claimable", "superseded"]
 
 
+class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """The ID and command of a job's latest run, which are stored next to its checkpoints.
+
+    Unlike the event log, this survives the broker's machine. The fields without a comment are those
+    of `JobSubmitted`.
+    """
+
+    run: str
+    script: str
+    args: tuple[str, ...] = ()  # Known only from the event log.
+    args_hash: str | None = None  # Replaces `args` in a stored record.
+    slots: int = 0
+    resume_run: str = ""
+    first_run: str = ""
+    history_request: HistoryRequest | None = None
+    completed: bool = False  # Whether the run has completed, and has left nothing to resume.
+    left_loop_early: bool = False  # Set instead of `completed`. See `JobFinished`.
+    term: int = 0  # A fencing token. Only the highest term may write the job's checkpoints.
+    event_log: str = ""  # The incarnation of the event log that controls the run in this term.
+
+    @classmethod
+    def of(cls, spec: JobSubmitted) -> RunRecord:
+        """Create the record to store next to the checkpoints for a newly submitted run."""
+        return msgspec.convert(replace(spec, term=spec.term or 0), cls, from_attributes=True)
+
+    def redacted(self) -> RunRecord:
+        """Return the record with a hash in place of the arguments, which may contain secrets.
+
+        A file mode cannot protect them: object stores have none, and the checkpoint service may run
+        as another user.
+        """
+        if not self.args:
+            return self
+        return replace(self, args=(), args_hash=_hash_args(self.args, self.run))
+
+    def difference_from(self, command: JobSubmitted) -> str:
+        """Describe how a new command differs from that of this run; empty if they match."""
+        args = self.args
+        if self.args_hash is not None:
+            if self.args_hash != _hash_args(command.args, self.run):
+                return "list of script arguments"
+            args = command.args
+        recorded = replace(command, script=self.script, args=args, slots=self.slots)
+        return first_difference(recorded, command)
+
+    def after_success(self, *, left_loop_early: bool) -> RunRecord:
+        """Return the record of this run after its script has exited with code 0."""
+        return replace(self, completed=not left_loop_early, left_loop_early=left_loop_early)
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether the script has exited with code 0, so that only a new run can train further."""
+        return self.completed or self.left_loop_early
+
+    @property
+    def runs(self) -> tuple[str, ...]:
+        """The ID of this run, followed by the ID of the run that it resumed, if any."""
+        return tuple(filter(None, (self.run, self.resume_run)))
+
+
+def _hash_args(args: tuple[str, ...], salt: str) -> str:
+    # One hash covers all arguments, so that they cannot be guessed one at a time.
+    return hash_command(json.dumps(args).encode(), salt.encode())
+
+
 def holds_term(latest: RunRecord | None, run: str, event_log: str) -> bool:
     """Return whether a run may commit and delete checkpoints, given the job's latest record."""
     return latest is not None and latest.run == run and latest.event_log == event_log
@@ -45,11 +110,8 @@ def holds_term(latest: RunRecord | None, run: str, event_log: str) -> bool:
 def term_status(latest: RunRecord | None, spec: JobSubmitted, event_log: str) -> Standing:
     """Return whether a run holds, may claim or has lost its term, given the latest record.
 
-    A *continuation* is a run that its surviving nodes have registered with a new event log. For
-    example, run A started in term 3, and now requests term 5. It may follow its own term 4, or
-    another run's term 2, but not a term 4 that run B has claimed with another event log.
-
-    `spec.term`, the requested term, must not be None.
+    For example, run A started in term 3, and its continuation requests term 5. It may follow its
+    own term 4, or another run's term 2, but not a term 4 that run B has claimed with another log.
     """
     assert spec.term is not None
     if latest is None:
@@ -115,62 +177,42 @@ class LauncherLease(msgspec.Struct, frozen=True, kw_only=True):
     started: int = 0  # The start time of the process, in clock ticks since boot.
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
 class LeaseWatch:
-    """What a new submission has observed of the leases.
+    """What a new submission has observed of the leases of the latest term.
 
-    The launcher reads the leases repeatedly, passes each reading to `with_reading`, and continues
-    for as long as `verdict` returns `wait`. A renewal proves that the term is alive, and
-    `EXPIRY_SECONDS` without a change make it free. All times are on the observer's own clock, so
-    the clocks of the nodes need not agree.
+    A renewal proves that the term is alive, and `EXPIRY_SECONDS` without a change make it free. All
+    times are on the observer's own clock, so the clocks of the nodes need not agree.
 
     Slow storage prolongs the wait. If the readings are 10 s apart, the second one restarts the
     count, and each further one adds only 5 s, so an expiry of 30 s takes 70 s.
     """
 
-    # The latest reading, by file name. A lease is None if its file is incomplete.
-    leases: Mapping[str, LauncherLease | None] = dataclasses.field(default_factory=dict)
-    # The time for which no lease has changed. Each reading adds at most `RENEW_SECONDS`.
-    unchanged_seconds: float = 0.0
-    # The time of the latest reading, or None before the first.
-    read_at: float | None = None
-    # A lease that was renewed since the previous reading, and is not stopping.
-    renewed_lease: LauncherLease | None = None
-    # Whether `unchanged_seconds` counts from a slow reading, which has followed the previous
-    # reading by more than `RENEW_SECONDS`.
-    was_slow: bool = False
+    def __init__(self) -> None:
+        self.leases: Mapping[str, LauncherLease | None] = {}  # None if a file is incomplete.
+        self.renewed_lease: LauncherLease | None = None  # Since the previous reading.
+        self.read_at: float | None = None
+        self._unchanged_seconds = 0.0
+        self._was_slow = False  # Those seconds count from a slow reading.
 
-    def with_reading(self, leases: Mapping[str, LauncherLease | None], now: float) -> LeaseWatch:
-        """Apply one successful reading of all leases of the latest term."""
+    def observe(self, leases: Mapping[str, LauncherLease | None], now: float) -> None:
+        """Apply one successful reading of all lease files."""
         gap = 0.0 if self.read_at is None else now - self.read_at
         is_slow = gap > RENEW_SECONDS
         # A new or rewritten file is a change, but a deleted file is not.
-        has_changed = any(entry not in self.leases.items() for entry in leases.items())
+        changed = [entry for entry in leases.items() if entry not in self.leases.items()]
         # A storage outage that delayed this reading may have prevented the renewals too, so the
         # expiry restarts. It does so only once, or leases on slow storage would never expire.
-        is_first_slow_reading = is_slow and not self.was_slow
-
-        if has_changed or is_first_slow_reading:
-            unchanged_seconds = 0.0
-            was_slow = is_slow
+        if changed or (is_slow and not self._was_slow):
+            self._unchanged_seconds = 0.0
+            self._was_slow = is_slow
         else:
-            unchanged_seconds = self.unchanged_seconds + min(gap, RENEW_SECONDS)
-            was_slow = self.was_slow
-        return LeaseWatch(
-            leases,
-            unchanged_seconds=unchanged_seconds,
-            read_at=now,
-            renewed_lease=self._find_renewed(leases),
-            was_slow=was_slow,
-        )
+            self._unchanged_seconds += min(gap, RENEW_SECONDS)
 
-    def _find_renewed(self, leases: Mapping[str, LauncherLease | None]) -> LauncherLease | None:
-        for name, lease in leases.items():
-            # A lease that is seen for the first time may belong to a launcher that has died.
-            was_rewritten = name in self.leases and lease != self.leases[name]
-            if was_rewritten and lease is not None and lease.state != "stopping":
-                return lease
-        return None
+        # A lease that is seen for the first time may belong to a launcher that has died.
+        rewritten = (lease for name, lease in changed if lease and name in self.leases)
+        self.renewed_lease = next((lease for lease in rewritten if lease.state != "stopping"), None)
+        self.leases = leases
+        self.read_at = now
 
     def verdict(self, broker: str, *, awaits_survivors: bool) -> Literal["free", "wait", "refuse"]:
         """Decide whether a submission that uses `broker` may request the next term.
@@ -179,7 +221,7 @@ class LeaseWatch:
         """
         if self.read_at is None:
             return "wait"
-        if not self.leases or self.unchanged_seconds >= EXPIRY_SECONDS:
+        if not self.leases or self._unchanged_seconds >= EXPIRY_SECONDS:
             return "free"
         if self.renewed_lease is None:
             return "wait"

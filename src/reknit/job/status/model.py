@@ -69,7 +69,7 @@ from reknit.events import (
 )
 from reknit.job.leases import state as lease_state
 from reknit.job.run import history, lifecycle, retries, sizes
-from reknit.job.run.numerical_faults import describe_report
+from reknit.job.run.history import describe_report
 from reknit.job.sampling.sample_order import known_schedule
 
 from .cluster import GONE, Cluster, NodeStatus, ServerStatus, WorkerEvent

@@ -51,7 +51,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.events.worker import FailureCause
-from reknit.job.run.numerical_faults import describe_report
+from reknit.job.run.history import describe_report
 
 from .cluster import Cluster
 from .incidents import FAILURES, Costs, Incident, Kind, Period, PhaseSpan, divide

@@ -12,7 +12,7 @@ import msgspec
 
 from reknit.events import JobSubmitted
 from reknit.job.run import terms
-from reknit.job.run.resume import RunRecord
+from reknit.job.run.terms import RunRecord
 
 MID_COMMIT = "mid-commit"
 

@@ -17,9 +17,8 @@ from reknit.job.run.join_policy import (
     JoiningNode,
     StartDecision,
     decide_join,
-    first_difference,
 )
-from reknit.job.run.lifecycle import scheduler_run_id
+from reknit.job.run.lifecycle import first_difference, scheduler_run_id
 from support.run_state import run_state_of
 
 
@@ -85,20 +84,24 @@ FRESH = spec("r9", fresh=True)
 RESUMES = spec("r9", resume=True)
 
 
-def test_phases() -> None:
-    logs = {
-        "new": (),
-        "started": STARTED,
-        "interrupted": INTERRUPTED,
-        "resumed": (*INTERRUPTED, joined("a")),
-        "completed": DONE,
-        "failed": (*STARTED, finished("failed")),
-        "stopped": (*STARTED, finished("stopped")),
-    }
-    assert {phase: run_state_of(log(*events)).phase for phase, events in logs.items()} == {
-        p: p for p in logs
-    }
-    assert run_state_of(log(*KILLED)).phase == "interrupted"
+@pytest.mark.parametrize(
+    ("events", "is_open", "nodes"),
+    [
+        ((), False, ()),
+        (STARTED, True, ("a", "b")),
+        (INTERRUPTED, True, ()),
+        (KILLED, True, ()),
+        ((*INTERRUPTED, joined("a")), True, ("a",)),
+        (DONE, False, ()),
+        ((*STARTED, finished("failed")), False, ("a", "b")),
+        ((*STARTED, finished("stopped")), False, ("a", "b")),
+    ],
+)
+def test_run_stays_open_until_it_finishes(
+    events: tuple[Event, ...], is_open: bool, nodes: tuple[str, ...]
+) -> None:
+    state = run_state_of(log(*events))
+    assert (state.open, state.nodes) == (is_open, nodes)
 
 
 @pytest.mark.parametrize(

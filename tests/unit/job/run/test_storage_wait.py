@@ -1,7 +1,7 @@
 """Tests for how long a job waits for a broker that cannot store events."""
 
 from reknit.events import NodeHeartbeat, WorkerHeartbeat
-from reknit.job.run.storage_wait import STORAGE_TIMEOUT, StorageWait
+from reknit.job.run.stopping import STORAGE_TIMEOUT, StorageWait
 
 
 def worker(committed: int) -> WorkerHeartbeat:
@@ -17,13 +17,17 @@ def worker(committed: int) -> WorkerHeartbeat:
 
 
 def test_wait_expires_only_after_the_ranks_have_exited() -> None:
-    wait = StorageWait(0.0).after(NodeHeartbeat(node="a", ranks=(worker(0),)), 1000.0)
-    wait = wait.after(NodeHeartbeat(node="a"), 1100.0)
+    wait = StorageWait(0.0)
+    wait.observe(NodeHeartbeat(node="a", ranks=(worker(0),)), 1000.0)
+    wait.observe(NodeHeartbeat(node="a"), 1100.0)
     assert not wait.has_expired(999.0 + STORAGE_TIMEOUT)
     assert wait.has_expired(1000.0 + STORAGE_TIMEOUT)
 
 
 def test_wait_expires_only_after_the_ring_has_stopped_committing() -> None:
-    wait = StorageWait(0.0).after(worker(1), 1.0).after(worker(2), 1000.0).after(worker(2), 1100.0)
+    wait = StorageWait(0.0)
+    wait.observe(worker(1), 1.0)
+    wait.observe(worker(2), 1000.0)
+    wait.observe(worker(2), 1100.0)
     assert not wait.has_expired(999.0 + STORAGE_TIMEOUT)
     assert wait.has_expired(1000.0 + STORAGE_TIMEOUT)

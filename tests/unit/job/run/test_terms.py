@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.job.run.exit_code import NodeEnd, exit_code
+from reknit.job.run.stopping import NodeEnd, exit_code
 from reknit.job.run.terms import EXPIRY_SECONDS, LauncherLease, LeaseState, LeaseWatch
 
 
@@ -30,27 +30,26 @@ def test_renewed_lease_is_never_free(
 ) -> None:
     watch = LeaseWatch()
     for second in range(100):
-        watch = watch.with_reading(lease(second, state), second)
+        watch.observe(lease(second, state), second)
     assert watch.verdict(broker, awaits_survivors=awaits_survivors) == verdict
-    assert watch.with_reading({}, 100).verdict(broker, awaits_survivors=awaits_survivors) == "free"
+    watch.observe({}, 100)
+    assert watch.verdict(broker, awaits_survivors=awaits_survivors) == "free"
 
 
 def test_lease_expires_if_every_reading_is_slow() -> None:
     watch = LeaseWatch()
     for second in range(0, 80, 8):
-        watch = watch.with_reading(lease(1), second)
+        watch.observe(lease(1), second)
     assert watch.verdict("ours", awaits_survivors=True) == "free"
 
 
 def test_lease_expires_only_while_the_storage_responds() -> None:
     watch = LeaseWatch()
     for second in (*range(25), *range(1000, 1000 + int(EXPIRY_SECONDS))):
-        watch = watch.with_reading(lease(1), second)
+        watch.observe(lease(1), second)
         assert watch.verdict("ours", awaits_survivors=True) == "wait"
-    assert (
-        watch.with_reading(lease(1), 1000 + EXPIRY_SECONDS).verdict("ours", awaits_survivors=True)
-        == "free"
-    )
+    watch.observe(lease(1), 1000 + EXPIRY_SECONDS)
+    assert watch.verdict("ours", awaits_survivors=True) == "free"
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from collections.abc import Collection
 import msgspec
 
 from reknit.events import AgentJoined, JobScaled, JobSubmitted, RunRemembered, WorkerRegistered
-from reknit.job.run.memory import remember
+from reknit.job.run.lifecycle import remember
 from reknit.services.membership.runs import GENERATIONS_PER_LOG
 from reknit.services.membership.state import MembershipState
 from support.membership.fake_cluster import JOB, FakeCluster, FakeService

@@ -7,7 +7,7 @@ import dataclasses
 import pytest
 
 from reknit.checkpoint.policy import SNAPSHOT_SHARE, CheckpointSchedule
-from reknit.job.run.grace import accumulation_timeout
+from reknit.job.run.stopping import accumulation_timeout
 from reknit.worker.state.schedule import (
     MAX_WAIT_SECONDS,
     MIN_WAIT_STEPS,

@@ -22,7 +22,7 @@ from reknit.events import (
     WorkerLeaving,
     WorldChanged,
 )
-from reknit.job.run.memory import remember
+from reknit.job.run.lifecycle import remember
 from reknit.job.run.retries import NOT_KNOWN_TO_RESUME
 from support.restart_cluster import PEER_LOST, VALUE_ERROR, Cluster
 

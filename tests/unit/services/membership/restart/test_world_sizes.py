@@ -25,7 +25,7 @@ from reknit.events import (
     UsableSizesReported,
     WorkerUnreachable,
 )
-from reknit.job.run.memory import remember
+from reknit.job.run.lifecycle import remember
 from reknit.services.membership.restart.node_selection import select
 from reknit.services.membership.restart.world_sizes import MIN_BACKOFF
 from reknit.services.membership.state import LogState

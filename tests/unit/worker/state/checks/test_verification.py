@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reknit.job.run.resume_test_plan import ResumeTestPlan, most_advanced
+from reknit.job.run.retries import ResumeTestPlan, most_advanced
 from reknit.worker.state.checks.verdict import (
     Comparison,
     Condition,
