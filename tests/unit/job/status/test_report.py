@@ -229,6 +229,7 @@ def test_time_in_the_queue_neither_suggests_a_spare_nor_hides_the_wait_after_a_f
     job = training_job()
     for node in "ab":
         job.exit(119, node, 100, 0, code=1)
+    job.world(119, "")
     job.start(219, setup=(219, 0), restore=(219, 100), first_step=(220, 101))
     for node in "ab":
         job.exit(319, node, 200, 0, expected=True)

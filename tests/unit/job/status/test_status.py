@@ -263,7 +263,7 @@ def test_new_run_resets_progress_but_keeps_alerts() -> None:
         *start_events(), record(0), JobFinished(run="r1", outcome="failed"), alert
     )
     status.apply(JobSubmitted(run="r2", script="t.py"), 9.0)
-    assert (status.run, status.committed, status.worlds) == ("r2", 0, ())
+    assert (status.run, status.committed, len(status.worlds)) == ("r2", 0, 0)
     assert status.alert_numbers == {("job-failed", "j"): 3}
 
 
@@ -373,19 +373,19 @@ def test_late_request_to_leave_does_not_revive_a_worker() -> None:
 
 
 def test_job_is_degraded_while_a_worker_waits_for_the_object_store() -> None:
-    def after_heartbeat(status: Status, error: str) -> Status:
+    def with_error(status: Status, error: str) -> Status:
         heartbeat = WorkerHeartbeat(
             worker="a", incarnation=1, generation=1, step=0, committed=0, store_error=error
         )
         return after_heartbeat(status, heartbeat, 9.0)
 
-    waiting = after_heartbeat(status_after(*start_events()), "no reply")
+    waiting = with_error(status_after(*start_events()), "no reply")
     assert waiting.state == "degraded"
     assert (
         report(waiting, 9.0)["reason"]
         == "a is waiting to restore a checkpoint (last error: no reply)"
     )
-    assert after_heartbeat(waiting, "").state == "running"
+    assert with_error(waiting, "").state == "running"
 
 
 @pytest.mark.parametrize(
