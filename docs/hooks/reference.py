@@ -20,7 +20,7 @@ import typer.main
 
 from reknit import events
 from reknit.cli.app import application
-from reknit.cli.help_layout import MODE_SECTIONS
+from reknit.cli.run import MODE_SECTIONS
 from reknit.config import settings
 from reknit.job.status.alerts import AlertType
 from reknit.services.monitor import metrics

@@ -1,11 +1,7 @@
-"""The `reknit` command line: argument parsing and output. The work is done in `reknit.launcher`.
+"""The `reknit` command line: argument parsing and output.
 
-* `app` lists the commands and converts every `ReknitError` to a message and an exit code.
-* `commands` has one module for each command, and `help_layout` assigns commands and flags to
-  sections of the help.
-* `options` has the shared options. It generates the flags of `reknit run` from
-  `reknit.config.settings`, so a new flag is declared there.
-* `status_lines` formats a job's status for `reknit status`.
+Read `app` first. It lists the commands, and imports only the module of the one that is called. The
+flags of `run` are generated from `reknit.config.settings`, so a new flag is declared there.
 
 Starting the CLI must not import torch. Only commands that read tensors import it, when they run.
 """

@@ -1,12 +1,9 @@
-"""Formats a job's status report for `reknit status`. All functions are pure.
-
-Each `report` argument is the document that `reknit status --json` prints. Its keys are defined in
-`reknit.job.status.json_report`. The `*_lines` functions return pairs of a label and a text.
-"""
+"""Formats the document of `reknit status --json` as text. All functions are pure."""
 
 from __future__ import annotations
 
 import datetime
+from collections.abc import Iterator
 from typing import Any
 
 from reknit._utils.formatting import format_bytes, format_count, format_names
@@ -25,85 +22,97 @@ _RING_COLUMNS = ("worker", "node", "pid", "state", "phase", "step", "slots", "me
 _RESTART_COLUMNS = ("worker", "node", "rank", "pid", "state", "memory", "note")
 SERVER_COLUMNS = ("server", "address", "state", "share", "chunks")
 ALERT_COLUMNS = ("severity", "alert", "about", "reason")
+_TRAINING = ("running", "degraded")
+_Lines = Iterator[tuple[str, str]]
 
 
 def summary_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
-    """Return the label and text of each summary line at the top of the `reknit status` output."""
-    lines = _state_lines(report)
-    if report["mode"] != "ring":
-        lines += [("mode", "restart"), ("restarts", _restarts(report))]
-    only_processes_leases = report["leases"] and not report["world"]["generation"]
-    if not only_processes_leases:
-        lines += _progress_lines(report)
-    lines += [("resume", line.removeprefix("resume ")) for line in report["resume"]["summary"]]
-    lines += [("numerics", line) for line in report["numerical_faults"]["summary"]]
-    lines += [("shards", line) for line in leases.summary_lines(report["leases"])]
-    lines += _membership_lines(report)
-    lines += _idle_lines(report)
-    lines += _growth_lines(report)
-    lines += _standby_lines(report)
-    lines += _gradient_lines(report)
-    lines += _checkpoint_lines(report)
-    for worker, cause in report["inexact"].items():
-        lines.append(("exact", f"no: {describe_nondeterminism(worker, cause)}"))
-
-    expected_hosts = [_describe_host(host) for host in report["hosts"] if not host["nodes"]]
-    if expected_hosts:
-        lines.append(("expected", ", ".join(expected_hosts)))
-    return lines
+    """Return the label and the text of each line above the tables."""
+    sections = (_state, _progress, _membership, _gradients, _checkpoints)
+    return [line for section in sections for line in section(report)]
 
 
-def _state_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
-    script = report["script"] or "no run"
+def _state(report: dict[str, Any]) -> _Lines:
     state = report["state"]
-    if report["reason"]:
-        state += f": {report['reason']}"
-
-    lines = [("job", f"{report['job']}  ({script})"), ("state", state)]
-    if report["state"] == "unknown":
-        lines.append(("note", "the following values are from the event log and may be out of date"))
-    if services := report["services"]:
-        health = [f"{name} {'up' if is_up else 'MISSING'}" for name, is_up in services.items()]
-        lines.append(("services", ", ".join(health)))
+    yield "job", f"{report['job']}  ({report['script'] or 'no run'})"
+    yield "state", f"{state}: {report['reason']}" if report["reason"] else state
+    if state == "unknown":
+        yield "note", "the following values are from the event log and may be out of date"
+    if services := report["services"].items():
+        yield "services", ", ".join(f"{name} {'up' if up else 'MISSING'}" for name, up in services)
     if report["has_lost_events"]:
-        text = "the event log was lost; earlier failures, alerts and ledger records are missing"
-        lines.append(("history", text))
-    return lines
+        yield (
+            "history",
+            "the event log was lost; earlier failures, alerts and ledger records are missing",
+        )
+    if report["mode"] == "restart":
+        yield "mode", "restart"
+        restarts = str(report["world"]["restarts"])
+        if report["failure"] and state != "failed":
+            restarts += f" (latest failure: {report['failure']['error']})"
+        yield "restarts", restarts
 
 
-def _membership_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
+def _progress(report: dict[str, Any]) -> _Lines:
+    if report["world"]["generation"] or not report["leases"]:
+        yield "steps", "  ".join(_describe_steps(report))
+        logged = report["progress"]["metrics"]
+        if metrics := [format_metric(name, logged[name]) for name in logged if name != "loss"]:
+            yield "metrics", "  ".join(metrics)
+    for line in report["resume"]["summary"]:
+        yield "resume", line.removeprefix("resume ")
+    for line in report["numerical_faults"]["summary"]:
+        yield "numerics", line
+    for line in leases.summary_lines(report["leases"]):
+        yield "shards", line
+
+
+def _describe_steps(report: dict[str, Any]) -> Iterator[str]:
+    progress = report["progress"]
+    step = "unknown" if progress["committed"] is None else str(progress["committed"])
+    yield f"{step} of {progress['steps']}" if progress["steps"] else step
+    if progress["loss"] is not None or progress["loss_finite"] is False:
+        yield format_metric("loss", progress["loss"])
+    if progress["committed"] is None and progress["collective_rate"] is not None:
+        yield format_collective_rate(progress["collective_rate"])
+    if progress["step_seconds"] and not report["outcome"]:
+        yield format_step_time(progress["step_seconds"])
+    if progress["rate"]:
+        yield f"{progress['rate']:,.0f} samples/s"
+    if progress["seconds_left"] and report["state"] in _TRAINING:
+        yield f"{progress['seconds_left']:.0f} s left"
+
+
+def _membership(report: dict[str, Any]) -> _Lines:
     world = report["world"]
-    lines = []
     if world["generation"]:
-        generation = f"generation {world['generation']}"
-        if world["planned"]:
-            generation += ", graceful"
-        lines.append(("members", f"{generation}, {_size(report)}: {world['reason']}"))
-    if world["size_limit"] is not None:
-        lines.append(("size", world["size_limit"]))
-    return lines
+        size = format_count(world["size"], "rank")
+        if report["mode"] == "ring":
+            size = format_worker_counts(world["size"] - world["spares"], world["spares"])
+        graceful = ", graceful" if world["planned"] else ""
+        yield "members", f"generation {world['generation']}{graceful}, {size}: {world['reason']}"
+    if world["size_limit"]:
+        yield "size", world["size_limit"]
 
-
-def _checkpoint_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
-    checkpoint = report["checkpoint"]
-    lines = []
-    has_checkpoint = checkpoint["step"] >= 0
-    if has_checkpoint:
-        lines.append(("saved", f"step {checkpoint['step']}: {checkpoint['path']}"))
-    if checkpoint["warning"]:
-        lines.append(("warning", checkpoint["warning"]))
-
-    snapshot = checkpoint["memory"]
-    reported_step = report["progress"]["snapshot_step"]
-    if snapshot["nodes"]:
-        nodes = format_names(snapshot["nodes"], 3)
-        size = format_bytes(snapshot["bytes"])
-        if len(snapshot["nodes"]) > 1:
-            size += " each"
-        lines.append(("snapshot", f"step {snapshot['step']}: in the memory of {nodes}, {size}"))
-    elif reported_step is not None:
-        lines.append(("snapshot", f"step {reported_step}: in memory"))
-    return lines
+    standbys = {node["node"]: node["standbys"] for node in report["nodes"] if node["up"]}
+    busy = {worker["node"] for worker in report["workers"] if worker["state"] not in GONE}
+    idle = [node for node in standbys if node not in busy]  # The table of workers omits these.
+    if idle and report["state"] in _TRAINING:
+        yield "idle", f"no workers on {format_names(idle, 8)}"
+    if deferred := report["deferred_growth"]:
+        text = format_names(deferred["nodes"], 4)
+        if deferred["until"] is not None:
+            text += f" until {datetime.datetime.fromtimestamp(deferred['until']).astimezone():%T}"
+        yield "waiting", f"{text}, because {deferred['reason']}"
+    if expected := [_describe_host(host) for host in report["hosts"] if not host["nodes"]]:
+        yield "expected", ", ".join(expected)
+    if any(standbys.values()) and not report["outcome"]:
+        slow = [
+            f"{state} on {format_names(nodes, 3)}"
+            for state in ("preparing", "off")
+            if (nodes := [node for node in standbys if standbys[node] == state])
+        ]
+        yield "standbys", "; ".join(slow) or "ready"
 
 
 def _describe_host(host: dict[str, Any]) -> str:
@@ -112,123 +121,53 @@ def _describe_host(host: dict[str, Any]) -> str:
     return str(host["host"])
 
 
-def _idle_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
-    """Return the line that names the nodes without workers, which the worker table omits."""
-    if report["state"] not in {"running", "degraded"}:
-        return []
-    busy = {worker["node"] for worker in report["workers"] if worker["state"] not in GONE}
-    idle = [node["node"] for node in report["nodes"] if node["up"] and node["node"] not in busy]
-    if not idle:
-        return []
-    return [("idle", f"no workers on {format_names(idle, 8)}")]
-
-
-def _growth_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
-    """Return the summary line that explains why the job has not restarted for new nodes yet."""
-    deferred = report["deferred_growth"]
-    if deferred is None:
-        return []
-    text = format_names(deferred["nodes"], 4)
-    if deferred["until"] is not None:
-        until = datetime.datetime.fromtimestamp(deferred["until"]).astimezone()
-        text += f" until {until:%T}"
-    return [("waiting", f"{text}, because {deferred['reason']}")]
-
-
-def _standby_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
-    """Return the line that shows whether a restart would be fast, and where it would not."""
-    nodes = [node for node in report["nodes"] if node["up"] and node.get("standbys")]
-    if not nodes or report["outcome"]:
-        return []
-
-    parts = []
-    for state in ("preparing", "off"):
-        names = [node["node"] for node in nodes if node["standbys"] == state]
-        if names:
-            parts.append(f"{state} on {format_names(names, 3)}")
-    return [("standbys", "; ".join(parts) or "ready")]
-
-
-def _gradient_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
-    """Return the summary lines about reduction servers and the gradients' precision.
-
-    Most jobs have none.
-    """
-    lines: list[tuple[str, str]] = []
+def _gradients(report: dict[str, Any]) -> _Lines:
     reduction = report["reduction"]
     if reduction["reason"] and not report["outcome"]:
         in_use = sum(server["share"] > 0 for server in reduction["servers"])
-        lines.append(("exchange", describe_reduction(in_use, reduction["reason"])))
+        yield "exchange", describe_reduction(in_use, reduction["reason"])
     if report["gradient_dtype"] != "fp32":
-        lines.append(("dtype", f"gradients are sent and added in {report['gradient_dtype']}"))
-    return lines
+        yield "dtype", f"gradients are sent and added in {report['gradient_dtype']}"
+    for worker, cause in report["inexact"].items():
+        yield "exact", f"no: {describe_nondeterminism(worker, cause)}"
 
 
-def _restarts(report: dict[str, Any]) -> str:
-    """Format the number of restarts, with the latest error unless the job has failed."""
-    count = report["world"]["restarts"]
-    failure = report["failure"]
-    if failure and report["outcome"] != "failed":
-        return f"{count} (latest failure: {failure['error']})"
-    return str(count)
-
-
-def _size(report: dict[str, Any]) -> str:
-    size = report["world"]["size"]
-    spares = report["world"]["spares"]
-    if report["mode"] == "ring":
-        return format_worker_counts(size - spares, spares)
-    return format_count(size, "rank")
-
-
-def _progress_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
-    """Return the lines with the step, the loss, the speed and the script's other metrics."""
-    progress = report["progress"]
-    step = "unknown" if progress["committed"] is None else str(progress["committed"])
-    if progress["steps"]:
-        step += f" of {progress['steps']}"
-    parts = [step]
-    if progress["loss"] is not None or progress["loss_finite"] is False:
-        parts.append(format_metric("loss", progress["loss"]))
-    if progress["committed"] is None and progress["collective_rate"] is not None:
-        parts.append(format_collective_rate(progress["collective_rate"]))
-    if progress["step_seconds"] and not report["outcome"]:
-        parts.append(format_step_time(progress["step_seconds"]))
-    if progress["rate"]:
-        parts.append(f"{progress['rate']:,.0f} samples/s")
-    if progress["seconds_left"] and report["state"] in {"running", "degraded"}:
-        parts.append(f"{progress['seconds_left']:.0f} s left")
-    lines = [("steps", "  ".join(parts))]
-
-    metrics = [
-        format_metric(name, value) for name, value in progress["metrics"].items() if name != "loss"
-    ]
-    if metrics:
-        lines.append(("metrics", "  ".join(metrics)))
-    return lines
+def _checkpoints(report: dict[str, Any]) -> _Lines:
+    checkpoint = report["checkpoint"]
+    if checkpoint["step"] >= 0:
+        yield "saved", f"step {checkpoint['step']}: {checkpoint['path']}"
+    if checkpoint["warning"]:
+        yield "warning", checkpoint["warning"]
+    snapshot = checkpoint["memory"]
+    if nodes := snapshot["nodes"]:
+        size = format_bytes(snapshot["bytes"]) + (" each" if len(nodes) > 1 else "")
+        yield (
+            "snapshot",
+            f"step {snapshot['step']}: in the memory of {format_names(nodes, 3)}, {size}",
+        )
+    elif (step := report["progress"]["snapshot_step"]) is not None:
+        yield "snapshot", f"step {step}: in memory"
 
 
 def worker_columns(report: dict[str, Any]) -> tuple[str, ...]:
-    """Return the column names of the worker table in `reknit status`.
-
-    The first two are `worker` and `node`.
-    """
+    """Return the columns of the table of workers."""
     return _RING_COLUMNS if report["mode"] == "ring" else _RESTART_COLUMNS
 
 
 def workers(report: dict[str, Any]) -> list[tuple[object, ...]]:
-    """Return the rows of the worker table, with the columns of `worker_columns`."""
-    rows = [_cells(worker) for worker in report["workers"] if is_listed(report, worker)]
-    return [tuple(row.get(column, "") for column in worker_columns(report)) for row in rows]
-
-
-def _cells(worker: dict[str, Any]) -> dict[str, Any]:
-    memory = f"{worker['rss'] / 2**20:.0f} MiB" if worker.get("rss") else ""
-    return worker | {
-        "pid": worker["pid"] or "",
-        "memory": memory,
-        "note": worker["stuck"] or worker["note"],
-    }
+    """Return a row for each worker, unless it has gracefully left a running job."""
+    rows = []
+    for worker in report["workers"]:
+        has_left = (
+            worker["state"] == "finished" and worker["worker"] not in report["world"]["members"]
+        )
+        if has_left and not report["outcome"]:
+            continue
+        cells = worker | {"pid": worker["pid"] or "", "note": worker["stuck"] or worker["note"]}
+        if rss := worker.get("rss"):
+            cells["memory"] = f"{rss / 2**20:.0f} MiB"
+        rows.append(tuple(cells.get(column, "") for column in worker_columns(report)))
+    return rows
 
 
 def servers(report: dict[str, Any]) -> list[tuple[object, ...]]:
@@ -264,13 +203,3 @@ def alerts(report: dict[str, Any]) -> list[tuple[object, ...]]:
         subjects = format_names([alert["subject"] for alert in group], 3)
         rows.append((severity, name, subjects, group[0]["reason"]))
     return rows
-
-
-def is_listed(report: dict[str, Any], worker: dict[str, Any]) -> bool:
-    """Return whether `reknit status` lists a worker.
-
-    Workers that have gracefully left a running job are hidden.
-    """
-    if report["outcome"]:
-        return True
-    return worker["state"] != "finished" or worker["worker"] in report["world"]["members"]

@@ -212,6 +212,15 @@ def test_loading_all_commands_does_not_import_torch() -> None:
     assert "torch" not in subprocess.check_output([sys.executable, "-c", code], text=True).split()
 
 
+def test_run_imports_no_other_command() -> None:
+    code = "import sys, reknit.cli.app; reknit.cli.app.application('run'); print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert {name for name in modules if "reknit.cli." in name} == {
+        "reknit.cli.app",
+        "reknit.cli.run",
+    }
+
+
 def test_mistyped_command_suggests_closest_match() -> None:
     message = rejected("statsu")
     assert "No such command 'statsu'" in message

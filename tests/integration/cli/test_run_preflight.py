@@ -21,7 +21,7 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 
 class Blocker:
     def find_spec(self, name, path=None, target=None):
-        if name == "reknit.cli.commands.up":
+        if name == "reknit.cli.cluster":
             print("importing", file=sys.stderr, flush=True)
             time.sleep(1000)
 

@@ -14,7 +14,7 @@ import pytest
 
 from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import UsageError
-from reknit.cli.options import resolve_and_export_settings
+from reknit.cli.app import resolve_and_export_settings
 from reknit.config.home import Home
 from reknit.deploy.control_plane import ControlPlane
 from reknit.deploy.process_supervisor import ProcessSupervisor

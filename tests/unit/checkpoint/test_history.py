@@ -14,7 +14,8 @@ from reknit.checkpoint.lineage import candidates
 from reknit.checkpoint.lookup import find_listed
 from reknit.checkpoint.manifest import Manifest, StoredFile
 from reknit.checkpoint.storage import write_record
-from reknit.cli.commands.checkpoints import ls
+from reknit.cli.checkpoints import ls
+from reknit.config.resolve import resolve
 from reknit.config.settings import CheckpointSettings
 from reknit.config.value_types import InvalidValueError, convert
 from reknit.events import (
@@ -237,7 +238,7 @@ def test_listing_marks_final_and_protected_checkpoints(
     for step in 10, 20:
         save(tmp_path, "a", step)
     save(tmp_path, "b", 30, ends_training=True, steps_before_spikes=(15,), normal_loss_step=25)
-    ls.__wrapped__(job="j", nats=None, checkpoint_dir=str(tmp_path))
+    ls(resolve({"job": "j", "checkpoint_dir": str(tmp_path)}, {}, tmp_path))
     rows = capsys.readouterr().out.splitlines()[-3:]
     assert [row.partition("(")[2].partition(")")[0] for row in rows] == [
         "final",

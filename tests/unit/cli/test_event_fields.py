@@ -2,7 +2,7 @@
 
 import pytest
 
-from reknit.cli.commands.events import _format_fields
+from reknit.cli.events import _format_fields
 from reknit.events import WorkerExited
 
 

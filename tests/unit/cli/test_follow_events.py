@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from reknit.cli.commands.events import Show, _follow
+from reknit.cli.events import Show, _follow
 from reknit.events import AgentLeft, JobFinished
 
 

@@ -10,8 +10,8 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from reknit.cli.app import application
-from reknit.cli.help_layout import COMMAND_SECTIONS, COMMON_OPTIONS, MODE_SECTIONS, OPTION_SECTIONS
+from reknit.cli.app import COMMAND_SECTIONS, application
+from reknit.cli.run import COMMON_OPTIONS, MODE_SECTIONS, OPTION_SECTIONS
 from reknit.config.settings import BOTH, NAMES, field_of, flag_of, modes_of
 
 

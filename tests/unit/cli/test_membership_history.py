@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 
-from reknit.cli.commands.status import _read_membership
+from reknit.cli.status import _read_membership
 from reknit.events import JobFinished, JobSubmitted
 from support.services.history import member, world
 
@@ -14,7 +14,7 @@ def count_changes(*events) -> int:
     async def log(_subjects):
         return [SimpleNamespace(event=event, seq=seq, time=0.0) for seq, event in enumerate(events)]
 
-    return len(asyncio.run(_read_membership(SimpleNamespace(log=log))).changes)
+    return len(asyncio.run(_read_membership(SimpleNamespace(job="j", log=log)))[0])
 
 
 def test_only_the_start_of_a_run_clears_the_history() -> None:

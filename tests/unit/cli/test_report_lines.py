@@ -1,6 +1,6 @@
 """The layout of `reknit report`."""
 
-from reknit.cli.commands.report import _wrap_list
+from reknit.cli.report import _wrap_list
 
 
 def test_phases_are_wrapped_only_between_phases() -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from reknit._utils.errors import UsageError
 from reknit.checkpoint.commit import RunRecords
-from reknit.cli.commands.restart import _check_target
+from reknit.cli.control import _check_target
 from reknit.events import JobSubmitted
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from unittest.mock import AsyncMock
 
-from reknit.cli.commands.status import _read_services
+from reknit.cli.status import _read_services
 
 
 async def test_foreign_service_with_null_metadata_is_listed() -> None:

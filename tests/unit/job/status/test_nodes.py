@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from types import SimpleNamespace
 
 import msgspec
 import pytest
 
-from reknit.cli.commands import status as status_command
-from reknit.cli.commands.status import node_row
+from reknit.cli import status as status_command
+from reknit.cli.status import node_row
 from reknit.events import (
     AgentJoined,
     AgentLeft,
@@ -183,9 +182,8 @@ def test_quarantine_expires_by_the_broker_clock(monkeypatch: pytest.MonkeyPatch)
 
     local_clock = SimpleNamespace(monotonic=lambda: 10.0, time=lambda: 5000.0)
     monkeypatch.setattr(status_command, "time", local_clock)
-    monkeypatch.setattr(status_command, "open_job", lambda _: contextlib.nullcontext(reader))
     monkeypatch.setattr(status_command, "build_status", build_status)
-    (node,), now = asyncio.run(status_command._read_nodes(None))  # type: ignore[arg-type]
+    (node,), now = asyncio.run(status_command._read_nodes(reader))  # type: ignore[arg-type]
     assert (node["state"], now) == ("quarantined", 1990.0)
 
 
@@ -197,8 +195,8 @@ def test_quarantine_shows_reason_and_expiry() -> None:
     )
     (a,) = describe_nodes(status, wall=1990.0)
     assert (a["state"], a["held_until"], a["reason"]) == ("quarantined", 2000.0, "node is flapping")
-    assert node_row(a, 1990.0)[2] == "quarantined"
-    assert "(10 s)" in str(node_row(a, 1990.0)[7])
+    assert node_row(a, 1990.0)["state"] == "quarantined"
+    assert "(10 s)" in str(node_row(a, 1990.0)["quarantined until"])
     status.apply(quarantined("a", "failing", 3000.0), 9.0, 1009.0)
     (a,) = describe_nodes(status, wall=1990.0)
     assert (a["state"], a["quarantined_until"], a["reason"]) == (
@@ -207,7 +205,7 @@ def test_quarantine_shows_reason_and_expiry() -> None:
         "node is failing",
     )
     (a,) = describe_nodes(status, wall=3000.0)
-    assert (a["state"], a["reason"], node_row(a, 3000.0)[7]) == ("up", "", "")
+    assert (a["state"], a["reason"], node_row(a, 3000.0)["quarantined until"]) == ("up", "", "")
     assert describe_nodes(status)[0]["state"] == "up", (
         "quarantine must not be shown without a current time"
     )
@@ -231,7 +229,7 @@ def test_departed_node_shows_reason_and_worker_count() -> None:
     )
     assert (by["a"]["workers"], by["b"]["workers"]) == (1, 0)
     assert by["b"]["gone_at"] == 1006.0
-    assert str(node_row(by["b"], 10.0)[2]).startswith("gone since ")
+    assert str(node_row(by["b"], 10.0)["state"]).startswith("gone since ")
     status = with_heartbeats(after_event(status, agent_joined("b"), 9.0, 1009.0, 9), "b")
     by = {n["node"]: n for n in describe_nodes(status, 10.0, 10.0)}
     assert (by["b"]["state"], by["b"]["reason"], by["b"]["flaps"], by["b"]["gone_at"]) == (
@@ -257,8 +255,8 @@ def test_node_without_heartbeats_is_not_up() -> None:
     assert "no heartbeat from its agent" in a["reason"]
     a, b = describe_nodes(status, 14.0, 1500.0)
     assert (b["state"], b["silent"]) == ("unresponsive", 4.0)
-    assert "until" not in str(node_row(b, 1500.0)[2]), "the expiry belongs in its own column"
-    assert node_row(b, 1500.0)[7]
+    assert "until" not in str(node_row(b, 1500.0)["state"]), "the expiry belongs in its own column"
+    assert node_row(b, 1500.0)["quarantined until"]
     status = with_heartbeats(status, "a", "b", now=15.0)
     assert [n["state"] for n in describe_nodes(status, 15.0, 1500.0)] == ["up", "quarantined"]
 
@@ -315,12 +313,12 @@ def test_last_heartbeat_age_is_shown() -> None:
     )
     (a,) = describe_nodes(status, 9.0)
     assert (a["silent"], a["load"]) == (2.0, 1.5)
-    assert node_row(a, 0.0)[8] == "2.0 s ago"
+    assert node_row(a, 0.0)["seen"] == "2.0 s ago"
     (a,) = describe_nodes(
         status_after(JobSubmitted(run="r1", script="t.py"), agent_joined("a")), 9.0
     )
     at = time.strftime("%T", time.localtime(1001.0))
-    assert (a["state"], a["silent"], node_row(a, 0.0)[8]) == (
+    assert (a["state"], a["silent"], node_row(a, 0.0)["seen"]) == (
         "unresponsive",
         None,
         f"last event {at}",
@@ -328,7 +326,7 @@ def test_last_heartbeat_age_is_shown() -> None:
     (a,) = describe_nodes(
         status_after(JobSubmitted(run="r1", script="t.py"), agent_joined("a")), 9.0, live=False
     )
-    assert node_row(a, 0.0)[2] == "gone", "the time of departure is unknown"
+    assert node_row(a, 0.0)["state"] == "gone", "the time of departure is unknown"
 
 
 def test_new_run_resets_node_counters() -> None:

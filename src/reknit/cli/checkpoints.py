@@ -3,28 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-import functools
-from collections.abc import Callable
+import math
+from collections.abc import Iterable
 from pathlib import Path
-from typing import Annotated, Any, Protocol, TypeVar
+from typing import Annotated, Any
 
-import typer
+import msgspec
+from typer import Argument, Option
 
 from reknit._utils import output
 from reknit._utils.atomic_file import sync_directory
 from reknit._utils.errors import CheckpointError, UsageError
-from reknit._utils.formatting import format_bytes, format_names
+from reknit._utils.formatting import format_bytes, format_count, format_names
 from reknit.checkpoint.chunks import fetch
 from reknit.checkpoint.chunks import verify as verify_files
+from reknit.checkpoint.description import StoredTensor
 from reknit.checkpoint.directory import delete, delete_unused_base, list_manifests
 from reknit.checkpoint.lineage import Listed
-from reknit.checkpoint.local_cache import list_checkpoints
+from reknit.checkpoint.local_cache import describe_location, list_checkpoints
 from reknit.checkpoint.lookup import LATEST, JobLocation, find, find_listed
-from reknit.checkpoint.manifest import MANIFEST, PIN, base_bytes, parse_directory
+from reknit.checkpoint.manifest import BASE, MANIFEST, PIN, Manifest, base_bytes, parse_directory
 from reknit.checkpoint.policy import find_dependent_run, find_kept_for_spikes
 from reknit.checkpoint.storage import is_address
-from reknit.cli import checkpoint_tables, options
-from reknit.cli.app import app, command_handler
 from reknit.config.home import Home
 from reknit.config.settings import Settings
 from reknit.deploy.job_reader import (
@@ -36,10 +36,18 @@ from reknit.deploy.job_reader import (
 from reknit.events import JobSubmitted
 from reknit.job.status import requests
 
-T = TypeVar("T")
+from .app import (
+    JOB,
+    JsonFlag,
+    command,
+    command_group,
+    format_time,
+    print_rows,
+)
+
 CheckpointArgument = Annotated[
     str,
-    typer.Argument(
+    Argument(
         metavar="[CHECKPOINT]",
         help=(
             "The checkpoint's ID or step (see `reknit checkpoints ls`), its directory, or "
@@ -50,84 +58,43 @@ CheckpointArgument = Annotated[
 ]
 CheckpointDirFlag = Annotated[
     str | None,
-    typer.Option(
+    Option(
         "--checkpoint-dir",
         metavar="DIR",
         help="Checkpoint directory. Default: the directory that the job used.",
     ),
 ]
+# The keys of `ls --json` that need a readable manifest, and its attribute for each.
+_MANIFEST_KEYS = {
+    "step": "step",
+    "id": "checkpoint",
+    "number": "number",
+    "run": "run",
+    "epoch": "epoch",
+    "generation": "generation",
+    "time": "created",
+    "size": "bytes",
+}
 
-group = typer.Typer(
-    no_args_is_help=True,
-    help="List, save, inspect, export, pin and remove checkpoints.",
-    rich_markup_mode=None,
-)
-app.add_typer(group, name="checkpoints")
-
-
-class JobLocator(Protocol):
-    """A function that returns the checkpoint directory and the name of the selected job."""
-
-    def __call__(self, *, strict: bool = False) -> JobLocation:
-        """Locate the job. With `strict`, refuse to choose among several jobs."""
-        ...
-
-
-def read_selected(
-    reference: str, read: Callable[[Path], T], locate_job: Callable[[], JobLocation]
-) -> T:
-    """Find the checkpoint that the user named and load it with `read`.
-
-    Warn if newer checkpoints were skipped.
-    """
-    result, skipped = find(reference, read, locate_job)
-    for reason in skipped:
-        output.warn(f"skipped a newer checkpoint: {reason}")
-    return result
+group = command_group("checkpoints", "List, save, inspect, export, pin and remove checkpoints.")
+storage_command = command({**JOB, "checkpoint_dir": CheckpointDirFlag}, group)
 
 
-def locate_checkpoints(settings: Settings, *, strict: bool) -> JobLocation:
-    """Return the checkpoint directory or object store URL of the selected job, and its name."""
+def _locate(settings: Settings, *, strict: bool = False) -> JobLocation:
+    """Return the checkpoint directory and the job. `strict` refuses to choose among several."""
     name = settings.job.job
     directory = settings.checkpoint.checkpoint_dir
     # With both values given, the job does not need to be known on this machine.
     if not (name and directory):
         if needs_broker_lookup(settings):
-            name, recorded_directory = asyncio.run(_locate_via_broker(settings, strict=strict))
+            name, recorded = asyncio.run(_locate_via_broker(settings, strict=strict))
         else:
-            name, recorded_directory = _locate_locally(settings, strict=strict)
-        directory = directory or recorded_directory
-
+            job = local_job_directory(Home.at(settings.control.home), name, strict=strict)
+            name, recorded = job.name, job.checkpoint_dir()
+        directory = directory or recorded
     if not is_address(directory):
         directory = str(Path(directory).expanduser().absolute())
     return directory, name
-
-
-def with_job_flags(function: Callable[..., int | None]) -> Callable[..., int | None]:
-    """Add the flags `--job`, `--nats` and `--checkpoint-dir` to a `reknit checkpoints` command.
-
-    The command's first argument becomes a function that returns the selected job's checkpoint
-    directory and name.
-    """
-    flags = {"job": options.JobFlag, "nats": options.NatsFlag, "checkpoint_dir": CheckpointDirFlag}
-
-    @functools.wraps(function)
-    def wrapper(**arguments: Any) -> int | None:
-        selection = {name: arguments.pop(name) for name in flags}
-
-        def locate_job(*, strict: bool = False) -> JobLocation:
-            settings = options.resolve_and_export_settings(**selection)
-            return locate_checkpoints(settings, strict=strict)
-
-        return function(locate_job, **arguments)
-
-    options.expose_flags(wrapper, function, flags)
-    return wrapper
-
-
-def _locate_locally(settings: Settings, *, strict: bool) -> tuple[str, str]:
-    directory = local_job_directory(Home.at(settings.control.home), settings.job.job, strict=strict)
-    return directory.name, directory.checkpoint_dir()
 
 
 async def _locate_via_broker(settings: Settings, *, strict: bool) -> tuple[str, str]:
@@ -139,61 +106,49 @@ async def _locate_via_broker(settings: Settings, *, strict: bool) -> tuple[str, 
         return reader.job, reader.directory.checkpoint_dir()
 
 
-@group.command()
-@command_handler
-@with_job_flags
+def _warn_of_skipped(reasons: Iterable[str]) -> None:
+    for reason in reasons:
+        output.warn(f"skipped a newer checkpoint: {reason}")
+
+
+@storage_command
 def ls(
-    locate_job: JobLocator,
+    settings: Settings,
     *,
-    check: Annotated[
-        bool, typer.Option("--verify", help="Read every file and check its hash.")
-    ] = False,
-    as_json: options.JsonFlag = False,
+    check: Annotated[bool, Option("--verify", help="Read every file and check its hash.")] = False,
+    as_json: JsonFlag = False,
 ) -> int:
     """List a job's checkpoints, latest first.
 
     Exits with code 1 if a checkpoint is found to be damaged.
     """
-    directory, name = locate_job()
+    directory, name = _locate(settings)
     stored = list_checkpoints(directory, name)
     before_spikes = find_kept_for_spikes(stored)
     rows = []
     for listed in stored:
-        if listed.is_visible:
-            state, problem = _inspect(listed, check=check)
-            rows.append(checkpoint_tables.listing_row(listed, state, problem, before_spikes))
-
-    if as_json:
-        output.document(rows)
-    elif rows:
-        checkpoint_tables.print_listing(rows)
-    else:
-        output.note(f"job {name} has no checkpoints in {directory}")
-
-    has_damage = any(row.state == "damaged" for row in rows)
-    return CheckpointError.exit_code if has_damage else 0
-
-
-@group.command()
-@command_handler
-def save(*, job: options.JobFlag = None, nats: options.NatsFlag = None) -> None:
-    """Request a checkpoint of a running job.
-
-    The workers save after one of their next steps. This command does not wait for them.
-    """
-    asyncio.run(_request(options.resolve_and_export_settings(job=job, nats=nats)))
-
-
-async def _request(settings: Settings) -> None:
-    async with open_active_job(settings) as (reader, status, _liveness):
-        request = requests.checkpoint(status, "reknit checkpoints save")
-        await reader.bus.publish(reader.job, request)
-        output.note(
-            f"requested a checkpoint of job {reader.job} at step {request.at_step} or later"
+        if not listed.is_visible:
+            continue
+        manifest = listed.manifest
+        row = {key: getattr(manifest, field, None) for key, field in _MANIFEST_KEYS.items()}
+        state, problem = _inspect(listed, check=check)
+        row.update(
+            pinned=listed.pinned,
+            final=manifest is not None and manifest.ends_training,
+            before_spike=row["id"] in before_spikes,
+            path=str(listed.path),
+            state=state,
+            where=describe_location(listed),
+            problem=problem,
         )
+        rows.append(row)
+    print_rows(
+        rows, f"job {name} has no checkpoints in {directory}", _listing_cells, as_json=as_json
+    )
+    return CheckpointError.exit_code if any(row["state"] == "damaged" for row in rows) else 0
 
 
-def _inspect(listed: Listed, *, check: bool) -> tuple[checkpoint_tables.State, str]:
+def _inspect(listed: Listed, *, check: bool) -> tuple[str, str]:
     """Return a checkpoint's state and its problem, if any. With `check`, read every file."""
     if listed.is_abandoned:
         return "abandoned", listed.problem
@@ -210,14 +165,31 @@ def _inspect(listed: Listed, *, check: bool) -> tuple[checkpoint_tables.State, s
     return "verified" if check else "committed", problem
 
 
-@group.command()
-@command_handler
-@with_job_flags
+def _listing_cells(row: dict[str, Any]) -> dict[str, Any]:
+    columns = ("step", "id", "number", "run", "time", "size", "state", "where", "problem")
+    cells = {column: "?" if row[column] is None else row[column] for column in columns}
+    if row["id"] is not None:
+        cells.update(time=format_time(row["time"]), size=format_bytes(row["size"]))
+    if notes := [key.replace("_", " ") for key in ("final", "before_spike", "pinned") if row[key]]:
+        cells["state"] += f" ({', '.join(notes)})"
+    return cells
+
+
+@command(JOB, group)
+async def save(settings: Settings) -> None:
+    """Request a checkpoint of a running job.
+
+    The workers save after one of their next steps. This command does not wait for them.
+    """
+    async with open_active_job(settings) as (reader, status, _):
+        request = requests.checkpoint(status, "reknit checkpoints save")
+        await reader.bus.publish(reader.job, request)
+    output.note(f"requested a checkpoint of job {status.job} at step {request.at_step} or later")
+
+
+@storage_command
 def show(
-    locate_job: JobLocator,
-    checkpoint: CheckpointArgument = LATEST,
-    *,
-    as_json: options.JsonFlag = False,
+    settings: Settings, checkpoint: CheckpointArgument = LATEST, *, as_json: JsonFlag = False
 ) -> None:
     """Show a checkpoint's run, step and contents.
 
@@ -225,55 +197,94 @@ def show(
     """
     from reknit.checkpoint.reader import CheckpointReader
 
-    reader = CheckpointReader(find_listed(checkpoint, locate_job).path)
+    reader = CheckpointReader(find_listed(checkpoint, lambda: _locate(settings)).path)
     manifest = reader.manifest
     entries = [shard for shards in reader.shards for shard in shards]
-    rows = checkpoint_tables.summarize_objects(entries)
+    objects: dict[str, list[StoredTensor]] = {}
+    for entry in entries:
+        objects.setdefault(_object_name(entry.path), []).append(entry)
+    rows = [_object_row(name, shards) for name, shards in objects.items()]
     if as_json:
         tensors = [
             {"name": entry.path, "type": entry.dtype, "shape": entry.shape} for entry in entries
         ]
-        output.document(
-            {**checkpoint_tables.manifest_fields(manifest), "objects": rows, "tensors": tensors}
-        )
-    else:
-        checkpoint_tables.print_checkpoint(manifest, rows)
+        output.document({**_manifest_fields(manifest), "objects": rows, "tensors": tensors})
+        return
+
+    output.data(
+        f"checkpoint {manifest.checkpoint} of job {manifest.job}, run {manifest.run}, saved "
+        f"{format_time(manifest.created)}"
+    )
+    progress = format_count(manifest.step, "step")
+    if manifest.terms:  # The manifests of restart mode do not record the epoch.
+        progress += f" and {format_count(manifest.epoch, 'full epoch')}"
+    output.data(f"{progress} completed{'' if manifest.finite else '; contains NaN or Inf'}")
+    for row in rows:
+        row.update(types=", ".join(row["types"]), size=format_bytes(row.pop("bytes")))
+    print_rows(rows, "the checkpoint has no tensors", as_json=False)
 
 
-@group.command()
-@command_handler
-@with_job_flags
+def _object_name(path: str) -> str:
+    """Return the row of `show` that counts a tensor.
+
+    Saved gradients have their own row, such as `model.grad`.
+    """
+    name, *keys = path.partition(" ")[0].split(".")
+    is_gradient = bool(keys) and keys[0] in ("grad", "sparse_grad")
+    return f"{name}.{keys[0]}" if is_gradient else name
+
+
+def _object_row(name: str, entries: list[StoredTensor]) -> dict[str, Any]:
+    return {
+        "object": name,
+        "tensors": len({entry.path for entry in entries}),  # The shards of a tensor share its path.
+        "elements": sum(math.prod(entry.shape) for entry in entries),
+        "types": sorted({entry.dtype for entry in entries}),
+        "bytes": sum(entry.size for entry in entries),
+    }
+
+
+def _manifest_fields(manifest: Manifest) -> dict[str, Any]:
+    """Return a manifest as a JSON document."""
+    files = [{**msgspec.structs.asdict(stored), "file": stored.file} for stored in manifest.files]
+    for entry, stored in zip(files, manifest.files, strict=True):
+        if entry.pop("in_base"):
+            entry["file"] = f"../{BASE}/{stored.base_file}"
+    index, *chunks = files
+    # The output uses the stored names of the fields, and includes their defaults.
+    fields = {
+        field.encode_name: getattr(manifest, field.name)
+        for field in msgspec.structs.fields(manifest)
+    }
+    return {**fields, "index": index, "chunks": chunks}
+
+
+@storage_command
 def verify(
-    locate_job: JobLocator,
-    checkpoint: CheckpointArgument = LATEST,
-    *,
-    as_json: options.JsonFlag = False,
+    settings: Settings, checkpoint: CheckpointArgument = LATEST, *, as_json: JsonFlag = False
 ) -> int:
     """Check the hash of every file in a checkpoint.
 
     Exits with code 1 if a file is damaged, or if `latest` had to skip a newer checkpoint.
     """
-    manifest, skipped = find(checkpoint, verify_files, locate_job)
-    for reason in skipped:
-        output.warn(f"skipped a newer checkpoint: {reason}")
+    manifest, skipped = find(checkpoint, verify_files, lambda: _locate(settings))
+    _warn_of_skipped(skipped)
     if as_json:
-        output.document(checkpoint_tables.manifest_fields(manifest))
+        output.document(_manifest_fields(manifest))
     else:
         size = format_bytes(manifest.bytes + base_bytes(manifest))
         output.data(f"{manifest.checkpoint}: {len(manifest.files)} files, {size}, all hashes match")
     return 1 if skipped else 0
 
 
-@group.command()
-@command_handler
-@with_job_flags
+@storage_command
 def export(
-    locate_job: JobLocator,
+    settings: Settings,
     checkpoint: CheckpointArgument = LATEST,
     *,
     to: Annotated[
         Path,
-        typer.Option(
+        Option(
             "--to",
             metavar="PATH",
             help="Output path: model.safetensors, model.pt, or a directory for `from_pretrained`.",
@@ -281,7 +292,7 @@ def export(
     ],
     form: Annotated[
         str | None,
-        typer.Option(
+        Option(
             "--format",
             metavar="safetensors|pt|hf|dcp",
             help="Output format. Default: inferred from the path of --to.",
@@ -289,7 +300,7 @@ def export(
     ] = None,
     what: Annotated[
         str,
-        typer.Option(
+        Option(
             "--what",
             metavar="NAME|all",
             help=(
@@ -300,22 +311,25 @@ def export(
     ] = "model",
     rank: Annotated[
         int | None,
-        typer.Option(
+        Option(
             "--rank",
             metavar="N",
             help="Rank whose state is exported. Required if parameters differ between ranks.",
         ),
     ] = None,
-    as_json: options.JsonFlag = False,
+    as_json: JsonFlag = False,
 ) -> None:
     """Export a model as safetensors, .pt, Hugging Face or DCP."""
     from reknit.checkpoint import export as formats
 
     output_format = formats.infer_format(to, form, what)
     formats.check_destination(to, output_format)
-    state = read_selected(
-        checkpoint, lambda path: formats.read(path, what, rank), lambda: locate_job(strict=True)
+    state, skipped = find(
+        checkpoint,
+        lambda path: formats.read(path, what, rank),
+        lambda: _locate(settings, strict=True),
     )
+    _warn_of_skipped(skipped)
     written = formats.export(state, to, output_format, what)
     if as_json:
         output.document(written)
@@ -336,24 +350,20 @@ def export(
         )
 
 
-@group.command()
-@command_handler
-@with_job_flags
-def pin(locate_job: JobLocator, checkpoint: CheckpointArgument = LATEST) -> None:
+@storage_command
+def pin(settings: Settings, checkpoint: CheckpointArgument = LATEST) -> None:
     """Protect a checkpoint from automatic deletion."""
-    _set_pinned(checkpoint, locate_job, pinned=True)
+    _set_pinned(checkpoint, settings, pinned=True)
 
 
-@group.command()
-@command_handler
-@with_job_flags
-def unpin(locate_job: JobLocator, checkpoint: CheckpointArgument) -> None:
+@storage_command
+def unpin(settings: Settings, checkpoint: CheckpointArgument) -> None:
     """Allow a protected checkpoint to be deleted again."""
-    _set_pinned(checkpoint, locate_job, pinned=False)
+    _set_pinned(checkpoint, settings, pinned=False)
 
 
-def _set_pinned(reference: str, locate_job: JobLocator, *, pinned: bool) -> None:
-    listed = find_listed(reference, lambda: locate_job(strict=True))
+def _set_pinned(reference: str, settings: Settings, *, pinned: bool) -> None:
+    listed = find_listed(reference, lambda: _locate(settings, strict=True))
     # A checkpoint that was damaged after it was pinned must be unpinned before `rm` accepts it.
     removes_pin = listed.pinned and not pinned
     if listed.manifest is None and not removes_pin:
@@ -376,25 +386,21 @@ def _set_pinned(reference: str, locate_job: JobLocator, *, pinned: bool) -> None
     output.note(f"{verb} {listed.name.checkpoint} (step {listed.name.step})")
 
 
-@group.command()
-@command_handler
-@with_job_flags
+@storage_command
 def rm(
-    locate_job: JobLocator,
+    settings: Settings,
     checkpoint: CheckpointArgument,
     *,
     last: Annotated[
         bool,
-        typer.Option(
-            "--last", help="Delete the checkpoint even if its run cannot resume without it."
-        ),
+        Option("--last", help="Delete the checkpoint even if its run cannot resume without it."),
     ] = False,
 ) -> None:
     """Delete a checkpoint, even a damaged one.
 
     Files in the checkpoint's directory that reknit did not write are kept.
     """
-    listed = find_listed(checkpoint, lambda: locate_job(strict=True))
+    listed = find_listed(checkpoint, lambda: _locate(settings, strict=True))
     parsed = parse_directory(listed.path.name)
     if not listed.is_visible or parsed is None:
         raise UsageError(f"cannot delete {listed.path}: it is not a reknit checkpoint of a job")

@@ -1,20 +1,18 @@
-"""`reknit service NAME`: run one service in the foreground, as in a container or systemd."""
+"""`reknit up`, `down` and `service`, which run the control plane apart from any job."""
 
 from __future__ import annotations
 
 import os
-from typing import Annotated, Any
+from typing import Annotated
 
-import typer
+from typer import Argument, Option
 
 from reknit._utils.errors import ControlPlaneUnreachable, UsageError
 from reknit._utils.formatting import did_you_mean
-from reknit.cli import options
-from reknit.cli.app import app, command_handler
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import ControlDirectory, Home
 from reknit.config.settings import Settings, get_help_text
-from reknit.deploy import broker_lookup, local_addresses
+from reknit.deploy import broker_lookup, local_addresses, shared_control_plane
 from reknit.deploy.control_plane import server_program, service_program
 from reknit.deploy.process_supervisor import Program
 from reknit.deploy.service_health import SERVICES
@@ -22,38 +20,89 @@ from reknit.events.subjects import valid_name
 from reknit.launcher import run_spec
 from reknit.launcher.run_spec import job_secret, key_for, take_secret
 
+from .app import (
+    NatsFlag,
+    command,
+    resolve_and_export_settings,
+)
+
 REDUCTION = "reduction"
 _NAMES = (*SERVICES, REDUCTION)
-_PANEL = "Reduction server"
 
 
-def _option(flag: str, metavar: str, text: str) -> Any:
-    return typer.Option(
-        flag, metavar=metavar, help=text, show_default=False, rich_help_panel=_PANEL
-    )
+@command()
+def up(
+    *,
+    host: Annotated[
+        str | None,
+        Option(
+            "--host", metavar="ADDR", help="Address that the broker listens on. Default: 127.0.0.1."
+        ),
+    ] = None,
+    port: Annotated[
+        str | None,
+        Option(
+            "--port",
+            metavar="PORT",
+            help="Port of the broker. 0 reuses the previous port, or selects a free one.",
+        ),
+    ] = None,
+    foreground: Annotated[
+        bool, Option("--foreground", help="Run in the foreground until SIGTERM or Ctrl-C.")
+    ] = False,
+) -> int:
+    """Start a shared broker and services in the background.
+
+    Any number of jobs can use them until you run `reknit down`. If the broker or a service exits,
+    it is restarted with the same data and port.
+    """
+    settings = resolve_and_export_settings(host=host, port=port)
+    return shared_control_plane.start(settings, foreground=foreground)
 
 
-@app.command()
-@command_handler
+@command()
+def down(
+    settings: Settings,
+    *,
+    force: Annotated[
+        bool, Option("--force", help="Stop the broker even if jobs are running on it.")
+    ] = False,
+) -> int:
+    """Stop the broker and services started by `reknit up`.
+
+    If jobs are running, the command lists them and stops nothing. The event logs of the jobs are
+    kept and remain readable.
+    """
+    return shared_control_plane.stop(Home.at(settings.control.home), force=force)
+
+
+@command()
 def service(
     name: Annotated[
         str,
-        typer.Argument(
+        Argument(
             metavar="NAME", help=f"Service to run: one of {', '.join(_NAMES)}.", show_default=False
         ),
     ],
     *,
-    nats: options.NatsFlag = None,
+    nats: NatsFlag = None,
     job: Annotated[
-        str | None, _option("--job", "NAME", "Name of the job whose gradients the server adds.")
+        str | None,
+        Option("--job", metavar="NAME", help="Name of the job whose gradients the server adds."),
     ] = None,
     server: Annotated[
         str | None,
-        _option("--name", "NAME", "Name of the server. Default: the hostname followed by -rs."),
+        Option(
+            "--name",
+            metavar="NAME",
+            help="Name of the server. Default: the hostname followed by -rs.",
+        ),
     ] = None,
-    host: Annotated[str | None, _option("--host", "ADDR", get_help_text("host"))] = None,
+    host: Annotated[
+        str | None, Option("--host", metavar="ADDR", help=get_help_text("host"))
+    ] = None,
     secret_file: Annotated[
-        str | None, _option("--secret-file", "FILE", get_help_text("secret_file"))
+        str | None, Option("--secret-file", metavar="FILE", help=get_help_text("secret_file"))
     ] = None,
 ) -> int:
     """Run one service in the foreground.
@@ -70,9 +119,7 @@ def service(
             hint="use --job, --name, --host and --secret-file only with `reknit service reduction`",
         )
 
-    settings = options.resolve_and_export_settings(
-        nats=nats, job=job, host=host, secret_file=secret_file
-    )
+    settings = resolve_and_export_settings(nats=nats, job=job, host=host, secret_file=secret_file)
     if name == REDUCTION:
         program = _reduction_server(settings, server)
     else:

@@ -6,33 +6,33 @@ import asyncio
 import time
 from typing import Annotated
 
-import typer
+from typer import Argument, Option
 
 from reknit._utils import output
 from reknit._utils.errors import ControlPlaneUnreachable, UsageError
 from reknit._utils.formatting import did_you_mean
 from reknit.bus.bus import Bus
-from reknit.cli import options
-from reknit.cli.app import app, command_handler
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home
 from reknit.deploy import broker_lookup
 from reknit.security import authority
 from reknit.security.key_file import ALL_JOBS, CONTROL, MAX_DAYS, Role, format_date, key_path
 
+from .app import (
+    JsonFlag,
+    command,
+    command_group,
+    print_rows,
+    resolve_and_export_settings,
+)
+
 _ROLES: dict[str, Role] = {"agent": "agent", "reader": "reader", "service": "service"}
 _RELOAD_TIMEOUT = 15.0  # Seconds to wait for a running broker to load new credentials.
 
-group = typer.Typer(
-    no_args_is_help=True,
-    help="Manage credentials and encryption for a cluster.",
-    rich_markup_mode=None,
-)
-app.add_typer(group, name="secure")
+group = command_group("secure", "Manage credentials and encryption for a cluster.")
 
 
-@group.command()
-@command_handler
+@command(group=group)
 def init() -> None:
     """Create a certificate authority and local credentials.
 
@@ -53,23 +53,22 @@ def init() -> None:
     )
 
 
-@group.command()
-@command_handler
+@command(group=group)
 def node(
     name: Annotated[
         str,
-        typer.Argument(
+        Argument(
             metavar="NAME",
             help="Name for the credentials file. Several machines can share one file.",
         ),
     ],
     *,
     job: Annotated[
-        str, typer.Option(metavar="NAME", help="Restrict the credentials to this job.")
+        str, Option(metavar="NAME", help="Restrict the credentials to this job.")
     ] = ALL_JOBS,
     role: Annotated[
         str,
-        typer.Option(
+        Option(
             help=(
                 "Permissions: `agent` can train, `reader` has read-only access, and `service` "
                 "can run services."
@@ -77,13 +76,11 @@ def node(
         ),
     ] = "agent",
     days: Annotated[
-        int, typer.Option(min=1, max=MAX_DAYS, help="Days until the credentials expire.")
+        int, Option(min=1, max=MAX_DAYS, help="Days until the credentials expire.")
     ] = 365,
     nats: Annotated[
         str,
-        typer.Option(
-            metavar="URL", help="Address of the broker, if it is not running on this machine."
-        ),
+        Option(metavar="URL", help="Address of the broker, if it is not running on this machine."),
     ] = "",
 ) -> None:
     """Create a credentials file for another machine.
@@ -112,7 +109,7 @@ def node(
             )
         keys.add(name, role=_ROLES[role], job=job, url=broker.url, days=days)
 
-    _wait_until_accepted(home, name)
+    asyncio.run(_wait_until_accepted(home, name))
     output.data(str(key_path(home.secure, name)))
     output.note(
         f"valid for {broker.url} until {format_date(keys.holders[name].expires)}; "
@@ -121,19 +118,18 @@ def node(
     )
 
 
-@group.command()
-@command_handler
+@command(group=group)
 def rotate(
     *,
     revoke: Annotated[
         list[str] | None,
-        typer.Option(
+        Option(
             metavar="NAME", help="Revoke the credentials with this name instead of renewing them."
         ),
     ] = None,
     finish: Annotated[
         bool,
-        typer.Option(
+        Option(
             "--finish",
             help="Complete a credential rotation, after which the old credentials are rejected.",
         ),
@@ -156,7 +152,7 @@ def rotate(
             keys.finish()
         else:
             keys.rotate(revoke or ())
-    _wait_until_accepted(home, CONTROL)
+    asyncio.run(_wait_until_accepted(home, CONTROL))
 
     for name in sorted(keys.holders.keys() - {CONTROL}):
         output.data(str(key_path(home.secure, name)))
@@ -172,20 +168,20 @@ def rotate(
         )
 
 
-@group.command()
-@command_handler
-def ls(*, as_json: options.JsonFlag = False) -> None:
+@command(group=group)
+def ls(*, as_json: JsonFlag = False) -> None:
     """List the issued credentials."""
     keys = authority.read_authority(_home().secure)
-    columns = ("name", "role", "job", "expires")
     rows = [
-        (name, holder.role, holder.job, format_date(holder.expires))
+        {
+            "name": name,
+            "role": holder.role,
+            "job": holder.job,
+            "expires": format_date(holder.expires),
+        }
         for name, holder in keys.holders.items()
     ]
-    if as_json:
-        output.document([dict(zip(columns, row, strict=True)) for row in rows])
-    else:
-        output.table(columns, rows)
+    print_rows(rows, as_json=as_json)
     if len(keys.issuers) > 1:
         output.warn(
             "a rotation is in progress: the old credentials are valid until `reknit secure "
@@ -194,7 +190,7 @@ def ls(*, as_json: options.JsonFlag = False) -> None:
 
 
 def _home() -> Home:
-    return Home.at(options.resolve_and_export_settings().control.home)
+    return Home.at(resolve_and_export_settings().control.home)
 
 
 def _check_no_broker_runs(home: Home) -> None:
@@ -220,22 +216,15 @@ def _local_broker(home: Home, job: str) -> Endpoint | None:
     return None
 
 
-def _wait_until_accepted(home: Home, name: str) -> None:
+async def _wait_until_accepted(home: Home, name: str) -> None:
     """Wait until every local broker accepts the named credentials, or warn after a timeout."""
-
-    async def try_connect(url: str) -> None:
-        endpoint = Endpoint(url=url, key=str(key_path(home.secure, name)))
-        bus = await Bus.connect(endpoint, source="secure")
-        await bus.close()
-
     deadline = time.monotonic() + _RELOAD_TIMEOUT
+    key = str(key_path(home.secure, name))
     for directory in (home.up, *home.jobs()):
-        while directory.is_broker_locked:
-            endpoint = directory.endpoint()
-            if endpoint is None:
-                break
+        while directory.is_broker_locked and (endpoint := directory.endpoint()):
             try:
-                asyncio.run(try_connect(endpoint.url))
+                bus = await Bus.connect(Endpoint(url=endpoint.url, key=key), source="secure")
+                await bus.close()
                 break
             except ControlPlaneUnreachable as error:
                 if time.monotonic() > deadline:
@@ -244,4 +233,4 @@ def _wait_until_accepted(home: Home, name: str) -> None:
                         f"yet: {error}"
                     )
                     break
-                time.sleep(0.1)
+                await asyncio.sleep(0.1)

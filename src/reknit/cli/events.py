@@ -1,46 +1,53 @@
-"""`reknit events`: print or follow a job's event log. `reknit alerts` shares these functions."""
+"""`reknit events` and `reknit alerts`, which print or follow a job's event log."""
 
 from __future__ import annotations
 
 import asyncio
+import functools
 import re
 import time
 from collections.abc import Callable, Sequence
 from typing import Annotated, Any
 
-import typer
+from typer import Option
 
 from reknit._utils import output
 from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import UsageError
 from reknit._utils.formatting import did_you_mean
 from reknit.bus.bus import Received
-from reknit.cli import options
-from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings
 from reknit.config.value_types import Duration, InvalidValueError, convert
 from reknit.deploy.job_reader import JobReader, open_job, warn_of_missing_services
 from reknit.deploy.service_health import ServiceWatcher
-from reknit.events import AREAS, Event, JobFinished, JobSubmitted, kind_of
+from reknit.events import AREAS, Alert, Event, JobFinished, JobSubmitted, kind_of
+from reknit.job.status.model import Status
+
+from .app import (
+    JOB,
+    JsonLinesFlag,
+    command,
+    format_time,
+    print_rows,
+)
 
 _MAX_FIELD_LENGTH = 120
 # The one-line format omits these values, and 0 also matches False. `--json` shows all fields.
 _EMPTY_VALUES: tuple[object, ...] = ("", 0, -1, None, [], {})
 Show = Callable[[Received], None]
+_ALERT_LINE = "{time}  {state:<7} {severity:<8} {alert} ({about}): {reason}"
 
 
-@app.command()
-@command_handler
-def events(
+@command(JOB)
+async def events(
+    settings: Settings,
     *,
-    job: options.JobFlag = None,
-    nats: options.NatsFlag = None,
     follow: Annotated[
-        bool, typer.Option("--follow", "-f", help="Print new events until the job finishes.")
+        bool, Option("--follow", "-f", help="Print new events until the job finishes.")
     ] = False,
     area: Annotated[
         list[str] | None,
-        typer.Option(
+        Option(
             "--area",
             metavar="AREA",
             help=(
@@ -50,37 +57,96 @@ def events(
     ] = None,
     since: Annotated[
         str | None,
-        typer.Option(
+        Option(
             "--since",
             metavar="WHEN",
             help="Start at a time in the past (10m, 2h, 1d) or at a sequence number (#120).",
         ),
     ] = None,
-    as_json: options.JsonLinesFlag = False,
+    as_json: JsonLinesFlag = False,
 ) -> None:
     """Print a job's event log."""
-    areas = _parse_areas(area)
     time_from, seq_from = _parse_since(since)
-    settings = options.resolve_and_export_settings(job=job, nats=nats)
-    rows: list[dict[str, Any]] = []
+    rows = []
 
     def show(received: Received) -> None:
         if received.seq < seq_from or received.time < time_from:
             return
-        if as_json and not follow:
-            rows.append(row_of(received))
-        elif as_json:
-            output.line(row_of(received))
+        if not as_json:
+            output.data(_line_of(received))
+        elif follow:
+            output.line(_row_of(received))
         else:
-            output.data(line_of(received))
+            rows.append(_row_of(received))
 
-    asyncio.run(for_each_event(settings, show, areas=areas, follow=follow))
+    await _for_each_event(settings, show, _parse_areas(area), follow=follow)
     if as_json and not follow:
         output.document(rows)
 
 
-async def for_each_event(
-    settings: Settings, show: Show, *, areas: Sequence[str] | None, follow: bool
+@command(JOB)
+async def alerts(
+    settings: Settings,
+    *,
+    follow: Annotated[
+        bool, Option("--follow", "-f", help="Print new alerts until the job finishes.")
+    ] = False,
+    include_cleared: Annotated[bool, Option("--all", "-a", help="Include cleared alerts.")] = False,
+    as_json: JsonLinesFlag = False,
+) -> None:
+    """Show a job's active alerts.
+
+    With --all or --follow, print a line each time an alert is raised or cleared.
+    """
+    if follow:
+        await _for_each_event(
+            settings, functools.partial(_show_alert, as_json=as_json), ["monitor"], follow=True
+        )
+        return
+    async with open_job(settings) as reader:
+        status = Status(reader.job)
+        log: list[Received] = []
+        await reader.bus.read(log.append, job=reader.job, abridged=True)
+        for received in log:
+            status.apply(received.event)
+        if status.finished is None:
+            status.services = await reader.check_services()
+            warn_of_missing_services(status.services)
+    # Comparing identities excludes equal events from earlier occurrences of an active alert.
+    active = {id(alert) for alert in status.alerts.values()}
+    rows = [
+        _row_of(received)
+        for received in log
+        if isinstance(received.event, Alert) and (include_cleared or id(received.event) in active)
+    ]
+    if rows or as_json or not status.missing_services:
+        print_rows(rows, "no active alerts", _alert_cells, as_json=as_json)
+
+
+def _show_alert(received: Received, *, as_json: bool) -> None:
+    alert = received.event
+    if not isinstance(alert, Alert):
+        return
+    if as_json:
+        output.line(_row_of(received))
+    else:
+        hint = f" ({alert.suggestion})" if alert.suggestion else ""
+        output.data(_ALERT_LINE.format_map(_alert_cells(_row_of(received))) + hint)
+
+
+def _alert_cells(row: dict[str, Any]) -> dict[str, Any]:
+    fields = row["event"] | {
+        "time": format_time(row["time"], "%T"),
+        "about": row["event"]["subject"],
+    }
+    return {
+        column: fields[column]
+        for column in ("time", "state", "severity", "alert", "about", "reason", "suggestion")
+    }
+
+
+async def _for_each_event(
+    settings: Settings, show: Show, areas: Sequence[str] | None, *, follow: bool
 ) -> None:
     """Call `show` for each event of a job.
 
@@ -119,22 +185,15 @@ async def _follow(reader: JobReader, show: Show, areas: Sequence[str] | None) ->
     await finished.wait()
 
 
-def row_of(received: Received) -> dict[str, Any]:
-    """Convert an event to a JSON-serializable dict."""
+def _row_of(received: Received) -> dict[str, Any]:
     return {
-        "seq": received.seq,
-        "time": received.time,
-        "job": received.job,
-        "source": received.source,
-        "trace": received.trace,
-        "event": output.plain(received.event),
+        key: output.plain(getattr(received, key))
+        for key in ("seq", "time", "job", "source", "trace", "event")
     }
 
 
-def line_of(received: Received) -> str:
-    """Format an event as one line: sequence number, time, type, publisher and non-empty fields."""
-    milliseconds = int(received.time % 1 * 1000)
-    clock = time.strftime("%T", time.localtime(received.time)) + f".{milliseconds:03d}"
+def _line_of(received: Received) -> str:
+    clock = f"{format_time(received.time, '%T')}.{int(received.time % 1 * 1000):03d}"
     kind = kind_of(received.event)
     fields = _format_fields(received.event)
     return f"{received.seq:>6}  {clock}  {kind:<21} {received.source:<16} {fields}".rstrip()

@@ -1,17 +1,20 @@
-"""Measures and deletes the files of a job.
-
-Only reknit's own files are deleted. A user's files, such as an exported model, are kept.
-"""
+"""`reknit rm`, which deletes only reknit's own files, and keeps others such as exported models."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
+from typing import Annotated
 
-from reknit._utils.errors import StoreUnreachable, UnsupportedFormat
-from reknit._utils.formatting import format_bytes
+import typer
+from typer import Argument, Option
+
+from reknit._utils import output
+from reknit._utils.errors import StoreUnreachable, UnsupportedFormat, UsageError
+from reknit._utils.formatting import format_bytes, format_count
 from reknit.checkpoint.directory import (
     CLAIMS_DIRECTORY,
     RUN_RECORDS,
@@ -21,12 +24,20 @@ from reknit.checkpoint.directory import (
     has_manifest,
     remove_directory,
 )
-from reknit.checkpoint.local_cache import local_directory
+from reknit.checkpoint.local_cache import list_checkpoints, local_directory
 from reknit.checkpoint.manifest import BASE, parse_directory
 from reknit.checkpoint.storage import StoragePath, call_within, is_address, storage_path
-from reknit.config.home import JobDirectory
+from reknit.config.home import Home, JobDirectory
 from reknit.deploy.control_plane import DASHBOARD_PORT_FILE
+from reknit.deploy.job_reader import local_job_directory
+from reknit.events.subjects import valid_name
+from reknit.launcher.term_lease import has_live_term
 from reknit.security.dashboard_token import TOKEN_FILE
+
+from .app import (
+    command,
+    resolve_and_export_settings,
+)
 
 _STATE_FILES = (
     "unfinished-*",
@@ -39,6 +50,70 @@ _STATE_FILES = (
     "name.lock",
     "control.lock",
 )
+
+
+@command()
+def rm(
+    name: Annotated[
+        str, Argument(metavar="JOB", help="Name of the job; see `reknit status --all`.")
+    ],
+    *,
+    yes: Annotated[bool, Option("--yes", "-y", help="Skip the confirmation prompt.")] = False,
+) -> None:
+    """Delete a finished job's checkpoints and logs.
+
+    The command refuses a job that is running or has a pinned checkpoint. It keeps files that you
+    have stored next to the checkpoints, and does not follow symbolic links.
+    """
+    home = Home.at(resolve_and_export_settings().control.home)
+    job = local_job_directory(home, valid_name(name, "job"), strict=True)
+    roots = sorted({job.checkpoint_dir(), str(job.checkpoints), str(job.records)})
+    if job.is_in_use:
+        raise _running_error(name)
+
+    for root in roots:
+        if listed := list_checkpoints(root, name):
+            output.note(f"{format_count(len(listed), 'checkpoint')} in {root}/{name}")
+    output.note(f"logs and events in {job.path}")
+    size = format_size(size_on_disk(job))
+    if not yes:
+        typer.confirm(f"Delete job {name} (size on disk: {size})?", abort=True, err=True)
+
+    # The job may have started during the prompt. The lock keeps its broker from starting now.
+    with job.lock_broker("rm") as has_lock:
+        if not has_lock:
+            raise UsageError(
+                f"cannot delete job {name!r}: its event log is locked by {job.holder()}",
+                hint="repeat the command when that process has exited",
+            )
+        _check_removable(job, roots)
+        for root in roots:
+            _delete_checkpoints(root, name)
+        _delete_state(job)
+    remove_directory(job.path)  # NFS keeps the lock file until it is closed.
+
+    output.note(f"deleted job {name}")
+    for path in (job.path, *(storage_path(root) / name for root in roots)):
+        if path.exists():
+            output.note(f"kept {path}, which has links or files that reknit does not recognize")
+
+
+def _check_removable(job: JobDirectory, roots: Sequence[str]) -> None:
+    for root in roots:
+        if has_live_term(root, job.name, output.note) or job.is_in_use:
+            raise _running_error(job.name)
+        for checkpoint in list_checkpoints(root, job.name):
+            if checkpoint.pinned:
+                raise UsageError(
+                    f"cannot delete job {job.name!r}: it has a pinned checkpoint",
+                    hint=f"run `reknit checkpoints unpin {checkpoint.path}` first",
+                )
+
+
+def _running_error(name: str) -> UsageError:
+    return UsageError(
+        f"cannot delete job {name!r}: it is running", hint=f"run `reknit stop --job {name}` first"
+    )
 
 
 def size_on_disk(job: JobDirectory) -> int | None:
@@ -69,7 +144,7 @@ def format_size(size: int | None) -> str:
     return "unknown" if size is None else format_bytes(size)
 
 
-def delete_checkpoints(checkpoint_dir: str, job: str) -> None:
+def _delete_checkpoints(checkpoint_dir: str, job: str) -> None:
     """Delete the checkpoints of all runs of a job, with their records and cached copies."""
     directory = storage_path(checkpoint_dir) / job
     for path in _entries(directory):
@@ -98,7 +173,7 @@ def delete_checkpoints(checkpoint_dir: str, job: str) -> None:
         _delete_tree(local_directory(checkpoint_dir) / job)
 
 
-def delete_state(job: JobDirectory) -> None:
+def _delete_state(job: JobDirectory) -> None:
     """Delete a job's event log, logs and other entries in the state directory."""
     for directory in (job.store, job.logs, job.traces, job.path / "nodes"):
         _delete_tree(directory)

@@ -1,4 +1,4 @@
-"""`reknit report`: a job's goodput, its lost time and its incidents."""
+"""`reknit report` and `reknit dashboard`, which show how a job has used its time."""
 
 from __future__ import annotations
 
@@ -9,11 +9,17 @@ from typing import Any
 from reknit._utils import output
 from reknit._utils.errors import UsageError
 from reknit._utils.formatting import format_count, format_duration
-from reknit.cli import options
-from reknit.cli.app import app, command_handler
+from reknit.config.settings import Settings
 from reknit.deploy.job_reader import JobReader, read_job, read_timeline, with_heartbeats
 from reknit.job.status.goodput import explain_goodput, summarize
 from reknit.job.status.json_report import displayed_state
+
+from .app import (
+    JOB,
+    JsonFlag,
+    command,
+    format_time,
+)
 
 _LISTED_INCIDENTS = 20
 _MIN_PHASE_SECONDS = 0.005  # A shorter phase would be shown as 0.00 s.
@@ -21,17 +27,27 @@ _WIDTH = 100
 _NO_BREAK_SPACE = "\N{NO-BREAK SPACE}"
 
 
-@app.command()
-@command_handler
-def report(
-    *, job: options.JobFlag = None, nats: options.NatsFlag = None, as_json: options.JsonFlag = False
-) -> None:
+@command(JOB)
+def dashboard(settings: Settings) -> int:
+    """Print the URL of a job's dashboard.
+
+    If the run has finished, this command serves the dashboard from the event log until Ctrl-C. On a
+    terminal, the URL includes the access token, which can also control the job. In a pipe or a
+    file, it includes a token that only permits viewing, or no token in a secured cluster.
+    """
+    from reknit.launcher.dashboard import open_dashboard
+
+    return open_dashboard(settings)
+
+
+@command(JOB)
+def report(settings: Settings, *, as_json: JsonFlag = False) -> None:
     """Show a job's goodput and what its failures have cost.
 
     The goodput is the share of the wall time in which the job trained steps that it did not have to
     repeat. The report covers a running or finished job, and the earlier runs that it has resumed.
     """
-    summary = read_job(options.resolve_and_export_settings(job=job, nats=nats), _read)
+    summary = read_job(settings, _read)
     if as_json:
         output.document(summary)
     else:
@@ -61,7 +77,7 @@ def _show(summary: dict[str, Any]) -> None:
     output.data(f"job      {summary['job']}  ({summary['state']}, {summary['mode']} mode{runs})")
     output.data(
         f"time     {format_duration(summary['wall_seconds'])} since "
-        f"{_format_time(summary['started'])}"
+        f"{format_time(summary['started'])}"
     )
     output.data(f"goodput  {explain_goodput(summary)}")
     for finding in summary["resume_findings"]:
@@ -119,7 +135,7 @@ def _show_incident(incident: dict[str, Any], bound: str) -> None:
     if incident["compared_steps"]:
         facts.append(format_count(incident["compared_steps"], "compared step"))
 
-    started = _format_time(incident["started"])
+    started = format_time(incident["started"])
     title = f"incident {incident['number']} at {started}: {incident['kind']}"
     if incident["node"]:
         title += f" (node {incident['node']})"
@@ -151,7 +167,3 @@ def _wrap(text: str, prefix: str) -> str:
     return textwrap.fill(
         text, _WIDTH, initial_indent=prefix, subsequent_indent=indent, break_on_hyphens=False
     )
-
-
-def _format_time(unix_time: float) -> str:
-    return time.strftime("%F %T", time.localtime(unix_time))
