@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from reknit.bus.reducer_types import ReducerInput
 from reknit.events import (
     AgentJoined,
     AgentLeft,
@@ -37,9 +38,16 @@ from reknit.events import (
     kind_of,
     subscriptions,
 )
+from reknit.job.status import json_report
 from reknit.job.status import timeline as timeline_module
 from reknit.job.status.goodput import explain_goodput, summarize
 from reknit.job.status.model import Status
+from reknit.launcher.summary import goodput_line
+from reknit.services.monitor.dashboard.snapshot import snapshot
+from reknit.services.monitor.decide import decide
+from reknit.services.monitor.metrics import Sources
+from reknit.services.monitor.state import View
+from support.launcher_output import console_lines, summary_lines
 
 
 class Job:
@@ -87,7 +95,7 @@ class Job:
 
     def start(self, time: float, **milestones: tuple[float, int]) -> None:
         self.fork(time)
-        self.world(time, "ab")
+        self.world(time, "ab", restarts=self.incarnation - 1)
         for name, (at, step) in milestones.items():
             repeated = milestones.get("repeated_steps", (0, step))[1] - step
             self.at(at, MilestoneReached(self.run, self.generation, name, step, repeated))
@@ -537,3 +545,71 @@ def test_old_incidents_are_dropped_without_changing_the_totals(
     assert 0 < len(kept) <= 9
     assert kept == complete.pop("incidents")[-len(kept) :]
     assert bounded == complete
+
+
+def test_all_readers_agree_on_the_incidents() -> None:
+    job = job_with_failures(2)
+    job.exit(339, "a", 300, 0, code=1)
+    job.exit(340, "b", 300, 1, expected=True)
+    job.fail(340, "a")
+    job.at(340, JobFinished("first", "failed", "a failed", root_worker="a"))
+    report = job.report()
+    causes = [incident["cause"] for incident in report["incidents"]]
+    assert causes == ["b failed", "b failed", "a failed"]
+
+    status = json_report.report(job.status)
+    assert status["failure"]["error"] == job.status.failures.root.description == causes[-1]
+    assert {node["node"]: node["restarts"] for node in status["nodes"]} == {
+        node["node"]: node["failures"] for node in report["nodes"]
+    }
+
+    spec, *events = (event for _, event in job.log)
+    printed = [line for line in console_lines(*events, spec=spec) if "root cause" in line]
+    assert printed == [f"root cause: {cause}" for cause in causes]
+    assert "2 restarts" in summary_lines(job.launcher_status, "failed", "")[0]
+    assert f"{report['goodput']:.1%}" in goodput_line(job.launcher_status)
+
+    view = View(Status("j"))
+    alerts = set()
+    for seq, (time, event) in enumerate(job.log, 1):
+        decision = decide(view, ReducerInput("j", event, time, seq, broker_time=1000 + time))
+        alerts |= {publication.event for publication in decision.publications}
+    assert {alert.reason for alert in alerts if alert.alert == "worker-failed"} == set(causes)
+    assert view.report() == report
+    assert list(snapshot(view, None)["changes"]) == [
+        str(world["generation"]) for world in status["worlds"]
+    ]
+
+    metrics = {
+        metric.name: metric.samples for metric in Sources(lambda: {"j": view}, None).collect()
+    }
+    assert sum(sample.value for sample in metrics["reknit_worker_failures"]) == len(causes)
+    lost = {sample.labels["phase"]: sample.value for sample in metrics["reknit_lost_seconds"]}
+    assert lost == {phase["phase"]: phase["seconds"] for phase in report["phases"][1:]}
+
+
+def test_memory_is_bounded_when_nodes_keep_arriving_under_new_names(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("reknit.job.status.cluster.MAX_DEPARTED_NODES", 5)
+    monkeypatch.setattr("reknit.job.status.failures.MAX_FAILURES", 6)
+    job = Job("ring")
+    for time in range(50):
+        name = f"spot{time}"
+        job.at(
+            time,
+            AgentJoined(name, "first", name, 1, 1),
+            WorkerExited(name, 1, name, 1, -9),
+            AgentLeft(name),
+        )
+        job.world(time, "a", removed=(name,))
+    status = job.status
+    for kept in (
+        status.nodes,
+        status.workers,
+        status.lost,
+        status.failures.all,
+        status.failures.exited,
+    ):
+        assert len(kept) <= 8
+    assert status.failures.root.worker == "spot0"
