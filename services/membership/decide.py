@@ -1,168 +1,292 @@
-"""The membership service's reducer, which maps a state and an input to a new state and actions.
+"""The membership service's decision function, and the events that concern both modes.
 
-Events, heartbeats and disconnect notifications only update the state. Decisions are made on ticks:
-which workers have failed, whether the run has ended, the next membership, and which workers to
-probe. Inputs that arrive together are thus decided together. A relevant event requests an immediate
-tick.
+Events, heartbeats and disconnects only update the state. Decisions are made on ticks, so that
+inputs that arrive together are decided together, and a relevant event requests an immediate tick.
 
-A decision changes `LogState` only when its event is read back from the event log. For example:
+A decision changes the log state only when its event is read back from the event log:
 
-1. A `WorkerExited` arrives. `_on_event` records the exit and requests a tick.
-2. `_on_tick` returns a `WorldChanged` without that worker, which the service runner publishes.
-3. The stored `WorldChanged` arrives as an input, and `_on_event` records the new membership.
+1. A `WorkerExited` arrives. `_on_event` records the exit, and requests a tick.
+2. `_on_tick` returns a `WorldChanged`, which the service runner publishes.
+3. The stored `WorldChanged` arrives, and `_on_event` records the new membership.
 
 Ticks between steps 2 and 3 repeat the decision, and `decide_to_publish` drops the duplicates.
-
-Timeouts use an input's `now`, the local monotonic clock. Decisions on which all instances must
-agree use its `broker_time`. Its `publisher_time` is used only for traces.
 """
 
 from __future__ import annotations
 
-import dataclasses
-
 from reknit.bus.reducer_types import Decision, Disconnected, ReducerInput, Tick
-from reknit.events import Event, JobFinished, NodeHeartbeat, ServerHeartbeat, WorkerHeartbeat
+from reknit.events import (
+    AgentJoined,
+    AgentLeft,
+    Alert,
+    DrainRequested,
+    Event,
+    HostsListed,
+    JobFinished,
+    JobScaled,
+    JobStopRequested,
+    JobSubmitted,
+    NodeHeartbeat,
+    NodeQuarantined,
+    NodeReady,
+    TargetsSet,
+    WorkerExited,
+    WorkerHeartbeat,
+    WorkerStarted,
+    WorldChanged,
+)
+from reknit.events.heartbeats import INTERVAL, RESTART_MODE_INTERVAL
+from reknit.job.run.lifecycle import is_stale_leave
 
-from . import runs, tracing
-from .event_handlers import apply_event
-from .local_state import LivenessEvidence, LocalObservations
-from .observation_updates import apply_heartbeats, note_event, record_disconnect
-from .observations import has_reachability_changed
-from .probes import probe_workers
-from .publications import decide_to_publish, finished_event, world_event
-from .restart import decide as restart_mode
-from .restart import event_handlers as restart_events
-from .restart import growth
-from .ring.decide import RingTick, final_membership
-from .state import MembershipState
-from .state_updates import update_local
+from . import runs
+from .observations import LocalObservations, node_key
+from .publications import decide_to_publish, publication
+from .restart import decide as restart
+from .ring import decide as ring
+from .ring import event_handlers as ring_events
+from .ring.registration import dataset_fingerprint
+from .state import LogState, MembershipState, Node
+from .targets import largest_share, match_hosts
 
 # Seconds from an event to the decision, so that events caused by the same fault are batched.
 BATCH_DELAY = 0.001
-# Maximum seconds between two decisions while `is_quiet` holds. Fewer ticks save CPU time, and delay
-# only long timeouts, because a relevant event requests its own tick.
+# The most seconds between two ticks while `is_quiet` holds. This delays only long timeouts.
 QUIET_TICK = 1.2
-# The maximum number of heartbeats that are applied together.
-HEARTBEAT_BATCH = 256
 
 
 def decide(state: MembershipState, input_: ReducerInput) -> Decision[MembershipState]:
     """Apply one input to a job's state, and return the events to publish and the probes to run."""
-    event = input_.event
-    if isinstance(event, ServerHeartbeat):
-        # Reduction servers are not members. The workers handle their failures.
-        return Decision(state)
-    if isinstance(event, WorkerHeartbeat | NodeHeartbeat):
-        return _on_heartbeat(state, event, input_.now)
-
-    state = _flush_pending_heartbeats(state)
-    if isinstance(event, Tick):
-        if input_.broker_time:  # The value is 0 if the broker's time is unknown.
-            state = update_local(state, clock_offset=input_.broker_time - input_.now)
-        return _on_tick(state, input_.now)
-    if isinstance(event, Disconnected):
-        return _on_disconnect(state, event, input_.now)
-    return _on_event(state, event, input_)
+    log_state, local = state.log_state, state.local
+    local.now = input_.now
+    needs_tick = False
+    probes = []
+    match event := input_.event:
+        case NodeHeartbeat() | WorkerHeartbeat():
+            local.heartbeat_interval = INTERVAL if log_state.is_ring else RESTART_MODE_INTERVAL
+            local.record_contact()
+            if isinstance(event, NodeHeartbeat):
+                needs_tick = local.record_node(event)
+            elif log_state.is_registered((event.worker, event.incarnation)):
+                local.worker_heartbeats[event.worker] = event
+                local.mark_alive(event.worker)
+        case Tick():
+            if input_.broker_time:  # It is 0 if the broker's time is unknown.
+                local.clock_offset = input_.broker_time - input_.now
+            return _on_tick(state)
+        case Disconnected() if log_state.is_ring:
+            suspects = ring_events.on_disconnect(state, event)
+            probes = ring.probe_workers(local, suspects, urgent=True)
+            needs_tick = bool(suspects)
+        case Disconnected():
+            probes = restart.on_disconnect(state, event)
+        case Event():
+            needs_tick = _on_event(state, event, input_)
+    return Decision(state, actions=tuple(probes), wake=BATCH_DELAY if needs_tick else None)
 
 
 def is_quiet(state: MembershipState) -> bool:
-    """Return whether all ranks of a job in restart mode are running, without any sign of failure.
-
-    Only long timeouts, such as that of a hang, can expire in this state.
-    """
+    """Return whether all ranks of a job in restart mode run without any sign of failure."""
     attempt = state.log_state.attempts.latest
-    if attempt is None or state.log_state.finish_event is not None:
+    if not attempt or state.local.reachability_reports or state.local.disconnected:
         return False
-    if state.local.liveness.reachability_reports or state.local.liveness.disconnected:
-        return False
-    return attempt.keeps_all_ranks
+    return state.log_state.open and attempt.keeps_all_ranks
 
 
-def _on_heartbeat(
-    state: MembershipState, heartbeat: WorkerHeartbeat | NodeHeartbeat, now: float
-) -> Decision[MembershipState]:
-    pending = (*state.pending_heartbeats, (heartbeat, now))
-    state = dataclasses.replace(state, pending_heartbeats=pending)
-
-    # A changed reachability report needs a prompt decision. Other heartbeats wait for the next
-    # tick or event.
-    if isinstance(heartbeat, NodeHeartbeat) and has_reachability_changed(state.local, heartbeat):
-        return Decision(_flush_pending_heartbeats(state), wake=BATCH_DELAY)
-    if len(pending) >= HEARTBEAT_BATCH:
-        state = _flush_pending_heartbeats(state)
+def _on_tick(state: MembershipState) -> Decision[MembershipState]:
+    log_state = state.log_state
+    proposal = runs.propose(state)
+    if isinstance(proposal, JobFinished):
+        return decide_to_publish(state, [publication(state, proposal)], proposal.reason)
+    if proposal:
+        return decide_to_publish(state, proposal, "a launcher has requested a run")
+    if log_state.open:
+        return (ring.RingTick if log_state.is_ring else restart.RestartTick)(state).decide()
+    if world := ring.final_membership(state):
+        return decide_to_publish(state, [publication(state, world)], "the run has ended")
     return Decision(state)
 
 
-def _on_disconnect(
-    state: MembershipState, client: Disconnected, now: float
-) -> Decision[MembershipState]:
-    if state.log_state.mode == "restart":
-        return restart_mode.on_disconnect(state, client, now)
-
-    local, processes = record_disconnect(
-        state.log_state, state.local, client.client_id, client.name, now
-    )
-    state = dataclasses.replace(state, local=local)
-    if not processes:
-        return Decision(state)
-    state, probes = probe_workers(state, processes, now, urgent=True)
-    return Decision(state, actions=probes, wake=BATCH_DELAY)
-
-
-def _flush_pending_heartbeats(state: MembershipState) -> MembershipState:
-    if not state.pending_heartbeats:
-        return state
-    return dataclasses.replace(
-        state,
-        local=apply_heartbeats(state.log_state, state.local, state.pending_heartbeats),
-        pending_heartbeats=(),
-    )
-
-
-def _on_event(
-    state: MembershipState, event: Event, input_: ReducerInput
-) -> Decision[MembershipState]:
-    """Pass an event through all handlers, and request a tick if it has changed the state.
-
-    Each handler returns the object that it received if the event has no effect, so an identity test
-    detects a change.
-    """
-    log_state = apply_event(state.log_state, event, input_.seq, input_.broker_time)
-    log_state = restart_events.apply(log_state, event, input_.seq)
-    # `growth` measures durations between events, but the broker's clock may have been set back.
-    nondecreasing_time = max(input_.broker_time, log_state.clock)
-    log_state = growth.apply(state.log_state, log_state, event, nondecreasing_time)
-    requests = runs.apply(state.runs, log_state, event, input_.seq, input_.broker_time)
-    if requests is not state.runs:
-        state = dataclasses.replace(state, runs=requests)
-    elif log_state is state.log_state:
-        return Decision(state)
-
-    local = note_event(log_state, state.local, event, input_.now)
-    local = tracing.record_trace_cause(log_state, local, event, input_.trace, input_.publisher_time)
-    if log_state.run != state.log_state.run:
-        # A new run starts without timers or evidence. Only the time of the latest heartbeat is
-        # kept, because the service would otherwise assume that it has lost the broker.
-        local = LocalObservations(LivenessEvidence(last_heartbeat=local.liveness.last_heartbeat))
-    return Decision(dataclasses.replace(state, log_state=log_state, local=local), wake=BATCH_DELAY)
-
-
-def _on_tick(state: MembershipState, now: float) -> Decision[MembershipState]:
-    """Decide on requested runs first, and then delegate an open run to its mode's package."""
+def _on_event(state: MembershipState, event: Event, input_: ReducerInput) -> bool:
+    """Apply an event of the log, and return whether it may affect a decision."""
     log_state = state.log_state
-    proposal = runs.propose(state.runs, log_state, state.local.broker_time(now))
-    if isinstance(proposal, JobFinished):
-        return decide_to_publish(state, [finished_event(state, proposal)], now, proposal.reason)
-    if proposal:
-        return decide_to_publish(state, proposal, now, "a launcher has requested a run")
+    # Even a stale event advances the sequence that the next compare-and-set must match.
+    is_relevant = isinstance(
+        event, JobSubmitted | WorldChanged | TargetsSet | JobScaled | DrainRequested
+    )
+    if is_relevant:
+        log_state.last_seqs[type(event)] = max(input_.seq, log_state.last_seq(type(event)))
 
-    if log_state.spec is None:
-        return Decision(state)
-    if log_state.finish_event is not None:
-        world = final_membership(state)
-        publications = [] if world is None else [world_event(state, world)]
-        return decide_to_publish(state, publications, now, "the run has ended")
-    if log_state.mode == "restart":
-        return restart_mode.on_tick(state, now)
-    return RingTick(state, now).decide()
+    clock = log_state.clock
+    log_state.clock = at = max(clock, input_.broker_time)  # The clock may have been set back.
+    if _apply(state, event, input_.seq):
+        is_relevant = True
+        ring_events.record_trace_cause(state, input_)
+    else:
+        log_state.clock = clock  # Instances that skip an irrelevant event must still agree.
+
+    log_state = state.log_state  # A submission replaces it.
+    if log_state.open and not log_state.is_ring:
+        is_relevant |= restart.apply(state, event, input_.seq, at)
+    return runs.apply(state, event, input_.broker_time) or is_relevant
+
+
+def _apply(state: MembershipState, event: Event, seq: int) -> bool:  # noqa: C901, PLR0912 - One case per event.
+    """Apply an event to the run, its nodes and its ring, and return whether it was accepted."""
+    log_state = state.log_state
+    match event:
+        case JobSubmitted() if not log_state.open and event.run != log_state.run:
+            _start_run(state, event)
+        case JobStopRequested() if log_state.open and (event.at_once or not log_state.stop_request):
+            log_state.stop_request = event
+        case JobFinished(run=log_state.run) if log_state.open:
+            log_state.finish_event = event
+        case WorldChanged():
+            _on_world_changed(state, event, seq)
+
+        case AgentJoined(run=log_state.run):
+            _on_node_joined(state, event, seq)
+        case AgentLeft():
+            return _on_node_left(log_state, event)
+        case NodeQuarantined(run=log_state.run):
+            log_state.announced_quarantines[event.node, event.cause] = event.until
+        case WorkerStarted() if log_state.open:
+            log_state.mark_found(event.node)
+            log_state.drains.discard(event.worker)  # A drain does not apply to a successor.
+            if log_state.is_ring:
+                ring_events.on_started(log_state, event)
+        case NodeReady(run=log_state.run):
+            # A service that starts late in a long job skips the `worker.started` of an old spare.
+            return log_state.mark_found(event.node)
+        case WorkerExited() if not log_state.is_ring:
+            return log_state.open  # `restart.apply` records it, and needs its time in `clock`.
+
+        case HostsListed(run=log_state.run) if log_state.open:
+            log_state.hosts = event.hosts
+            match_hosts(log_state.nodes.values(), event.hosts)
+        case JobScaled() | DrainRequested():
+            if log_state.open:
+                _on_request(log_state, event)
+        case TargetsSet():
+            if event.run == log_state.run:
+                log_state.targets = event.targets
+        case Alert() if log_state.open:
+            return _on_alert(log_state, event)
+        case _:
+            return ring_events.apply(state, event, seq)
+    return True
+
+
+def _start_run(state: MembershipState, spec: JobSubmitted) -> None:
+    previous = state.log_state
+    # The generation is a fencing token for all runs of the job. However, a run from a lost event
+    # log publishes its last membership again, which another run's generation would make stale.
+    generation = 0 if spec.continuation else previous.generation
+    state.log_state = LogState(spec, generation, previous.last_seqs, previous.clock)
+    if spec.resume:
+        state.log_state.resumed_fingerprint = dataset_fingerprint(previous)
+    # Without the time of the latest heartbeat, the service would assume a local outage.
+    state.local = LocalObservations(state.local.now, state.local.last_heartbeat)
+
+
+def _on_world_changed(state: MembershipState, world: WorldChanged, seq: int) -> None:
+    log_state = state.log_state
+    if world.generation <= log_state.generation:
+        return
+    log_state.generation = world.generation
+    if world.run != log_state.run:
+        return
+    state.local.world_at = state.local.now
+    if log_state.is_inherited:
+        runs.inherit_membership(log_state, world, seq)
+    if log_state.is_ring:
+        ring_events.on_ring_changed(state, world)
+        return
+    for alert in list(log_state.remediations.values()):
+        if alert.remedy == "replace":  # A restart replaces all ranks.
+            del log_state.remediations[alert.incident]
+
+
+def _on_node_joined(state: MembershipState, event: AgentJoined, seq: int) -> None:
+    log_state, name = state.log_state, event.node
+    state.local.disconnected.pop(node_key(name), None)
+    state.local.start_monitoring(node_key(name))
+    if event.is_reregistration and runs.reregister_node(log_state, event, seq):
+        return
+
+    if log_state.nodes and all(node.left for node in log_state.nodes.values()):
+        log_state.node_histories.clear()  # All nodes were preempted, which is not flapping.
+    elif name in log_state.nodes:
+        log_state.node_histories[name].record_rejoin(log_state.clock)
+
+    log_state.nodes[name] = node = Node(
+        name,
+        event.nproc,
+        event.client_id,
+        event.host,
+        event.labels,
+        event.gossip_address,
+        event.liveness_address,
+        event.capacity,
+        seq,
+    )
+    match_hosts([node], log_state.hosts)
+    log_state.last_exit = None
+    for process in list(log_state.started_processes.values()):
+        if process.node == name:  # It belongs to the previous agent.
+            del log_state.started_processes[process.worker]
+
+
+def _on_node_left(log_state: LogState, event: AgentLeft) -> bool:
+    name = event.node
+    processes = [key for key, node in log_state.live_process_nodes.items() if node == name]
+    if node := log_state.nodes.get(name):
+        has_live_process = any(
+            key in log_state.leasing_workers or log_state.is_registered(key) for key in processes
+        )
+        # A delayed report about a killed agent must not remove the node's new agent.
+        if is_stale_leave(event, node.seq, has_live_process=has_live_process):
+            return False
+        node.left, node.lost, node.gave_up = True, event.lost, event.gave_up
+    elif event.is_third_party_report:
+        return False
+    if event.lost:
+        return True  # The node may only be partitioned, so its starting workers may still register.
+
+    log_state.last_exit = event
+    for process in processes:
+        if event.is_from_subreaper and not log_state.stop_request:
+            detail = f"{event.reason}; remaining processes on node {name} were killed"
+            log_state.end_process(process, "died", "dying", f"subreaper of {name}", detail)
+        else:
+            cause = f": {event.reason}" if event.reason else ""
+            log_state.end_process(process, "left", "leave", name, f"agent of {name} left{cause}")
+    return True
+
+
+def _on_request(log_state: LogState, request: JobScaled | DrainRequested) -> None:
+    if request.alert:
+        log_state.remediations.pop(request.alert, None)
+        log_state.remediated_at = log_state.clock
+
+    if isinstance(request, JobScaled):
+        log_state.requested_workers = workers = max(0, request.workers)
+        log_state.requested_per_node = largest_share(log_state, workers)
+        log_state.is_autoscaled = not request.is_manual
+    elif request.replace:
+        if worker := log_state.live_worker(request.target):
+            log_state.replacing[worker.worker] = worker.incarnation
+    elif node := log_state.nodes.get(request.target):
+        node.draining = True
+    else:
+        log_state.drains.add(request.target)
+
+
+def _on_alert(log_state: LogState, alert: Alert) -> bool:
+    pending = log_state.remediations
+    proposal = alert if alert.state == "raised" and alert.remedy else None
+    if pending.get(alert.incident) == proposal:
+        return False
+    pending.pop(alert.incident, None)
+    if proposal:
+        pending[alert.incident] = proposal
+    return True

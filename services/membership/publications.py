@@ -1,13 +1,17 @@
-"""Builds the publications that both ring mode and restart mode use.
+"""The service's outputs: its message IDs, its probes, and the events that both modes publish.
 
-Several service instances may decide concurrently. The broker drops a repeated message ID, so an ID
-that is derived from the event log stores their common decision only once. Decisions that could
-differ use compare-and-set (`expect_last`), which accepts only the first one.
+Several instances may decide concurrently. The broker drops a repeated message ID, so an ID that is
+derived from the event log stores their common decision only once. Decisions that could differ use
+compare-and-set, which accepts only the first one.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
+from typing import Any
+
 import xxhash
+from msgspec import Struct
 
 from reknit.bus.reducer_types import (
     Decision,
@@ -15,135 +19,133 @@ from reknit.bus.reducer_types import (
     TraceStart,
     not_yet_requested,
 )
+from reknit.config.value_types import parse_goal
 from reknit.events import (
     AgentLeft,
     DrainRequested,
+    Event,
+    GrowthDeferred,
     JobFinished,
     JobScaled,
-    NodeQuarantined,
+    ResizePlanned,
+    SizeLimited,
     TargetsSet,
+    WorkerFailed,
+    WorkerUnreachable,
     WorldChanged,
 )
 
-from .hosts import unlisted_nodes
-from .local_state import LocalObservations
-from .observations import is_cut_off, node_is_gone, quarantined_nodes
-from .participants import Node
-from .quarantine import Quarantine
-from .state import LogState, MembershipState
-from .state_updates import update_local
+from .state import MembershipState
+from .targets import unlisted_nodes
 
-# Seconds without agent heartbeats after which `_lost_nodes` declares a node lost.
-LOST_AFTER = 60.0
+# All durations are in seconds.
+LOST_AFTER = 60.0  # Without heartbeats, until a node without live workers is declared lost.
+COOLDOWN = 5.0  # Between two remediations.
+REPLACEMENT_TIMEOUT = 300.0  # The cooldown while a worker still waits for its replacement.
+# Before each connection attempt of a probe. A dying process may keep its port open briefly.
+PROBE_DELAYS = (0.0, 0.004, 0.006, 0.009, 0.014, 0.02, 0.03, 0.045, 0.07, 0.1, 0.15)
+PROBE_TIMEOUT = 0.5  # For one connection attempt.
+
+
+class TcpProbe(Struct, frozen=True):
+    """A request to test whether a process still accepts connections. `app` performs it."""
+
+    worker: str
+    incarnation: int
+    address: str
+    reports_timeout: bool = True  # If not, only a refusal is published.
+
+    def failed(
+        self, job: str, observer: str, error: str, *, refused: bool, unique: str
+    ) -> Publication:
+        """Return the report of a failure. Timeouts can recur, so their IDs contain `unique`."""
+        event = WorkerUnreachable(
+            self.worker, self.incarnation, self.address, refused, error=error, observer=observer
+        )
+        suffix = "refused" if refused else unique
+        return Publication(event, f"unreachable/{job}/{self.worker}/{self.incarnation}/{suffix}")
 
 
 def decide_to_publish(
-    state: MembershipState, publications: list[Publication], now: float, reason: str
+    state: MembershipState,
+    publications: Iterable[Publication],
+    reason: str,
+    probes: Iterable[TcpProbe] = (),
+    wake: float | None = None,
 ) -> Decision[MembershipState]:
     """Return a decision with the publications that have not been requested recently."""
-    new, requested_at = not_yet_requested(publications, state.local.requested_at, now)
-    state = update_local(state, requested_at=requested_at)
-    if not new:
-        return Decision(state)
-    return Decision(state, publications=new, reason=reason)
+    local = state.local
+    new, local.requested_at = not_yet_requested(publications, local.requested_at, local.now)
+    return Decision(state, new, reason if new else "", tuple(probes), wake)
 
 
-def world_event(state: MembershipState, world: WorldChanged) -> Publication:
-    """Return the publication of a membership change."""
-    # Instances may propose different members for one generation. The ID names the instance, so that
-    # the later proposal fails the compare-and-set instead of being acknowledged as a duplicate.
-    message_id = f"world/{world.run}/{world.generation}/{state.proposer}"
-    return Publication(world, id=message_id, expect_last=state.log_state.world_seq)
+def publication(state: MembershipState, event: Event, **options: Any) -> Publication:
+    """Give a decision about the run its message ID, and a compare-and-set if it needs one."""
+    job, attempt = state.job, state.log_state.attempts.latest
+    last = None
+    if isinstance(event, WorldChanged | TargetsSet | JobScaled | DrainRequested):
+        last = state.log_state.last_seq(type(event))
+    match event:
+        case WorldChanged():
+            # Instances may propose different members. The ID names the instance, so that the later
+            # proposal fails the compare-and-set instead of being acknowledged as a duplicate.
+            name = f"world/{event.run}/{event.generation}/{state.proposer}"
+        case TargetsSet():
+            digest = xxhash.xxh3_64_hexdigest(repr(sorted(event.targets.items())).encode())
+            name = f"targets/{job}/{last}/{digest}"
+        case JobScaled() | DrainRequested():
+            name = f"foreseen/{job}/{event.alert}"
+        case WorkerFailed():
+            name = f"failed/{job}/{event.worker}/{event.incarnation}"
+        case ResizePlanned() if attempt:
+            name = f"planned/{job}/{event.generation}/{attempt.layout_announcements}"
+        case SizeLimited() if attempt:
+            name = f"limited/{job}/{event.generation}/{attempt.limit_announcements}"
+        case GrowthDeferred() if attempt:
+            name = f"deferred/{job}/{event.generation}/{attempt.deferral_announcements}"
+        case _:
+            assert isinstance(event, JobFinished)
+            name = f"finished/{job}/{event.run}"
+            if event.outcome == "failed":
+                options["new_trace"] = TraceStart("run.failed", event.reason)
+    return Publication(event, name, last, **options)
 
 
-def targets_event(state: MembershipState, event: TargetsSet) -> Publication:
-    """Return the publication of each node's number of workers."""
-    latest_seq = state.log_state.targets_seq
-    digest = xxhash.xxh3_64_hexdigest(repr(sorted(event.targets.items())).encode())
-    return Publication(
-        event, id=f"targets/{state.job}/{latest_seq}/{digest}", expect_last=latest_seq
-    )
+def node_events(state: MembershipState, monitored: Iterable[str]) -> Iterator[Publication]:
+    """Yield the events about nodes that are lost, quarantined or no longer on the host list.
+
+    The caller's own failure detection covers the `monitored` nodes.
+    """
+    job, log_state, local = state.job, state.log_state, state.local
+    covered = set(monitored)
+    for name, node in log_state.present_nodes.items():
+        if name not in covered and not local.is_cut_off and local.is_gone(name, LOST_AFTER):
+            reason = "agent is unresponsive and no workers are alive"
+            lost = AgentLeft(name, reason, lost_join_seq=node.seq, lost=True)
+            yield Publication(lost, f"lost/{job}/{name}/{node.seq}/{log_state.generation}")
+
+    for name, period in log_state.quarantined_nodes(local.broker_time).items():
+        if log_state.announced_quarantines.get((name, period.cause)) != period.until:
+            yield Publication(
+                period, f"held/{job}/{name}/{period.cause}/{round(period.until * 1000)}"
+            )
+
+    for node in unlisted_nodes(log_state):
+        drain = DrainRequested(node.node, f"{node.host or node.node} is not in the host list")
+        yield Publication(drain, f"unlisted/{job}/{node.node}/{node.seq}")
 
 
-def remediation_event(state: MembershipState, request: DrainRequested | JobScaled) -> Publication:
-    """Return the publication of the remediation of an alert."""
+def due_remediations(state: MembershipState) -> Iterator[JobScaled | DrainRequested]:
+    """Yield the remediations that the settings and the cooldown allow. They may still be unsafe."""
     log_state = state.log_state
-    latest_seq = log_state.scale_seq if isinstance(request, JobScaled) else log_state.drain_seq
-    return Publication(request, id=f"foreseen/{state.job}/{request.alert}", expect_last=latest_seq)
-
-
-def finished_event(state: MembershipState, end: JobFinished) -> Publication:
-    """Return the publication of the end of a run. A failure starts a trace."""
-    trace = TraceStart("run.failed", end.reason) if end.outcome == "failed" else None
-    return Publication(end, id=f"finished/{state.job}/{end.run}", new_trace=trace)
-
-
-def node_events(state: MembershipState, now: float) -> list[Publication]:
-    """Return the events about nodes that were lost, quarantined or removed from the host list."""
-    log_state = state.log_state
-    lost = _lost_nodes(log_state, state.local, now)
-    publications = [_node_lost_event(state, node) for node in lost]
-    for name, quarantine in quarantined_nodes(log_state, state.local, now).items():
-        if _is_unannounced(log_state, name, quarantine):
-            publications.append(_quarantine_event(state, name, quarantine))
-    return publications + [_drain_event(state, node) for node in unlisted_nodes(log_state)]
-
-
-def _lost_nodes(log_state: LogState, local: LocalObservations, now: float) -> list[Node]:
-    """Return the nodes with long-unresponsive agents that no other failure detection covers."""
-    if is_cut_off(local, now):
-        return []
-
-    if log_state.mode == "restart":
-        # `restart.missing_nodes` decides about the nodes of running ranks.
-        monitored_elsewhere = set(log_state.attempts.running_nodes)
-    else:
-        # The failure detector and the TCP probes cover the nodes of registered workers, except for
-        # workers that only process leased shards.
-        monitored_elsewhere = {
-            worker.node
-            for worker in log_state.live_workers
-            if worker.key not in log_state.leasing_workers
-        }
-    return [
-        node
-        for name, node in log_state.present_nodes.items()
-        if name not in monitored_elsewhere and node_is_gone(local, name, now, at_least=LOST_AFTER)
-    ]
-
-
-def _node_lost_event(state: MembershipState, node: Node) -> Publication:
-    # The ID contains the join sequence and the generation, so all instances publish each loss only
-    # once.
-    reason = "agent is unresponsive and no workers are alive"
-    event = AgentLeft(node=node.node, reason=reason, lost_join_seq=node.seq, lost=True)
-    return Publication(
-        event, id=f"lost/{state.job}/{node.node}/{node.seq}/{state.log_state.generation}"
-    )
-
-
-def _drain_event(state: MembershipState, node: Node) -> Publication:
-    # The ID contains the join sequence, so the drain is requested once each time the node joins.
-    host = node.host or node.node
-    requested = DrainRequested(target=node.node, reason=f"{host} is not in the host list")
-    return Publication(requested, id=f"unlisted/{state.job}/{node.node}/{node.seq}")
-
-
-def _is_unannounced(log_state: LogState, node: str, quarantine: Quarantine) -> bool:
-    return log_state.announced_quarantines.get((node, quarantine.kind)) != quarantine.until
-
-
-def _quarantine_event(state: MembershipState, node: str, quarantine: Quarantine) -> Publication:
-    event = NodeQuarantined(
-        node=node,
-        run=state.log_state.run,
-        cause=quarantine.kind,
-        until=quarantine.until,
-        seconds=quarantine.seconds,
-        count=quarantine.count,
-        reason=quarantine.reason,
-    )
-    # The end time comes from the event log, so all instances derive the same ID.
-    return Publication(
-        event, id=f"held/{state.job}/{node}/{quarantine.kind}/{round(quarantine.until * 1000)}"
-    )
+    is_replacing = any(process not in log_state.endings for process in log_state.replacing.items())
+    cooldown = REPLACEMENT_TIMEOUT if is_replacing else COOLDOWN
+    if state.local.broker_time - log_state.remediated_at < cooldown:
+        return
+    for incident, alert in log_state.remediations.items():
+        if alert.remedy == "scale":
+            goal = parse_goal(log_state.spec.autoscale)
+            if goal and goal.act and alert.target.isdecimal():
+                yield JobScaled(int(alert.target), alert.reason, incident)
+        elif log_state.spec.predict_failures == "act":
+            yield DrainRequested(alert.target, alert.reason, alert.remedy == "replace", incident)

@@ -2,122 +2,123 @@
 
 Each rejoin requires a membership change and a state transfer, and each failure interrupts a step.
 New workers on an unreliable node are therefore not admitted for an exponentially growing period.
-Running workers are not affected. All times are Unix timestamps from the broker, so all service
-instances reach the same decision.
-
-*Flapping.* A node may rejoin three times without penalty. Each further rejoin causes a backoff of 5
-s, 10 s, 20 s and so on, up to one minute. The rejoin count decreases by one for each minute without
-a rejoin, as in route flap damping (RFC 2439).
-
-*Failures.* After three worker failures within ten minutes, a node is quarantined for 1, 2, 4
-minutes and so on, up to one hour. The backoff level decreases by one for each hour after a
-quarantine. Processes that were terminated externally are not counted. If another node has more than
-half as many failures, the training script is the likely cause, so the retry policy applies. This
-rule also exempts a node that is *alone*: the only node in ring mode, or a node without which the
-job cannot run in restart mode.
+Running workers are not affected.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import signal
-from collections.abc import Mapping
-from typing import Literal, TypeAlias
+from collections import defaultdict
 
-from reknit.events import WorkerExited
+from msgspec import Struct
 
-Kind: TypeAlias = Literal["flapping", "failing"]
+from reknit.events import NodeQuarantined, WorkerExited
 
-# Number of rejoins without penalty, which allows for rolling restarts.
-FREE_FLAPS = 3
-# First backoff in seconds; doubles with each flap.
-BACKOFF = 5.0
-# Longest backoff in seconds.
+# All durations are in seconds. The rules for rejoins follow route flap damping (RFC 2439).
+FREE_FLAPS = 3  # The rejoins without a backoff, which allow for rolling restarts.
+BACKOFF = 5.0  # Doubles with each further rejoin.
 MAX_BACKOFF = 60.0
-# Seconds without a rejoin after which one flap is forgiven.
-FLAP_DECAY = 60.0
-# Evicted workers of one node that rejoin within this many seconds count as one flap.
-SAME_FLAP_SECONDS = 2.0
+FLAP_DECAY = 60.0  # One rejoin is forgiven after this time without a rejoin.
+SAME_FLAP_SECONDS = 2.0  # Evicted workers of one node that rejoin within this time count once.
 
-# Number of worker failures that quarantine a node.
-FAILURE_THRESHOLD = 3
-# Seconds for which a failure counts.
+FAILURE_THRESHOLD = 3  # The failures within `FAILURE_WINDOW` that quarantine a node.
 FAILURE_WINDOW = 600.0
-# A node is not quarantined if another node has more than this fraction of its failures.
+# If another node has more than this fraction of the failures, the script is the likely cause.
 MAX_PEER_FAILURE_RATIO = 0.5
-# First quarantine in seconds; doubles each time.
-INITIAL_QUARANTINE = 60.0
-# Longest quarantine in seconds.
+INITIAL_QUARANTINE = 60.0  # Doubles each time.
 MAX_QUARANTINE = 3600.0
-# Seconds after a quarantine after which one level is forgiven.
-QUARANTINE_DECAY = 3600.0
+QUARANTINE_DECAY = 3600.0  # One doubling is forgiven after this time without a quarantine.
 
-# Seconds by which a service's estimate of the broker's clock may lag behind stored timestamps.
+# A service's estimate of the broker's clock may lag behind the stored timestamps by this much.
 CLOCK_TOLERANCE = 5.0
-
 _MAX_DOUBLINGS = 32  # Prevents an overflow.
 _EXTERNAL_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGKILL, signal.SIGTERM)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class NodeFailureHistory:
-    """A node's rejoins and worker failures, which determine whether it is quarantined."""
+class NodeFailureHistory(Struct):
+    """A node's rejoins and worker failures in one run."""
 
-    rejoins: int = 0  # Total number of rejoins in this run.
-    flaps: int = 0  # Number of rejoins that have not been forgiven.
-    flapped_at: float = 0.0  # Time of the latest rejoin.
-    backoff_until: float = 0.0  # End of the backoff for flapping.
-    failure_times: tuple[float, ...] = ()  # The times of recent worker failures.
-    total_failures: int = 0  # Total number of worker failures.
-    quarantines: int = 0  # Number of quarantines that have not been forgiven.
-    quarantined_until: float = 0.0  # End of the latest quarantine.
-    reason: str = ""  # Reason for the latest quarantine.
+    rejoins: int = 0
+    flaps: int = 0  # The rejoins that have not been forgiven.
+    flapped_at: float = 0.0
+    backoff_until: float = 0.0
+
+    total_failures: int = 0
+    failure_times: list[float] = []
+    quarantines: int = 0  # Those that have not been forgiven.
+    quarantined_until: float = 0.0
+    reason: str = ""
+
+    def record_rejoin(self, at: float) -> None:
+        """Record that the node has a new agent."""
+        self.rejoins += 1
+        self.flaps = _decay(self.flaps, at - self.flapped_at, FLAP_DECAY) + 1
+        self.flapped_at = at
+        if backoff := _doubled(BACKOFF, self.flaps - FREE_FLAPS, MAX_BACKOFF):
+            self.backoff_until = max(self.backoff_until, at + backoff)
+
+    def record_worker_rejoin(self, at: float) -> None:
+        """Record that an evicted worker has registered again."""
+        if not self.rejoins or at - self.flapped_at >= SAME_FLAP_SECONDS:
+            self.record_rejoin(at)
+
+    def recent_failures(self, at: float) -> list[float]:
+        """Return the times of the failures that still count."""
+        return [failed_at for failed_at in self.failure_times if at - failed_at < FAILURE_WINDOW]
+
+    def quarantine(self, at: float, reason: str) -> None:
+        """Start a quarantine, after which the counting of failures restarts."""
+        elapsed = at - self.quarantined_until
+        self.quarantines = _decay(self.quarantines, elapsed, QUARANTINE_DECAY) + 1
+        self.quarantined_until = at + self._quarantine_seconds
+        self.reason = reason
+        self.failure_times = []
+
+    @property
+    def _quarantine_seconds(self) -> float:
+        return _doubled(INITIAL_QUARANTINE, self.quarantines, MAX_QUARANTINE)
+
+    def active_period(self, node: str, run: str, at: float) -> NodeQuarantined | None:
+        """Return the current backoff or quarantine, whichever ends later."""
+        # A period that starts in the future means that the broker's clock was set back.
+        period = None
+        until = self.backoff_until
+        if self.flapped_at - CLOCK_TOLERANCE <= at < until:
+            seconds = until - self.flapped_at
+            reason = f"rejoined {self.rejoins} times; backing off for {seconds:g} s"
+            period = NodeQuarantined(node, run, "flapping", until, seconds, self.rejoins, reason)
+
+        until, seconds = self.quarantined_until, self._quarantine_seconds
+        if until - seconds - CLOCK_TOLERANCE <= at < until and (not period or until > period.until):
+            reason = f"quarantined for {seconds:g} s: {self.reason}"
+            return NodeQuarantined(
+                node, run, "failing", until, seconds, self.total_failures, reason
+            )
+        return period
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Quarantine:
-    """A period during which a node's new workers are not admitted."""
+def record_failure(
+    histories: defaultdict[str, NodeFailureHistory], node: str, at: float, text: str, *, alone: bool
+) -> None:
+    """Count a failure, and quarantine a node that fails much more often than the other nodes.
 
-    kind: Kind
-    until: float  # End of the period, on the broker's clock.
-    seconds: float  # Total duration of the period.
-    count: int  # Number of rejoins or failures.
-    reason: str  # Human-readable explanation.
-
-
-def record_rejoin(history: NodeFailureHistory, at: float) -> NodeFailureHistory:
-    """Record that a node rejoined, either with a new agent or with previously evicted workers."""
-    elapsed = max(0.0, at - history.flapped_at)  # The broker's clock may have been set back.
-    forgiven = int(elapsed // FLAP_DECAY)
-    flaps = max(0, history.flaps - forgiven) + 1
-    backoff_until = history.backoff_until
-    if backoff := backoff_seconds(flaps):
-        backoff_until = max(backoff_until, at + backoff)
-    return dataclasses.replace(
-        history,
-        rejoins=history.rejoins + 1,
-        flaps=flaps,
-        flapped_at=at,
-        backoff_until=backoff_until,
-    )
-
-
-def record_worker_rejoin(history: NodeFailureHistory, at: float) -> NodeFailureHistory:
-    """Record that an evicted worker rejoined.
-
-    Workers of one node that rejoin together are counted once.
+    A node is exempt if it is `alone`, which means that the job cannot run without it.
     """
-    if history.rejoins and at - history.flapped_at < SAME_FLAP_SECONDS:
-        return history
-    return record_rejoin(history, at)
-
-
-def backoff_seconds(flaps: int) -> float:
-    """Return the seconds until a node with this number of recent rejoins is admitted again."""
-    if flaps <= FREE_FLAPS:
-        return 0.0
-    doublings = min(flaps - FREE_FLAPS - 1, _MAX_DOUBLINGS)
-    return min(MAX_BACKOFF, BACKOFF * 2.0**doublings)
+    history = histories[node]
+    history.total_failures += 1
+    if at < history.quarantined_until:
+        return  # Failures during a quarantine do not extend it.
+    history.failure_times = times = [*history.recent_failures(at), at]
+    count = len(times)
+    if alone or count < FAILURE_THRESHOLD:
+        return
+    if all(
+        other is history or len(other.recent_failures(at)) <= MAX_PEER_FAILURE_RATIO * count
+        for other in histories.values()
+    ):
+        seconds = at - times[0]
+        span = f"{seconds:.0f} s" if seconds < 120 else f"{seconds / 60:.0f} min"
+        history.quarantine(at, f"{count} workers failed within {span} (last error: {text})")
 
 
 def is_external(event: WorkerExited) -> bool:
@@ -125,109 +126,9 @@ def is_external(event: WorkerExited) -> bool:
     return -event.code in _EXTERNAL_SIGNALS and not event.out_of_memory
 
 
-def record_failure(
-    histories: Mapping[str, NodeFailureHistory],
-    node: str,
-    at: float,
-    text: str,
-    *,
-    alone: bool = False,
-) -> Mapping[str, NodeFailureHistory]:
-    """Record a worker failure on a node, and return the updated failure histories of all nodes.
-
-    The node is quarantined if its workers fail much more often than those of other nodes, unless
-    it is `alone`: the only node (ring mode), or one that the job needs to run (restart mode).
-    """
-    if not node:
-        return histories
-    history = histories.get(node, NodeFailureHistory())
-    if at < history.quarantined_until:  # Failures during a quarantine do not extend it.
-        return {
-            **histories,
-            node: dataclasses.replace(history, total_failures=history.total_failures + 1),
-        }
-
-    failures = (*_recent_failures(history, at), at)
-    history = dataclasses.replace(
-        history, failure_times=failures, total_failures=history.total_failures + 1
-    )
-    if alone or len(failures) < FAILURE_THRESHOLD:
-        return {**histories, node: history}
-
-    other_counts = [
-        len(_recent_failures(other, at)) for name, other in histories.items() if name != node
-    ]
-    if max(other_counts, default=0) <= MAX_PEER_FAILURE_RATIO * len(failures):
-        span = _format_span(at - failures[0])
-        reason = f"{len(failures)} workers failed within {span} (last error: {text})"
-        history = _start_quarantine(history, at, reason)
-    return {**histories, node: history}
+def _decay(count: int, elapsed: float, period: float) -> int:
+    return max(0, count - int(max(0.0, elapsed) // period))  # The clock may have been set back.
 
 
-def quarantine_node(
-    histories: Mapping[str, NodeFailureHistory], node: str, at: float, reason: str
-) -> Mapping[str, NodeFailureHistory]:
-    """Quarantine a node regardless of its failure count, and return the histories of all nodes."""
-    history = histories.get(node, NodeFailureHistory())
-    history = dataclasses.replace(history, total_failures=history.total_failures + 1)
-    return {**histories, node: _start_quarantine(history, at, reason)}
-
-
-def _recent_failures(history: NodeFailureHistory, at: float) -> list[float]:
-    return [failed_at for failed_at in history.failure_times if at - failed_at < FAILURE_WINDOW]
-
-
-def _start_quarantine(history: NodeFailureHistory, at: float, reason: str) -> NodeFailureHistory:
-    forgiven = int(max(0.0, at - history.quarantined_until) // QUARANTINE_DECAY)
-    number = max(0, history.quarantines - forgiven) + 1
-    seconds = quarantine_seconds(number)
-    return dataclasses.replace(
-        history,
-        failure_times=(),  # Counting restarts after the quarantine.
-        quarantines=number,
-        quarantined_until=at + seconds,
-        reason=reason,
-    )
-
-
-def quarantine_seconds(number: int) -> float:
-    """Return the duration in seconds of a node's n-th quarantine."""
-    if number == 0:
-        return 0.0
-    return min(MAX_QUARANTINE, INITIAL_QUARANTINE * 2.0 ** min(number - 1, _MAX_DOUBLINGS))
-
-
-def active_quarantine(history: NodeFailureHistory, at: float) -> Quarantine | None:
-    """Return a node's backoff or quarantine at broker time `at`, whichever ends later, if any.
-
-    A period that starts in the future is ignored, because it means that the broker's clock was set
-    back.
-    """
-    periods = []
-    if history.flapped_at - CLOCK_TOLERANCE <= at < history.backoff_until:
-        seconds = history.backoff_until - history.flapped_at
-        reason = f"rejoined {history.rejoins} times; backing off for {seconds:g} s"
-        periods.append(
-            Quarantine("flapping", history.backoff_until, seconds, history.rejoins, reason)
-        )
-    seconds = quarantine_seconds(history.quarantines)
-    if history.quarantined_until - seconds - CLOCK_TOLERANCE <= at < history.quarantined_until:
-        reason = f"quarantined for {seconds:g} s: {history.reason}"
-        periods.append(
-            Quarantine(
-                "failing", history.quarantined_until, seconds, history.total_failures, reason
-            )
-        )
-    return max(periods, key=lambda period: period.until, default=None)
-
-
-def active_quarantines(
-    histories: Mapping[str, NodeFailureHistory], at: float
-) -> dict[str, Quarantine]:
-    """Return the nodes that are in backoff or quarantine at broker time `at`."""
-    periods = {node: active_quarantine(history, at) for node, history in histories.items()}
-    return {node: period for node, period in periods.items() if period is not None}
-
-
-def _format_span(seconds: float) -> str:
-    return f"{seconds:.0f} s" if seconds < 120 else f"{seconds / 60:.0f} min"
+def _doubled(first: float, number: int, limit: float) -> float:
+    return min(limit, first * 2.0 ** min(number - 1, _MAX_DOUBLINGS)) if number > 0 else 0.0

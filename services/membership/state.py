@@ -1,302 +1,325 @@
-"""The membership service's immutable state for one job.
-
-`LogState` is derived from the event log, so it is equal in all instances that have read the same
-log, including one that was restarted. `LocalObservations` holds what only this process has
-observed, such as heartbeat times and disconnect notifications. Decisions need both, but local
-observations are simply collected again after a restart.
-"""
+"""The membership service's state for one job."""
 
 from __future__ import annotations
 
-import dataclasses
 import functools
-from collections.abc import Collection, Iterable, Iterator, Mapping
+import itertools
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Literal
+
+from msgspec import Struct, field
 
 from reknit.events import (
     AgentLeft,
     Alert,
     DatasetFingerprint,
+    Evidence,
+    EvidenceSource,
     JobFinished,
     JobStopRequested,
     JobSubmitted,
     ListedHost,
     Member,
-    Mode,
-    NodeHeartbeat,
+    NodeQuarantined,
     RingBroken,
     RunConfiguration,
     RunEndRequested,
     RunRemembered,
-    WorkerHeartbeat,
+    WorkerFinished,
+    WorkerStarted,
     WorldChanged,
 )
-from reknit.job.run import lifecycle
 
-from .attempts import Attempts
-from .failure_series import FailureSeries
-from .growth_state import Growth
-from .link_history import LinkHistory
-from .local_state import LocalObservations
-from .participants import (
-    Failure,
-    Node,
-    StartedProcess,
-    Termination,
-    Worker,
-    WorkerIncarnation,
-    key_of,
-)
+from .attempts import Attempts, FailureSeries, Growth
+from .evidence import make_evidence
+from .observations import LocalObservations
 from .quarantine import NodeFailureHistory
 
+WorkerIncarnation = tuple[str, int]
+TerminationKind = Literal["died", "finished", "left", "evicted"]  # An evicted worker may still run.
+Link = tuple[
+    str, str
+]  # The connecting and the accepting worker. A firewall may block one direction.
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class RingAttempt:
-    """The latest failed attempt to get past a step. See ``ring/run_outcome.py``."""
+
+def key_of(process: Member | Worker | WorkerStarted | Failure) -> WorkerIncarnation:
+    """Return the worker ID and the incarnation that identify a process."""
+    return process.worker, process.incarnation
+
+
+@functools.lru_cache(maxsize=1 << 16)
+def natural_sort_key(name: str) -> tuple[tuple[int, int | str], ...]:
+    """Return a key that orders n2 before n10, and numbers before text."""
+    parts = re.findall(r"\d+|\D+", name)
+    return tuple((0, int(part)) if part.isdigit() else (1, part) for part in parts)
+
+
+class Node(Struct):
+    """A node whose agent has joined the run. `AgentJoined` describes the first fields."""
+
+    node: str
+    nproc: int
+    client_id: int = 0
+    host: str = ""
+    labels: Mapping[str, str] = {}
+    gossip_address: str = ""
+    liveness_address: str = ""
+    capacity: int = 0
+    seq: int = 0  # The stream sequence of the latest `node.joined`.
+
+    host_entry: ListedHost | None = None  # In the latest host list.
+    listed_as: str | None = None  # The name under which the node last appeared in a host list.
+    draining: bool = False
+    left: bool = False  # For any cause, including the next two.
+    lost: bool = False
+    gave_up: bool = False  # Its agent no longer restarts the failed workers.
+
+
+# ------------------------------------------------------------------------- The records of ring mode
+
+
+class Worker(Struct):
+    """A worker process whose registration was accepted."""
+
+    worker: str
+    incarnation: int
+    node: str
+    pid: int
+    address: str
+    client_id: int = 0  # The broker's ID of its connection; 0 if unknown.
+    state_step: int | None = None  # The step whose state a rejoining worker holds.
+    seq: int = 0  # The stream sequence of the registration, which defines the arrival order.
+    dataset: DatasetFingerprint = DatasetFingerprint()
+    source_digests: Mapping[str, str] = {}  # By file, starting with the script.
+
+    has_state: bool = False  # It has synced, or was a member from the start.
+    leaving: bool = False
+    unsaved: bool = False  # It is leaving with steps that no checkpoint contains.
+    frozen_state: str | None = None  # The kernel's state of a frozen process.
+    probe_error: str | None = None  # From the latest TCP probe that timed out.
+
+    @property
+    def key(self) -> WorkerIncarnation:
+        """The worker's ID and incarnation."""
+        return self.worker, self.incarnation
+
+    def is_process(self, node: str, pid: int) -> bool:
+        """Return whether this worker runs in the given operating system process."""
+        return self.node == node and self.pid == pid
+
+    def member(self, role: Literal["active", "spare"]) -> Member:
+        """Return the worker's entry in a membership."""
+        return Member(self.worker, self.incarnation, self.node, self.pid, self.address, role)
+
+
+class Termination(Struct):
+    """How and why a worker process stopped taking part in a job."""
+
+    how: TerminationKind
+    evidence: Evidence
+    code: int | None = None  # The exit status, once the process has been reaped.
+    asked_to_leave: bool = False  # It exited on request, possibly before the end of its script.
+    complete: bool = False  # It finished after applying the run's last step.
+    generation: int = 0  # The generation in which it finished, if it did.
+
+    @property
+    def is_graceful(self) -> bool:
+        """Whether the worker finished its loop or left on request."""
+        return self.how in ("finished", "left")
+
+
+class Failure(Struct):
+    """An unexpected end of a worker. The root cause of a failed run is chosen from these."""
+
+    worker: str
+    incarnation: int
+    text: str  # The last line of the traceback, or a description of the exit.
+    step: int  # The step in progress, or `committed` if that is unknown.
+    committed: int
+    registered: bool
+    leased: bool  # It was processing a leased shard. The shards service handles such failures.
+    cause: Literal["exception", "exit", "crash", "external"] = "exception"
+    error_type: str | None = None
+    usage_error: bool = False  # reknit rejected the script.
+    log: str | None = None
+    counts_as_restart: bool = True  # False if another failure of its attempt has counted.
+
+    @property
+    def is_script_error(self) -> bool:
+        """Whether the script raised an exception or exited with an error code."""
+        return self.cause in ("exception", "exit")
+
+
+class RingAttempt(Struct):
+    """The latest failed attempt to get past a step. See `ring.run_outcome`."""
 
     series: FailureSeries
     step: int  # Only a run that gets beyond this step has made progress.
-    failed_at: float  # On the broker's clock.
-    pause: float  # Seconds until the next attempt.
-    counted_process: WorkerIncarnation  # The process whose exit counts as the restart.
-    workers: Mapping[str, int]  # The incarnation of each worker that has failed in this attempt.
+    failed_at: float
+    pause: float  # The seconds until the next attempt.
+    counted_process: WorkerIncarnation  # Its exit counts as the restart.
+    workers: dict[str, int]  # The incarnation of each worker that has failed in this attempt.
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Compatibility:
-    """The results of comparing each worker's configuration and data with those of the run."""
-
-    # Dataset fingerprint of the run that this run resumes, if known.
-    resumed_fingerprint: DatasetFingerprint = dataclasses.field(default_factory=DatasetFingerprint)
-    # Incarnations to reject, each with the reason.
-    refusals: Mapping[WorkerIncarnation, str] = dataclasses.field(default_factory=dict)
-    # Incarnations whose rejection has been published.
-    announced_refusals: frozenset[WorkerIncarnation] = frozenset()
-    # The workers that were accepted although their numerical settings or data differ, each with the
-    # difference.
-    inexact_workers: Mapping[WorkerIncarnation, str] = dataclasses.field(default_factory=dict)
-    # The workers in `inexact_workers` for which `job.inexact` was published.
-    inexact_announced: frozenset[WorkerIncarnation] = frozenset()
+def ring_links(members: Sequence[Member]) -> frozenset[Link]:
+    """Return the directed links of a ring in the given order."""
+    if len(members) < 2:
+        return frozenset()
+    return frozenset(itertools.pairwise(member.worker for member in [*members, members[0]]))
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class RingLinks:
-    """The connection failures that outlive a generation of the ring."""
+class LinkHistory(Struct, frozen=True):
+    """Which links have connected in the rebuilds of a ring since the last committed step.
 
-    # Number of link breaks between each sorted pair of live workers.
-    break_counts: Mapping[tuple[str, str], int] = dataclasses.field(default_factory=dict)
-    # Consecutive generations with the same members and no committed step.
-    rebuilds_without_progress: int = 0
-    # The connections between workers that succeeded or failed during the latest attempts to rebuild
-    # the ring.
-    history: LinkHistory = dataclasses.field(default_factory=LinkHistory)
-    # Workers that were evicted in a network partition and have not committed a step since.
-    partitioned: frozenset[str] = frozenset()
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class ScaleRequest:
-    """The latest request to change the run's number of workers."""
-
-    # The number of workers in the latest scale request; ``None`` before the first one.
-    workers: int | None = None
-    # The alert that caused the latest scale request; empty if a user made it.
-    alert: str = ""
-    # The workers per node that the latest scale request needed when it was made.
-    per_node: int = 0
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Remediations:
-    """The corrective actions for alerts."""
-
-    # The active alerts, by incident ID, whose corrective action (such as a drain) has not been
-    # applied yet.
-    pending: Mapping[str, Alert] = dataclasses.field(default_factory=dict)
-    # The incarnation of each worker that will leave once its replacement has joined.
-    replacing: Mapping[str, int] = dataclasses.field(default_factory=dict)
-    # Time of the latest remediation, on the broker's clock.
-    latest_at: float = 0.0
-
-
-@dataclasses.dataclass(frozen=True)
-class LogState:
-    """The state of a job's current run, derived from the event log.
-
-    Derived properties are cached, because they rarely change but are read on every tick for every
-    worker.
-
-    A run is `open` from its `JobSubmitted`, which creates a new state, until its `JobFinished`. In
-    ring mode, a process appears in `started_processes` when it is forked, in `workers` when its
-    registration is accepted, and in `members` when it is admitted. It gets an entry in
-    `endings` when it terminates or is evicted. Restart mode tracks its ranks in `attempts`.
+    Only a link that fails to connect is evidence of a partition, unlike one that breaks later.
     """
 
-    # -------------------------------------------------------------------------------------- The run
-    # The submission of the current run; ``None`` before the first run.
-    spec: JobSubmitted | None = None
-    # The mode in `spec`.
-    mode: Mode = "ring"
-    # The event that has ended the run.
-    finish_event: JobFinished | None = None
-    # The request to stop the run.
-    stop_request: JobStopRequested | None = None
-    # The highest broker timestamp seen so far, in seconds since the epoch.
-    clock: float = 0.0
+    failed_links: frozenset[Link] = frozenset()
+    working_links: frozenset[Link] = frozenset()
 
-    # ---------------------------------------------------------------------------------------- Nodes
-    # All nodes that have joined, including those that have left.
-    nodes: Mapping[str, Node] = dataclasses.field(default_factory=dict)
-    # The latest host list; empty if the job does not use one.
-    hosts: tuple[ListedHost, ...] = ()
-    # The latest exit of an agent, unless a node has joined since.
-    last_exit: AgentLeft | None = None
-    # The history of rejoins and worker failures of each node.
-    node_histories: Mapping[str, NodeFailureHistory] = dataclasses.field(default_factory=dict)
-    # The published end time of the quarantine for each (node, kind).
-    announced_quarantines: Mapping[tuple[str, str], float] = dataclasses.field(default_factory=dict)
+    def after(self, members: Sequence[Member], breaks: Sequence[RingBroken]) -> LinkHistory:
+        """Return the history after one more rebuild, unless all of its links have connected."""
+        unmade = {(report.worker, report.peer) for report in breaks if report.unmade}
+        if not unmade:
+            return self
+        failed = self.failed_links | unmade
+        return LinkHistory(failed, (self.working_links | ring_links(members)) - failed)
 
-    # ----------------------------------------------------------------------------- Worker processes
-    # The latest process that was forked for each worker.
-    started_processes: Mapping[str, StartedProcess] = dataclasses.field(default_factory=dict)
-    # The latest accepted incarnation of each worker, even if it has ended.
-    workers: Mapping[str, Worker] = dataclasses.field(default_factory=dict)
-    # Workers that are processing leased shards.
-    leasing_workers: frozenset[WorkerIncarnation] = frozenset()
-    # How each process stopped taking part in the job.
-    endings: Mapping[WorkerIncarnation, Termination] = dataclasses.field(default_factory=dict)
-    # Run configuration of the first accepted worker, which all others must match. It is unrelated
-    # to `spec.term`, the number that fences the checkpoint directory.
-    terms: RunConfiguration | None = None
-    compatibility: Compatibility = dataclasses.field(default_factory=Compatibility)
+    def among(self, workers: Collection[str]) -> LinkHistory:
+        """Return the history of the links between the given workers."""
+        is_inside = set(workers).issuperset
+        return LinkHistory(
+            frozenset(filter(is_inside, self.failed_links)),
+            frozenset(filter(is_inside, self.working_links)),
+        )
 
-    # ----------------------------------------------------------------------------------- Membership
-    # The job's latest generation, which may belong to an earlier run.
+
+# ------------------------------------------------------------------------------------------ The run
+
+
+class LogState(Struct):
+    """The state of a job's current run, derived from the event log.
+
+    In ring mode, a process appears in `started_processes` when it is forked, in `workers` when its
+    registration is accepted, in `members` when it is admitted, and in `endings` when it terminates
+    or is evicted. Restart mode tracks its ranks in `attempts` instead.
+    """
+
+    spec: JobSubmitted = JobSubmitted(run="", script="")  # The default precedes the first run.
+    # All runs of a job share these three fields:
     generation: int = 0
-    # Ring mode: the latest membership of this run. Restart mode uses `attempts` instead.
-    world: WorldChanged | None = None
-    # Stream sequence of the latest `world.changed`, for compare-and-set.
-    world_seq: int = 0
-    # The oldest membership generation that workers may still use, since graceful changes wait for
-    # the step to end.
-    oldest_running_generation: int = 0
-    # Whether some current members have formed a ring, and thus hold the training state.
-    has_ring: bool = False
-    # Broken-link reports of the current generation, in log order.
-    breaks: tuple[RingBroken, ...] = ()
-    links: RingLinks = dataclasses.field(default_factory=RingLinks)
+    last_seqs: dict[type, int] = {}  # By event type, for compare-and-set.
+    clock: float = 0.0  # The highest timestamp of the events that `decide` has accepted.
 
-    # ------------------------------------------------------------------------ Progress and failures
-    # Number of committed steps, including restored steps.
-    committed: int = 0
-    # The step at which the run started: 0, or the step of the restored checkpoint.
-    start_step: int = 0
-    # Whether this run has committed a step.
-    has_committed: bool = False
-    # Ring mode: the total duration of the committed steps.
-    worked_seconds: float = 0.0
-    # The number of restarts that count toward `--max-restarts`.
-    restarts: int = 0
-    # Ring mode: the latest worker failures, in log order.
-    failures: tuple[Failure, ...] = ()
-    # Ring mode: the latest group of script failures that counts as one restart.
+    finish_event: JobFinished | None = None
+    stop_request: JobStopRequested | None = None
+    restarts: int = 0  # Those that count toward `--max-restarts`.
+    committed: int = 0  # The number of committed steps, including restored steps.
+
+    nodes: dict[str, Node] = {}  # Including those that have left.
+    hosts: tuple[ListedHost, ...] = ()
+    last_exit: AgentLeft | None = None  # Unless a node has joined since.
+    node_histories: defaultdict[str, NodeFailureHistory] = field(
+        default_factory=lambda: defaultdict(NodeFailureHistory)
+    )
+    announced_quarantines: dict[tuple[str, str], float] = {}  # The end, by node and cause.
+
+    requested_workers: int | None = None  # In the latest scale request.
+    requested_per_node: int = 0  # The most that this request needed on one node when it was made.
+    is_autoscaled: bool = False  # Whether the autoscaler has made that request.
+    targets: Mapping[str, int] = {}
+    drains: set[str] = set()  # The drained workers. See also `Node.draining`.
+    remediations: dict[str, Alert] = {}  # The pending ones, by incident.
+    remediated_at: float = 0.0
+    replacing: dict[str, int] = {}  # The incarnations that leave once their replacements join.
+
+    # Restart mode:
+    attempts: Attempts = field(default_factory=Attempts)
+    growth: Growth = field(default_factory=Growth)
+
+    # Ring mode, the workers:
+    started_processes: dict[str, WorkerStarted] = {}
+    workers: dict[str, Worker] = {}  # The latest accepted incarnations, even if they have ended.
+    endings: dict[WorkerIncarnation, Termination] = {}
+    completions: list[WorkerFinished] = []  # After the last step, the run only shuts down.
+    leasing_workers: set[WorkerIncarnation] = set()
+    failures: list[Failure] = []
     ring_attempt: RingAttempt | None = None
 
-    # -------------------------------------------------------------------------------------- Scaling
-    scale_request: ScaleRequest = dataclasses.field(default_factory=ScaleRequest)
-    # Stream sequence of the latest `job.scaled`, for compare-and-set.
-    scale_seq: int = 0
-    # The latest published number of workers for each node.
-    targets: Mapping[str, int] = dataclasses.field(default_factory=dict)
-    # Stream sequence of the latest `world.targets`, for compare-and-set.
-    targets_seq: int = 0
+    # Ring mode, compatibility:
+    terms: RunConfiguration | None = None  # That of the first worker. Unrelated to `spec.term`.
+    resumed_fingerprint: DatasetFingerprint = DatasetFingerprint()
+    refusals: dict[WorkerIncarnation, str] = {}
+    announced_refusals: set[WorkerIncarnation] = set()
+    inexact_workers: dict[WorkerIncarnation, str] = {}  # Accepted despite this difference.
+    inexact_announced: set[WorkerIncarnation] = set()
 
-    # ---------------------------------------------------------------------- Drains and remediations
-    # The workers that were requested to leave. The drain of a node is in `Node.draining`.
-    drains: frozenset[str] = frozenset()
-    # Stream sequence of the latest `job.drain`, for compare-and-set.
-    drain_seq: int = 0
-    remediations: Remediations = dataclasses.field(default_factory=Remediations)
-
-    # --------------------------------------------------------------------------------- Restart mode
-    # The latest attempt, the ready nodes and the failures.
-    attempts: Attempts = dataclasses.field(default_factory=Attempts)
-    # The cost of recent resizes.
-    growth: Growth = dataclasses.field(default_factory=Growth)
-
-    @property
-    def settings(self) -> JobSubmitted:
-        """The same object as `spec`, for code that is only reached once there is a run."""
-        assert self.spec is not None
-        return self.spec
+    # Ring mode, the ring:
+    world: WorldChanged | None = None
+    member_keys: set[WorkerIncarnation] = set()
+    has_ring: bool = False  # Whether some members have formed a ring, and thus hold the state.
+    oldest_running_generation: int = 0  # After a planned change, the old ring finishes its step.
+    start_step: int = 0
+    has_committed: bool = False
+    worked_seconds: float = 0.0
+    breaks: list[RingBroken] = []  # Those of the current generation.
+    break_counts: dict[Link, int] = {}  # By sorted pair, in earlier generations.
+    link_history: LinkHistory = LinkHistory()
+    rebuilds_without_progress: int = 0
+    partitioned: set[str] = set()  # Evicted in a partition, and without a committed step since.
 
     @property
     def run(self) -> str:
         """The ID of the current run; empty before the first run."""
-        return self.spec.run if self.spec else ""
+        return self.spec.run
 
     @property
     def open(self) -> bool:
         """Whether a run has been submitted and has not ended."""
-        return lifecycle.is_open(self.run, over=self.finish_event is not None)
+        return bool(self.spec.run) and not self.finish_event
 
     @property
-    def is_running(self) -> bool:
-        """Whether the latest membership of the ring is training."""
-        return self.world is not None and self.world.status == "running"
-
-    @property
-    def is_paused(self) -> bool:
-        """Whether the latest membership of the ring is paused."""
-        return self.world is not None and self.world.status == "paused"
+    def is_ring(self) -> bool:
+        """Whether the run uses ring mode."""
+        return self.spec.mode == "ring"
 
     @property
     def is_ending(self) -> bool:
         """Whether a stop was requested, or a member has finished the last step."""
-        return self.stop_request is not None or self.has_completed()
+        return bool(self.stop_request or self.completions)
 
     @property
-    def is_autoscaled(self) -> bool:
-        """Whether the latest scale request was made by the autoscaler instead of a user."""
-        return bool(self.scale_request.alert)
-
-    @property
-    def slots(self) -> int:
-        """The number of micro-batches in a step; 0 until a worker has registered."""
-        return self.terms.slots if self.terms else 0
-
-    @property
-    def generation_base(self) -> int:
-        """The offset of the generations in this event log.
-
-        It is 0 unless the run has survived the loss of an event log. After the first loss it is
-        1,000,000, and any lower generation is known to be from the lost log.
-        """
-        return self.spec.generation_base if self.spec else 0
+    def is_inherited(self) -> bool:
+        """Whether the latest membership was decided in an event log that is lost."""
+        return self.generation < self.spec.generation_base
 
     @property
     def next_generation(self) -> int:
         """The number of the next membership."""
-        return max(self.generation, self.generation_base) + 1
-
-    @property
-    def members(self) -> tuple[Member, ...]:
-        """The workers that currently take part in the run, in ring order."""
-        return self.world.members if self.world else ()
+        return max(self.generation, self.spec.generation_base) + 1
 
     @property
     def max_active(self) -> int:
         """The maximum number of active workers."""
-        if self.scale_request.workers is not None:
-            return self.scale_request.workers
-        return self.settings.max_nodes * self.settings.nproc_per_node
+        if self.requested_workers is not None:
+            return self.requested_workers
+        return self.spec.max_nodes * self.spec.nproc_per_node
 
-    @functools.cached_property
-    def present_nodes(self) -> Mapping[str, Node]:
+    def last_seq(self, kind: type) -> int:
+        """Return the stream sequence that a compare-and-set of this event type must match."""
+        return self.last_seqs.get(kind, 0)
+
+    # ---------------------------------------------------------------------------------------- Nodes
+
+    @property
+    def present_nodes(self) -> dict[str, Node]:
         """The nodes that have neither left nor been declared lost."""
         return {name: node for name, node in self.nodes.items() if not node.left}
 
-    @functools.cached_property
-    def staying_nodes(self) -> Mapping[str, Node]:
+    @property
+    def staying_nodes(self) -> dict[str, Node]:
         """The present nodes that are not being drained."""
         return {name: node for name, node in self.present_nodes.items() if not node.draining}
 
@@ -306,134 +329,134 @@ class LogState:
         faulty = self.attempts.unhealthy | self.attempts.dead_agents
         return [name for name in self.staying_nodes if name not in faulty]
 
-    @functools.cached_property
-    def live_workers(self) -> tuple[Worker, ...]:
-        """The registered workers that have neither terminated nor been evicted."""
-        return tuple(worker for worker in self.workers.values() if worker.key not in self.endings)
+    def quarantined_nodes(self, at: float) -> dict[str, NodeQuarantined]:
+        """Return the nodes whose new workers are not admitted at this time."""
+        return {
+            node: period
+            for node, history in self.node_histories.items()
+            if (period := history.active_period(node, self.run, at))
+        }
 
-    def is_inherited(self, world: WorldChanged) -> bool:
-        """Return whether a membership was decided in an earlier event log."""
-        return world.generation < self.generation_base
+    def has_left(self, name: str) -> bool:
+        """Return whether a node's agent has left or was declared lost."""
+        return name in self.nodes and self.nodes[name].left
+
+    def mark_found(self, name: str) -> bool:
+        """Record that a process of a node has published, and return whether the node was lost."""
+        node = self.nodes.get(name)
+        if not node or not node.lost:
+            return False
+        node.left = node.lost = False
+        return True
+
+    def is_leaving(self, member: Member | Worker) -> bool:
+        """Return whether a worker or its node is leaving the job or being drained."""
+        worker, node = self.worker_of(member), self.nodes.get(member.node)
+        if (worker and worker.leaving) or (node and node.draining):
+            return True
+        return member.worker in self.drains
+
+    # ------------------------------------------------------------------------------------ Ring mode
+
+    @property
+    def status(self) -> str | None:
+        """The status of the latest membership."""
+        return self.world.status if self.world else None
+
+    @property
+    def members(self) -> tuple[Member, ...]:
+        """The workers that take part in the run, in ring order."""
+        return self.world.members if self.world else ()
+
+    @property
+    def slots(self) -> int:
+        """The number of micro-batches in a step; 0 until a worker has registered."""
+        return self.terms.slots if self.terms else 0
+
+    @property
+    def live_workers(self) -> list[Worker]:
+        """The registered workers that have neither terminated nor been evicted."""
+        return [worker for worker in self.workers.values() if worker.key not in self.endings]
+
+    @property
+    def waiting(self) -> list[Worker]:
+        """The live workers that have not been admitted yet, in arrival order."""
+        waiting = [worker for worker in self.live_workers if worker.key not in self.member_keys]
+        return sorted(waiting, key=lambda worker: (worker.seq, worker.worker))
+
+    @property
+    def live_process_nodes(self) -> dict[WorkerIncarnation, str]:
+        """The node of each live worker, and of each process that is starting on a present node."""
+        nodes = {worker.key: worker.node for worker in self.live_workers}
+        for started in self.started_processes.values():
+            if not (self.has_left(started.node) or self.termination_of(started)):
+                nodes[key_of(started)] = started.node
+        return nodes
 
     def is_registered(self, process: WorkerIncarnation) -> bool:
         """Return whether a process is the latest accepted incarnation of its worker."""
         name, incarnation = process
-        worker = self.workers.get(name)
-        return worker is not None and worker.incarnation == incarnation
+        return name in self.workers and self.workers[name].incarnation == incarnation
 
     def worker_of(self, member: Member | Worker) -> Worker | None:
         """Return a member's registration, unless another incarnation has replaced it."""
-        if not self.is_registered(key_of(member)):
-            return None
-        return self.workers[member.worker]
+        return self.workers[member.worker] if self.is_registered(key_of(member)) else None
 
     def workers_of(self, members: Iterable[Member | Worker]) -> Iterator[Worker]:
         """Yield the registrations of the members that have not been replaced."""
-        for member in members:
-            if worker := self.worker_of(member):
-                yield worker
+        return filter(None, map(self.worker_of, members))
 
-    def members_except(self, names: Collection[str]) -> list[Member]:
-        """Return the members other than the named workers, in ring order."""
-        return [member for member in self.members if member.worker not in names]
+    def live_worker(self, name: str, incarnation: int | None = None) -> Worker | None:
+        """Return a registered worker if it is alive, and has `incarnation` if that is given."""
+        worker = self.workers.get(name)
+        if worker and worker.key not in self.endings and incarnation in (None, worker.incarnation):
+            return worker
+        return None
 
-    def termination_of(self, member: Member | Worker | StartedProcess) -> Termination | None:
-        """Return how a worker process stopped taking part in the job, or ``None`` if it has not."""
-        return self.endings.get((member.worker, member.incarnation))
+    def termination_of(self, member: Member | Worker | WorkerStarted) -> Termination | None:
+        """Return how a process has stopped taking part in the job, if it has."""
+        return self.endings.get(key_of(member))
 
-    @functools.cached_property
-    def member_keys(self) -> frozenset[WorkerIncarnation]:
-        """The worker IDs and incarnation numbers of the members."""
-        return frozenset((member.worker, member.incarnation) for member in self.members)
+    def end_process(
+        self,
+        process: WorkerIncarnation,
+        how: TerminationKind,
+        source: EvidenceSource,
+        observer: str,
+        detail: str,
+    ) -> Termination:
+        """Record that a process has stopped taking part in the job, with the evidence."""
+        ending = Termination(how, make_evidence(source, process[0], observer, detail))
+        self.endings[process] = ending
+        return ending
 
-    @functools.cached_property
-    def live_process_nodes(self) -> dict[WorkerIncarnation, str]:
-        """The node of each process that has started, and has neither terminated nor been evicted.
-
-        A process that has not registered counts only while its node is present.
-        """
-        nodes = {worker.key: worker.node for worker in self.workers.values()}
-        for started in self.started_processes.values():
-            if not self.has_left(started.node):
-                nodes[started.worker, started.incarnation] = started.node
-        return {process: node for process, node in nodes.items() if process not in self.endings}
-
-    def has_left(self, name: str) -> bool:
-        """Return whether a node's agent has left or was declared lost."""
-        node = self.nodes.get(name)
-        return node is not None and node.left
-
-    def is_leaving(self, member: Member | Worker) -> bool:
-        """Return whether a worker or its node is leaving the job or being drained."""
-        if member.worker in self.drains:
-            return True
-        worker = self.worker_of(member)
-        if worker is not None and worker.leaving:
-            return True
-        node = self.nodes.get(member.node)
-        return node is not None and node.draining
-
-    def has_state_source(self, gone: Collection[str] = ()) -> bool:
-        """Return whether the ring is running, and a member outside `gone` can send its state."""
-        if not self.has_ring or not self.is_running:
-            return False
-        return any(
-            worker.has_state
-            for worker in self.workers_of(self.members)
-            if worker.worker not in gone
-        )
-
-    def has_completed(self) -> bool:
-        """Return whether a member has finished the last step, so that the run only shuts down."""
-        return any(ending.complete for ending in self.endings.values())
-
-    @functools.cached_property
-    def waiting(self) -> tuple[Worker, ...]:
-        """The workers that have registered but have not been admitted yet, in arrival order."""
-        waiting = [worker for worker in self.live_workers if worker.key not in self.member_keys]
-        return tuple(sorted(waiting, key=lambda worker: (worker.seq, worker.worker)))
+    def count_breaks(self) -> dict[Link, int]:
+        """Return `break_counts` with the break of the current generation."""
+        # One break makes the other workers close their links too, so only the first report counts.
+        report = self.breaks[0]
+        low, high = sorted((report.worker, report.peer))
+        return self.break_counts | {(low, high): self.break_counts.get((low, high), 0) + 1}
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class RunRequests:
-    """The requests to open and end a job's runs, derived from the event log. See ``runs.py``.
+class RunRequests(Struct):
+    """The requests to open and end a job's runs, derived from the event log. See `runs`."""
 
-    Attributes:
-        submitted_seq: Stream sequence of the latest `job.submitted`, for compare-and-set.
-        remembered: The most recent `RunRemembered` event of each run from an earlier event log.
-        decided_runs: The runs that this log has opened or refused.
-        has_any_run_started: Whether any run in this log has started its workers.
-        requested_run: The run that a launcher has requested, until a run is submitted.
-        requested_at: When `requested_run` was requested, on the broker's clock.
-        end_request: The first request to end the current run.
-        standing_requests: The types of the requests (scale, host list, stop) that this log contains
-            for the current run. Requests of these types are not restored from a lost log.
-    """
-
-    submitted_seq: int = 0
-    remembered: Mapping[str, RunRemembered] = dataclasses.field(default_factory=dict)
-    decided_runs: frozenset[str] = frozenset()
+    remembered: dict[str, RunRemembered] = {}  # The latest memory of each run of a lost log.
+    decided: set[str] = set()  # The runs that this log has opened or refused.
     has_any_run_started: bool = False
+
+    # Each submission resets these:
     requested_run: JobSubmitted | None = None
     requested_at: float = 0.0
     end_request: RunEndRequested | None = None
-    standing_requests: frozenset[type] = frozenset()
+    standing_requests: set[type] = set()  # The types of requests that this log has for the run.
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class MembershipState:
-    """The membership service's complete state for one job.
-
-    Attributes:
-        proposer: Unique name of this service instance, which is included in the IDs of its
-            proposals.
-        pending_heartbeats: Heartbeats and their times of receipt. They are applied to `local`
-            before any other input is handled.
-    """
+class MembershipState(Struct):
+    """Everything that an instance of the service knows about a job."""
 
     job: str
-    proposer: str
-    log_state: LogState = dataclasses.field(default_factory=LogState)
-    local: LocalObservations = dataclasses.field(default_factory=LocalObservations)
-    pending_heartbeats: tuple[tuple[WorkerHeartbeat | NodeHeartbeat, float], ...] = ()
-    runs: RunRequests = dataclasses.field(default_factory=RunRequests)
+    proposer: str  # The unique name of the instance.
+    log_state: LogState = field(default_factory=LogState)
+    local: LocalObservations = field(default_factory=LocalObservations)
+    runs: RunRequests = field(default_factory=RunRequests)

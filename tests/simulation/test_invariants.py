@@ -89,7 +89,9 @@ def test_checker_detects_eviction_of_healthy_node() -> None:
         )
         return dataclasses.replace(
             decision,
-            publications=(Publication(without, id="whim", expect_last=view.log_state.world_seq),),
+            publications=(
+                Publication(without, id="whim", expect_last=view.log_state.last_seq(WorldChanged)),
+            ),
         )
 
     outcome = play(Scenario(12), 1, reducer=reducer)
@@ -194,10 +196,7 @@ def test_checker_detects_services_with_different_log_state() -> None:
     cluster.run(3.0)
     invariants.order()
     assert not invariants.violations
-    hub = cluster.hubs[1]
-    hub.view = dataclasses.replace(
-        hub.view, log_state=dataclasses.replace(hub.view.log_state, restarts=7)
-    )
+    cluster.hubs[1].view.log_state.restarts = 7
     invariants.order()
     assert [v.rule for v in invariants.violations] == ["services agree"]
 

@@ -1,172 +1,424 @@
-"""Decides on each tick what to publish and which agents to probe for a job in restart mode.
+"""Decides how the exit of a rank becomes a pause, a root cause and the next attempt.
 
-An *attempt* is one launch of all ranks, and `reconfiguration` proposes the events that start and
-stop it. *Targets* are the numbers of ranks that the nodes should run, after a scale request or a
-change of the host list. The growth of a job is *deferred* if nodes are waiting to join, but the job
-should not restart for them yet (see `growth_deferral`).
+`RestartTick` proposes the service's next event, and `apply` records each event of the log. Suppose
+that rank 1 is killed:
+
+    Publisher  Event                    Decided in           Recorded in
+    agent      worker.exited (rank 1)                        Attempt.exits, so that it must_stop
+    service    world.changed (paused)   _while_ranks_run     Attempt.stopping
+    agents     worker.exited (others)                        Attempt.exits, until none is running
+    service    worker.failed (rank 1)   _after_ranks_exited  Attempt.failure, and handle_failure
+    agents     node.ready                                    Attempts.ready
+    service    world.changed (running)  _start               a new Attempt
+
+The root cause waits for all exits, so the order in which a failure and its consequences were
+reported does not matter. Only a hang is published first, and then causes the pause. A planned stop,
+such as a resize, has no root cause. The service's three events are spans of one trace.
 """
 
 from __future__ import annotations
 
-from dataclasses import replace
+from collections.abc import Collection
+from typing import Any, Literal
 
+from msgspec.structs import replace
+
+from reknit._utils.formatting import format_count
 from reknit.bus.reducer_types import Decision, Disconnected, Publication
 from reknit.events import (
+    AgentJoined,
+    AgentLeft,
+    Event,
+    Evidence,
     GrowthDeferred,
+    HistoryChanged,
     JobFinished,
+    JobRestartRequested,
+    NodeReady,
+    NodeUnhealthy,
+    NumericalFaultReported,
     ResizePlanned,
-    SizeLimited,
+    TargetsSet,
+    WorkerExited,
     WorkerFailed,
+    WorkerLeaving,
+    WorkerUnreachable,
     WorldChanged,
 )
-from reknit.services.membership.local_state import LocalObservations, node_key
-from reknit.services.membership.observations import is_local_outage, update_timer
-from reknit.services.membership.probes import probe_agents
+from reknit.job.run.retries import NOT_KNOWN_TO_RESUME, spec_after
+from reknit.job.run.sizes import limits_after
+from reknit.services.membership import runs
+from reknit.services.membership.attempts import Attempt, Attempts
+from reknit.services.membership.observations import node_key
 from reknit.services.membership.publications import (
+    TcpProbe,
     decide_to_publish,
-    finished_event,
     node_events,
-    remediation_event,
-    targets_event,
-    world_event,
+    publication,
 )
-from reknit.services.membership.state import LogState, MembershipState
-from reknit.services.membership.state_updates import put, update_liveness, update_local
+from reknit.services.membership.quarantine import CLOCK_TOLERANCE
+from reknit.services.membership.state import MembershipState
 from reknit.services.membership.targets import propose_targets
 
-from . import growth_deferral, missing_nodes, node_selection, reconfiguration, remediation
-from .availability import available_nodes
-from .node_sets import unresponsive_nodes
+from . import growth, resizing, retries, world_sizes
+from .nodes import Nodes
+from .root_cause import detect_hang, root_cause
+
+_ANNOUNCE_AFTER = 1.0  # Seconds from a membership change to the announcement of missing nodes.
 
 
-def on_tick(state: MembershipState, now: float) -> Decision[MembershipState]:
-    """Return the next decision for an open run."""
-    unresponsive = unresponsive_nodes(state.log_state, state.local, now)
-    state, probes = probe_agents(state, unresponsive, now)
-    state = _update_timers(state, unresponsive, now)
-    return replace(_decide(state, now), actions=probes)
+class RestartTick:
+    """One decision about an open run."""
 
+    def __init__(self, state: MembershipState) -> None:
+        self._state = state
+        self._log_state = state.log_state
+        self._attempts = state.log_state.attempts
+        self._local = state.local
+        self._nodes = Nodes(state.log_state, state.local)
 
-def on_disconnect(
-    state: MembershipState, client: Disconnected, now: float
-) -> Decision[MembershipState]:
-    """Probe an agent that has lost its broker connection.
+    def decide(self) -> Decision[MembershipState]:
+        """Return the events to publish, and the agents to probe."""
+        state, log_state, attempt = self._state, self._log_state, self._attempts.latest
+        publications = list(node_events(state, self._attempts.running_nodes))
+        # New targets make the agents restart their ranks.
+        targets = propose_targets(state) if log_state.spec.may_resize or not attempt else None
+        deferred = None
+        if targets and attempt:
+            deferred = growth.deferral_of_targets(state, attempt, targets)
+            if deferred and deferred != attempt.announced_deferral:
+                publications.append(publication(state, deferred))
 
-    If its port refuses the TCP probe, the agent has died, and the ranks are stopped without waiting
-    for the heartbeat timeout.
-    """
-    role, _, node = client.name.partition("/")
-    if role != "agent" or node not in state.log_state.present_nodes:
-        return Decision(state)
+        event: Event | None
+        if targets and not deferred:
+            event = targets  # The agents must know their new sizes before ranks are assigned.
+        elif attempt and attempt.running:
+            event = self._while_ranks_run(attempt) or resizing.remediate(
+                state, self._nodes, attempt
+            )
+        else:
+            event = self._after_ranks_exited(attempt)
+        # Only the latest deferral is recorded, so two different ones would alternate without end.
+        if event and not (deferred and isinstance(event, GrowthDeferred)):
+            publications.append(self._with_span(event))
+        probes = _probe_agents(state, self._nodes.unresponsive)
+        return decide_to_publish(state, publications, _log_line(event), probes)
 
-    disconnected = put(state.local.liveness.disconnected, node_key(node), now)
-    state = update_liveness(state, disconnected=disconnected)
-    state, probes = probe_agents(state, {node}, now)
-    return Decision(state, actions=probes)
+    def _while_ranks_run(self, attempt: Attempt) -> Event | None:  # noqa: PLR0911 - One per rule.
+        log_state, nodes = self._log_state, self._nodes
+        if lost := nodes.evidence_of_losses(attempt):
+            if nodes.has_timed_out:
+                return self._time_out(lost)
+            reason = f"node {lost[0].about} was lost: {lost[0].detail}"
+            return self._world("paused", reason, evidence=lost)
+        if attempt.stopping:
+            return None
+        if attempt.planned_stop_reason:
+            return self._world("paused", attempt.planned_stop_reason, planned=True)
+        if attempt.must_stop:
+            return self._world("paused", "a rank failed, so all ranks are being stopped")
 
+        # The ranks of an unresponsive node could not save for a resize.
+        if log_state.stop_request or nodes.is_in_outage:
+            return None
+        if hang := detect_hang(attempt, self._local, log_state.spec.stuck_after):
+            return hang
+        # Once a rank has finished, a restart would repeat the end of the script.
+        if attempt.exits or not log_state.spec.may_resize:
+            return None
+        step = resizing.next_step(self._state, nodes, attempt)
+        return self._world("paused", step, planned=True) if isinstance(step, str) else step
 
-def _update_timers(state: MembershipState, unresponsive: set[str], now: float) -> MembershipState:
-    """Start or reset the timers of the job.
+    def _after_ranks_exited(self, attempt: Attempt | None) -> Event | None:  # noqa: PLR0911 - One per rule.
+        log_state, nodes, ready = self._log_state, self._nodes, self._attempts.ready
+        if end := retries.failure_of_run(log_state, nodes.live):
+            return None if nodes.delays_end(end) else end
+        if stop := log_state.stop_request:
+            return JobFinished(log_state.run, "stopped", stop.reason or "a stop was requested")
+        if not attempt:
+            return self._wait_or_start(None)
 
-    The order matters: `describe_shortage` reads `idle_since`, and `_has_enough_ready_nodes` reads
-    `missing_since`.
-    """
-    log_state = state.log_state
-    running = log_state.attempts.running_nodes
-    idle_since = update_timer(state.local.restart.idle_since, now, is_active=not running)
-    # Either kind of outage suspends hang detection, resizes and remediation.
-    is_in_outage = is_local_outage(state.local, now) or not unresponsive.isdisjoint(running)
-    restart = replace(state.local.restart, idle_since=idle_since, is_in_outage=is_in_outage)
-    if is_in_outage:
-        restart = replace(restart, outage_at=now)
-    state = update_local(state, restart=restart)
+        planned = attempt.planned_stop_reason
+        if not (attempt.failure or planned):
+            is_early = any(exit_.left_loop_early for exit_ in attempt.exits.values())
+            return root_cause(attempt) or JobFinished(
+                log_state.run, "completed", "all ranks exited with code 0", left_loop_early=is_early
+            )
+        if attempt.is_stopped_by_node and not log_state.spec.may_resize:
+            # If all nodes leave, as at a preemption, the run is only interrupted.
+            reason = f"{planned}; {NOT_KNOWN_TO_RESUME}"
+            return JobFinished(log_state.run, "failed", reason) if ready else None
+        if planned and not attempt.stopping:
+            # The attempt of a lost event log counts as ended, although no event has stopped it. A
+            # rank that is blocked in a collective would keep its node from becoming ready.
+            busy = {member.node for member in attempt.members if member.worker not in attempt.exits}
+            if busy.difference(ready) & nodes.live:
+                return self._world("paused", planned, planned=True)
+        return self._wait_or_start(attempt)
 
-    lacks_nodes = missing_nodes.describe_shortage(log_state, state.local, now) is not None
-    missing_since = update_timer(state.local.missing_since, now, is_active=lacks_nodes)
-    state = update_local(state, missing_since=missing_since)
+    def _wait_or_start(self, previous: Attempt | None) -> WorldChanged | None:  # noqa: PLR0911 - One per rule.
+        nodes, local = self._nodes, self._local
+        if previous and nodes.awaits_snapshot_reports(previous):
+            return None
+        if nodes.has_timed_out:
+            return self._time_out()
+        if nodes.is_waiting:
+            is_announced = nodes.shortage == self._attempts.awaiting
+            if is_announced or local.is_recent(local.world_at, _ANNOUNCE_AFTER):
+                return None
+            return self._world("paused", "nodes are missing", awaiting=nodes.shortage)
 
-    # `ready_since` starts the wait for further nodes. It must not run while ranks are running, or
-    # spares that have been ready for an hour would have used up that wait before the restart.
-    could_start = not running and _has_enough_ready_nodes(log_state, state.local, now)
-    ready_since = update_timer(state.local.ready_since, now, is_active=could_start)
-    return update_local(state, ready_since=ready_since)
+        # If the failure was attributed to the world size, a different size needs no pause.
+        if (
+            previous
+            and (pause := previous.retry_pause)
+            and not (previous.has_failed_size and nodes.suffice(nodes.usable))
+        ):
+            if previous.retry_at is None:
+                reason = (
+                    "the script failed again without progress, so the ranks restart in "
+                    f"{pause:.0f} s"
+                )
+                return self._world("paused", reason, retry_at=local.broker_time + pause)
+            # A longer remainder means that the broker's clock was set back.
+            if 0 < previous.retry_at - local.broker_time <= pause + CLOCK_TOLERANCE:
+                return None
+        return self._start(previous)
 
+    def _start(self, previous: Attempt | None) -> WorldChanged | None:
+        nodes = self._nodes
+        selected = nodes.select()
+        if not selected or nodes.awaits_more(selected):
+            return None
+        reports = [nodes.available[node] for node in world_sizes.keep_positions(selected, previous)]
+        # Nodes without `--node-rank` have a negative value, and are sorted last.
+        reports.sort(key=lambda report: (report.node_rank < 0, report.node_rank))
+        members = tuple(member for report in reports for member in report.members)
 
-def _has_enough_ready_nodes(log_state: LogState, local: LocalObservations, now: float) -> bool:
-    if missing_nodes.is_waiting(log_state, local, now):
-        return False
-    available = available_nodes(log_state, local, now)
-    return node_selection.can_run(log_state, available, local.broker_time(now))
-
-
-def _decide(state: MembershipState, now: float) -> Decision[MembershipState]:
-    """Publish the events about nodes, and either new targets or the attempt's next event.
-
-    Targets take precedence, unless they are deferred. An alert is remediated only on a tick that
-    publishes no targets, and on which `reconfiguration` proposes nothing.
-    """
-    log_state = state.log_state
-    publications = node_events(state, now)
-
-    # New targets would make the agents restart their ranks.
-    keeps_size = log_state.attempts.latest is not None and not log_state.settings.may_resize
-    targets = None if keeps_size else propose_targets(state)
-    if targets is not None:
-        deferred = growth_deferral.deferral_of_targets(
-            log_state, targets, state.local.broker_time(now)
+        before = {member.worker for member in previous.members} if previous else ()
+        size = f"{format_count(len(members), 'rank')} on {format_count(len(reports), 'node')}"
+        world = self._world(
+            "running",
+            f"started {size}",
+            members=members,
+            added=tuple(member.worker for member in members if member.worker not in before),
+            spare_announcements=self._attempts.spare_announcements,
         )
-        if deferred is None:
-            # The agents must know their new sizes before ranks are assigned.
-            publications.append(targets_event(state, targets))
-            return decide_to_publish(state, publications, now, targets.reason)
-        if deferred != log_state.growth.announced:
-            publications.append(_deferral_event(state, deferred))
+        if not previous:
+            return world
+        cause = previous.failure.error if previous.failure else previous.planned_stop_reason
+        return replace(
+            world,
+            reason=f"restarted {size}, because {cause}",
+            removed=tuple(member.worker for member in previous.suspects),
+            planned=not previous.failure,
+            snapshot_spares=nodes.snapshot_spares(previous, selected),
+        )
 
-    reason = ""
-    match proposal := reconfiguration.propose(state, now):
-        case JobFinished():
-            publications.append(finished_event(state, proposal))
-            reason = proposal.reason
-        case ResizePlanned():
-            publications.append(_resize_event(state, proposal))
-            reason = "a resize is planned"
-        # With deferred targets, this proposal is dropped. The state holds only the latest
-        # announced deferral, so two different ones would be published alternately without end.
-        case GrowthDeferred() if targets is None:
-            publications.append(_deferral_event(state, proposal))
-        case SizeLimited():
-            publications.append(_size_limit_event(state, proposal))
+    def _time_out(self, lost: tuple[Evidence, ...] = ()) -> WorldChanged:
+        reason = runs.describe_join_timeout(self._log_state.spec.join_timeout, self._nodes.shortage)
+        return self._world("paused", reason, evidence=lost, missing_nodes=True)
+
+    def _world(
+        self, status: Literal["running", "paused"], reason: str, **fields: Any
+    ) -> WorldChanged:
+        """Return the next membership, with the run's totals for readers that skip old attempts."""
+        log_state, attempts = self._log_state, self._attempts
+        return WorldChanged(
+            log_state.next_generation,
+            log_state.run,
+            status,
+            mode="restart",
+            reason=reason,
+            decided_by=self._state.proposer,
+            restarts=log_state.restarts,
+            worked_seconds=attempts.worked_seconds,
+            restarts_without_progress=attempts.restarts_without_progress,
+            numerical_checks=attempts.numerical_checks,
+            size_limits=attempts.size_limits,
+            **fields,
+        )
+
+    def _with_span(self, event: Event) -> Publication:
+        """Return a publication, as a span of the trace of its restart if it belongs to one."""
+        ending = self._attempts.latest
+        if not ending or not isinstance(event, WorldChanged | WorkerFailed):
+            return publication(self._state, event)
+        if isinstance(event, WorkerFailed):
+            span, error = "root_cause", event.error
+        else:
+            span, error = "next_attempt" if event.status == "running" else "pause", ""
+        # The monitor derives the trace's root from the same name.
+        name = f"recovery/{self._log_state.run}/{ending.generation}"
+        return publication(self._state, event, span=span, error=error, trace_name=name)
+
+
+def _log_line(event: Event | None) -> str:
+    match event:
+        case WorldChanged() | TargetsSet() | JobFinished():
+            return event.reason
         case WorkerFailed():
-            publications.append(_failure_event(state, proposal))
-            reason = proposal.error
-        case WorldChanged():
-            publications.append(world_event(state, proposal))
-            reason = proposal.reason
-        case None:
-            if request := remediation.propose(log_state, state.local, now):
-                publications.append(remediation_event(state, request))
-    return decide_to_publish(state, publications, now, reason)
+            return event.error
+        case ResizePlanned():
+            return "a resize is planned"
+    return ""
 
 
-def _deferral_event(state: MembershipState, deferred: GrowthDeferred) -> Publication:
-    number = state.log_state.growth.announcements
-    return Publication(deferred, id=f"deferred/{state.job}/{deferred.generation}/{number}")
+def on_disconnect(state: MembershipState, client: Disconnected) -> list[TcpProbe]:
+    """Probe an agent that has lost the broker. A refusal proves its death without any timeout."""
+    role, _, name = client.name.partition("/")
+    node = state.log_state.nodes.get(name)
+    if role != "agent" or not node or node.left:
+        return []
+    state.local.disconnected[node_key(name)] = state.local.now
+    return _probe_agents(state, {name})
 
 
-def _resize_event(state: MembershipState, proposal: ResizePlanned) -> Publication:
+def _probe_agents(state: MembershipState, nodes: Collection[str]) -> list[TcpProbe]:
     attempt = state.log_state.attempts.latest
-    assert attempt is not None  # Only a running attempt is resized.
-    message_id = f"planned/{state.job}/{attempt.generation}/{attempt.plan.announcements}"
-    return Publication(proposal, id=message_id)
+    if not attempt:
+        return []
+    # A failure is published as `WorkerUnreachable`, so each probe names the node's first rank.
+    return [
+        TcpProbe(ranks[0].worker, ranks[0].incarnation, address, reports_timeout=False)
+        for node, ranks in attempt.by_node.items()
+        if node in nodes
+        and (address := state.log_state.nodes[node].liveness_address)
+        and state.local.start_probe(node_key(node))
+    ]
 
 
-def _size_limit_event(state: MembershipState, proposal: SizeLimited) -> Publication:
-    attempt = state.log_state.attempts.latest
-    assert attempt is not None  # Only a running attempt has a size.
-    message_id = f"limited/{state.job}/{attempt.generation}/{attempt.limit_announcements}"
-    return Publication(proposal, id=message_id)
+# ----------------------------------------------------------------------------- Recording the events
 
 
-def _failure_event(state: MembershipState, proposal: WorkerFailed) -> Publication:
-    message_id = f"failed/{state.job}/{proposal.worker}/{proposal.incarnation}"
-    return Publication(proposal, id=message_id)
+def apply(state: MembershipState, event: Event, seq: int, at: float) -> bool:
+    """Record an event of an open run, and return whether it is relevant.
+
+    The log state already has the generation of a `WorldChanged`, and the loss of an `AgentLeft`.
+    """
+    log_state = state.log_state
+    attempts = log_state.attempts
+    spec, attempt, dead_agents = log_state.spec, attempts.latest, attempts.dead_agents
+    was_running = bool(attempts.running_nodes)
+
+    log_state.spec = spec_after(spec, event)
+    if attempt or isinstance(event, WorldChanged):
+        attempts.size_limits = limits_after(attempts.size_limits, event, log_state.run)
+    is_relevant = _record(state, event, seq) or log_state.spec is not spec
+    if not attempt or attempt is not attempts.latest:
+        return is_relevant
+
+    is_relevant |= resizing.apply(log_state, attempt, event)
+    if was_running and not attempt.running:
+        world_sizes.record_end(log_state, attempt)
+        retries.record_end(log_state, attempt)
+        growth.record_end(log_state.growth, attempt, at)
+        if attempt.failure:  # A hang, whose root cause has preceded the exits.
+            retries.handle_failure(log_state, attempt, attempt.failure)
+    growth.apply(log_state, attempt, event, at)
+    if attempts.dead_agents != dead_agents:
+        growth.record_departures(log_state.growth, attempts.dead_agents)
+    return is_relevant
+
+
+def _record(state: MembershipState, event: Event, seq: int) -> bool:  # noqa: C901, PLR0912 - One case per event.
+    log_state = state.log_state
+    attempts = log_state.attempts
+    attempt = attempts.latest
+    match event:
+        case WorkerExited() | WorkerLeaving():
+            if isinstance(event, WorkerExited):
+                attempts.discard_idle_process(event)
+            if log_state.is_inherited:
+                attempts.inherited_reports.append(event)
+            if attempt:
+                attempt.record_departure(event, is_inherited=log_state.is_inherited)
+        case WorldChanged(run=log_state.run, generation=log_state.generation):
+            _record_membership(state, event)
+        case WorkerFailed(is_root_cause=True) if attempt and not attempt.failure:
+            if (event.worker, event.incarnation) in attempt.ranks:
+                attempt.failure = event
+                attempts.blamed |= {member.node: attempt.generation for member in attempt.suspects}
+                if not attempt.running:
+                    retries.handle_failure(log_state, attempt, event)
+        case NodeReady(run=log_state.run, node=node):
+            attempts.unhealthy.discard(node)
+            if not runs.has_missed_start(log_state, event):
+                attempts.end_processes(node, "its agent restarted the ranks")
+                attempts.dead_agents -= {node}
+                attempts.ready[node], attempts.ready_seqs[node] = event, seq
+
+        case AgentJoined(run=log_state.run, node=node, is_reregistration=False):
+            attempts.end_processes(node, "its agent was restarted")
+            attempts.dead_agents -= {node}
+            attempts.unhealthy.discard(node)
+            attempts.blamed.pop(node, None)  # A new agent checks its node in any case.
+        case AgentLeft(node=node) if log_state.has_left(node):
+            attempts.end_processes(node, event.reason or "its agent exited")
+        case WorkerUnreachable(refused=True):
+            for node, record in log_state.nodes.items():
+                if record.liveness_address == event.address:
+                    # The kernel kills the ranks of an agent that has died.
+                    attempts.end_processes(node, "its agent has died")
+                    attempts.dead_agents |= {node}
+        case NodeUnhealthy(run=log_state.run, node=node):
+            attempts.ready.pop(node, None)
+            attempts.unhealthy.add(node)
+            if attempt and node in attempt.by_node:
+                attempt.has_unhealthy_node = True
+
+        case JobRestartRequested(run=log_state.run) if attempt:
+            retries.record_requested_restart(attempts, attempt, event.reason)
+        case NumericalFaultReported(run=log_state.run) if attempt:
+            retries.record_fault(attempts, attempt, event)
+        case HistoryChanged(run=log_state.run):
+            # An operator has changed the steps that led to the latest fault or failure.
+            attempts.reset_rollbacks(replace(attempts.numerical_checks, replay=None))
+            if event.request.rollback_to is not None:
+                attempts.last_steps = None
+        case _:
+            return False
+    return True
+
+
+def _record_membership(state: MembershipState, world: WorldChanged) -> None:
+    log_state = state.log_state
+    attempts = log_state.attempts
+    attempt = attempts.latest
+    attempts.awaiting = world.awaiting
+    if world.missing_nodes:
+        attempts.end = JobFinished(world.run, "failed", world.reason, missing_nodes=True)
+    if not attempt:  # Earlier attempts may have been skipped by the replay, or lost with their log.
+        log_state.restarts = max(log_state.restarts, world.restarts)
+        attempts.worked_seconds = world.worked_seconds
+        attempts.restarts_without_progress = world.restarts_without_progress
+        attempts.reset_rollbacks(world.numerical_checks)
+
+    if world.status == "running":
+        attempts.latest = new = Attempt.start(world, log_state.clock)
+        if log_state.is_inherited:
+            runs.inherit_attempt(state, new, world)
+        else:
+            _use_idle_processes(attempts, new)
+        attempts.spare_announcements = tuple(attempts.ready_seqs[node] for node in attempts.ready)
+        if attempt:
+            growth.record_restart(log_state, attempt, new)
+    elif attempt:
+        attempt.stopping = True
+        if world.retry_at is not None:
+            attempt.retry_at = world.retry_at
+        if world.planned and not attempt.planned_stop_reason:
+            attempt.planned_stop_reason = world.reason
+        for evidence in world.evidence:
+            attempt.lose(evidence.about, evidence.detail)
+
+
+def _use_idle_processes(attempts: Attempts, attempt: Attempt) -> None:
+    for node, ranks in attempt.by_node.items():
+        report = attempts.ready.get(node)
+        if report and set(ranks).issuperset(report.members):
+            del attempts.ready[node]
+        else:  # They changed while the start was being published, so the agent does not start them.
+            reason = f"the processes on {node} have changed"
+            attempt.lose(node, reason)
+            attempt.planned_stop_reason = attempt.planned_stop_reason or reason

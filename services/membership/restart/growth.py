@@ -1,30 +1,25 @@
-"""Tracks what the resizes of a job in restart mode have cost, and which nodes are unreliable.
+"""Decides when a job may restart in order to use more nodes. See docs/design/resizing.md.
 
-`growth_deferral` uses the result to decide when the job restarts in order to use more nodes. All
-functions are pure, and all times are on the broker's clock. See docs/design/resizing.md.
+**Backoff.** Each second that a resize costs adds ``--grow-after`` seconds to a backoff, which only
+training reduces. For example, with ``--grow-after 10``::
 
-An *attempt* is one launch of all ranks, and its *setup* lasts until they train. This module updates
-the state of three rules:
+      0 s  The ranks stop in order to admit a node.
+      5 s  The new ranks start, so the *downtime* is 5 s.
+     20 s  They report a step, so the *setup* is 15 s. The backoff is 10 * (5 + 15) = 200 s.
+    220 s  The backoff has expired, and the job may grow again.
+    300 s  A node is lost. The backoff is -80 s, a *credit* toward the cost of this resize.
 
-**Backoff.** After a resize, the job must train for a time before it grows. `growth_backoff`
-computes that time. Training beyond it earns a *credit*, which a restart that admits nodes discards.
-
-**Arrivals.** Nodes that join within `arrival_window` of each other should share one restart.
+**Arrivals.** Nodes that join shortly after each other share one restart.
 
 **Flapping.** An admitted node is *new* until the backoff expires. If a new node leaves, the job is
-*flapping* until the backoff expires, and its restarts admit only these waiting nodes:
-
-* *Stable spares*, which have been waiting since before the backoff started.
-* *Requested* nodes, which were waiting at the latest request to scale, restart or drain.
-
-A node loses either status when it leaves. All other waiting nodes are *withheld*.
+flapping until then, and *withholds* the waiting nodes from its restarts, with two exceptions.
+*Stable spares* have been waiting since before the backoff started, and *requested* nodes were
+waiting at the latest request to scale, restart or drain. A node loses either status when it leaves.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import replace
-from typing import NamedTuple
 
 from reknit.events import (
     AgentJoined,
@@ -35,237 +30,202 @@ from reknit.events import (
     JobRestartRequested,
     JobScaled,
     MilestoneReached,
+    TargetsSet,
     WorldChanged,
 )
-from reknit.services.membership.attempts import Attempt
-from reknit.services.membership.growth_state import Arrivals, Growth
-from reknit.services.membership.state import LogState
+from reknit.services.membership.attempts import Attempt, Growth
+from reknit.services.membership.quarantine import CLOCK_TOLERANCE
+from reknit.services.membership.state import LogState, MembershipState
 
-from .growth_backoff import backoff_end, count_rejections, next_cost_factor, total_backoff
-
-# Limits the seconds for which a job with slow restarts waits for one more node.
-MAX_ARRIVAL_WINDOW = 30.0
-
-
-class _EndedAttempt(NamedTuple):
-    """What an attempt that has ended passes on to the next attempt."""
-
-    setup_seconds: float
-    remaining_backoff: float  # Negative for a credit.
-    new_nodes: frozenset[str]
-    is_flapping: bool
+# The highest cost in seconds that counts. It exceeds the default timeouts of torch's collectives.
+MAX_COST = 3600.0
+_MAX_DOUBLINGS = 12  # With a factor of 2**12, a cost of one second exceeds `MAX_COST`.
+MAX_ARRIVAL_WINDOW = 30.0  # The most seconds for which a job with slow restarts awaits one node.
+ARRIVAL_WINDOWS = 3  # A series of arrivals postpones growth for at most this many windows.
 
 
-def apply(before: LogState, after: LogState, event: Event, at: float) -> LogState:
-    """Update ``after.growth`` with an event that the other handlers have applied to ``before``."""
-    attempt = after.attempts.latest
-    previous = before.attempts.latest
-    if attempt is None or not after.open:
-        return after
+def deferral(
+    state: MembershipState, attempt: Attempt, waiting: Collection[str]
+) -> GrowthDeferred | None:
+    """Return why a running attempt does not restart for the waiting nodes yet, if it does not."""
+    log_state, now = state.log_state, state.local.broker_time
+    growth = log_state.growth
+    if not waiting or attempt.is_resizing or growth.requested.intersection(waiting):
+        return None
+    if now < attempt.started_at - CLOCK_TOLERANCE:
+        return None  # The broker's clock was set back.
 
-    if previous is None:
-        growth = Growth()
-    elif previous.generation != attempt.generation:
-        growth = _restarted(before, previous, attempt)
+    until: float | None
+    backoff = _backoff(log_state, growth.setup_seconds)
+    if backoff > 0 and now < (until := backoff_end(log_state, attempt)):
+        duration = f"{backoff:.0f} s"
+        if _awaits_first_step(log_state):
+            duration, until = f"about {duration} after its next step", None
+        reason = (
+            f"the job must train for {duration} to make up for its recent resizes (--grow-after)"
+        )
     else:
-        growth = _with_event(after, attempt, event, at)
-        if attempt is not previous and _has_just_ended(previous, attempt):
-            growth = replace(growth, stopped_at=at - _idle_seconds(attempt))
-        if after.attempts.dead_agents != before.attempts.dead_agents:
-            growth = _record_departures(growth, attempt, after.attempts.dead_agents)
-
-    if growth is after.growth:
-        return after
-    return replace(after, growth=growth)
+        ranks = (len(attempt.nodes) + len(waiting)) * log_state.spec.nproc_per_node
+        window, latest = _arrival_window(log_state), growth.latest_arrival
+        until = min(latest + window, growth.first_arrival + ARRIVAL_WINDOWS * window)
+        if ranks >= log_state.max_active or not latest - CLOCK_TOLERANCE <= now < until:
+            return None
+        reason = "more nodes may arrive, and one restart admits them all"
+    return GrowthDeferred(log_state.run, attempt.generation, tuple(sorted(waiting)), reason, until)
 
 
-def _idle_seconds(attempt: Attempt) -> float:
-    """Return for how long no rank had trained before it exited, for example during a hang.
+def deferral_of_targets(
+    state: MembershipState, attempt: Attempt, proposed: TargetsSet
+) -> GrowthDeferred | None:
+    """Return why the ranks of an earlier ``reknit scale`` do not move to new nodes yet, if so."""
+    log_state = state.log_state
+    before, after = set(log_state.targets), set(proposed.targets)
+    is_scaled_by_user = log_state.requested_workers is not None and not log_state.is_autoscaled
+    # The first targets and the removal of a node are not growth.
+    if attempt.running and is_scaled_by_user and before and before <= after:
+        return deferral(state, attempt, after - before)
+    return None
 
-    This time must not reduce the backoff. Ranks that report no idle time are ignored.
-    """
-    reported = [exit_.idle_seconds for exit_ in attempt.exits.values() if exit_.idle_seconds]
-    return min(reported, default=0.0)
+
+def withheld_nodes(log_state: LogState) -> set[str]:
+    """Return the nodes to omit, so that a flapping node misses the restart that it has caused."""
+    growth, attempt = log_state.growth, log_state.attempts.latest
+    if not attempt or attempt.running or not _has_lost_new_node(log_state, attempt):
+        return set()
+    _, remaining = _setup_and_remaining_backoff(log_state, attempt)
+    if remaining <= 0:
+        return set()
+    trusted = _survivors(log_state, attempt) | growth.stable_spares | growth.requested
+    return log_state.nodes.keys() - trusted
 
 
-def _has_just_ended(previous: Attempt, attempt: Attempt) -> bool:
-    return previous.is_running and not attempt.is_running
+def backoff_end(log_state: LogState, attempt: Attempt) -> float:
+    """Return the time from which a running attempt may restart in order to grow."""
+    setup = log_state.growth.setup_seconds
+    backoff = _backoff(log_state, setup)
+    if backoff <= 0:
+        return attempt.started_at
+    # The limit keeps a missing report of the first step from blocking growth forever.
+    return attempt.started_at + (MAX_COST if _awaits_first_step(log_state) else setup) + backoff
 
 
-def _with_event(log_state: LogState, attempt: Attempt, event: Event, at: float) -> Growth:
-    """Return the growth state after an event that has not started a new attempt."""
+def _backoff(log_state: LogState, setup: float) -> float:
+    """Return the seconds that the latest attempt must train before growth; possibly negative."""
+    growth, multiple = log_state.growth, log_state.spec.grow_after
+    added = multiple * (growth.downtime + setup) * growth.cost_factor
+    return min(growth.carried_backoff + added, multiple * MAX_COST)
+
+
+def _awaits_first_step(log_state: LogState) -> bool:
+    return log_state.attempts.uses_state and not log_state.growth.has_stepped
+
+
+def _arrival_window(log_state: LogState) -> float:
+    # If a restart takes 20 s and two nodes arrive 10 s apart, waiting is cheaper than two restarts.
+    restart_seconds = log_state.growth.setup_seconds if log_state.spec.grow_after else 0.0
+    return max(log_state.spec.last_call, min(restart_seconds, MAX_ARRIVAL_WINDOW))
+
+
+def _spares(log_state: LogState, attempt: Attempt) -> set[str]:
+    return log_state.present_nodes.keys() - attempt.nodes
+
+
+def _survivors(log_state: LogState, attempt: Attempt) -> set[str]:
+    draining = {name for name, node in log_state.nodes.items() if node.draining}
+    return attempt.nodes - log_state.growth.departed - draining
+
+
+def _has_lost_new_node(log_state: LogState, attempt: Attempt) -> bool:
+    growth = log_state.growth
+    return growth.was_flapping or not growth.new_nodes <= _survivors(log_state, attempt)
+
+
+def _setup_and_remaining_backoff(log_state: LogState, ended: Attempt) -> tuple[float, float]:
+    growth = log_state.growth
+    duration = 0.0 if growth.stopped_at is None else max(0.0, growth.stopped_at - ended.started_at)
+    setup = growth.setup_seconds
+    if not growth.has_stepped:  # Only `reknit.State` reports the end of the setup.
+        if ended.worked_seconds:
+            setup = max(0.0, duration - ended.worked_seconds)
+        elif ended.exits and _has_lost_new_node(log_state, ended):
+            # If a new node interrupted every setup, the cost would otherwise never be measured.
+            setup = max(setup, duration)
+    return setup, _backoff(log_state, setup) - max(0.0, duration - setup)
+
+
+# ----------------------------------------------------------------------------- Recording the events
+
+
+def apply(log_state: LogState, attempt: Attempt, event: Event, at: float) -> None:
+    """Record an event that has not started a new attempt."""
     growth = log_state.growth
     match event:
         case MilestoneReached(
             run=log_state.run, generation=attempt.generation, milestone="first_step"
         ):
-            growth = replace(growth, has_stepped=True, setup_seconds=at - attempt.started_at)
+            growth.has_stepped = True
+            growth.setup_seconds = at - attempt.started_at
         case AgentJoined(run=log_state.run, is_reregistration=False):
-            # A new agent implies that any previous agent of this node has left.
-            growth = _record_departures(growth, attempt, {event.node})
-            growth = replace(growth, arrivals=_with_arrival(log_state, at))
+            record_departures(growth, {event.node})  # Any previous agent of this node has left.
+            if at - growth.latest_arrival >= _arrival_window(log_state):
+                growth.first_arrival = at
+            growth.latest_arrival = at
         case AgentLeft() if log_state.has_left(event.node):
-            growth = _record_departures(growth, attempt, {event.node})
+            record_departures(growth, {event.node})
         case WorldChanged(run=log_state.run):
-            growth = _record_departures(
-                growth, attempt, {evidence.about for evidence in event.evidence}
-            )
+            record_departures(growth, {evidence.about for evidence in event.evidence})
             if event.awaiting or event.retry_at is not None:
-                growth = replace(growth, has_waited=True)
+                growth.has_waited = True
             if event.planned and at >= backoff_end(log_state, attempt):
-                # Suppose that the ranks stop to admit nodes, because a backoff of 200 s has
-                # expired. Their exits may then show that they have trained for only 190 s, so that
-                # 10 s of backoff remain. If the job still counted as flapping, the next attempt
-                # would omit the very nodes for which the ranks have stopped.
-                growth = replace(growth, was_flapping=False)
+                # The exits may show that the ranks have trained slightly less than the backoff. The
+                # next attempt would then omit the very nodes for which the ranks have stopped.
+                growth.was_flapping = False
         case JobScaled(is_manual=True) | JobRestartRequested(run=log_state.run):
-            growth = replace(growth, requested=_spares(log_state, attempt))
+            growth.requested = _spares(log_state, attempt)
         case DrainRequested(replace=False) if event.is_manual or event.alert:
-            growth = replace(
-                growth,
-                requested=_spares(log_state, attempt),
-                new_nodes=growth.new_nodes - {event.target},  # A requested drain is not flapping.
-            )
-        case GrowthDeferred(run=log_state.run, generation=attempt.generation):
-            growth = replace(growth, announced=event, announcements=growth.announcements + 1)
-    return growth
+            growth.requested = _spares(log_state, attempt)
+            growth.new_nodes.discard(event.target)  # A requested drain is not flapping.
 
 
-def _with_arrival(log_state: LogState, at: float) -> Arrivals:
-    """Extend the current series of arrivals, or start a new one if its window has expired."""
-    arrivals = log_state.growth.arrivals
-    if arrivals is not None and at - arrivals.latest < arrival_window(log_state):
-        return Arrivals(first=arrivals.first, latest=at)
-    return Arrivals(first=at, latest=at)
-
-
-def _spares(log_state: LogState, attempt: Attempt) -> frozenset[str]:
-    return frozenset(log_state.present_nodes) - attempt.nodes
-
-
-def _record_departures(growth: Growth, attempt: Attempt, nodes: Collection[str]) -> Growth:
+def record_departures(growth: Growth, nodes: Collection[str]) -> None:
     """Record that nodes have left, so that they count as new nodes if they return."""
-    departed = growth.departed | attempt.nodes.intersection(nodes)
-    stable_spares = growth.stable_spares.difference(nodes)
-    return replace(
-        growth,
-        departed=departed,
-        stable_spares=stable_spares,
-        requested=growth.requested.difference(nodes),
-    )
+    growth.departed.update(nodes)
+    growth.stable_spares.difference_update(nodes)
+    growth.requested.difference_update(nodes)
 
 
-def _restarted(log_state: LogState, previous: Attempt, attempt: Attempt) -> Growth:
-    """Return the state for a new attempt, given the log state before its start."""
-    growth = log_state.growth
-    ended = _summarize_ended(log_state, previous)
+def record_end(growth: Growth, attempt: Attempt, at: float) -> None:
+    """Record when an attempt stopped training. A hang must not reduce the backoff."""
+    idle = [exit_.idle_seconds for exit_ in attempt.exits.values() if exit_.idle_seconds]
+    growth.stopped_at = at - min(idle, default=0.0)
+
+
+def record_restart(log_state: LogState, previous: Attempt, attempt: Attempt) -> None:
+    """Carry the backoff over to a new attempt, and record the cost of its start."""
+    old = log_state.growth
+    setup, remaining = _setup_and_remaining_backoff(log_state, previous)
     survivors = _survivors(log_state, previous)
     admitted = attempt.nodes - survivors
-    has_changed_nodes = bool(admitted) or survivors != previous.nodes
+    new = Growth(setup, remaining, new_nodes=set(admitted), requested=old.requested - attempt.nodes)
+    if remaining > 0:
+        new.new_nodes |= old.new_nodes & attempt.nodes
+        new.stable_spares = old.stable_spares
+        new.was_flapping = _has_lost_new_node(log_state, previous)
+    else:
+        new.stable_spares = _spares(log_state, attempt)
+        if admitted:
+            new.carried_backoff = 0.0  # Growth discards any credit.
 
-    carried_backoff = max(0.0, ended.remaining_backoff) if admitted else ended.remaining_backoff
-    is_in_backoff = ended.remaining_backoff > 0
-    stable_spares = growth.stable_spares if is_in_backoff else _spares(log_state, attempt)
-    # The omitted fields describe the events of one attempt, so they return to their defaults.
-    return Growth(
-        setup_seconds=ended.setup_seconds,
-        carried_backoff=carried_backoff,
-        rejections=count_rejections(growth, previous),
-        new_nodes=(ended.new_nodes & attempt.nodes) | admitted,
-        stable_spares=stable_spares,
-        was_flapping=ended.is_flapping,
-        requested=growth.requested - attempt.nodes,
-        follows_resize=has_changed_nodes or previous.rejection is not None,
-        downtime=_downtime(growth, attempt, survivors),
-        cost_factor=next_cost_factor(growth, previous),
-    )
-
-
-def _downtime(growth: Growth, attempt: Attempt, survivors: Collection[str]) -> float:
-    """Return the seconds without training that a resize has cost before a new attempt."""
-    if growth.stopped_at is None:
-        return 0.0
-    # A wait for missing nodes or for a retry (`has_waited`) is not the cost of a resize. Neither is
-    # the time without any node, for example in a scheduler's queue.
-    if growth.has_waited or not survivors:
-        return 0.0
-    return max(0.0, attempt.started_at - growth.stopped_at)
-
-
-def _survivors(log_state: LogState, attempt: Attempt) -> set[str]:
-    """Return the nodes of an attempt that have never left it and are not being drained."""
-    draining = {name for name, node in log_state.nodes.items() if node.draining}
-    return attempt.nodes - log_state.growth.departed - draining
-
-
-def _summarize_ended(log_state: LogState, attempt: Attempt) -> _EndedAttempt:
-    """Return the backoff and the flapping status that remain after an attempt's training time.
-
-    The training time is the attempt's duration minus its setup, which is estimated if the attempt
-    has reported no step. Once the backoff has expired, no node counts as new or flapping.
-    """
-    growth = log_state.growth
-    duration = 0.0
-    if growth.stopped_at is not None:
-        duration = max(0.0, growth.stopped_at - attempt.started_at)
-
-    setup_seconds = _estimate_setup(log_state, attempt, duration)
-    training_seconds = max(0.0, duration - setup_seconds)
-    backoff = total_backoff(log_state, replace(growth, setup_seconds=setup_seconds))
-    remaining = backoff - training_seconds
-    if remaining <= 0:
-        return _EndedAttempt(setup_seconds, remaining, new_nodes=frozenset(), is_flapping=False)
-    is_flapping = _has_lost_new_node(log_state, attempt)
-    return _EndedAttempt(setup_seconds, remaining, growth.new_nodes, is_flapping)
-
-
-def _has_lost_new_node(log_state: LogState, attempt: Attempt) -> bool:
-    """Return whether a new node has left, in this attempt or earlier in the same backoff."""
-    growth = log_state.growth
-    return growth.was_flapping or not growth.new_nodes <= _survivors(log_state, attempt)
-
-
-def _estimate_setup(log_state: LogState, attempt: Attempt, duration: float) -> float:
-    """Return the seconds of setup of an attempt that has ended after `duration` seconds.
-
-    A script with `reknit.State` reports its first step, so its setup has been measured. For other
-    scripts, the setup is the duration minus the training time that the ranks report when they exit.
-    If the ranks have not trained at all, the estimate from the previous attempt applies.
-    """
-    growth = log_state.growth
-    if growth.has_stepped:
-        return growth.setup_seconds
-    if attempt.worked_seconds:
-        return max(0.0, duration - attempt.worked_seconds)
-    if attempt.exits and _has_lost_new_node(log_state, attempt):
-        # A new node has left during the setup, which thus takes at least `duration`. If that node
-        # interrupted every setup, the cost would otherwise never be measured or add to the backoff.
-        return max(growth.setup_seconds, duration)
-    return growth.setup_seconds
-
-
-def arrival_window(log_state: LogState) -> float:
-    """Return the seconds to wait for one more node.
-
-    If a restart takes 20 s and two nodes arrive 10 s apart, waiting for the second node is cheaper
-    than restarting twice. The window is therefore as long as the setup, within limits.
-    """
-    restart_seconds = log_state.growth.setup_seconds if log_state.settings.grow_after else 0.0
-    return max(log_state.settings.last_call, min(restart_seconds, MAX_ARRIVAL_WINDOW))
-
-
-def withheld_nodes(log_state: LogState) -> set[str]:
-    """Return the nodes to omit from the next attempt, because a new node left during the backoff.
-
-    A restart normally admits all waiting nodes. A flapping node would then return in each restart
-    that it has caused.
-    """
-    attempt = log_state.attempts.latest
-    if attempt is None or attempt.is_running:
-        return set()
-    if not _summarize_ended(log_state, attempt).is_flapping:
-        return set()
-    trusted = (
-        _survivors(log_state, attempt) | log_state.growth.stable_spares | log_state.growth.requested
-    )
-    return log_state.nodes.keys() - trusted
+    # A wait for nodes or for a retry is not the cost of a resize. Neither is the time without any
+    # node, for example in a scheduler's queue.
+    if old.stopped_at is not None and survivors and not old.has_waited:
+        new.downtime = max(0.0, attempt.started_at - old.stopped_at)
+    if previous.rejection:
+        # A temporary rejection may expire with the next step. Doubling the cost keeps the job from
+        # retrying the same growth at a constant rate.
+        new.cost_factor = 1 << old.rejections
+        new.rejections = min(old.rejections + 1, _MAX_DOUBLINGS)
+    else:
+        new.cost_factor = 1 if admitted or survivors != previous.nodes else 0
+        new.rejections = 0 if old.new_nodes and old.has_stepped else old.rejections
+    log_state.growth = new

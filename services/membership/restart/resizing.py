@@ -1,104 +1,166 @@
-"""Decides when a running attempt stops in order to change its size. See docs/design/resizing.md."""
+"""Decides when a healthy attempt stops for a resize or a remediation. See docs/design/resizing.md.
+
+A *layout* lists an attempt's nodes with their numbers of ranks, as in ``(("a", 8), ("b", 4))``.
+The nodes prepare their standbys for the next layout while the ranks still train:
+
+1. A node joins, or an agent publishes ``node.resizing`` for a drain or a new target.
+2. ``world.planned`` announces the layout.
+3. Each of its nodes starts standbys with their future ranks, and publishes ``node.prepared``.
+4. ``world.planned`` with ``ready`` lets the agents of step 1 stop their ranks. For a join, the
+   service stops the ranks itself.
+
+The layout is only a prediction. If the next attempt differs, its ranks import their packages again.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-
-from reknit._utils.formatting import format_names
+from reknit._utils.formatting import format_count, format_names
 from reknit.events import (
+    DrainRequested,
+    Event,
     GrowthDeferred,
-    Layout,
-    NodeReady,
+    JobScaled,
+    MilestoneReached,
+    NodePrepared,
+    NodeResizing,
     ResizePlanned,
     SizeLimited,
-    WorldChanged,
+    SizeLimits,
+    UsableSizesReported,
 )
-from reknit.job.run import sizes
+from reknit.job.run.sizes import (
+    describe_unusable,
+    reason_against,
+    without_failures,
+    without_temporary,
+)
 from reknit.services.membership.attempts import Attempt
-from reknit.services.membership.state import MembershipState
+from reknit.services.membership.publications import due_remediations
+from reknit.services.membership.state import LogState, MembershipState
+from reknit.services.membership.targets import target_worker_counts
 
-from . import growth_deferral, node_selection, resize_plan, size_announcements
-from .availability import available_nodes
-from .node_sets import live_nodes
-from .world_events import paused_world
-
-_MAX_NAMES = 8
-# The layout if no resize is planned.
-_NO_LAYOUT: Layout = ()
-
-ResizeProposal = WorldChanged | SizeLimited | ResizePlanned | GrowthDeferred
+from .growth import backoff_end, deferral
+from .nodes import MAX_NAMES, Nodes
+from .world_sizes import RankCounts, keep_positions, reason_against_nodes, select, size_of
 
 
-def propose_resize(state: MembershipState, attempt: Attempt, now: float) -> ResizeProposal | None:
-    """Return the next event of a planned resize, or an event that explains why there is none.
+def next_step(state: MembershipState, nodes: Nodes, attempt: Attempt) -> Event | str | None:
+    """Return the next announcement about the job's size, or the reason to stop the ranks now."""
+    log_state, requests = state.log_state, attempt.resize_requests
+    waiting = {node: each for node, each in nodes.available.items() if node not in attempt.by_node}
+    # A node of the layout is briefly not ready while it replaces its idle processes with standbys.
+    counts = {node: ranks for node, ranks in attempt.layout if node in nodes.live}
+    counts |= {node: len(report.members) for node, report in waiting.items()}
+    counts |= {node: len(members) for node, members in attempt.by_node.items()}
+    counts = {node: ranks for node, ranks in (counts | requests).items() if ranks}
 
-    A resize has one of two causes. Either waiting nodes allow a larger world size, or running nodes
-    have requested to leave or to change their number of ranks (`attempt.plan.requests`). A *layout*
-    lists the nodes of the next attempt in rank order, each with its number of ranks.
-
-    The first matching case applies:
-
-    1. A limit on the world size has yet to be announced: return `SizeLimited`.
-    2. No larger size is possible: advance a requested resize, or withdraw any announced layout.
-    3. Growth is deferred: return `GrowthDeferred`, unless that event has already been published.
-    4. Otherwise advance the resize that admits the selected nodes.
-    """
-    log_state = state.log_state
-    broker_time = state.local.broker_time(now)
-    running = attempt.nodes
-    available = available_nodes(log_state, state.local, now)
-    waiting = [report for node, report in available.items() if node not in running]
-    rank_counts = resize_plan.candidates(attempt, waiting, live_nodes(log_state, state.local, now))
-    limits = sizes.in_effect(log_state.attempts.size_limits, broker_time)
-
-    deferred = growth_deferral.deferral(
-        log_state, attempt, [report.node for report in waiting], broker_time
-    )
-    may_grow = deferred is None
-    if limited := size_announcements.announce_limit(
-        log_state, attempt, rank_counts, limits, may_grow=may_grow
-    ):
+    deferred = deferral(state, attempt, waiting)
+    limited = _explain_size(log_state, attempt, counts, nodes.limits, may_grow=not deferred)
+    if limited != (attempt.announced_limit or SizeLimited(log_state.run, attempt.generation, None)):
         return limited
 
-    selected = node_selection.select(log_state, rank_counts, limits)
-    has_larger_size = sum(selected.values()) > len(attempt.members)
-    if not has_larger_size:
-        # An announced layout becomes obsolete if, for example, the joining node has left again.
-        layout = _layout_of(attempt, selected) if attempt.plan.requests else _NO_LAYOUT
-        return _advance_resize(state, attempt, layout, joining=())
-    if deferred is not None:
-        return None if deferred == log_state.growth.announced else deferred
-    joining = [report for report in waiting if report.node in selected]
-    return _advance_resize(state, attempt, _layout_of(attempt, selected), joining)
+    selected = select(log_state, counts, nodes.limits)
+    joining = []
+    if size_of(selected) > attempt.size:
+        if deferred:
+            return None if deferred == attempt.announced_deferral else deferred
+        joining = sorted(waiting.keys() & selected)
+    elif not requests:
+        selected = {}  # This withdraws any layout, for example after the joining node has left.
 
-
-def _layout_of(attempt: Attempt, selected: Mapping[str, int]) -> Layout:
-    ordered = node_selection.keep_positions(selected, attempt.members)
-    return tuple((node, selected[node]) for node in ordered)
-
-
-def _advance_resize(
-    state: MembershipState, attempt: Attempt, layout: Layout, joining: Sequence[NodeReady]
-) -> ResizeProposal | None:
-    """Announce the next layout, and stop the ranks for joining nodes once it is prepared.
-
-    1. If a plan is in progress, or a joining node's processes depend on their ranks, the service
-       announces `layout`, and waits until its nodes have prepared (see `resize_plan`).
-    2. It announces that the plan is ready.
-    3. The ranks are stopped by the nodes that have requested the resize, or else by the service.
-
-    `_NO_LAYOUT` withdraws an announced layout, and lets any requesting nodes proceed unprepared.
-    """
-    plan = attempt.plan
-    if plan.is_active or any(report.depends_on_rank for report in joining):
-        if announcement := resize_plan.propose(attempt, layout, state.log_state.run):
-            return announcement
-        if not plan.ready:
+    if attempt.is_resizing or any(waiting[node].depends_on_rank for node in joining):
+        layout = tuple((node, selected[node]) for node in keep_positions(selected, attempt))
+        if layout:
+            is_ready = layout == attempt.layout and attempt.prepared.issuperset(selected)
+        else:
+            is_ready = bool(requests)  # There is nothing to prepare.
+        if (layout, is_ready) != (attempt.layout, attempt.is_layout_ready):
+            return ResizePlanned(log_state.run, attempt.generation, layout, is_ready)
+        if not is_ready:
             return None
-
-    # The nodes that have requested the resize stop the ranks themselves.
-    if plan.requests or not joining:
+    if requests or not joining:  # The nodes that have requested a resize stop the ranks themselves.
         return None
-    noun = "node" if len(joining) == 1 else "nodes"
-    names = format_names(sorted(report.node for report in joining), _MAX_NAMES)
-    return paused_world(state, f"{noun} {names} joined", planned=True)
+    return f"{'node' if len(joining) == 1 else 'nodes'} {format_names(joining, MAX_NAMES)} joined"
+
+
+def _explain_size(
+    log_state: LogState, attempt: Attempt, counts: RankCounts, limits: SizeLimits, *, may_grow: bool
+) -> SizeLimited:
+    """Explain why the job differs from its requested size or keeps spare nodes, if it does."""
+    size, requested = attempt.size, log_state.requested_workers
+
+    def could_grow(limits: SizeLimits) -> bool:
+        return size_of(select(log_state, counts, limits)) > size
+
+    reason = None
+    is_deferred = False  # Whether only a temporary rejection prevents the resize.
+    if requested is not None:
+        has_settled = requested != size == size_of(log_state.targets)
+        if has_settled and (cause := reason_against(limits, requested)):
+            reason = f"running {format_count(size, 'rank')} instead of {requested}: {cause}"
+        is_deferred = target_worker_counts(log_state, lift_temporary=True) != log_state.targets
+    elif (
+        (spares := counts.keys() - attempt.nodes)
+        and not could_grow(limits)
+        and (cause := reason_against_nodes(log_state, counts, limits))
+    ):
+        reason = f"keeping {format_count(len(spares), 'spare node')}: {cause}"
+        is_deferred = may_grow and could_grow(without_temporary(limits))
+    return SizeLimited(log_state.run, attempt.generation, reason, is_deferred)
+
+
+def remediate(
+    state: MembershipState, nodes: Nodes, attempt: Attempt
+) -> JobScaled | DrainRequested | None:
+    """Return the first remediation that is due, loses no step, and leaves a usable size."""
+    log_state = state.log_state
+    is_changing = log_state.stop_request or attempt.is_resizing or not attempt.keeps_all_ranks
+    if is_changing or nodes.is_in_outage or not log_state.growth.has_stepped:
+        return None
+    for request in due_remediations(state):
+        if isinstance(request, JobScaled):
+            # New nodes would be idle until the end of the backoff.
+            may_grow = state.local.broker_time >= backoff_end(log_state, attempt)
+            is_safe = may_grow or request.workers <= attempt.size
+        elif request.replace:
+            is_safe = any(member.worker == request.target for member in attempt.members)
+        else:
+            remaining = attempt.nodes.union(nodes.available) - {request.target}
+            is_safe = request.target in log_state.staying_nodes and nodes.suffice(remaining)
+        if is_safe and not any(map(log_state.is_leaving, attempt.members)):
+            return request
+    return None
+
+
+def apply(log_state: LogState, attempt: Attempt, event: Event) -> bool:
+    """Record an event about the size of the latest attempt, and return whether it is one."""
+    attempts = log_state.attempts
+    match event:
+        case NodeResizing(generation=attempt.generation):
+            attempt.resize_requests[event.node] = event.ranks
+        case ResizePlanned(generation=attempt.generation):
+            if event.layout != attempt.layout:
+                attempt.prepared.clear()
+            attempt.layout, attempt.is_layout_ready = event.layout, event.ready
+            attempt.layout_announcements += 1
+        case NodePrepared(generation=attempt.generation, layout=attempt.layout):
+            attempt.prepared.add(event.node)
+        case SizeLimited(run=log_state.run, generation=attempt.generation):
+            attempt.announced_limit = event
+            attempt.limit_announcements += 1
+        case GrowthDeferred(run=log_state.run, generation=attempt.generation):
+            attempt.announced_deferral = event
+            attempt.deferral_announcements += 1
+        case UsableSizesReported(run=log_state.run, generation=attempt.generation):
+            if event.usable and event.excludes(attempt.size):
+                attempt.rejection = describe_unusable(event.usable, attempt.size)
+                attempt.excuse_exits(attempt.rejection)
+        case MilestoneReached(run=log_state.run, generation=attempt.generation):
+            if event.milestone == "restore":
+                attempt.restored_step = event.step
+                attempts.uses_state = True
+        case JobScaled(is_manual=True):
+            attempts.size_limits = without_failures(attempts.size_limits)
+        case _:
+            return False
+    return True

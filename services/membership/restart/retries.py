@@ -1,222 +1,231 @@
 """Decides whether a failed attempt is retried, quarantines a node, or ends the run.
 
-An *attempt* is one launch of all ranks. The *series* consists of the script's failures since the
-job last made progress. `event_handlers` records any progress before it calls `handle_failure`.
-Progress resets `series`, `last_signature` and `restarts_without_progress`.
-
 A failure ends the run of a script that is not known to resume. Otherwise, there are two policies:
 
-* With `--max-restarts`, `stop_on_repeat` is false, and `max_restarts` limits the total `restarts`,
-  as in torchrun.
-* Without that option, `stop_on_repeat` is true, and `max_restarts` limits
-  `restarts_without_progress`. The run also ends when the series outlasts the *retry period*, which
-  grows with the time that the run has trained (see `FailureSeries`).
+* With `--max-restarts`, `max_restarts` limits all restarts, as in torchrun.
+* Without it, `stop_on_repeat` is set, and `max_restarts` limits the restarts without progress. The
+  run also ends when the series of failures outlasts its retry period.
 
-Suppose that under the second policy, three attempts raise the same exception without progress, and
-that the job can run without node a:
+Suppose that under the second policy, three attempts raise the same exception without progress:
 
 1. A rank on node a fails. The ranks restart immediately.
-2. A rank on node a fails again. The node may be faulty, so it is quarantined, and the ranks restart
-   without it after a pause.
+2. A rank on node a fails again. If the job can run without the node, it is quarantined. The ranks
+   restart after a pause.
 3. A rank on node b fails, so the script is at fault. The run ends if its retry period has expired.
+
+A numerical fault causes a *rollback* instead, which is a planned restart from an earlier step. See
+docs/design/rollback.md.
 """
 
 from __future__ import annotations
 
-import enum
-from dataclasses import replace
+from msgspec.structs import replace
 
 from reknit._utils.formatting import format_count
-from reknit.events import WorkerFailed
+from reknit.events import JobFinished, NumericalFaultReported, WorkerFailed
+from reknit.job.run.history import (
+    checks_after,
+    describe_failure,
+    describe_fault,
+    without_replica_comparison,
+)
 from reknit.job.run.retries import NOT_KNOWN_TO_RESUME
-from reknit.services.membership import quarantine
-from reknit.services.membership.attempts import Attempt, Attempts, FatalFailure
-from reknit.services.membership.failure_series import FailureSeries
+from reknit.job.run.sizes import in_effect, without_failures
+from reknit.services.membership.attempts import Attempt, Attempts, FailureSeries, StepRange
+from reknit.services.membership.quarantine import record_failure
 from reknit.services.membership.state import LogState
 
-from . import node_selection, world_sizes
-from .progress import steps_reached
+from .world_sizes import blame_size, can_run, could_ever_run, last_resort
 
+# The duration that counts as progress if the steps are inconclusive. A deadlock lasts until a
+# collective times out, so this must exceed torch's default timeouts (at most 30 minutes).
+PROGRESS_SECONDS = 3600.0
+# Suppose that a run returns from a NaN at step 105 to step 100, and a new fault occurs at step 108,
+# before a later state is saved. Each fault appears transient, so this could repeat forever.
+MAX_ROLLBACKS_WITHOUT_PROGRESS = 4
 _RESTART_IS_USELESS = "a restart would not help"
 
 
-class _Blame(enum.Enum):
-    """What the repetition of a failure indicates about its cause."""
-
-    UNKNOWN = enum.auto()  # The failure is external, or differs from the previous failure.
-    NODE = enum.auto()  # It has repeated on a single node, which the job can run without.
-    SCRIPT = enum.auto()  # It has repeated, and a quarantine is impossible or would not help.
-
-
-def handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
-    """Count an ended attempt's failure against its new world size, or else against the job.
-
-    For example, a job that runs out of memory right after a resize returns to its previous size,
-    and does not use up a restart. `blame_size` must know whether the run would otherwise end, so
-    the ordinary result is computed first, and is discarded if the size is blamed.
-    """
-    if not _may_restart(log_state, attempt, failure):
-        reason = _RESTART_IS_USELESS if failure.fatal else NOT_KNOWN_TO_RESUME
-        return _give_up(log_state, failure, reason)
-
-    counted = _count_failure(log_state, attempt, failure)
-    would_end_run = counted.attempts.fatal_failure is not None
-    if blamed := world_sizes.blame_size(log_state, attempt, failure, would_end_run=would_end_run):
-        return blamed
-    return counted
-
-
-def _may_restart(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> bool:
-    """Return whether the script is known to resume, or an elastic job has lost a node."""
-    spec = log_state.settings
-    if spec.known_to_resume:
-        return True
+def handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> None:
+    """Count an ended attempt's failure against its new world size, or else against the job."""
+    spec, attempts, now = log_state.spec, log_state.attempts, log_state.clock
     node = attempt.members[failure.rank].node
     has_left = node in attempt.lost or log_state.has_left(node)
-    return spec.may_resize and has_left and not failure.is_script_failure
+    may_shrink = spec.may_resize and has_left and not failure.is_script_failure
+    if not (spec.known_to_resume or may_shrink):
+        _give_up(log_state, failure, _RESTART_IS_USELESS if failure.fatal else NOT_KNOWN_TO_RESUME)
+        return
 
-
-def _count_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
-    """Count a failure against the job, and either permit a restart or give up.
-
-    A signature identifies a failure of the script, so that its repetition can be recognized. An
-    external failure, such as the loss of a node, has none. It counts as a restart, but causes
-    neither a pause nor a quarantine.
-    """
-    # The decisions below need a series that includes this failure.
-    log_state = _extend_series(log_state, attempt, failure)
-    node = attempt.members[failure.rank].node
-    blame = _assign_blame(log_state, node, failure)
-    if reason := _reason_to_give_up(log_state, failure, blame):
-        log_state = _give_up(log_state, failure, reason)
-    else:
-        if failure.is_script_failure:
-            log_state = _count_against_node(log_state, node, failure, blame)
-        log_state = _permit_restart(log_state, attempt, failure)
-    # This must be last, because the decisions above compare with the previous `last_signature`
-    # and `restarts_without_progress`.
-    return _remember_failure(log_state, attempt, failure)
-
-
-def _give_up(log_state: LogState, failure: WorkerFailed, reason: str) -> LogState:
-    attempts = replace(log_state.attempts, fatal_failure=FatalFailure(failure, reason))
-    return replace(log_state, attempts=attempts)
-
-
-def _permit_restart(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
-    if failure.is_script_failure:
-        log_state = replace(log_state, attempts=_schedule_retry(log_state, attempt))
-    attempts = replace(log_state.attempts, fatal_failure=None)
-    return replace(log_state, attempts=attempts, restarts=log_state.restarts + 1)
-
-
-def _remember_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
-    before = log_state.attempts
-    attempts = replace(
-        before,
-        last_signature=failure.signature,
-        # The next attempt's steps are compared with these to detect progress.
-        last_steps=steps_reached(attempt) or before.last_steps,
-        restarts_without_progress=before.restarts_without_progress + 1,
+    # An external failure, such as the loss of a node, causes neither a pause nor a quarantine.
+    series = _series_with(log_state, attempt, failure) if failure.is_script_failure else None
+    is_repeated = failure.signature == attempts.last_signature
+    limits = last_resort(in_effect(attempts.size_limits, now))
+    is_needed = not can_run(log_state, log_state.present_nodes.keys() - {node}, limits)
+    may_be_node = series and series.nodes == {node} and not (failure.unattributed or is_needed)
+    reason = _reason_to_give_up(
+        log_state, failure, series, blames_script=is_repeated and not may_be_node
     )
-    return replace(log_state, attempts=attempts)
+
+    # A job that runs out of memory after a resize returns to its size without using up a restart.
+    if blame_size(log_state, attempt, failure, would_end_run=bool(reason)):
+        return
+    attempts.series = series or attempts.series
+    attempts.last_signature = failure.signature
+    attempts.last_steps = _steps_reached(attempt) or attempts.last_steps
+    attempts.restarts_without_progress += 1
+    if reason:
+        _give_up(log_state, failure, reason)
+        return
+    log_state.restarts += 1
+    if not series:
+        return
+
+    is_last = not spec.stop_on_repeat and log_state.restarts == spec.max_restarts
+    attempt.retry_pause = series.next_pause(now, attempts.worked_seconds, is_last_restart=is_last)
+    series.total_pause += attempt.retry_pause
+    if is_repeated and may_be_node:
+        history = log_state.node_histories[node]
+        history.total_failures += 1
+        history.quarantine(now, f"the same failure occurred twice: {failure.error}")
+    elif not (is_repeated or failure.unattributed):
+        record_failure(log_state.node_histories, node, now, failure.error, alone=is_needed)
 
 
-def _assign_blame(log_state: LogState, node: str, failure: WorkerFailed) -> _Blame:
-    attempts = log_state.attempts
-    is_repeated = failure.is_script_failure and failure.signature == attempts.last_signature
-    if not is_repeated:
-        return _Blame.UNKNOWN
-    if attempts.series is None or failure.unattributed:
-        return _Blame.SCRIPT
-    if attempts.series.nodes == {node} and _can_run_without(log_state, node):
-        return _Blame.NODE
-    return _Blame.SCRIPT
-
-
-def _can_run_without(log_state: LogState, node: str) -> bool:
-    other_nodes = log_state.present_nodes.keys() - {node}
-    return node_selection.can_run(log_state, other_nodes, log_state.clock)
-
-
-def _count_against_node(
-    log_state: LogState, node: str, failure: WorkerFailed, blame: _Blame
-) -> LogState:
-    """Add a new kind of failure to the node's count, or quarantine a node that is blamed."""
-    if failure.unattributed:
-        return log_state
-
-    histories = log_state.node_histories
-    if blame is _Blame.UNKNOWN:
-        alone = not _can_run_without(log_state, node)
-        histories = quarantine.record_failure(
-            histories, node, log_state.clock, failure.error, alone=alone
-        )
-    elif blame is _Blame.NODE:
-        reason = f"the same failure occurred twice: {failure.error}"
-        histories = quarantine.quarantine_node(histories, node, log_state.clock, reason)
-    return replace(log_state, node_histories=histories)
-
-
-def _extend_series(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
-    """Add a failure of the script to the series, with all nodes on which it has occurred."""
-    if not failure.is_script_failure:
-        return log_state
-
-    nodes = set()
+def _series_with(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> FailureSeries:
+    nodes = {
+        exit_.node
+        for exit_ in attempt.exits.values()
+        if exit_.error and exit_.error.origin == failure.signature
+    }
     if not failure.unattributed:
         nodes.add(attempt.members[failure.rank].node)
-    for exit_ in attempt.exits.values():
-        if exit_.error is not None and exit_.error.origin == failure.signature:
-            nodes.add(exit_.node)
-
-    series = log_state.attempts.series
-    if series is None:
-        series = FailureSeries(started_at=log_state.clock)
-    attempts = replace(log_state.attempts, series=series.with_failure(nodes))
-    return replace(log_state, attempts=attempts)
+    return (log_state.attempts.series or FailureSeries(log_state.clock)).with_failure(nodes)
 
 
-def _reason_to_give_up(log_state: LogState, failure: WorkerFailed, blame: _Blame) -> str | None:
-    """Return why a failure ends the run, or ``None`` if the ranks restart."""
+def _reason_to_give_up(
+    log_state: LogState, failure: WorkerFailed, series: FailureSeries | None, *, blames_script: bool
+) -> str | None:
     if failure.fatal:
         return _RESTART_IS_USELESS
-    spec = log_state.settings
-    if spec.stop_on_repeat:
-        if reason := _describe_lack_of_progress(log_state, failure, blame):
-            return f"{reason} (set --max-restarts to keep restarting)"
-    elif log_state.restarts >= spec.max_restarts:
-        limit = format_count(spec.max_restarts, "restart")
-        return f"the limit of {limit} was reached (--max-restarts)"
+    attempts, limit, now = log_state.attempts, log_state.spec.max_restarts, log_state.clock
+    restarts = format_count(limit, "restart")
+    if not log_state.spec.stop_on_repeat:
+        is_reached = log_state.restarts >= limit
+        return f"the limit of {restarts} was reached (--max-restarts)" if is_reached else None
+
+    if attempts.restarts_without_progress >= limit:
+        reason = f"the job made no progress in {restarts}"
+    elif series and series.is_exhausted(now, attempts.worked_seconds, repeated=blames_script):
+        seconds = now - series.started_at
+        reason = f"the script failed {series.count} times in {seconds:.0f} s without progress"
+    else:
+        return None
+    return f"{reason} (set --max-restarts to keep restarting)"
+
+
+def _give_up(log_state: LogState, failure: WorkerFailed, reason: str) -> None:
+    if not log_state.attempts.end:  # A timeout of the wait for nodes takes precedence.
+        log_state.attempts.end = JobFinished(
+            log_state.run,
+            "failed",
+            f"{failure.error}; {reason}",
+            root_worker="" if failure.unattributed else failure.worker,
+            unattributed=failure.unattributed,
+        )
+
+
+def failure_of_run(log_state: LogState, live_nodes: set[str]) -> JobFinished | None:
+    """Return the event that ends a failed run, or ``None`` if the run may continue."""
+    attempts = log_state.attempts
+    attempt = attempts.latest
+    if attempts.end or not attempt:
+        return attempts.end
+
+    if report := attempt.fault_report:
+        has_lost_node = attempt.nodes - live_nodes and not log_state.stop_request
+        is_explained = has_lost_node or attempt.has_unhealthy_node
+        if _is_looping(attempts) or (report.is_recurring_non_finite and not is_explained):
+            reason = describe_failure(report.fault)
+            return JobFinished(log_state.run, "failed", reason, numerical_fault=report.fault)
+
+    if attempt.rejection and not could_ever_run(log_state):
+        reason = (
+            f"{attempt.rejection}; --nnodes {log_state.spec.nnodes} allows no usable size, so "
+            "change --nnodes or --nproc-per-node"
+        )
+        return JobFinished(log_state.run, "failed", reason)
     return None
 
 
-def _describe_lack_of_progress(
-    log_state: LogState, failure: WorkerFailed, blame: _Blame
-) -> str | None:
+def record_requested_restart(attempts: Attempts, attempt: Attempt, reason: str) -> None:
+    """Plan a stop for `reknit restart`, whose user may have removed the cause of any failure."""
+    if not attempt.must_stop:
+        attempt.planned_stop_reason = reason
+    attempt.retry_pause = 0.0
+    attempts.forgive_failures()
+    attempts.size_limits = without_failures(attempts.size_limits)
+    if attempts.awaiting:  # An edited script may accept the sizes that the ranks have rejected.
+        attempts.size_limits = replace(attempts.size_limits, reports=())
+
+
+# ----------------------------------------------------------------------------------------- Progress
+
+
+def record_end(log_state: LogState, attempt: Attempt) -> None:
+    """Record the work of an attempt that has ended. Its progress forgives the earlier failures."""
     attempts = log_state.attempts
-    limit = log_state.settings.max_restarts
-    if attempts.restarts_without_progress >= limit:
-        return f"the job made no progress in {format_count(limit, 'restart')}"
+    attempts.worked_seconds += attempt.worked_seconds
+    # The time for which the ranks may have hung is not progress.
+    ran_long = log_state.clock - attempt.started_at - log_state.spec.stuck_after >= PROGRESS_SECONDS
+    reached, previous = _steps_reached(attempt), attempts.last_steps
+    if not reached:
+        # If a script that reports its steps exits without one, it has failed in its setup.
+        has_progressed = ran_long and not (previous and attempt.exits)
+    elif not previous:
+        has_progressed = reached.slowest > 0
+    else:
+        # The other ranks stop before or after the failing rank, so ranges that overlap may be the
+        # same failure. A job that has lost its snapshots can need a long time to reach it again.
+        is_catching_up = ran_long and reached.fastest < previous.slowest
+        has_progressed = reached.slowest > previous.fastest or is_catching_up
+    if has_progressed:
+        attempts.forgive_failures()
 
-    series = attempts.series
-    if series is None or not failure.is_script_failure:
+
+def _steps_reached(attempt: Attempt) -> StepRange | None:
+    exits = [exit_ for exit_ in attempt.exits.values() if exit_.last_step >= 0]
+    if not exits:
         return None
-    blames_script = blame is _Blame.SCRIPT
-    if not series.is_exhausted(log_state.clock, attempts.worked_seconds, repeated=blames_script):
-        return None
-    seconds = log_state.clock - series.started_at
-    return f"the script failed {series.count} times in {seconds:.0f} s without progress"
-
-
-def _schedule_retry(log_state: LogState, attempt: Attempt) -> Attempts:
-    """Store the pause before the restart in the failed attempt, for `reconfiguration` to apply."""
-    attempts = log_state.attempts
-    spec = log_state.settings
-    assert attempts.series is not None
-    is_last_restart = not spec.stop_on_repeat and log_state.restarts + 1 == spec.max_restarts
-    pause = attempts.series.next_pause(
-        log_state.clock, attempts.worked_seconds, is_last_restart=is_last_restart
+    # The failure may be in any step that was queued on an accelerator.
+    return StepRange(
+        min(exit_.last_step for exit_ in exits),
+        max(exit_.last_step + exit_.queued_steps for exit_ in exits),
     )
-    series = attempts.series.with_pause(pause)
-    return replace(attempts, series=series, latest=replace(attempt, retry_pause=pause))
+
+
+# ---------------------------------------------------------------------------------------- Rollbacks
+
+
+def record_fault(attempts: Attempts, attempt: Attempt, report: NumericalFaultReported) -> None:
+    """Record a numerical fault. Every agent reports it, possibly after the next attempt's start."""
+    if attempt.generation != report.generation or attempt.fault_report:
+        return
+    attempts.numerical_checks = checks = checks_after(attempts.numerical_checks, report)
+    for node in filter(report.requires_health_check, attempt.by_node):
+        attempts.blamed[node] = attempt.generation
+    if not report.ends_attempt:
+        return
+
+    fault = report.fault
+    attempt.fault_report = report
+    attempt.excuse_exits(describe_fault(fault))  # They may precede or follow this report.
+    if fault.good_step > attempts.rollback_step:
+        attempts.rollbacks_without_progress = 0
+    attempts.rollbacks_without_progress += 1
+    attempts.rollback_step = fault.good_step
+    if fault.kind == "replicas-differ" and _is_looping(attempts):
+        attempts.reset_rollbacks(without_replica_comparison(checks))  # Instead of failing the run.
+
+
+def _is_looping(attempts: Attempts) -> bool:
+    return attempts.rollbacks_without_progress > MAX_ROLLBACKS_WITHOUT_PROGRESS

@@ -7,7 +7,6 @@ worker has registered, or a spare can be promoted. A joiner receives the state a
 
 from __future__ import annotations
 
-import dataclasses
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import TypeAlias
@@ -15,11 +14,12 @@ from typing import TypeAlias
 import msgspec
 
 from reknit._utils.formatting import format_count, format_names
-from reknit.bus.reducer_types import Decision, Publication
+from reknit.bus.reducer_types import Decision, Publication, TraceStart
 from reknit.events import (
-    Alert,
+    DrainRequested,
     Evidence,
     JobInexact,
+    JobScaled,
     JobStopRequested,
     Member,
     WorkerRefused,
@@ -28,34 +28,25 @@ from reknit.events import (
 )
 from reknit.job.status.text import describe_group_size
 from reknit.services.membership.evidence import make_evidence
-from reknit.services.membership.local_state import RingTimers
-from reknit.services.membership.observations import (
-    has_elapsed,
-    is_cut_off,
-    is_recent,
-    is_unresponsive,
-    node_is_gone,
-    quarantined_nodes,
-    update_timer,
-)
-from reknit.services.membership.participants import Worker, WorkerIncarnation, key_of
-from reknit.services.membership.probes import probe_workers
+from reknit.services.membership.observations import LocalObservations
 from reknit.services.membership.publications import (
     LOST_AFTER,
+    TcpProbe,
     decide_to_publish,
-    finished_event,
+    due_remediations,
     node_events,
-    remediation_event,
-    targets_event,
-    world_event,
+    publication,
 )
-from reknit.services.membership.remediation import due_alerts, request_for
 from reknit.services.membership.runs import describe_join_timeout
-from reknit.services.membership.state import LogState, MembershipState
-from reknit.services.membership.state_updates import break_counts_with, update_local
+from reknit.services.membership.state import (
+    LogState,
+    MembershipState,
+    Worker,
+    WorkerIncarnation,
+    key_of,
+    natural_sort_key,
+)
 from reknit.services.membership.targets import propose_targets
-from reknit.services.membership.topology import build_topology, natural_sort_key
-from reknit.services.membership.tracing import trace_for_change
 
 from .failure_detector import MAX_DELAY, MAX_NAMES, Verdict
 from .order import (
@@ -69,6 +60,7 @@ from .order import (
 )
 from .registration import minority_datasets
 from .run_outcome import next_attempt_at, outcome
+from .topology import Topology
 
 # All durations are in seconds.
 JOIN_WINDOW = 0.1  # Each join pauses the ring, so joiners wait this long for each other.
@@ -85,6 +77,7 @@ LINK_PROBE_DELAY = 0.005  # From a broken link to a probe, so that a crash is re
 RECHECK_DELAY = 0.02  # Until a worker that is about to be declared dead is checked again.
 # An unpublished eviction with uncertain evidence expires, because the worker may have responded.
 EVICTION_TTL = 1.0
+TRACE_MARGIN = 0.001  # A trace starts this long before its first event, to include the detection.
 _WAKEUP_MARGIN = 0.001  # Keeps rounding from waking the service before a deadline.
 
 _GROUP_SUMMARIES = {
@@ -125,11 +118,11 @@ def final_membership(state: MembershipState) -> WorldChanged | None:
 class RingTick:
     """One decision about an open run. The constructor assesses the run and updates its timers."""
 
-    def __init__(self, state: MembershipState, now: float) -> None:
+    def __init__(self, state: MembershipState) -> None:
         self._log_state = log_state = state.log_state
-        self._now = now
-        local = state.local
-        self._verdict = verdict = Verdict(log_state, local, now)
+        self._state = state
+        self._local = local = state.local
+        self._verdict = verdict = Verdict(log_state, local)
         self._has_ring = log_state.has_ring and bool(verdict.staying)
         self._wakeups = [RECHECK_DELAY] if verdict.is_death_imminent else []
         # The explanation of the next membership:
@@ -137,7 +130,7 @@ class RingTick:
         self._evidence = [item for items in verdict.dead.values() for item in items]
         self._partitioned: tuple[str, ...] = ()
 
-        self._quarantined = quarantined_nodes(log_state, local, now)
+        self._quarantined = log_state.quarantined_nodes(local.broker_time)
         self._waiting = [
             worker
             for worker in log_state.waiting
@@ -145,33 +138,25 @@ class RingTick:
         ]
         self._unquarantined = [each for each in self._waiting if each.node not in self._quarantined]
         self._joiners = self._waiting
-        if log_state.has_state_source(verdict.gone):
+        has_source = any(worker.has_state for worker in log_state.workers_of(verdict.staying))
+        if has_source and log_state.has_ring and log_state.status == "running":
             # An unresponsive worker would stall a running ring as soon as it was admitted.
             self._joiners = list(filter(verdict.is_responsive, self._unquarantined))
 
         could_start = not self._has_ring and _has_quorum(
             log_state, [*verdict.staying, *self._waiting]
         )
-        self._missing_nodes = _count_missing_nodes(state, now)
-        timers = local.ring
-        self._timers = RingTimers(
-            verdict.pending_removal(),
-            timers.breaks_since,
-            update_timer(timers.joins_since, now, is_active=bool(self._joiners)),
-            update_timer(timers.no_ring_since, now, is_active=not self._has_ring),
-            update_timer(timers.stop_since, now, is_active=bool(log_state.stop_request)),
-        )
-        self._state = update_local(
-            state,
-            ring=self._timers,
-            ready_since=update_timer(local.ready_since, now, is_active=could_start),
-            missing_since=update_timer(local.missing_since, now, is_active=self._missing_nodes > 0),
-        )
-        self._local = self._state.local
+        self._missing_nodes = _count_missing_nodes(state)
+        local.removal = verdict.pending_removal()
+        local.joins_since = local.timer(local.joins_since, self._joiners)
+        local.idle_since = local.timer(local.idle_since, not self._has_ring)
+        local.stop_since = local.timer(local.stop_since, log_state.stop_request)
+        local.ready_since = local.timer(local.ready_since, could_start)
+        local.missing_since = local.timer(local.missing_since, self._missing_nodes > 0)
 
     def decide(self) -> Decision[MembershipState]:
         """Return the events to publish, the workers to probe, and the time of the next decision."""
-        state, log_state, now = self._state, self._log_state, self._now
+        state, log_state = self._state, self._log_state
         mismatched = {}
         if not (log_state.has_ring or log_state.has_committed) and self._may_start(
             log_state.live_workers
@@ -179,75 +164,76 @@ class RingTick:
             mismatched = minority_datasets(log_state.live_workers)
         # Mismatched workers must be rejected before a ring starts.
         changes = list(self._run_changes(may_reconfigure=not mismatched))
-        publications = [*_worker_events(state, mismatched, now), *node_events(state, now)]
-        publications += [publication for publication, _ in changes]
-        decision = decide_to_publish(
-            state, publications, now, "; ".join(reason for _, reason in changes)
-        )
-        state, probes = probe_workers(decision.state, tuple(self._suspects()), now, urgent=False)
+        # The failure detector does not cover the workers that only process leased shards.
+        monitored = {
+            each.node
+            for each in log_state.live_workers
+            if each.key not in log_state.leasing_workers
+        }
+        publications = [*_worker_events(state, mismatched), *node_events(state, monitored)]
+        publications += [change for change, _ in changes]
+
+        probes = probe_workers(self._local, self._suspects(), urgent=False)
         wake = min(self._wakeups) + _WAKEUP_MARGIN if self._wakeups else None
-        return dataclasses.replace(decision, state=state, actions=probes, wake=wake)
+        reasons = "; ".join(reason for _, reason in changes)
+        return decide_to_publish(state, publications, reasons, probes, wake)
 
     def _run_changes(self, *, may_reconfigure: bool) -> Iterator[tuple[Publication, str]]:
         """Yield the most urgent change of the run and any new targets, each with its reason."""
         state, log_state, local, verdict = self._state, self._log_state, self._local, self._verdict
-        if end := outcome(log_state, local, verdict.staying, self._now):
-            yield finished_event(state, end), f"{end.outcome}: {end.reason}"
+        if end := outcome(log_state, local, verdict.staying):
+            yield publication(state, end), f"{end.outcome}: {end.reason}"
             return
-        timeout = log_state.settings.join_timeout
+        timeout = log_state.spec.join_timeout
         propose = self._propose_change if self._has_ring else self._propose_start
         if (
             timeout > 0
             and not log_state.stop_request
-            and has_elapsed(local.missing_since, timeout, self._now)
+            and local.has_elapsed(local.missing_since, timeout)
         ):
             reason = describe_join_timeout(timeout, format_count(self._missing_nodes, "more node"))
             stop = JobStopRequested(reason=reason, missing_nodes=True)
             yield Publication(stop, f"stop/{state.job}/{log_state.run}"), reason
         elif may_reconfigure and (world := propose()):
-            trace, new_trace = trace_for_change(log_state, local, world, frozenset(verdict.dead))
+            trace, start = trace_for_change(log_state, local, world, verdict.dead)
             ttl = None if verdict.is_certain else EVICTION_TTL
-            change = dataclasses.replace(
-                world_event(state, world), trace=trace, new_trace=new_trace, ttl=ttl
-            )
-            yield change, world.reason
+            yield publication(state, world, trace=trace, new_trace=start, ttl=ttl), world.reason
         elif not verdict.gone:
-            for alert in due_alerts(log_state, local.broker_time(self._now)):
-                if _can_remediate(log_state, alert):
-                    request = remediation_event(state, request_for(alert))
-                    yield request, f"{alert.incident}: {alert.reason}"
+            for request in due_remediations(state):
+                if _can_remediate(log_state, request):
+                    yield publication(state, request), f"{request.alert}: {request.reason}"
                     break
         if targets := propose_targets(state):
-            yield targets_event(state, targets), targets.reason
+            yield publication(state, targets), targets.reason
 
-    def _suspects(self) -> Iterator[WorkerIncarnation]:
+    def _suspects(self) -> Iterator[Worker]:
         """Yield the workers to probe, which are unresponsive or have an unexplained broken link."""
-        local, now = self._local, self._now
+        local = self._local
         for worker in self._log_state.waiting:
             # A worker may register just before its departing node kills it.
-            if is_unresponsive(local, worker.worker, now) or self._log_state.has_left(worker.node):
-                yield worker.key
+            if local.is_unresponsive(worker.worker) or self._log_state.has_left(worker.node):
+                yield worker
         for worker in self._verdict.suspects:
-            broken_at = local.liveness.failure_reported_at.get(("ring", worker.worker))
+            broken_at = local.failure_reported_at.get(("ring", worker.worker))
             is_unexplained = not self._verdict.dead and self._has_waited(
                 broken_at, LINK_PROBE_DELAY
             )
-            if is_unexplained or is_unresponsive(local, worker.worker, now):
-                yield worker.key
+            if is_unexplained or local.is_unresponsive(worker.worker):
+                yield worker
 
     def _has_waited(self, since: float | None, seconds: float) -> bool:
         """Return whether a timer has run for `seconds`, and otherwise wake up when it has."""
         if since is None:
             return False
-        remaining = seconds - (self._now - since)
+        remaining = seconds - (self._local.now - since)
         if remaining > 0:
             self._wakeups.append(remaining)
         return remaining <= 0
 
     def _is_removal_due(self) -> bool:
-        removal = self._timers.removal
+        removal = self._local.removal
         return removal is not None and self._has_waited(
-            self._now, self._verdict.removal_delay(removal)
+            self._local.now, self._verdict.removal_delay(removal)
         )
 
     # -------------------------------------------------------------------- Changing an existing ring
@@ -256,9 +242,9 @@ class RingTick:
         log_state, verdict, joiners = self._log_state, self._verdict, self._joiners
         must_rebuild = self._is_rebuild_due()
         # If a paused job is preempted, its steps since the last checkpoint would be lost.
-        must_save = log_state.is_paused and _has_unsaved_leaver(log_state, verdict.staying)
+        must_save = log_state.status == "paused" and _has_unsaved_leaver(log_state, verdict.staying)
         can_promote = (
-            not self._timers.removal and _next_members(log_state, (), ()) != log_state.members
+            not self._local.removal and _next_members(log_state, (), ()) != log_state.members
         )
         if not (
             must_rebuild
@@ -286,10 +272,10 @@ class RingTick:
         return self._make_world(members)
 
     def _is_admission_due(self) -> bool:
-        if not self._joiners or is_recent(self._local.world_at, QUIET_AFTER_WORLD, self._now):
+        if not self._joiners or self._local.is_recent(self._local.world_at, QUIET_AFTER_WORLD):
             return False
         window = JOIN_START_WINDOW if _has_starting_workers(self._log_state) else JOIN_WINDOW
-        return self._has_waited(self._timers.joins_since, window)
+        return self._has_waited(self._local.joins_since, window)
 
     def _is_rebuild_due(self) -> bool:
         breaks = self._log_state.breaks
@@ -298,24 +284,27 @@ class RingTick:
         if any(report.unmade for report in breaks) and self._verdict.has_untried_links():
             return False  # Every link without a report would count as working.
         delay = DIVERGENCE_REBUILD_DELAY if any(each.diverged for each in breaks) else REBUILD_DELAY
-        delay *= 2 ** min(self._log_state.links.rebuilds_without_progress, _MAX_DOUBLINGS)
-        return self._has_waited(self._timers.breaks_since, min(delay, MAX_DELAY))
+        delay *= 2 ** min(self._log_state.rebuilds_without_progress, _MAX_DOUBLINGS)
+        return self._has_waited(self._local.breaks_since, min(delay, MAX_DELAY))
 
     def _repair_links(self, joiners: Sequence[Worker]) -> tuple[Member, ...]:
         """Reorder a ring in which a link broke although no worker died, or evict a partition."""
         log_state = self._log_state
-        links, breaks, members = log_state.links, log_state.breaks, log_state.members
-        history = links.history.after(members, breaks)
+        breaks, members = log_state.breaks, log_state.members
+        history = log_state.link_history.after(members, breaks)
         survivors = surviving_partition(
-            members, history, links.rebuilds_without_progress, log_state.workers, links.partitioned
+            members,
+            history,
+            log_state.rebuilds_without_progress,
+            log_state.workers,
+            log_state.partitioned,
         )
         evicted = (
             sorted(_names(set(members) - set(survivors))) if _can_run(log_state, survivors) else []
         )
         members = _next_members(log_state, evicted, joiners)
 
-        # One break makes the other workers close their links too, so only the first report counts.
-        break_counts = break_counts_with(log_state, breaks[0])
+        break_counts = log_state.count_breaks()
         failed = sorted(history.among(_names(members)).failed_links)
         if failed and (order := order_without(members, history.failed_links, break_counts)):
             names = _join_names(["→".join(link) for link in failed])
@@ -350,17 +339,17 @@ class RingTick:
         if not _has_quorum(log_state, workers):
             workers = staying + self._waiting
 
-        retry_at = next_attempt_at(log_state, self._local.broker_time(self._now))
+        retry_at = next_attempt_at(log_state, self._local.broker_time)
         if not retry_at and self._may_start(workers):
             started = "restarted" if log_state.has_committed else "started"
-            expected = log_state.max_active + log_state.settings.spares
+            expected = log_state.max_active + log_state.spec.spares
             self._clauses.append(f"ring {started}: {len(workers)} of {expected} workers registered")
-            topology = build_topology(log_state, self._local)
+            topology = Topology(log_state.nodes, self._local.latencies)
             return self._make_world(first_order(workers, log_state.max_active, topology))
 
         # A paused job ignores latencies, whose fluctuations would cause needless changes.
-        members = first_order(workers, log_state.max_active, build_topology(log_state))
-        if self._timers.removal:  # This comes first, because a retry keeps all members.
+        members = first_order(workers, log_state.max_active, Topology(log_state.nodes))
+        if self._local.removal:  # This comes first, because a retry keeps all members.
             is_due = self._is_removal_due()
         elif retry_at:
             return self._announce_retry(retry_at)
@@ -377,15 +366,15 @@ class RingTick:
         if not _has_quorum(log_state, workers):
             return False
         expected = log_state.max_active
-        if log_state.is_paused and log_state.has_committed:
+        if log_state.status == "paused" and log_state.has_committed:
             # All members were lost. Only the nodes that are still present will start new workers.
             if capacity := sum(node.nproc for node in log_state.present_nodes.values()):
                 expected = min(expected, capacity)
         else:  # A rejected worker will not join, so the start does not wait for it.
-            refused = {name for name, _ in log_state.compatibility.refusals}
-            expected += log_state.settings.spares - len(refused.difference(_names(workers)))
-        return len(workers) >= expected or has_elapsed(
-            self._local.ready_since, log_state.settings.last_call, self._now
+            refused = {name for name, _ in log_state.refusals}
+            expected += log_state.spec.spares - len(refused.difference(_names(workers)))
+        return len(workers) >= expected or self._local.has_elapsed(
+            self._local.ready_since, log_state.spec.last_call
         )
 
     def _announce_retry(self, retry_at: float) -> WorldChanged | None:
@@ -408,12 +397,12 @@ class RingTick:
         log_state, world = self._log_state, self._log_state.world
         if not (log_state.started_processes or members):
             return False  # An agent can take minutes to import torch before its first fork.
-        grace = log_state.settings.last_call
+        grace = log_state.spec.last_call
         if _has_starting_workers(log_state):
             grace += REGISTRATION_GRACE
         if (
-            not has_elapsed(self._timers.no_ring_since, grace, self._now)
-            or is_recent(self._local.world_at, ANNOUNCE_INTERVAL, self._now)
+            not self._local.has_elapsed(self._local.idle_since, grace)
+            or self._local.is_recent(self._local.world_at, ANNOUNCE_INTERVAL)
             or _can_run(log_state, members)
         ):
             return False
@@ -450,7 +439,7 @@ class RingTick:
         generation = first_generation = log_state.next_generation
         previous = log_state.world
         if previous and not (
-            log_state.is_paused and previous.first_generation == previous.generation
+            log_state.status == "paused" and previous.first_generation == previous.generation
         ):
             first_generation = previous.first_generation
         return WorldChanged(
@@ -474,12 +463,12 @@ class RingTick:
     def _can_finish_step(self) -> bool:
         """Return whether every link still works, so that the ring can change at a step boundary."""
         log_state = self._log_state
-        if self._verdict.dead or log_state.breaks or log_state.has_completed():
+        if self._verdict.dead or log_state.breaks or log_state.completions:
             return False
         # Only a worker that has announced its own departure has handed over its slots.
         return (
             self._has_ring
-            and log_state.is_running
+            and log_state.status == "running"
             and all(
                 ending.how == "left" and ending.evidence.observer == name
                 for name, ending in self._verdict.done.items()
@@ -487,22 +476,55 @@ class RingTick:
         )
 
 
+def probe_workers(
+    local: LocalObservations, suspects: Iterable[Worker], *, urgent: bool
+) -> list[TcpProbe]:
+    """Return the probes of the suspects that have not been probed recently."""
+    return [
+        TcpProbe(*worker.key, worker.address)
+        for worker in suspects
+        if local.start_probe(*worker.key, urgent=urgent)
+    ]
+
+
+def trace_for_change(
+    log_state: LogState, local: LocalObservations, world: WorldChanged, dead: Collection[str]
+) -> tuple[str, TraceStart | None]:
+    """Return the joiner's trace that a membership change continues, or the trace that it starts."""
+    since = local.trace_started_at - TRACE_MARGIN if local.trace_started_at else 0.0
+    start = None
+    if any(name in dead for name in world.removed):
+        start = TraceStart("worker.died", world.reason, since)
+    elif world.partitioned or log_state.breaks:
+        start = TraceStart(
+            "ring.split" if world.partitioned else "ring.broken", world.reason, since
+        )
+    elif world.removed:
+        start = TraceStart("worker.left", since=since)
+    elif world.status == "running":
+        for member in world.members:
+            if trace := local.join_traces.get(member.worker):
+                return trace, None
+        start = TraceStart("worker.joined" if world.added else "ring.changed")
+    return "", start
+
+
 def _worker_events(
-    state: MembershipState, mismatched: dict[WorkerIncarnation, str], now: float
+    state: MembershipState, mismatched: dict[WorkerIncarnation, str]
 ) -> Iterator[Publication]:
     """Yield the events about joining workers that are rejected, differ in numerics or are lost."""
     log_state, local = state.log_state, state.local
-    checks = log_state.compatibility
-    for (name, incarnation), reason in {**checks.refusals, **mismatched}.items():
-        if (name, incarnation) not in checks.announced_refusals:
+
+    for (name, incarnation), reason in {**log_state.refusals, **mismatched}.items():
+        if (name, incarnation) not in log_state.announced_refusals:
             yield Publication(
                 WorkerRefused(name, incarnation, reason),
                 f"refused/{state.job}/{name}/{incarnation}",
-                trace=local.traces.joins.get(name, ""),
+                trace=local.join_traces.get(name, ""),
                 error=reason,
             )
-    for (name, incarnation), difference in checks.inexact_workers.items():
-        if (name, incarnation) not in checks.inexact_announced:
+    for (name, incarnation), difference in log_state.inexact_workers.items():
+        if (name, incarnation) not in log_state.inexact_announced:
             node = log_state.workers[name].node
             inexact = JobInexact(log_state.run, name, incarnation, node, difference)
             yield Publication(inexact, f"inexact/{state.job}/{name}/{incarnation}")
@@ -512,9 +534,9 @@ def _worker_events(
         name, incarnation = worker.key
         if (
             worker.probe_error
-            and not is_cut_off(local, now)
-            and is_unresponsive(local, name, now, at_least=LOST_AFTER)
-            and node_is_gone(local, worker.node, now, at_least=LOST_AFTER)
+            and not local.is_cut_off
+            and local.is_unresponsive(name, LOST_AFTER)
+            and local.is_gone(worker.node, LOST_AFTER)
         ):
             error = (
                 f"no heartbeat from the worker or its agent for {LOST_AFTER:.0f} s "
@@ -538,12 +560,12 @@ def _nodes_of(workers: _Workers) -> set[str]:
 
 
 def _has_quorum(log_state: LogState, workers: _Workers) -> bool:
-    return len(_nodes_of(workers)) >= max(1, log_state.settings.min_nodes)
+    return len(_nodes_of(workers)) >= max(1, log_state.spec.min_nodes)
 
 
 def _can_run(log_state: LogState, workers: _Workers) -> bool:
     # Results do not depend on the number of nodes, so fewer may finish or save before they leave.
-    if workers and log_state.has_completed():
+    if workers and log_state.completions:
         return True
     return _has_quorum(log_state, workers) or _has_unsaved_leaver(log_state, workers)
 
@@ -557,17 +579,19 @@ def _has_starting_workers(log_state: LogState) -> bool:
     processes = log_state.live_process_nodes
     if all(map(log_state.is_registered, processes)):
         return False
-    return len(set(processes.values())) >= log_state.settings.min_nodes
+    return len(set(processes.values())) >= log_state.spec.min_nodes
 
 
-def _count_missing_nodes(state: MembershipState, now: float) -> int:
+def _count_missing_nodes(state: MembershipState) -> int:
     """Return how many more agents must respond before an idle job has its minimum of nodes."""
     log_state = state.log_state
-    if log_state.is_running or log_state.leasing_workers.intersection(log_state.live_process_nodes):
+    if log_state.status == "running" or log_state.leasing_workers.intersection(
+        log_state.live_process_nodes
+    ):
         return 0
-    responsive = sum(not node_is_gone(state.local, node, now) for node in log_state.present_nodes)
+    responsive = sum(not state.local.is_gone(node) for node in log_state.present_nodes)
     # An interrupted run occupies no machines, and need not time out.
-    return log_state.settings.min_nodes - responsive if responsive else 0
+    return log_state.spec.min_nodes - responsive if responsive else 0
 
 
 def _next_members(
@@ -580,24 +604,25 @@ def _next_members(
         joiners,
         log_state.max_active,
         holders,
-        topology=build_topology(log_state),
+        topology=Topology(log_state.nodes),
     )
 
 
-def _can_remediate(log_state: LogState, alert: Alert) -> bool:
-    """Return whether the ring is stable, and remains viable after an alert's remedy."""
-    members, minimum, target = log_state.members, log_state.settings.min_nodes, alert.target
+def _can_remediate(log_state: LogState, request: JobScaled | DrainRequested) -> bool:
+    """Return whether the ring is stable, and remains viable after a remediation."""
+    members, minimum = log_state.members, log_state.spec.min_nodes
     is_changing = log_state.breaks or any(map(log_state.is_leaving, members))
-    if is_changing or log_state.is_ending or not log_state.is_running:
+    if is_changing or log_state.is_ending or log_state.status != "running":
         return False
     joining = {
         node
         for key, node in log_state.live_process_nodes.items()
         if key not in log_state.member_keys
     }
-    if alert.remedy == "scale":
-        return not joining and minimum <= int(target) <= log_state.slots
-    if alert.remedy == "replace":
+    if isinstance(request, JobScaled):
+        return not joining and minimum <= request.workers <= log_state.slots
+    target = request.target
+    if request.replace:
         return not joining and target in _names(members)
     remaining = _nodes_of(members) - {target}
     return target in log_state.staying_nodes and joining <= {target} and len(remaining) >= minimum
@@ -674,7 +699,7 @@ def _describe_break(log_state: LogState) -> str:
 
 
 def _describe_awaited(log_state: LogState, members: _Workers) -> str:
-    minimum = log_state.settings.min_nodes
+    minimum = log_state.spec.min_nodes
     present = sorted(_nodes_of(members), key=natural_sort_key)
     if not present:
         return "a worker" if minimum == 1 else f"{minimum} nodes"

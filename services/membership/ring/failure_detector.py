@@ -4,7 +4,7 @@ A member is *dead* if the evidence against it is conclusive (see `evidence`), an
 is less. For example, a worker that misses heartbeats may only be holding the GIL, so it is a
 suspect. If a ring neighbor also loses its connection to that worker, the worker is dead.
 
-*Phi* rates a sender's silence (see `phi_accrual`). Its thresholds are, in ascending order:
+*Phi* rates a sender's silence (see `observations`). Its thresholds are, in ascending order:
 
     above 0           A heartbeat is overdue, so the member is examined.
     LATE_PHI          It is *late*, which confirms reports that its node is unreachable.
@@ -23,18 +23,14 @@ from reknit.events import Evidence, EvidenceSource, Member, WorkerHeartbeat
 from reknit.network.gossip.config import TRAIN
 from reknit.network.gossip.observers import Reachability, aggregate_reports, observers
 from reknit.services.membership.evidence import is_conclusive, make_evidence
-from reknit.services.membership.local_state import LocalObservations, PendingRemoval, node_key
 from reknit.services.membership.observations import (
-    has_open_report,
-    is_cut_off,
-    is_late,
-    is_unresponsive,
-    node_is_gone,
-    phi_of,
+    LATE_PHI,
+    SLOW_PHI,
+    LocalObservations,
+    PendingRemoval,
+    node_key,
 )
-from reknit.services.membership.participants import Termination, Worker
-from reknit.services.membership.phi_accrual import SLOW_PHI
-from reknit.services.membership.state import LogState
+from reknit.services.membership.state import LogState, Termination, Worker
 
 # A stall counts against a worker on an unresponsive node after this many seconds and step times.
 MIN_STALL_SECONDS = 1.0
@@ -63,18 +59,18 @@ _cached_observers = functools.lru_cache(maxsize=16)(observers)
 class Verdict:
     """The condition of a ring's members at one moment."""
 
-    def __init__(self, log_state: LogState, local: LocalObservations, now: float) -> None:
+    def __init__(self, log_state: LogState, local: LocalObservations) -> None:
         self._log_state = log_state
         self._local = local
-        self._now = now
+        self._now = local.now
         self.dead: dict[str, list[Evidence]] = {}
         self.suspects: list[Worker] = []
         self.done: dict[str, Termination] = {}  # The members that finished or left gracefully.
         self.is_death_imminent = False  # Whether only late heartbeats have yet to confirm gossip.
         self._has_unstable_member = False
 
-        reported = {worker for _, worker in local.liveness.failure_reported_at}
-        reported.update(local.liveness.disconnected)
+        reported = {worker for _, worker in local.failure_reported_at}
+        reported.update(local.disconnected)
         for member in log_state.members:
             ending = log_state.termination_of(member)
             if ending and ending.is_graceful:
@@ -83,21 +79,21 @@ class Verdict:
                 self._examine(member, [ending.evidence] if ending else [])
 
         self.gone = frozenset(self.dead).union(self.done)
-        self.staying = log_state.members_except(self.gone)
+        self.staying = [member for member in log_state.members if member.worker not in self.gone]
         self.is_certain = all(any(item.certain for item in items) for items in self.dead.values())
 
     def _is_healthy(self, member: Member) -> bool:
         """Recognize the usual case, which skips the more expensive checks."""
-        if phi_of(self._local, member.worker, self._now):
+        if self._local.phi(member.worker):
             return False
-        return self._computing_seconds(member) <= self._log_state.settings.ring_stuck_after
+        return self._computing_seconds(member) <= self._log_state.spec.ring_stuck_after
 
     def _examine(self, member: Member, evidence: list[Evidence]) -> None:
-        local, now, name = self._local, self._now, member.worker
-        phi = phi_of(local, name, now)
+        local, name = self._local, member.worker
+        phi = local.phi(name)
         reporters = self._reachability.unreachable.get(member.node, ())
         # A node that its peers cannot reach may be alive, so heartbeats must confirm the gossip.
-        if is_late(local, name, now) and is_late(local, node_key(member.node), now):
+        if local.phi(name) >= LATE_PHI and local.phi(node_key(member.node)) >= LATE_PHI:
             self._has_unstable_member |= member.node in self._reachability.unstable
         elif reporters:
             self.is_death_imminent |= phi > 0
@@ -107,7 +103,7 @@ class Verdict:
         if worker:
             for source, observer, detail in self._signs_of_failure(worker, reporters):
                 # If this service has lost contact with all workers, the fault is probably local.
-                if source not in ("disconnect", "unreachable") or not is_cut_off(local, now):
+                if source not in ("disconnect", "unreachable") or not local.is_cut_off:
                     evidence.append(make_evidence(source, name, observer, detail))
             hang = self._describe_hang(worker)
             if stall := hang or self._describe_blocking(worker):
@@ -124,40 +120,48 @@ class Verdict:
         self, worker: Worker, reporters: Sequence[str]
     ) -> Iterator[tuple[EvidenceSource, str, str]]:
         """Yield each source, observer and detail. `reporters` cannot reach the worker's node."""
-        log_state, local, now, name = self._log_state, self._local, self._now, worker.worker
-        if reporters or is_unresponsive(local, name, now):
+        log_state, local, name = self._log_state, self._local, worker.worker
+        if reporters or local.is_unresponsive(name):
             detail = f"no heartbeat for {self._silence(name):.1f} s"
-            yield "heartbeat", "membership", f"{detail} (phi {phi_of(local, name, now):.0f})"
+            yield "heartbeat", "membership", f"{detail} (phi {local.phi(name):.0f})"
         if reporters:
             detail = f"node {worker.node} is unreachable from {', '.join(reporters)}"
             yield "gossip", "gossip", detail
 
-        if name in local.liveness.disconnected:
+        if name in local.disconnected:
             yield "disconnect", "broker", "disconnected from the broker"
-        if worker.probe_error and has_open_report(log_state, local, "unreachable", name):
+        if worker.probe_error and self._has_open_report("unreachable", worker):
             detail = f"{worker.address} is unreachable ({worker.probe_error})"
             yield "unreachable", "membership", detail
 
         # Both ends of a broken link close their other links, so reports propagate around the ring.
         # They do not count against a worker that has itself reported a break.
         has_reported = any(report.worker == name for report in log_state.breaks)
-        if not has_reported and has_open_report(log_state, local, "ring", name):
+        if not has_reported and self._has_open_report("ring", worker):
             errors = {each.worker: each.error for each in log_state.breaks if each.peer == name}
             for neighbor, error in errors.items():
                 cause = f" ({error})" if error else ""
                 yield "ring", neighbor, f"{neighbor} lost its connection{cause}"
 
-        if worker.frozen_state and has_open_report(log_state, local, "frozen", name):
+        if worker.frozen_state and self._has_open_report("frozen", worker):
             detail = f"process is frozen (state {worker.frozen_state})"
             yield "frozen", f"agent of {worker.node}", detail
+
+    def _has_open_report(self, source: EvidenceSource, worker: Worker) -> bool:
+        """Return whether a worker was reported, and its process has sent no heartbeat since."""
+        reported_at = self._local.failure_reported_at.get((source, worker.worker))
+        if reported_at is None:
+            return False
+        window = self._local.windows.get(worker.worker)
+        return not (window and window.last_received > reported_at and self._heartbeat(worker))
 
     def _describe_hang(self, worker: Worker) -> str | None:
         """Describe a computation that has blocked the worker's peers for too long."""
         busy = self._computing_seconds(worker)
-        limit = self._log_state.settings.ring_stuck_after
+        limit = self._log_state.spec.ring_stuck_after
         if busy <= limit:
             return None
-        step = self._local.liveness.heartbeats[worker.worker].step
+        step = self._local.worker_heartbeats[worker.worker].step
         # A worker that is between steps or evaluating blocks the next step.
         reducing = [peer for peer in self._activities["reduce"] if peer.step >= step]
         recovery_limit = RECOVERY_STUCK_FACTOR * limit if worker.has_state else limit
@@ -172,9 +176,7 @@ class Verdict:
 
     def _describe_blocking(self, worker: Worker) -> str | None:
         """Describe a wait of the whole ring while a worker and its node are unresponsive."""
-        if is_unresponsive(self._local, worker.worker, self._now) and node_is_gone(
-            self._local, worker.node, self._now
-        ):
+        if self._local.is_unresponsive(worker.worker) and self._local.is_gone(worker.node):
             return self._stall
         return None
 
@@ -196,7 +198,7 @@ class Verdict:
         activities = defaultdict(list)
         for member in log_state.members:
             heartbeat = self._heartbeat(member)
-            is_silent = is_unresponsive(self._local, member.worker, self._now)
+            is_silent = self._local.is_unresponsive(member.worker)
             if not heartbeat or is_silent or log_state.termination_of(member):
                 continue
             phase: str = heartbeat.phase
@@ -214,7 +216,7 @@ class Verdict:
     @functools.cached_property
     def _reachability(self) -> Reachability:
         """The nodes that their observers cannot reach, according to the agents' recent reports."""
-        reports = self._local.liveness.reachability_reports
+        reports = self._local.reachability_reports
         recent = [node for node in reports if self._now - reports[node].at < REPORT_TTL]
         if not recent:
             return Reachability({}, frozenset())
@@ -231,11 +233,11 @@ class Verdict:
         return aggregate_reports(relevant, watched, TRAIN, isolated)
 
     def _heartbeat(self, member: Member | Worker) -> WorkerHeartbeat | None:
-        heartbeat = self._local.liveness.heartbeats.get(member.worker)
+        heartbeat = self._local.worker_heartbeats.get(member.worker)
         return heartbeat if heartbeat and heartbeat.incarnation == member.incarnation else None
 
     def _silence(self, worker: str) -> float:
-        return self._local.liveness.heartbeat_windows[worker].silence(self._now)
+        return self._local.windows[worker].silence(self._now)
 
     def _seconds_in_phase(self, heartbeat: WorkerHeartbeat) -> float:
         return heartbeat.in_phase + self._silence(heartbeat.worker)
@@ -268,7 +270,7 @@ class Verdict:
         # never join another ring, so they must be removed if a peer waits for one.
         if (
             self.done
-            and log_state.has_completed()
+            and log_state.completions
             and not any(self._activities[phase] for phase in ("recover", "sync", "wait"))
         ):
             workers = frozenset(self.dead).union(
@@ -278,7 +280,7 @@ class Verdict:
             )
         if not workers:
             return None
-        previous = self._local.ring.removal
+        previous = self._local.removal
         if previous and previous.workers == workers:
             return previous
         return PendingRemoval(workers, previous.started_at if previous else self._now, self._now)
@@ -289,7 +291,7 @@ class Verdict:
         waited = now - removal.started_at
         unchanged = now - removal.changed_at
         delays = [0.0]
-        if not self.dead and log_state.has_completed():
+        if not self.dead and log_state.completions:
             delays.append(FINISH_WAIT - waited)
         elif not self.is_certain:  # This is the cut detection of Rapid (Suresh et al., 2018).
             delays.append(SETTLE_SECONDS - unchanged)
@@ -300,7 +302,7 @@ class Verdict:
             delays.append(SETTLE_SECONDS - unchanged)
         else:
             for member in self.staying:
-                probe = self._local.liveness.pending_probes.get(member.worker)
+                probe = self._local.pending_probes.get(member.worker)
                 if probe and probe.urgent and probe.incarnation == member.incarnation:
                     delays.append(PROBE_WAIT - max(waited, now - probe.at))
             if len(self.dead) > 1 and not self._is_loss_of_one_node():
@@ -313,7 +315,7 @@ class Verdict:
         node, *others = {each.node for each in self._log_state.members if each.worker in self.dead}
         if others or any(member.node == node for member in self.staying):
             return False
-        return self._log_state.has_left(node) or node_is_gone(self._local, node, self._now)
+        return self._log_state.has_left(node) or self._local.is_gone(node)
 
 
 def _names(heartbeats: Iterable[WorkerHeartbeat]) -> str:

@@ -17,9 +17,9 @@ import msgspec
 
 from reknit.events import Evidence, Member
 from reknit.services.membership.evidence import make_evidence
-from reknit.services.membership.link_history import Link, LinkHistory, ring_links
-from reknit.services.membership.participants import Worker
-from reknit.services.membership.topology import Topology, natural_sort_key
+from reknit.services.membership.state import Link, LinkHistory, Worker, natural_sort_key, ring_links
+
+from .topology import Topology
 
 REROUTE_AFTER = 2  # The number of breaks of a link between live workers after which it is avoided.
 
@@ -244,7 +244,7 @@ def surviving_partition(
     history: LinkHistory,
     tries: int,
     workers: Mapping[str, Worker],
-    evicted_before: frozenset[str] = frozenset(),
+    evicted_before: set[str] | frozenset[str] = frozenset(),
 ) -> tuple[Member, ...]:
     """Return the members that continue after `tries` failed attempts to connect, in ring order.
 

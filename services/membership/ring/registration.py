@@ -11,27 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from itertools import zip_longest
-from typing import Any
 
 import msgspec
 
-from reknit._utils.frozen import replace
 from reknit.events import DatasetFingerprint, RunConfiguration, WorkerRefused, WorkerRegistered
 from reknit.events.common import Order
 from reknit.job.sampling.dataset_content import find_differences, is_same_data
-from reknit.services.membership.evidence import make_evidence
-from reknit.services.membership.participants import Worker, WorkerIncarnation
-from reknit.services.membership.quarantine import NodeFailureHistory, record_worker_rejoin
-from reknit.services.membership.state import LogState
-from reknit.services.membership.state_updates import (
-    end_worker,
-    find_live_worker,
-    live_incarnation,
-    mark_node_found,
-    put,
-    update_worker,
-    without,
-)
+from reknit.services.membership.state import LogState, Worker, WorkerIncarnation
 
 # The fields of `RunConfiguration` whose values are shown if they differ.
 _PLAIN_FIELDS = (
@@ -56,9 +42,9 @@ _HARDWARE = ("device_model", "machine", "cpu_capability", "nnpack")
 _MAX_SAMPLES = 4  # The most samples that a message lists.
 
 
-def on_registered(log_state: LogState, event: WorkerRegistered, seq: int) -> LogState:
-    """Accept a worker's request to join the job, reject it, or recognize it as a duplicate."""
-    name, terms, checks = event.worker, event.terms, log_state.compatibility
+def on_registered(log_state: LogState, event: WorkerRegistered, seq: int) -> bool:
+    """Accept or reject a worker's request to join the job. Return False if it is obsolete."""
+    name, terms = event.worker, event.terms
     worker = Worker(
         name,
         event.incarnation,
@@ -72,8 +58,9 @@ def on_registered(log_state: LogState, event: WorkerRegistered, seq: int) -> Log
         source_digests=terms.source_digests,
     )
     key = worker.key
-    if not log_state.spec or key in checks.refusals:
-        return log_state
+    if not log_state.run or key in log_state.refusals:
+        return False
+
     previous = log_state.workers.get(name)
     if previous and (previous.key, previous.pid, previous.address) == (
         key,
@@ -81,52 +68,47 @@ def on_registered(log_state: LogState, event: WorkerRegistered, seq: int) -> Log
         event.address,
     ):
         # A new event log may lack the configuration, which this accepted worker then defines.
-        return _register_again(replace(log_state, terms=log_state.terms or terms), previous, worker)
+        log_state.terms = log_state.terms or terms
+        _register_again(log_state, previous, worker)
+        return True
     if key in log_state.endings:
-        return log_state
+        return False
     if reason := _rejection_reason(log_state, event):
-        return _update_checks(log_state, refusals=put(checks.refusals, key, reason))
+        log_state.refusals[key] = reason
+        return True
 
     if previous and previous.is_process(event.node, event.pid) and _is_evicted(log_state, previous):
-        log_state = _count_rejoin(log_state, event.node)
-    for other in log_state.live_workers:
+        log_state.node_histories[event.node].record_worker_rejoin(log_state.clock)
+    for other in log_state.workers.values():
         if other.worker == name:
             detail = f"replaced by incarnation {event.incarnation}"
         elif other.address == event.address:  # A port has only one listener.
             detail = f"address {other.address} was taken over by {name}"
         else:
             continue
-        log_state = end_worker(
-            log_state, other, "died", make_evidence("join", other.worker, name, detail)
-        )
-
+        if other.key not in log_state.endings:
+            log_state.end_process(other.key, "died", "join", name, detail)
     if difference := _tolerated_difference(log_state, terms):
-        log_state = _update_checks(
-            log_state, inexact_workers=put(checks.inexact_workers, key, difference)
-        )
-    return replace(
-        mark_node_found(log_state, event.node),
-        terms=log_state.terms or terms,
-        workers=put(log_state.workers, name, worker),
-        drains=log_state.drains - {name},
-    )
+        log_state.inexact_workers[key] = difference
+    log_state.mark_found(event.node)
+    log_state.terms = log_state.terms or terms
+    log_state.workers[name] = worker
+    log_state.drains.discard(name)
+    return True
 
 
-def _register_again(log_state: LogState, previous: Worker, worker: Worker) -> LogState:
+def _register_again(log_state: LogState, previous: Worker, worker: Worker) -> None:
     """Handle a process that registers a second time, after an eviction or in a new event log."""
     if _is_evicted(log_state, previous):
-        log_state = _count_rejoin(log_state, worker.node)
-        log_state = replace(log_state, endings=without(log_state.endings, worker.key))
-        return update_worker(log_state, worker, leaving=previous.leaving, unsaved=previous.unsaved)
-    if log_state.termination_of(previous):
-        return log_state
-    return update_worker(
-        log_state,
-        previous,
-        client_id=worker.client_id,
-        dataset=worker.dataset,
-        source_digests=worker.source_digests,
-    )
+        log_state.node_histories[worker.node].record_worker_rejoin(log_state.clock)
+        log_state.mark_found(worker.node)
+        del log_state.endings[worker.key]
+        worker.leaving, worker.unsaved = previous.leaving, previous.unsaved
+        log_state.workers[worker.worker] = worker
+    elif not log_state.termination_of(previous):
+        previous.client_id = worker.client_id
+        previous.dataset = worker.dataset
+        previous.source_digests = worker.source_digests
 
 
 def _is_evicted(log_state: LogState, worker: Worker) -> bool:
@@ -134,34 +116,21 @@ def _is_evicted(log_state: LogState, worker: Worker) -> bool:
     return ending is not None and ending.how == "evicted"
 
 
-def _count_rejoin(log_state: LogState, node: str) -> LogState:
-    histories = log_state.node_histories
-    history = record_worker_rejoin(histories.get(node, NodeFailureHistory()), log_state.clock)
-    return replace(mark_node_found(log_state, node), node_histories=put(histories, node, history))
-
-
-def on_refused(log_state: LogState, event: WorkerRefused) -> LogState:
+def on_refused(log_state: LogState, event: WorkerRefused) -> None:
     """Record that a worker was rejected, either when it registered or later by its peers."""
     key = event.worker, event.incarnation
-    checks = log_state.compatibility
-    worker = live_incarnation(log_state, *key)
+    log_state.announced_refusals.add(key)
     # After a rejected registration, a live worker with the same key is a different process.
-    if worker and key not in checks.refusals:
+    if log_state.live_worker(*key) and key not in log_state.refusals:
         detail = "data or results differ from the other workers'"
-        evidence = make_evidence("verification", event.worker, "peers", detail)
-        log_state = end_worker(log_state, worker, "died", evidence)
-        log_state = _update_checks(log_state, refusals=put(checks.refusals, key, event.reason))
-    return _update_checks(log_state, announced_refusals=checks.announced_refusals | {key})
-
-
-def _update_checks(log_state: LogState, **changes: Any) -> LogState:
-    return replace(log_state, compatibility=replace(log_state.compatibility, **changes))
+        log_state.end_process(key, "died", "verification", "peers", detail)
+        log_state.refusals[key] = event.reason
 
 
 def _rejection_reason(log_state: LogState, event: WorkerRegistered) -> str | None:
     if event.run != log_state.run:
         return f"the worker belongs to run {event.run}, but the current run is {log_state.run}"
-    other = find_live_worker(log_state, event.worker)
+    other = log_state.live_worker(event.worker)
     if other and (event.node != other.node or event.incarnation <= other.incarnation):
         return (
             f"worker ID {event.worker} is already in use by pid {other.pid} on {other.node} at "
@@ -171,7 +140,7 @@ def _rejection_reason(log_state: LogState, event: WorkerRegistered) -> str | Non
     if not job:
         return None
     reason = configuration_difference(job, event.terms)
-    if log_state.settings.numerics == "strict":
+    if log_state.spec.numerics == "strict":
         reason = (
             reason
             or forbidden_numerics_difference(job, event.terms)
@@ -189,9 +158,7 @@ def _tolerated_difference(log_state: LogState, terms: RunConfiguration) -> str |
     """Describe why an accepted worker may prevent bitwise identical results."""
     if log_state.terms:
         return numerics_difference(log_state.terms, terms)
-    indices = find_differences(
-        log_state.compatibility.resumed_fingerprint, terms.dataset_fingerprint
-    )
+    indices = find_differences(log_state.resumed_fingerprint, terms.dataset_fingerprint)
     if indices is None:
         return None
     return (
@@ -323,9 +290,9 @@ def minority_datasets(workers: Iterable[Worker]) -> dict[WorkerIncarnation, str]
 def dataset_fingerprint(log_state: LogState) -> DatasetFingerprint:
     """Return the fingerprint of the job's dataset, with which a resumed run detects changes."""
     if not log_state.has_committed:
-        return log_state.compatibility.resumed_fingerprint
+        return log_state.resumed_fingerprint
     for worker in log_state.workers.values():
-        if worker.key not in log_state.compatibility.refusals and worker.dataset.samples:
+        if worker.key not in log_state.refusals and worker.dataset.samples:
             return worker.dataset
     return DatasetFingerprint()
 

@@ -12,16 +12,12 @@ import signal
 from collections.abc import Collection, Sequence
 
 from reknit._utils.formatting import format_count
-from reknit._utils.frozen import replace
 from reknit.events import JobFinished, Member
 from reknit.job.run.lifecycle import describe_nan_weights, describe_unsaved_result
-from reknit.services.membership.failure_series import FailureSeries
-from reknit.services.membership.local_state import LocalObservations
-from reknit.services.membership.observations import has_elapsed, node_is_gone
-from reknit.services.membership.participants import Failure, key_of
+from reknit.services.membership.attempts import FailureSeries
+from reknit.services.membership.observations import LocalObservations
 from reknit.services.membership.quarantine import CLOCK_TOLERANCE
-from reknit.services.membership.state import LogState, RingAttempt
-from reknit.services.membership.state_updates import put
+from reknit.services.membership.state import Failure, LogState, RingAttempt, key_of
 
 STOP_TIMEOUT = 5.0  # Seconds after which an immediate stop ends the run despite unreported exits.
 MAX_RETRIES = 3  # The number of restarts after identical failures without progress.
@@ -44,8 +40,8 @@ _SECONDARY_ERRORS = {
 }
 
 
-def attempt_after(log_state: LogState, failure: Failure) -> RingAttempt:
-    """Return the latest attempt after a failure of the script.
+def count_against_attempt(log_state: LogState, failure: Failure) -> None:
+    """Add a failure of the script to the latest attempt, or start a new attempt.
 
     For example, with the workers a and b::
 
@@ -58,19 +54,21 @@ def attempt_after(log_state: LogState, failure: Failure) -> RingAttempt:
     A failure in step 8 would not prove progress: a script can raise after its micro-batch loop, so
     step 7 may have been committed despite the failure.
     """
-    attempt = log_state.ring_attempt
+    attempt, now = log_state.ring_attempt, log_state.clock
     name, incarnation = key = key_of(failure)
     # Both the worker's step and the event log can lag behind.
     if not attempt or max(failure.step, failure.committed) > attempt.step:
-        series, step = FailureSeries(failure.at), max(failure.step + 1, failure.committed)
-    elif attempt.workers.get(name) in (None, incarnation) or next_attempt_at(log_state, failure.at):
-        return replace(attempt, workers=put(attempt.workers, name, incarnation))
+        series, step = FailureSeries(now), max(failure.step + 1, failure.committed)
+    elif attempt.workers.get(name) in (None, incarnation) or next_attempt_at(log_state, now):
+        attempt.workers[name] = incarnation
+        failure.counts_as_restart = attempt.counted_process == key
+        return
     else:
         series, step = attempt.series, attempt.step
-    series = series.with_failure(frozenset())  # Ring mode counts nodes' failures in `quarantine`.
-    is_last = log_state.restarts + 1 == log_state.settings.max_restarts
-    pause = series.next_pause(failure.at, log_state.worked_seconds, is_last_restart=is_last)
-    return RingAttempt(series, step, failure.at, pause, key, {name: incarnation})
+    series = series.with_failure()  # Ring mode counts nodes' failures in `quarantine`.
+    is_last = log_state.restarts + 1 == log_state.spec.max_restarts
+    pause = series.next_pause(now, log_state.worked_seconds, is_last_restart=is_last)
+    log_state.ring_attempt = RingAttempt(series, step, now, pause, key, {name: incarnation})
 
 
 def next_attempt_at(log_state: LogState, broker_time: float) -> float | None:
@@ -84,11 +82,11 @@ def next_attempt_at(log_state: LogState, broker_time: float) -> float | None:
 
 
 def outcome(  # noqa: PLR0911 - One return per way to end.
-    log_state: LogState, local: LocalObservations, alive: Collection[Member], now: float
+    log_state: LogState, local: LocalObservations, alive: Collection[Member]
 ) -> JobFinished | None:
     """Return the event that ends an open run, or ``None`` if the run continues."""
     finished = functools.partial(JobFinished, log_state.run, step=log_state.committed)
-    if log_state.has_completed():
+    if log_state.completions:
         if not alive:
             return _after_last_step(log_state)
     elif log_state.failures and (
@@ -98,8 +96,8 @@ def outcome(  # noqa: PLR0911 - One return per way to end.
 
     if stop := log_state.stop_request:
         nodes = log_state.live_process_nodes.values()
-        has_stopped = not alive and all(node_is_gone(local, node, now) for node in nodes)
-        if has_stopped or (stop.at_once and has_elapsed(local.ring.stop_since, STOP_TIMEOUT, now)):
+        has_stopped = not alive and all(local.is_gone(node) for node in nodes)
+        if has_stopped or (stop.at_once and local.has_elapsed(local.stop_since, STOP_TIMEOUT)):
             reason = stop.reason or "a stop was requested"
             return finished(
                 "failed" if stop.missing_nodes else "stopped",
@@ -125,7 +123,7 @@ def outcome(  # noqa: PLR0911 - One return per way to end.
 
 def _after_last_step(log_state: LogState) -> JobFinished:
     """Complete the run, unless its weights contain NaN or could not be saved."""
-    endings = [ending for ending in log_state.endings.values() if ending.complete]
+    endings = log_state.completions
     step = max(ending.step for ending in endings)
     nans = (describe_nan_weights(each.nan_parameter) for each in endings if each.nan_parameter)
     if error := next(nans, None) or describe_unsaved_result([each.save_error for each in endings]):
@@ -148,7 +146,7 @@ def _has_succeeded_without_ring(log_state: LogState) -> bool:
     nodes, processes = log_state.nodes.values(), log_state.started_processes.values()
     if (
         log_state.workers
-        or len(nodes) < log_state.settings.min_nodes
+        or len(nodes) < log_state.spec.min_nodes
         or len(processes) < sum(node.nproc for node in nodes)
     ):
         return False
@@ -217,7 +215,7 @@ def _is_startup_error(failure: Failure) -> bool:
 def _has_retried_enough(log_state: LogState) -> bool:
     """Return whether the retry period of a job without ``--max-restarts`` has expired."""
     attempt = log_state.ring_attempt
-    if not attempt or not log_state.settings.stop_on_repeat:
+    if not attempt or not log_state.spec.stop_on_repeat:
         return False
     # Ring mode does not compare errors. Any failure without progress counts as a repetition.
     return attempt.series.is_exhausted(attempt.failed_at, log_state.worked_seconds, repeated=True)
@@ -225,7 +223,7 @@ def _has_retried_enough(log_state: LogState) -> bool:
 
 def _no_restarts_left(log_state: LogState, alive: Collection[Member]) -> JobFinished | None:
     """Fail the run at its restart limit, or if all agents have given up on their workers."""
-    restarts, limit = log_state.restarts, log_state.settings.max_restarts
+    restarts, limit = log_state.restarts, log_state.spec.max_restarts
     nodes = log_state.nodes.values()
     endings = map(log_state.termination_of, log_state.started_processes.values())
     if restarts > limit:

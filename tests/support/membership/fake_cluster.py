@@ -24,7 +24,7 @@ from reknit.events import (
     kind_of,
 )
 from reknit.services.membership.decide import decide
-from reknit.services.membership.probes import TcpProbe
+from reknit.services.membership.publications import TcpProbe
 from reknit.services.membership.state import MembershipState
 from support.membership.fake_processes import TERMS, FakeProcesses, FakeWorker
 from support.simulation.clock import Clock

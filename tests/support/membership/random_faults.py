@@ -351,8 +351,7 @@ class FaultInjector:
             ready = {
                 worker_key
                 for worker_key in able
-                if worker_key[0] not in local.liveness.disconnected
-                and worker_key not in log_state.endings
+                if worker_key[0] not in local.disconnected and worker_key not in log_state.endings
             }
             assert not ready or now & able, (
                 f"the run restarted although {ready} have the training state"

@@ -21,7 +21,7 @@ from reknit.bus.reducer_types import (
 )
 from reknit.events import NodeHeartbeat, WorkerHeartbeat, kind_of
 from reknit.services.membership.decide import decide
-from reknit.services.membership.probes import PROBE_DELAYS, PROBE_TIMEOUT, TcpProbe
+from reknit.services.membership.publications import PROBE_DELAYS, PROBE_TIMEOUT, TcpProbe
 from reknit.services.membership.state import MembershipState
 
 from .broker import Broker

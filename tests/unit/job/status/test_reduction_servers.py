@@ -121,6 +121,9 @@ def test_membership_service_ignores_servers() -> None:
     state = MembershipState("j", "m0")
     for item in (JOINED, SELECTED, HEARTBEAT, LEFT):
         assert decide(state, ReducerInput("j", item, 1.0)) == Decision(state)
+    fresh = MembershipState("j", "m0")
+    fresh.local.now = 1.0
+    assert state == fresh
 
 
 def test_alert_is_active_until_lost_server_returns() -> None:

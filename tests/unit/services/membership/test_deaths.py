@@ -242,7 +242,7 @@ def test_death_trace_starts_at_first_evidence() -> None:
     assert (trace, trace_start.name, trace_start.error) == ("", "worker.died", cluster.world.reason)
     assert trace_start.since == pytest.approx(first + cluster.epoch, abs=0.01)
     cluster.run(0.1)
-    assert cluster.services[0].view.local.traces.started_at is None
+    assert cluster.services[0].view.local.trace_started_at is None
 
 
 def test_evidence_text_is_bounded_in_large_ring() -> None:

@@ -4,6 +4,8 @@ once.
 
 from __future__ import annotations
 
+import copy
+
 import pytest
 
 from reknit.events import WorkerDying, WorkerExited
@@ -205,7 +207,7 @@ def test_stale_or_unknown_death_report_is_ignored(worker: str, incarnation: int)
     cluster.run(1.0)
     cluster.register("b-0", 2)
     cluster.run(1.0)
-    before = cluster.services[0].view.log_state
+    before = copy.deepcopy(cluster.services[0].view.log_state)
     cluster.publish(WorkerDying(worker=worker, incarnation=incarnation, node="b", pid=1))
     cluster.run(1.0)
     assert cluster.services[0].view.log_state == before

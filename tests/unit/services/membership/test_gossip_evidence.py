@@ -179,6 +179,6 @@ def test_eviction_happens_when_due_and_not_at_next_tick(later: float) -> None:
     lose_hosts(cluster, "c")
     report_unreachable(cluster, "c")
     cluster.run(0.1)  # The next tick applies the pending heartbeats.
-    last = cluster.services[0].view.local.liveness.heartbeat_windows["c-0"].last
+    last = cluster.services[0].view.local.windows["c-0"].last
     cluster.until(lambda: "c-0" not in cluster.members, 5.0)
     assert 0.8 < cluster.now - last < 0.98

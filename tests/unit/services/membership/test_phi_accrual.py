@@ -6,11 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.services.membership.phi_accrual import (
+from reknit.services.membership.observations import (
     MAX_PHI,
     SLOW_PHI,
     UNRESPONSIVE_PHI,
     WINDOW_SIZE,
+    LocalObservations,
     Window,
 )
 
@@ -18,7 +19,7 @@ from reknit.services.membership.phi_accrual import (
 def steady(interval: float = 0.25, count: int = 40) -> Window:
     window = Window(0.0)
     for i in range(1, count):
-        window = window.with_heartbeat(i * interval)
+        window.add_heartbeat(i * interval)
     return window
 
 
@@ -41,15 +42,15 @@ def test_irregular_sender_gets_longer_timeout() -> None:
     at = 0.0
     for i in range(40):
         at += 0.1 if i % 2 else 0.9
-        window = window.with_heartbeat(at)
+        window.add_heartbeat(at)
     assert first_at(window, UNRESPONSIVE_PHI) > first_at(steady(), UNRESPONSIVE_PHI) + 0.5
 
 
 def test_one_long_gap_does_not_delay_next_detection() -> None:
     window = steady()
-    window = window.with_heartbeat(window.last + 60.0)
+    window.add_heartbeat(window.last + 60.0)
     for _ in range(4):
-        window = window.with_heartbeat(window.last + 0.25)
+        window.add_heartbeat(window.last + 0.25)
     assert first_at(window, UNRESPONSIVE_PHI) < 3.0
 
 
@@ -57,11 +58,11 @@ def test_anchoring_resets_phi_without_recording_interval() -> None:
     window = steady()
     later = window.last + 100.0
     assert window.phi(later) == MAX_PHI
-    assert window.restart_timeout(later).phi(later) < 1
-    assert window.restart_timeout(later).intervals == window.intervals
-    assert window.restart_timeout(later).last_received == window.last, (
-        "anchoring must not count as a heartbeat"
-    )
+    local = LocalObservations(later, windows={"a": window})
+    local.record_contact()
+    assert window.phi(later) < 1
+    assert window.intervals == steady().intervals
+    assert window.last_received == steady().last, "anchoring must not count as a heartbeat"
 
 
 def test_expected_interval_is_used_without_history() -> None:
@@ -76,7 +77,7 @@ def test_window_size_is_bounded() -> None:
 def test_phi_is_monotonic_and_finite(intervals: list[float], one: float, two: float) -> None:
     window = Window(0.0)
     for interval in intervals:
-        window = window.with_heartbeat(window.last + interval)
+        window.add_heartbeat(window.last + interval)
     low, high = sorted((one, two))
     assert (
         0.0
@@ -90,4 +91,5 @@ def test_phi_is_monotonic_and_finite(intervals: list[float], one: float, two: fl
 def test_clock_going_backward_is_tolerated(step: float) -> None:
     window = steady()
     assert window.phi(window.last + step) == 0.0
-    assert window.with_heartbeat(window.last + step).intervals[-1] == 0.0
+    window.add_heartbeat(window.last + step)
+    assert window.intervals[-1] == 0.0

@@ -7,6 +7,7 @@ from __future__ import annotations
 import dataclasses
 import random
 
+import msgspec
 import pytest
 
 from reknit.bus.reducer_types import Decision, ReducerInput
@@ -69,8 +70,8 @@ def recovered(log: list[ReducerInput]) -> tuple[object, ...]:
     known = state.log_state
     # A node has passed its health check before any later attempt, and the steps of a settled
     # failure were exceeded.
-    attempts = dataclasses.replace(known.attempts, blamed={}, last_steps=None)
-    return attempts, known.restarts, known.generation, known.world_seq, known.nodes
+    attempts = msgspec.structs.replace(known.attempts, blamed={}, last_steps=None)
+    return attempts, known.restarts, known.generation, known.last_seqs, known.nodes
 
 
 @pytest.mark.parametrize("seed", range(4))

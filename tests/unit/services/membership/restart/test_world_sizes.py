@@ -26,8 +26,7 @@ from reknit.events import (
     WorkerUnreachable,
 )
 from reknit.job.run.lifecycle import remember
-from reknit.services.membership.restart.node_selection import select
-from reknit.services.membership.restart.world_sizes import MIN_BACKOFF
+from reknit.services.membership.restart.world_sizes import MIN_BACKOFF, select
 from reknit.services.membership.state import LogState
 from support.restart_cluster import VALUE_ERROR, Cluster
 

@@ -152,4 +152,4 @@ def test_waiting_worker_on_lost_host_is_dropped_after_one_minute() -> None:
     cluster.until(lambda: not waiting(cluster), 20.0)
     cluster.until(lambda: cluster.services[0].view.log_state.nodes["c"].left, 5.0)
     assert len(cluster.worlds) == 1
-    assert cluster.replay().log_state.waiting == ()
+    assert cluster.replay().log_state.waiting == []

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit.events import AgentJoined, AgentLeft, DrainRequested, HostsListed, ListedHost
-from reknit.services.membership.hosts import distribute_workers
+from reknit.services.membership.targets import distribute_workers
 from support.membership.fake_cluster import FakeCluster
 
 

@@ -12,14 +12,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit.events import Member, NodeQuarantined
-from reknit.services.membership.link_history import Link, LinkHistory, ring_links
-from reknit.services.membership.participants import Worker
 from reknit.services.membership.ring.order import (
     MAX_TRIES,
     TRIES_BEFORE_EVICTION,
     order_without,
     surviving_partition,
 )
+from reknit.services.membership.state import Link, LinkHistory, Worker, ring_links
 from support.membership.fake_cluster import FakeCluster
 
 
@@ -132,12 +131,12 @@ def test_worker_death_does_not_reset_reconnect_attempts() -> None:
     cluster.broken(*min(ring_links(cluster.world.members) & bad))
     play(cluster, bad, 9.0)
     assert len(cluster.members) == 5
-    tried = cluster.services[0].view.log_state.links.rebuilds_without_progress
+    tried = cluster.services[0].view.log_state.rebuilds_without_progress
     assert tried >= 2
     cluster.kill("a-0")
     play(cluster, bad, 1.0)
     assert len(cluster.members) == 4
-    assert cluster.services[0].view.log_state.links.rebuilds_without_progress == tried
+    assert cluster.services[0].view.log_state.rebuilds_without_progress == tried
     play(cluster, bad, 90.0)
     assert sorted(cluster.members) == ["b-0", "c-0"]
 

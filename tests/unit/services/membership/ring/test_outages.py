@@ -9,7 +9,7 @@ import itertools
 import pytest
 
 from reknit.events import StepsCommitted, WorkerFailed, WorkerFinished
-from reknit.services.membership import worker_failures
+from reknit.services.membership.ring import event_handlers
 from support.membership.fake_cluster import FakeCluster
 
 WORKERS = ("a-0", "a-1", "a-2", "a-3", "a-4")
@@ -69,7 +69,7 @@ def test_retries_end_sooner_when_run_has_worked_less(
 def test_attempt_counts_as_restart_when_more_workers_fail_than_are_remembered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(worker_failures, "_KEPT_FAILURES", 2)
+    monkeypatch.setattr(event_handlers, "_KEPT_FAILURES", 2)
     cluster = ring_after(60.0)
     for worker in WORKERS:
         cluster.publish(

@@ -4,20 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from reknit.bus.reducer_types import ReducerInput
 from reknit.events import JobSubmitted, NodeQuarantined, WorkerExited, WorkerStarted
-from reknit.services.membership import quarantine
-from reknit.services.membership.event_handlers import apply_event
-from reknit.services.membership.quarantine import (
-    NodeFailureHistory,
-    active_quarantine,
-    active_quarantines,
-    backoff_seconds,
-    quarantine_seconds,
-    record_failure,
-    record_rejoin,
-    record_worker_rejoin,
-)
-from reknit.services.membership.state import LogState
+from reknit.services.membership.decide import decide
+from reknit.services.membership.quarantine import MAX_BACKOFF, NodeFailureHistory, record_failure
+from reknit.services.membership.state import LogState, MembershipState
 from support.membership.fake_cluster import EPOCH, FakeCluster, FakeService
 
 BAD = "exit code 1: RuntimeError: CUDA error: uncorrectable ECC error"
@@ -26,93 +17,89 @@ BAD = "exit code 1: RuntimeError: CUDA error: uncorrectable ECC error"
 # Quarantine rules
 
 
+def fail(log_state: LogState, node: str, *times: float, alone: bool = False) -> None:
+    for at in times:
+        record_failure(log_state.node_histories, node, at, BAD, alone=alone)
+
+
 @pytest.mark.parametrize(
     ("flaps", "seconds"),
     [(0, 0), (1, 0), (3, 0), (4, 5), (5, 10), (6, 20), (7, 40), (8, 60), (9, 60), (10_000, 60)],
 )
 def test_backoff_doubles_up_to_limit(flaps: int, seconds: float) -> None:
-    assert backoff_seconds(flaps) == seconds
+    history = NodeFailureHistory()
+    for _ in range(flaps):
+        history.record_rejoin(0.0)
+    assert history.backoff_until == seconds
 
 
 @pytest.mark.parametrize(
     ("number", "seconds"), [(1, 60), (2, 120), (3, 240), (6, 1920), (7, 3600), (10_000, 3600)]
 )
 def test_quarantine_doubles_up_to_limit(number: int, seconds: float) -> None:
-    assert quarantine_seconds(number) == seconds
+    history = NodeFailureHistory()
+    for _ in range(number):
+        history.quarantine(0.0, BAD)
+    assert history.quarantined_until == seconds
 
 
 def test_fourth_rejoin_triggers_backoff() -> None:
     history = NodeFailureHistory()
     for at in (10.0, 20.0, 30.0):
-        history = record_rejoin(history, at)
-        assert active_quarantine(history, at) is None
-    history = record_rejoin(history, 40.0)
-    found = active_quarantine(history, 40.0)
+        history.record_rejoin(at)
+        assert history.active_period("a", "r", at) is None
+    history.record_rejoin(40.0)
+    found = history.active_period("a", "r", 40.0)
     assert found is not None
-    assert (found.kind, found.until, found.seconds, found.count) == ("flapping", 45.0, 5.0, 4)
+    assert (found.cause, found.until, found.seconds, found.count) == ("flapping", 45.0, 5.0, 4)
     assert found.reason == "rejoined 4 times; backing off for 5 s"
-    assert active_quarantine(history, 44.999) is not None
-    assert active_quarantine(history, 45.0) is None
+    assert history.active_period("a", "r", 44.999) is not None
+    assert history.active_period("a", "r", 45.0) is None
 
 
-def test_flap_count_decays_over_time() -> None:
+@pytest.mark.parametrize(("pause", "flaps"), [(59, 7), (61, 6), (180, 4), (3600, 1)])
+def test_flap_count_decays_over_time(pause: float, flaps: int) -> None:
     history = NodeFailureHistory()
-    for at in range(6):
-        history = record_rejoin(history, float(at))
-    assert history.flaps == 6
-    assert record_rejoin(history, 5.0 + 59.0).flaps == 7
-    assert record_rejoin(history, 5.0 + 61.0).flaps == 6
-    assert record_rejoin(history, 5.0 + 3 * 60.0).flaps == 4
-    assert record_rejoin(history, 5.0 + 3600.0).flaps == 1, "the flap count must decay completely"
-    assert record_rejoin(history, 5.0 + 3600.0).rejoins == 7, (
-        "the total number of rejoins must not decay"
-    )
+    for at in [*range(6), 5 + pause]:
+        history.record_rejoin(at)
+    assert (history.flaps, history.rejoins) == (flaps, 7)
 
 
 def test_workers_rejoining_together_count_as_one_flap() -> None:
-    history = record_worker_rejoin(
-        record_worker_rejoin(record_worker_rejoin(NodeFailureHistory(), 10.0), 10.1), 11.9
-    )
-    assert history.rejoins == 1
-    assert record_worker_rejoin(history, 13.0).rejoins == 2
+    history = NodeFailureHistory()
+    for at, rejoins in (10.0, 1), (10.1, 1), (11.9, 1), (13.0, 2):
+        history.record_worker_rejoin(at)
+        assert history.rejoins == rejoins
 
 
 def test_flapping_during_backoff_never_shortens_it() -> None:
     history = NodeFailureHistory()
     ends = []
     for i in range(12):
-        history = record_rejoin(history, i * 0.5)
+        history.record_rejoin(i * 0.5)
         ends.append(history.backoff_until)
     assert ends == sorted(ends)
     assert history.backoff_until == 11 * 0.5 + 60.0
 
 
 def test_three_failures_quarantine_node_temporarily() -> None:
-    histories = record_failure(record_failure({}, "bad", 10.0, BAD), "bad", 100.0, BAD)
-    assert active_quarantines(histories, 100.0) == {}
-    histories = record_failure(histories, "bad", 200.0, BAD)
-    found = active_quarantines(histories, 200.0)["bad"]
-    assert (found.kind, found.until, found.count) == ("failing", 260.0, 3)
+    log_state = LogState()
+    fail(log_state, "bad", 10.0, 100.0)
+    assert log_state.quarantined_nodes(100.0) == {}
+    fail(log_state, "bad", 200.0)
+    found = log_state.quarantined_nodes(200.0)["bad"]
+    assert (found.cause, found.until, found.count) == ("failing", 260.0, 3)
     assert (
         found.reason == f"quarantined for 60 s: 3 workers failed within 3 min (last error: {BAD})"
     )
-    assert active_quarantines(histories, 260.0) == {}
+    assert log_state.quarantined_nodes(260.0) == {}
 
 
 def test_quarantine_grows_until_node_has_been_stable() -> None:
-    def fail_three_times(
-        histories: quarantine.Mapping[str, NodeFailureHistory], at: float
-    ) -> dict[str, NodeFailureHistory]:
-        for i in range(3):
-            histories = record_failure(histories, "bad", at + i, BAD)
-        return dict(histories)
-
-    once = fail_three_times({}, 0.0)
-    assert once["bad"].quarantined_until == 2.0 + 60.0
-    twice = fail_three_times(once, 100.0)
-    assert twice["bad"].quarantined_until == 102.0 + 120.0
-    later = fail_three_times(twice, 222.0 + 2 * 3600.0)
-    assert later["bad"].quarantines == 1
+    log_state = LogState()
+    for at, seconds in (0, 60), (100, 120), (222 + 2 * 3600, 60):
+        fail(log_state, "bad", at, at + 1, at + 2)
+        assert log_state.node_histories["bad"].quarantined_until == at + 2 + seconds
 
 
 @pytest.mark.parametrize(
@@ -129,7 +116,7 @@ def test_quarantine_grows_until_node_has_been_stable() -> None:
 def test_only_exits_that_are_not_external_count_against_the_node(
     code: int, out_of_memory: bool, counts: bool
 ) -> None:
-    log_state = LogState()
+    state = MembershipState("j", "m0")
     for event in (
         JobSubmitted(run="r", script="train.py"),
         WorkerStarted(worker="a-0", incarnation=1, node="a", pid=1),
@@ -137,34 +124,35 @@ def test_only_exits_that_are_not_external_count_against_the_node(
             worker="a-0", incarnation=1, node="a", pid=1, code=code, out_of_memory=out_of_memory
         ),
     ):
-        log_state = apply_event(log_state, event, seq=1)
+        decide(state, ReducerInput("j", event, 0.0, seq=1))
+    log_state = state.log_state
     assert len(log_state.failures) == 1
     assert log_state.node_histories.get("a", NodeFailureHistory()).total_failures == counts
 
 
 def test_failures_on_all_nodes_quarantine_no_node() -> None:
-    histories: quarantine.Mapping[str, NodeFailureHistory] = {}
+    log_state = LogState()
     for i in range(20):
-        histories = record_failure(histories, ("a", "b")[i % 2], float(i), BAD)
-    assert active_quarantines(histories, 20.0) == {}
+        fail(log_state, ("a", "b")[i % 2], float(i))
+    assert log_state.quarantined_nodes(20.0) == {}
 
 
 def test_only_node_is_not_quarantined_until_another_joins() -> None:
-    histories: quarantine.Mapping[str, NodeFailureHistory] = {}
+    log_state = LogState()
     for i in range(5):
-        histories = record_failure(histories, "a", float(i), BAD, alone=True)
-    assert active_quarantines(histories, 5.0) == {}
-    assert histories["a"].total_failures == 5
-    histories = record_failure(histories, "a", 6.0, BAD)
-    assert set(active_quarantines(histories, 6.0)) == {"a"}
+        fail(log_state, "a", float(i), alone=True)
+    assert log_state.quarantined_nodes(5.0) == {}
+    assert log_state.node_histories["a"].total_failures == 5
+    fail(log_state, "a", 6.0)
+    assert set(log_state.quarantined_nodes(6.0)) == {"a"}
 
 
 def test_old_failures_expire() -> None:
-    histories: quarantine.Mapping[str, NodeFailureHistory] = {}
+    log_state = LogState()
     for i in range(10):
-        histories = record_failure(histories, "a", i * 301.0, BAD)
-    assert active_quarantines(histories, 10 * 301.0) == {}
-    assert histories["a"].total_failures == 10
+        fail(log_state, "a", i * 301.0)
+    assert log_state.quarantined_nodes(10 * 301.0) == {}
+    assert log_state.node_histories["a"].total_failures == 10
 
 
 # Quarantine in a cluster
@@ -390,11 +378,13 @@ def test_broker_clock_jump_does_not_extend_backoff_beyond_limit() -> None:
         cluster.run(1.0)
         assert set(cluster.members) == {"a-0", "b-0"}
         flap(cluster, "b", 9)
-        cluster.run(quarantine.MAX_BACKOFF + 2.0)
+        cluster.run(MAX_BACKOFF + 2.0)
         assert set(cluster.members) == {"a-0", "b-0"}
         assert cluster.replay().log_state == cluster.services[0].view.log_state
 
 
 def test_rejoin_counts_once_when_clock_was_set_back() -> None:
-    history = record_rejoin(NodeFailureHistory(), 1000.0)
-    assert record_rejoin(history, 400.0).flaps == 2
+    history = NodeFailureHistory()
+    history.record_rejoin(1000.0)
+    history.record_rejoin(400.0)
+    assert history.flaps == 2

@@ -122,5 +122,5 @@ def test_restarted_service_does_not_repeat_remediation() -> None:
     cluster.publish(memory_alert("a-0"))
     cluster.run(1.0)
     fresh = cluster.replay()
-    assert fresh.log_state.remediations.pending == {}
-    assert fresh.log_state.remediations.replacing == {"a-0": 1}
+    assert fresh.log_state.remediations == {}
+    assert fresh.log_state.replacing == {"a-0": 1}

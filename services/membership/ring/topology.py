@@ -7,19 +7,15 @@ differences are noise and do not justify deviating from the order by name.
 
 from __future__ import annotations
 
-import dataclasses
-import functools
 import itertools
 import math
-import re
 import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from reknit.config.hosts import LEVELS
+from msgspec import Struct
 
-from .local_state import LocalObservations
-from .participants import Node
-from .state import LogState
+from reknit.config.hosts import LEVELS
+from reknit.services.membership.state import Node, natural_sort_key
 
 MIN_RTT_MS = 0.5  # Round-trip times below this many milliseconds count as equal.
 
@@ -27,33 +23,17 @@ MIN_RTT_MS = 0.5  # Round-trip times below this many milliseconds count as equal
 Place = tuple[str, ...]
 
 
-@functools.lru_cache(maxsize=1 << 16)
-def natural_sort_key(name: str) -> tuple[tuple[int, int, str], ...]:
-    """Return a natural sort key, which orders n2 before n10."""
-    key = []
-    for part in re.findall(r"\d+|\D+", name):
-        # The first element sorts numbers before text.
-        if part.isdigit():
-            key.append((0, int(part), ""))
-        else:
-            key.append((1, 0, part))
-    return tuple(key)
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Topology:
+class Topology(Struct, frozen=True):
     """The locations of a job's nodes and the latencies between them."""
 
     # Nodes by name. An unknown node is treated as having no labels and a separate host.
-    nodes: Mapping[str, Node] = dataclasses.field(default_factory=dict)
+    nodes: Mapping[str, Node] = {}
     # Round-trip time in milliseconds, by measuring node and then by target node.
-    rtt: Mapping[str, Mapping[str, float]] = dataclasses.field(default_factory=dict)
+    rtt: Mapping[str, Mapping[str, float]] = {}
 
     def place(self, node: str) -> Place:
         """Return a node's location as a tuple of its region, zone, rack, host and name."""
-        record = self.nodes.get(node)
-        if record is None:
-            record = Node(node, nproc=0)
+        record = self.nodes.get(node) or Node(node, nproc=0)
         labels = [record.labels.get(level, "") for level in LEVELS]
         host = record.host or node
         return (*labels, host, node)
@@ -165,10 +145,3 @@ def _improve_closing_link(ring: list[int], latency: Callable[[int, int], float])
     if best_cut is None or cost(best_cut) >= latency(last, first):
         return ring
     return [*ring[:best_cut], *reversed(ring[best_cut:])]
-
-
-def build_topology(log_state: LogState, local: LocalObservations | None = None) -> Topology:
-    """Return the locations of a job's nodes, and their measured latencies if `local` is given."""
-    if local is None:
-        return Topology(log_state.nodes)
-    return Topology(log_state.nodes, local.latencies)
