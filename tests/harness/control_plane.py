@@ -68,7 +68,10 @@ def _configuration_of(agent: int) -> bytes:
 
 def is_configured(agent: int) -> bool:
     """Return whether the launcher has entered a run, and has released the agent with this PID."""
-    return bool(_configuration_of(agent))
+    try:
+        return bool(_configuration_of(agent))
+    except (OSError, psutil.Error):
+        return False  # The process has exited, or is a descendant of the agent.
 
 
 def is_told_to_resume(agent: int) -> bool:

@@ -1,7 +1,7 @@
 """The life of `reknit run` on one node.
 
-`run_node` validates the command. `Launcher._participate` then connects to a broker, enters a run,
-supervises the agent, and prints the outcome.
+`run_node` validates the command. `Launcher._participate` then spawns the agent, connects to a
+broker, enters a run, releases and supervises the agent, and prints the outcome.
 
 The first stop signal is forwarded to the agent, and the node leaves gracefully. Only a later SIGINT
 kills its processes. No process outlives the launcher: the kernel kills its children when it exits,

@@ -14,6 +14,7 @@ import psutil
 import pytest
 
 from harness.checkpoints import readable_checkpoints
+from harness.control_plane import is_configured
 from harness.processes import AGENT_PROCESS, kill, service_process
 from harness.sandbox import kill_control_plane
 from support.promises.ring_job import JOB, WORKER_LOST_ALERT, RingJob, members, ring_job
@@ -35,7 +36,9 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RingJob]:
         # The first launcher submits the job, and its --nproc-per-node determines the maximum number
         # of workers.
         start_node(job, "a")
-        job.wait_for(lambda: job.sandbox.pids(AGENT_PROCESS), "the first agent")
+        job.wait_for(
+            lambda: any(map(is_configured, job.sandbox.pids(AGENT_PROCESS))), "the first agent"
+        )
         start_node(job, "b")
         job.follow_events()
         yield job

@@ -14,6 +14,7 @@ import psutil
 import pytest
 from selenium.webdriver.common.by import By
 
+from harness.control_plane import is_configured
 from harness.events import job_events
 from harness.processes import AGENT_PROCESS
 from harness.sandbox import WITH_TORCH, WITHOUT_TORCH, Command, Sandbox
@@ -208,6 +209,7 @@ def state_job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sandbox]:
         sandbox.call("secure", "init")
         first = start("a")
         (agent, *_) = until(lambda: sandbox.pids(AGENT_PROCESS), "the first agent", TIMEOUT, 0.1)
+        until(lambda: is_configured(agent), "the first node to host the run", TIMEOUT, 0.1)
         second = start("b")
         until(lambda: not pause.exists(), "step 13", TIMEOUT, 0.1)
         assert_requires_tls(sandbox, agent)
