@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import itertools
 import json
 import math
 import os
@@ -27,7 +28,7 @@ import socket
 import sys
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from copy import deepcopy
 from dataclasses import dataclass
@@ -62,9 +63,10 @@ _REREAD_PAUSE = 30.0  # Seconds after a failure to read a job's events.
 # Seconds until errors cause another rebuild, in case an accepted heartbeat or tick has damaged both
 # states. The interval doubles, because a rebuild restarts the reducer's timeouts.
 _REBUILD_INTERVAL = 10.0
-# Undoing a job's heartbeats and ticks may take this share of the time, averaged over these seconds.
+# Undoing a job's inputs may take this share of the time, averaged over these seconds.
 _UNDO_SHARE = 0.1
 _UNDO_WINDOW = 5.0
+_TURN_SECONDS = 0.02
 
 _log = log.get("service")
 S = TypeVar("S")
@@ -216,11 +218,8 @@ class _Job(Generic[S]):
         self.ignored_until[kind, sender_of(failed.event)] = until
         self.ignored_until[kind, None] = until - _UNDO_WINDOW
 
-    def ignores(self, event: object, now: float) -> bool:
-        return any(
-            now < self.ignored_until.get((type(event), sender), 0)
-            for sender in (sender_of(event), None)
-        )
+    def is_throttled(self, event: object, now: float, sender: str | None = None) -> bool:
+        return now < self.ignored_until.get((type(event), sender), 0)
 
 
 class Runner(Generic[S]):
@@ -341,9 +340,11 @@ class Runner(Generic[S]):
         """Process an input that is not in the event log."""
         job = self._job(name)
         now = time.monotonic()
-        if not (job.ignored_until and job.ignores(event, now)):
-            broker_time = now + self._bus.clock_offset
-            self._decide(job, ReducerInput(name, event, now, broker_time=broker_time))
+        if job.rebuilds and (
+            job.is_throttled(event, now) or job.is_throttled(event, now, sender_of(event))
+        ):
+            return
+        self._decide(job, ReducerInput(name, event, now, broker_time=now + self._bus.clock_offset))
 
     def _on_disconnect(self, client_id: int, client: str) -> None:
         for name in self._jobs:
@@ -359,8 +360,10 @@ class Runner(Generic[S]):
                 self._adapt_ticks(decision.state, input_.now)
         except Exception as error:  # noqa: BLE001 - must not affect the other jobs
             self._count_error(job, error, input_.event)
+            if input_.seq and job.is_throttled(input_.event, input_.now):
+                job.next_rebuild_at = 0.0  # Events must not be ignored, and a rebuild takes turns.
             self._recover(job)
-            if job.reducer and not input_.seq:
+            if job.reducer:
                 job.throttle(input_)
 
     def _queue_outputs(self, job: _Job[S], cause: ReducerInput, decision: Decision[S]) -> None:
@@ -498,9 +501,10 @@ class Runner(Generic[S]):
         end = self._position.copy()
 
         def apply(received: Received) -> None:
+            input_ = to_reducer_input(received, time.monotonic(), live=False)
             try:
                 if not isinstance(received.event, JobExpired):
-                    reducer.apply(to_reducer_input(received, time.monotonic(), live=False))
+                    reducer.apply(input_)
                 elif received.seq in self._expirations:
                     reducer.set(service.initial(job.name))
             except Exception as error:
@@ -508,29 +512,29 @@ class Runner(Generic[S]):
                     raise
                 self._count_error(job, error, received.event)
                 reducer.undo()
-
-        # The whole log would not fit into memory, so its messages are applied as they arrive.
-        stored: list[Received] = []
-        accept = stored.append if abridged else apply
+                if not abridged:
+                    job.throttle(input_)
 
         def on_stored(received: Received) -> None:
-            if received.seq <= end[_stream_of(received)]:
-                accept(received)
+            if received.seq > end[_stream_of(received)]:
+                return
+            if abridged:
+                stored.append(received)
+            # The history would not fit into memory. No decision depends on what it omits.
+            elif not (with_backup and job.is_throttled(received.event, time.monotonic())):
+                apply(received)
 
+        stored: list[Received] = []
         new_events: list[Received] = []
         job.new_events = new_events
         try:
             is_abridged = await self._bus.read(
                 on_stored, job=job.name, areas=service.areas, abridged=abridged, timeout=math.inf
             )
-            for received in stored:
-                apply(received)
-                await asyncio.sleep(0)  # The other jobs continue during a rebuild.
+            await _take_turns(apply, itertools.chain(stored, new_events))
         finally:
             if job.new_events is new_events:  # A rebuild may have superseded this read.
                 job.new_events = None
-        for received in new_events:
-            apply(received)
         return reducer, is_abridged
 
     # Health and discovery
@@ -601,6 +605,16 @@ class Runner(Generic[S]):
                 for suffix in ("", f".{name}", f".{name}.{instance}"):
                     handler = partial(describe, operation)
                     await self._bus.serve_subject(f"$SRV.{operation}{suffix}", handler)
+
+
+async def _take_turns(apply: Callable[[Received], None], events: Iterable[Received]) -> None:
+    """Apply events, and leave half of the time to the other jobs."""
+    started = time.monotonic()
+    for received in events:
+        apply(received)
+        if (elapsed := time.monotonic() - started) > _TURN_SECONDS:
+            await asyncio.sleep(elapsed)
+            started = time.monotonic()
 
 
 @cache

@@ -33,6 +33,17 @@ with reknit.join(state) as ring:
             step.backward(torch.nn.functional.mse_loss(model(x), y))
         optimizer.step()
 """
+RESTART_SCRIPT = """
+import os, signal, time
+import torch
+import reknit
+
+state = reknit.State(model=torch.nn.Linear(8, 1))
+for step in state.loop(range(100_000)):
+    time.sleep(0.02)
+    if step == 30 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+        os.kill(os.getpid(), signal.SIGKILL)
+"""
 WORKERS = {"a-0", "a-1", "b-0", "b-1"}
 
 
@@ -109,8 +120,7 @@ def test_each_incident_has_one_root_and_no_other_traces_are_exported(job: Traced
     for spans in incidents(job.collector):
         assert len({s.span for s in spans}) == len(spans), describe(spans)
         (root,) = (s for s in spans if not s.parent)
-        # Only its committer traces a checkpoint.
-        assert len(spans) > 1 or root.name == "checkpoint", describe(spans)
+        assert len(spans) > 1, describe(spans)
         assert {s.parent for s in spans} <= {"", root.span}, describe(spans)
         assert min(spans, key=lambda s: s.start) is root, describe(spans)
         roots.append(root.name)
@@ -139,7 +149,8 @@ def test_spans_identify_their_job_and_process(job: TracedJob) -> None:
     for span in spans:
         assert {"host.id", "host.name", "host.ip", "ip", "service.version"} <= set(span.resource)
         assert (span.resource["reknit.job"], span.resource["service.namespace"]) == ("t", "reknit")
-    assert {s.instance for s in spans} == {*WORKERS, "a", "b", "membership", "shards", "monitor"}
+    services = {"membership", "shards", "checkpoint", "monitor"}
+    assert {s.instance for s in spans} == {*WORKERS, "a", "b", *services}
     assert {s.resource["reknit.node"] for s in spans if s.service == "reknit-worker"} == {"a", "b"}
 
 
@@ -151,6 +162,33 @@ def test_viewer_does_not_mistake_synchronized_hosts_for_skewed(job: TracedJob) -
     for spans in incidents(job.collector):
         assert not moved(spans, lambda s: s.host), describe(spans)
         assert not moved(spans, lambda s: s.old_host), describe(spans)
+
+
+def test_restart_is_one_trace_of_the_agent_and_the_services(sandbox: Sandbox) -> None:
+    expected = {
+        ("reknit-agent", "agent.worker_exited"),
+        ("reknit-agent", "agent.start_ranks"),
+        ("reknit-membership", "membership.pause"),
+        ("reknit-membership", "membership.root_cause"),
+        ("reknit-membership", "membership.next_attempt"),
+        ("reknit-checkpoint", "checkpoint.cleanup"),
+        ("reknit-monitor", "recovery"),
+    }
+    with collector() as traces:
+        job = Job(sandbox, "t")
+        script = sandbox.script("train.py", RESTART_SCRIPT)
+        variables = {"OTEL_EXPORTER_OTLP_ENDPOINT": traces.url}
+        job.launch("--checkpoint-every-steps=20", script, variables=variables)
+        job.wait_for(lambda: count(trace_of(traces, "recovery"), "checkpoint.cleanup"), "a cleanup")
+        job.stop()
+    (incident,) = (one for one in job.json("report")["incidents"] if one["kind"] == "failure")
+    spans = [s for s in traces.spans if s.trace == incident["trace"]]
+    assert {(s.service, s.name) for s in spans} >= expected, describe(traces.spans)
+    (root,) = (s for s in spans if not s.parent)
+    assert {s.parent for s in spans} == {"", root.span}, describe(spans)
+    assert "SIGKILL" in root.error
+    for trace in by_trace(traces):
+        assert sum(not s.parent for s in trace) == 1, describe(trace)
 
 
 def test_job_completes_and_warns_once_when_the_collector_port_is_wrong(sandbox: Sandbox) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from typing import Any
@@ -147,6 +148,28 @@ async def test_job_recovers_when_an_accepted_heartbeat_makes_later_inputs_raise(
             await publish(bus, number)
             await until(lambda n=number: service.builds["bad"] > n and "bad" in runner.states)
         await assert_decides_from(bus, "bad", 1, 2)
+
+
+async def test_other_job_is_served_during_a_burst_of_errors_that_are_slow_to_undo(
+    endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fails(_state: State, item: ReducerInput) -> bool:
+        if item.event == POISON and is_slow:
+            time.sleep(0.1)
+        return item.event == POISON
+
+    monkeypatch.setattr("reknit.bus.service._REBUILD_INTERVAL", 3600)
+    is_slow = True
+    service = FaultyService(fails)
+    async with joined(endpoint) as bus, service.running(bus) as runner:
+        await bus.publish("bad", POISON)
+        await until(lambda: service.errors and "bad" in runner.states)
+        await asyncio.gather(*(bus.publish("bad", POISON, timeout=TIMEOUT) for _ in range(300)))
+        await publish(bus, 1)
+        await assert_decides_from(bus, "good", 1)
+        assert service.errors < 300
+        is_slow = False
+        await assert_decides_from(bus, "bad", 1)
 
 
 async def test_rebuild_omits_the_events_of_an_expired_job(endpoint: Endpoint) -> None:
