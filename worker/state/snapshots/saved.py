@@ -195,7 +195,7 @@ class SavedState:
         direct = []
         for stored, target in targets:
             # A copy by torch depends on the state of this thread, such as its stream and its modes.
-            is_copied = stored.sharded_like or stored in self._cache or stored in self.damage
+            is_copied = stored.sharded_like or stored in self.damage
             if is_copied or _memory_of(target.detach(), parse_dtype(stored.dtype)) is None:
                 self.read_into(stored, target)
             else:
@@ -266,11 +266,14 @@ class SavedState:
         if target is not None and stored in self.damage:
             copy_overlap(target, wanted, self._read_stand_in(stored), whole)
             return
-        if target is not None and stored in self._cache:
-            copy_overlap(target, wanted, self._cache[stored], whole)
-            return
         dtype = parse_dtype(stored.dtype)
         memory = _memory_of(target, dtype) if whole == wanted else None
+        if target is not None and stored in self._cache:
+            if memory is None:
+                copy_overlap(target, wanted, self._cache[stored], whole)
+            else:
+                memory[:] = raw(self._cache[stored])
+            return
 
         def read_copy(copy: int) -> bool:
             checksum = RunningChecksum(device_checksum=stored.device_checksum)
