@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 from xml.etree import ElementTree as ET
 
-from reknit._utils import prctl
+from reknit._utils import processes
 
 E2E = Path(__file__).parent / "e2e"
 RECORD = E2E / "durations.json"
@@ -47,7 +47,7 @@ def measure(directory: Path) -> dict[str, int]:
 
 def main() -> None:
     # Adopt the children of killed processes, so that their CPU time counts too.
-    prctl.adopt_orphans()
+    processes.adopt_orphans()
     names = sys.argv[1:] or sorted({path.parent.name for path in E2E.glob("*/test_*.py")})
     has_failed = False
     for name in names:

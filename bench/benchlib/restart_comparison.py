@@ -39,7 +39,7 @@ SCRIPTS = {
 }
 """The modules that each variant of the training script imports in addition to torch."""
 PARTS = (*SCRIPTS, "resize", "throughput")
-MAX_RATIOS = {"recovery_s": 0.10, "early_recovery_s": 1.0, "first_step_s": 1.25}
+MAX_RATIOS = {"recovery_s": 0.10, "early_recovery_s": 1.0, "first_step_s": 1.05}
 """The highest ratio of each of reknit's times to that of torchrun."""
 MAX_CPU_PERCENT = 2.5
 MIN_THROUGHPUT = 0.95

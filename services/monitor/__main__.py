@@ -1,8 +1,8 @@
 """Entry point of `python -m reknit.services.monitor`."""
 
-from reknit._utils.imports import import_nats_without_websockets
+from reknit._utils.imports import prepare_interpreter
 
-import_nats_without_websockets()
+prepare_interpreter()
 
 from .app import main
 

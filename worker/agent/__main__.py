@@ -22,8 +22,8 @@ from collections.abc import Callable
 from reknit._compat import stdlib_internals
 from reknit._utils.errors import ReknitError
 from reknit._utils.formatting import format_count, format_names
-from reknit._utils.imports import import_nats_without_websockets
-from reknit._utils.prctl import adopt_orphans
+from reknit._utils.imports import prepare_interpreter
+from reknit._utils.processes import adopt_orphans
 from reknit.config.child_process_env import AGENT, AGENT_GATE, AgentContext, from_env
 from reknit.config.sockets import make_socket_directory
 from reknit.worker.process.environment import choose_threads, foreign_variables
@@ -54,7 +54,7 @@ def _run() -> int:
 
 
 def _import_app() -> Callable[[AgentContext, Forkserver, LastWill, str], int]:
-    import_nats_without_websockets()
+    prepare_interpreter()
     from .app import main  # noqa: PLC0415
 
     return main

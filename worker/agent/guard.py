@@ -17,8 +17,8 @@ from contextlib import suppress
 import msgspec
 
 from reknit._utils.errors import ReknitError, Unauthorized
-from reknit._utils.imports import import_nats_without_websockets
-from reknit._utils.prctl import adopt_orphans, die_with_parent
+from reknit._utils.imports import prepare_interpreter
+from reknit._utils.processes import adopt_orphans, die_with_parent
 from reknit.config.child_process_env import AgentContext, Endpoint
 from reknit.events import AgentLeft
 from reknit.worker.process.liveness_lock import LivenessLock
@@ -122,7 +122,7 @@ def _publish_will(agent: int, will: str) -> None:
     with suppress(Exception):  # Without the will, the other failure detectors notice the death.
         endpoint, job, node, fd = msgspec.json.decode(will, type=tuple[Endpoint, str, str, int])
         lock = LivenessLock(os.open(f"/proc/{agent}/fd/{fd}", os.O_RDWR))
-        import_nats_without_websockets()
+        prepare_interpreter()
         from reknit.bus.bus_thread import BusThread  # noqa: PLC0415 - It would delay the forkserver.
 
         pause = _FIRST_PAUSE

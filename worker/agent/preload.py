@@ -17,8 +17,7 @@ from multiprocessing.connection import Connection
 from typing import NoReturn
 
 from reknit._compat import stdlib_internals, torch_internals
-from reknit._utils.prctl import die_with_parent
-from reknit._utils.process_title import set_title
+from reknit._utils.processes import die_with_parent, set_title
 from reknit.worker.process import sigterm
 from reknit.worker.process.script_misuse import print_notice
 

@@ -26,8 +26,8 @@ from types import CodeType, FrameType, ModuleType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from reknit._compat import stdlib_internals
-from reknit._utils import process_title
-from reknit._utils.prctl import die_with_parent
+from reknit._utils import processes
+from reknit._utils.processes import die_with_parent
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.config.sockets import is_outside_tmpdir, restore_socket_directory
 
@@ -59,7 +59,7 @@ def set_up_process(spec: WorkerSpec) -> WorkerContext:
 
 def set_title(spec: WorkerSpec, context: WorkerContext, kind: str) -> None:
     """Name this process as a "worker" or a "standby" in the output of ``ps``."""
-    process_title.set_title(f"reknit {kind} {context.job}/{spec.worker} {Path(spec.script).name}")
+    processes.set_title(f"reknit {kind} {context.job}/{spec.worker} {Path(spec.script).name}")
 
 
 def become_main_process() -> None:

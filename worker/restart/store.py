@@ -12,8 +12,8 @@ import signal
 import socket
 from typing import NoReturn
 
-from reknit._utils import process_title
-from reknit._utils.prctl import die_with_parent
+from reknit._utils import processes
+from reknit._utils.processes import die_with_parent
 
 
 def serve(listener: socket.socket) -> NoReturn:
@@ -22,7 +22,7 @@ def serve(listener: socket.socket) -> NoReturn:
     # Slurm signals every process of a job. The ranks may need the store to save a checkpoint.
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
-    process_title.set_title("reknit store: torch.distributed's rendezvous store")
+    processes.set_title("reknit store: torch.distributed's rendezvous store")
     host, port = listener.getsockname()[:2]
     distributed = importlib.import_module("torch.distributed")
     # The server runs only as long as this reference exists.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import importlib
 import sys
 from typing import Any
@@ -16,12 +17,14 @@ def class_if_imported(module: str, name: str) -> Any:
     return getattr(sys.modules.get(module), name, ())
 
 
-def import_nats_without_websockets() -> None:
-    """Import nats-py without its optional WebSocket transport, which reknit does not use.
+def prepare_interpreter() -> None:
+    """Speed up a process of the control plane. Call this before most of its imports.
 
-    nats-py imports aiohttp if that is installed, as it is in most training environments. This takes
+    nats-py imports aiohttp for its WebSocket transport, which reknit does not use. That would take
     much of a service's startup time. aiohttp remains available to other packages, such as s3fs.
     """
+    # The defaults cause frequent collections, which slow down imports and pause a busy service.
+    gc.set_threshold(50_000, 10, 20)
     if "aiohttp" in sys.modules:
         return
     # With this entry, the import system raises ModuleNotFoundError.

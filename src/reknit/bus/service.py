@@ -17,7 +17,6 @@ later. A job without errors pays for neither.
 from __future__ import annotations
 
 import asyncio
-import gc
 import itertools
 import json
 import math
@@ -119,8 +118,6 @@ async def run_service(service: Service[S]) -> None:
     name = service.name
     log.setup(name)
     telemetry.setup(f"reknit-{name}", instance=name, job=os.environ.get(JOB, ""))
-    # In a large job, the defaults cause frequent full collections, which pause the service.
-    gc.set_threshold(20_000, 20, 50)
     ended = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, ended.set)

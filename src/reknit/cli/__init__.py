@@ -12,6 +12,8 @@ import os
 import signal
 import sys
 
+from reknit._utils.imports import prepare_interpreter
+
 
 def _interrupted(_number: int, _frame: object) -> None:
     # No child process has been started yet, so there is nothing to clean up.
@@ -47,6 +49,7 @@ def main() -> None:
     if default is signal.default_int_handler:
         signal.signal(signal.SIGINT, _interrupted)
     try:
+        prepare_interpreter()
         from .app import main as run_app
 
         run_app()

@@ -21,7 +21,6 @@ from typer.core import TyperGroup
 
 from reknit._utils import output
 from reknit._utils.errors import ReknitError, UsageError
-from reknit._utils.imports import import_nats_without_websockets
 from reknit._utils.non_utf8_text import pass_through_bytes
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
@@ -263,7 +262,6 @@ def application(requested: str = "") -> typer.Typer:
 
 def main() -> None:
     """Parse the command line and run the selected command."""
-    import_nats_without_websockets()
     cli = application(*sys.argv[1:2])
     pass_through_bytes(sys.stdout, sys.stderr)
     # The imports are done, so replace the handler of `reknit.cli.main`, which exits immediately,

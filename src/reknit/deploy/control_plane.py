@@ -22,7 +22,7 @@ from reknit._utils.atomic_file import own_directory
 from reknit._utils.background_tasks import Tasks
 from reknit._utils.background_writer import BackgroundWriter
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError
-from reknit._utils.prctl import with_parent_death_signal
+from reknit._utils.processes import with_parent_death_signal
 from reknit.bus.bus import Bus
 from reknit.bus.service import JOB
 from reknit.config.child_process_env import (

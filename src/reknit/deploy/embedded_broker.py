@@ -25,7 +25,7 @@ import msgspec
 
 from reknit._utils import state_files
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, UsageError
-from reknit._utils.prctl import with_parent_death_signal
+from reknit._utils.processes import with_parent_death_signal
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import lock, write_lock_holder, write_private
 from reknit.config.hosts import join

@@ -20,7 +20,7 @@ from typing import Literal, NamedTuple
 
 from reknit._utils.errors import ControlPlaneUnreachable
 from reknit._utils.non_utf8_text import BYTES
-from reknit._utils.prctl import adopt_orphans, with_parent_death_signal
+from reknit._utils.processes import adopt_orphans, with_parent_death_signal
 from reknit._utils.state_files import LogFile
 from reknit.config.home import ProcessId
 from reknit.job.status.text import signal_name

@@ -17,7 +17,7 @@ from urllib.parse import urlencode, urlsplit
 
 from reknit._utils import output
 from reknit._utils.errors import ControlPlaneUnreachable
-from reknit._utils.prctl import with_parent_death_signal
+from reknit._utils.processes import with_parent_death_signal
 from reknit.config import child_process_env
 from reknit.config.hosts import join
 from reknit.config.resolve import MONITOR_PORT_FILE

@@ -156,8 +156,8 @@ def test_children_die_with_their_parent() -> None:
 SWEEPER = """
 import subprocess, sys, time
 from reknit.deploy import process_supervisor
-from reknit._utils import prctl
-prctl.adopt_orphans()
+from reknit._utils import processes
+processes.adopt_orphans()
 # Start a child that leaves an orphan in its own session, which has children of its own.
 command = ["setsid", "sh", "-c", "sleep 99 & sleep 99"]
 source = f"from subprocess import DEVNULL, Popen; Popen({command}, stdout=DEVNULL, stderr=DEVNULL)"

@@ -28,7 +28,7 @@ from torch.utils.data import DataLoader, Dataset, default_collate, get_worker_in
 
 from reknit._compat import stdlib_internals, torch_internals
 from reknit._utils import log
-from reknit._utils.prctl import die_with_parent
+from reknit._utils.processes import die_with_parent
 from reknit.events.common import Order
 from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
 from reknit.worker.process.object_walker import walk

@@ -1,15 +1,18 @@
-"""Wrappers for Linux `prctl`, to make a process exit with its parent or adopt orphans."""
+"""Names a process, and makes it exit with its parent or adopt orphans."""
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
 import signal
 import sys
 from collections.abc import Sequence
+from importlib import import_module
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
+_KEEP_ENVIRON = "SPT_NOENV"
 
 # This script runs in the child and then execs the real program. A `preexec_fn` is unsafe in a
 # process with threads. The script checks its parent PID, because no signal is sent if the parent
@@ -57,3 +60,19 @@ def _prctl(option: int, value: int) -> None:
     if libc.prctl(option, ctypes.c_ulong(value), 0, 0, 0) != 0:
         number = ctypes.get_errno()
         raise OSError(number, f"prctl({option}): {os.strerror(number)}")
+
+
+def set_title(title: str) -> None:
+    """Set a title such as `reknit worker job/node-0 train.py`, if setproctitle is installed."""
+    # By default setproctitle overwrites /proc/PID/environ, which is needed to find a dead worker's
+    # children.
+    before = os.environ.get(_KEEP_ENVIRON)
+    os.environ[_KEEP_ENVIRON] = "1"
+    try:
+        with contextlib.suppress(ImportError):
+            import_module("setproctitle").setproctitle(title.encode("utf-8", "replace").decode())
+    finally:
+        if before is None:
+            del os.environ[_KEEP_ENVIRON]
+        else:
+            os.environ[_KEEP_ENVIRON] = before
