@@ -53,8 +53,9 @@ def main(
     """
     context = script_runner.set_up_process(spec)
     _restore_default_signal_handlers()
-    for connection in filter(None, (agent, stdout, stderr, imports_channel)):
-        os.set_inheritable(connection.fileno(), False)
+    for connection in (agent, stdout, stderr, imports_channel):
+        if connection is not None:
+            os.set_inheritable(connection.fileno(), False)
     os.dup2(stdout.fileno(), 1)
     os.dup2(stderr.fileno(), 2)
     _set_up_interpreter()

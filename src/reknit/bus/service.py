@@ -360,7 +360,7 @@ class Runner(Generic[S]):
             if input_.seq and job.is_throttled(input_.event, input_.now):
                 job.next_rebuild_at = 0.0  # Events must not be ignored, and a rebuild takes turns.
             self._recover(job)
-            if job.reducer:
+            if job.reducer is not None:
                 job.throttle(input_)
 
     def _queue_outputs(self, job: _Job[S], cause: ReducerInput, decision: Decision[S]) -> None:

@@ -316,7 +316,8 @@ class ControlPlane:
             are_healthy = all(missed_pings.get(name) == 0 for name in SERVICES)
             await asyncio.sleep(CHECK_SECONDS if are_healthy else _CHECK_INTERVAL)
             # A broker whose storage hangs may not deliver the pings.
-            if not bus.connected or self._checker.blocked_seconds > _CHECK_INTERVAL:
+            can_ping = bus.connected and self._checker.blocked_seconds <= _CHECK_INTERVAL
+            if not can_ping:
                 continue
             for name, has_replied in (await ping_services(bus)).items():
                 if has_replied:

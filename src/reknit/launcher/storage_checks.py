@@ -197,7 +197,7 @@ def _probe(root: Path, subdirectory: str, mode: int = 0o777, *, needs_locks: boo
         fault = _TemporaryFault if is_outage(error) or is_out_of_space(error) else _Fault
         raise fault(f"{problem} ({error.strerror or error})") from error
     finally:
-        if probe:
+        if probe is not None:
             shutil.rmtree(probe, ignore_errors=True)
 
 
