@@ -125,6 +125,7 @@ def test_failure_is_printed_once_and_its_alert_is_suppressed() -> None:
         ((), "no checkpoint; 50 steps not saved"),
         ((committed("a", 20),), "latest checkpoint at step 20; 30 later steps not saved"),
         ((committed("a", 50),), "latest checkpoint at step 50; to resume"),
+        ((committed("a", 20), restored(49)), "at step 20; 30 later steps not saved"),
         ((restored(49),), "latest checkpoint at step 49; 1 later step not saved"),
     ],
 )
