@@ -139,11 +139,11 @@ def test_lost_time_agrees_with_the_timestamps_of_the_script(sandbox: Sandbox, mo
         )
         traces = recorded_traces(sandbox.home, JOB)
         for incident in incidents:
-            root, *phases = sorted(
-                traces.pop(incident["trace"]), key=lambda span: (span["start"], -span["end"])
-            )
-            assert root["name"] == "recovery"
-            assert {span["name"] for span in phases} >= {
+            names = [span["name"] for span in traces.pop(incident["trace"])]
+            assert names.count("recovery") == 1
+            if incident["kind"] == "failure":
+                assert {"agent.stop_ranks", "membership.next_attempt"} <= set(names)
+            assert set(names) >= {
                 f"recovery.{phase['phase']}"
                 for phase in incident["phases"]
                 if phase["seconds"] > 0.1 and phase["phase"] != "stopping"
