@@ -41,9 +41,8 @@ from reknit.events import (
     WorkerStarted,
     WorldChanged,
 )
-from reknit.job.status.failures import Failures
 from reknit.job.status.json_report import describe_nodes, report
-from reknit.launcher.summary import RunSummary, final_summary
+from reknit.launcher.summary import RunSummary
 from reknit.services.monitor.decide import decide
 from reknit.services.monitor.rules.failures import RECOVERED_AFTER
 from reknit.services.monitor.state import View
@@ -92,7 +91,7 @@ class Job(ReducerHarness[View]):
         outcome.
         """
         self.publish(JobFinished(run="r", outcome="completed"))
-        return final_summary(RunSummary("completed", "", 0.0, self.state.status, Failures()))[0]
+        return next(RunSummary(self.state.status, "completed", "").lines())
 
 
 @pytest.mark.parametrize(
