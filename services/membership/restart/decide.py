@@ -241,7 +241,7 @@ class RestartTick:
 
     def _with_span(self, event: Event) -> Publication:
         """Return a publication, as a span of the trace of its restart if it belongs to one."""
-        ending = self._attempts.latest
+        ending = None if self._log_state.stop_request else self._attempts.latest
         if not ending or not isinstance(event, WorldChanged | WorkerFailed):
             return publication(self._state, event)
         if isinstance(event, WorkerFailed):

@@ -38,10 +38,12 @@ import os, signal, time
 import torch
 import reknit
 
+torch.distributed.init_process_group("gloo")
+torch.manual_seed(0)
 state = reknit.State(model=torch.nn.Linear(8, 1))
 for step in state.loop(range(100_000)):
     time.sleep(0.02)
-    if step == 30 and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+    if step == 30 and os.environ["RANK"] == os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
         os.kill(os.getpid(), signal.SIGKILL)
 """
 WORKERS = {"a-0", "a-1", "b-0", "b-1"}
@@ -178,7 +180,7 @@ def test_restart_is_one_trace_of_the_agent_and_the_services(sandbox: Sandbox) ->
         job = Job(sandbox, "t")
         script = sandbox.script("train.py", RESTART_SCRIPT)
         variables = {"OTEL_EXPORTER_OTLP_ENDPOINT": traces.url}
-        job.launch("--checkpoint-every-steps=20", script, variables=variables)
+        job.launch("--nproc-per-node=2", "--checkpoint-every-steps=20", script, variables=variables)
         job.wait_for(lambda: count(trace_of(traces, "recovery"), "checkpoint.cleanup"), "a cleanup")
         job.stop()
     (incident,) = (one for one in job.json("report")["incidents"] if one["kind"] == "failure")

@@ -1,4 +1,4 @@
-"""A simulated membership service that drives the production reducer like `service_runner.Runner`.
+"""A simulated membership service that drives the production reducer like `bus.service.Runner`.
 
 The service first replays the event log and discards the reducer's outputs. It then delivers
 periodic ticks and requested wake-ups, publishes events one at a time with a deadline, and
