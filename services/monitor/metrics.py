@@ -206,8 +206,8 @@ class Sources:
                 ]
             except ReknitError:
                 pass  # The samples remain while the broker is down.
-            except Exception as error:  # noqa: BLE001 - A malformed reply must not stop "
-                _log.warning("the failed to parse process statistics", error=repr(error))
+            except Exception as error:  # noqa: BLE001 - A malformed reply must not stop the polling.
+                _log.warning("failed to parse process statistics", error=repr(error))
             await asyncio.sleep(POLL_INTERVAL)
 
     def collect(self) -> Iterator[Metric]:
