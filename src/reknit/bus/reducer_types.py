@@ -33,7 +33,7 @@ class Disconnected:
 
 @dataclass(slots=True)
 class ReducerInput:
-    """An input for one job. Only events have a `seq`, `trace`, `id`, `source` and publisher."""
+    """An input for one job. Only events have a `seq`, `trace`, `id` and publisher."""
 
     job: str
     event: Event | AnyHeartbeat | Tick | Disconnected
@@ -42,7 +42,6 @@ class ReducerInput:
     live: bool = True  # False during a replay, when the reducer's outputs are discarded.
     trace: str = ""
     id: str = ""
-    source: str = ""
     publisher_time: float = 0.0  # Unix time, for display only.
     # Unix time on the broker's clock: when the event was stored, or else an estimate for `now`.
     broker_time: float = 0.0

@@ -142,7 +142,6 @@ def to_reducer_input(received: Received, now: float, *, live: bool) -> ReducerIn
         live,
         received.trace,
         received.id,
-        received.source,
         publisher_time=received.time,
         broker_time=received.stored,
     )
