@@ -18,7 +18,7 @@ from reknit.bus.bus import Bus
 from reknit.bus.service import Service, run_process, run_service
 from reknit.config.hosts import split
 
-from .decide import QUIET_TICK, decide, is_quiet
+from .decide import AREAS, QUIET_TICK, decide, is_quiet
 from .job_expiry import expire_periodically
 from .publications import PROBE_DELAYS, PROBE_TIMEOUT, TcpProbe
 from .state import MembershipState
@@ -48,6 +48,7 @@ def main() -> None:
         about="detects worker failures and publishes membership changes",
         initial=functools.partial(MembershipState, proposer=proposer),
         decide=decide,
+        areas=AREAS,
         is_quiet=is_quiet,
         quiet_tick=QUIET_TICK,
         heartbeats=True,

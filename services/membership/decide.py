@@ -52,6 +52,18 @@ from .targets import largest_share, match_hosts
 BATCH_DELAY = 0.001
 # The most seconds between two ticks while `is_quiet` holds. This delays only long timeouts.
 QUIET_TICK = 1.2
+# The service receives only these events, which shortens the replay of a long job.
+AREAS = (
+    "job",
+    "node",
+    "worker",
+    "world",
+    "monitor.alert",
+    "ring.broken",
+    "ring.recovered",
+    "shards.committed",
+    "checkpoint.restored",
+)
 
 
 def decide(state: MembershipState, input_: ReducerInput) -> Decision[MembershipState]:
