@@ -13,7 +13,8 @@ that rank 1 is killed:
 
 The root cause waits for all exits, so the order in which a failure and its consequences were
 reported does not matter. Only a hang is published first, and then causes the pause. A planned stop,
-such as a resize, has no root cause. The service's three events are spans of one trace.
+such as a resize, has no root cause, and ranks that have all exited need no pause. The service's
+events are spans of one trace.
 """
 
 from __future__ import annotations
