@@ -80,27 +80,22 @@ nav:
           - how-to/torchrun-scripts.md
           - how-to/resume-with-state.md
           - how-to/state-recipes.md
-          - how-to/several-trainings.md
           - how-to/resize.md
           - how-to/roll-back.md
           - how-to/change-a-run.md
           - how-to/gpu-nodes.md
       - Ring mode:
           - how-to/ring-mode.md
-          - how-to/ring-data.md
           - how-to/ring-recipes.md
           - how-to/leases.md
       - Frameworks:
           - how-to/training-tools.md
           - how-to/transformers.md
           - how-to/lightning.md
-          - how-to/accelerate.md
+          - how-to/frameworks.md
           - how-to/horovod.md
-          - how-to/deepspeed.md
-          - how-to/torchtitan.md
       - Operations:
           - how-to/checkpoints.md
-          - how-to/scale-and-preemption.md
           - how-to/monitor-a-job.md
           - how-to/alerts.md
       - Clusters:
@@ -108,9 +103,7 @@ nav:
           - how-to/secure-cluster.md
           - how-to/slurm.md
           - how-to/kubernetes.md
-          - how-to/ray.md
-          - how-to/reduction-servers.md
-          - how-to/wide-area.md
+          - how-to/slow-networks.md
   - Reference:
       - reference/python-api.md
       - reference/cli.md

@@ -8,7 +8,7 @@
 #     export OTEL_EXPORTER_OTLP_ENDPOINT=http://CONTROL:4318
 #     reknit run --ring --nats nats://reknit:PASSWORD@CONTROL:4222 --job digits --nnodes 2:3 --secret-file secret train.py
 #
-# To add a reduction server (see docs/how-to/reduction-servers.md), fill in the last three values of .env, and run this
+# To add a reduction server (see docs/how-to/slow-networks.md), fill in the last three values of .env, and run this
 # on each server machine. The training machines must then export the same REKNIT_SECRET, and omit --secret-file.
 #
 #     docker compose up -d --build reduction

@@ -1,4 +1,4 @@
-# Optional reduction servers for the job in workers.yaml (see docs/how-to/reduction-servers.md). To use them, list this
+# Optional reduction servers for the job in workers.yaml (see docs/how-to/slow-networks.md). To use them, list this
 # file in kustomization.yaml. The servers keep running after the job has completed, so delete the Deployment then.
 #
 # There is no Service, because each server publishes its pod's address and port in the job's event log.

@@ -4,7 +4,7 @@ Usage: python reknit_on_ray.py --job NAME --nnodes 1:4 -- [RUN FLAGS] train.py [
 
 This process runs the control plane and creates one actor per node, up to the job's maximum. Pending
 actors make Ray's autoscaler add machines. An actor whose machine is drained or lost is replaced.
-See docs/how-to/ray.md.
+See docs/how-to/multi-node.md.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Runs one reduction server for a job of elastic.sbatch (see docs/how-to/reduction-servers.md):
+# Runs one reduction server for a job of elastic.sbatch (see docs/how-to/slow-networks.md):
 #     sbatch -J NAME-reduction -p PARTITION --array=1-4 reduction.sbatch --job NAME [FLAGS OF reknit service reduction]
 # The Slurm job name must differ from NAME, because the autoscaler counts all Slurm jobs with that name as nodes.
 # The server keeps running after the training has completed, so stop it with `scancel -n NAME-reduction`.

@@ -1,4 +1,4 @@
-"""Runs the examples of the ring mode guides, which share a setup block at the top of each page."""
+"""Runs the ring mode recipes, which share the setup block at the top of their page."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 from support.documentation import code_blocks, program
 
-PAGES = ("docs/how-to/ring-data.md", "docs/how-to/ring-recipes.md")
+PAGE = "docs/how-to/ring-recipes.md"
 
 
 def examples() -> dict[str, str]:
@@ -19,7 +19,7 @@ def examples() -> dict[str, str]:
     return {
         str(block): program(block.page, "setup_model.py").code + block.code
         for block in code_blocks("python")
-        if block.page in PAGES and not block.title and "reknit.join(" in block.code
+        if block.page == PAGE and not block.title and "reknit.join(" in block.code
     }
 
 

@@ -1,7 +1,7 @@
 """A job on a wide-area network, with latency, packet loss, low bandwidth, clock skew, and a broker
 on each host.
 
-For docs/how-to/wide-area.md, run `REKNIT_TIMES=times.jsonl pytest -m slow
+For docs/how-to/slow-networks.md, run `REKNIT_TIMES=times.jsonl pytest -m slow
 tests/e2e/faults/test_far_hosts.py`.
 """
 

@@ -67,7 +67,7 @@ def test_recipe_resumes_bitwise_identically_and_rejects_a_resize(sandbox: Sandbo
     source, args = script_source("torchtitan_llama"), ("--job.config-file", "job.toml")
     run_source(sandbox, torchrun(RANKS), source, "expected", *args)
     # The recipe must extend the script's trainer, which runs on CPUs.
-    lines = recipe("docs/how-to/torchtitan.md", "Extend the trainer")
+    lines = recipe("docs/how-to/frameworks.md", "torchtitan")
     lines = lines.replace("from torchtitan.train import Trainer, main\n", "")
     lines = lines.replace("trainer=self,", "trainer=self, snapshot_every=3,")
 

@@ -1,4 +1,4 @@
-"""The examples of docs/how-to/wide-area.md resume to the result of torchrun without failures."""
+"""The hooks of docs/how-to/slow-networks.md resume to the result of torchrun without failures."""
 
 from __future__ import annotations
 

@@ -36,5 +36,5 @@ class Trainer(Trainer):
         (out / f"result-{os.environ['RANK']}").write_text(json.dumps({"weights": digest, **self.state_dict()}))
         torch.distributed.barrier()
 
-# The test replaces the next line with the recipe in docs/how-to/torchtitan.md.
+# The test replaces the next line with the recipe in docs/how-to/frameworks.md.
 main(Trainer)

@@ -236,7 +236,7 @@ class EngineState:
                 f"({problem})",
                 hint=(
                     "upgrade reknit, or install the version of DeepSpeed that "
-                    "docs/how-to/deepspeed.md names"
+                    "docs/how-to/frameworks.md names"
                 ),
             )
 
