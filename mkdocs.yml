@@ -117,32 +117,12 @@ nav:
   - Design:
       - architecture.md
       - design/restart-mode.md
-      - design/disturbances.md
-      - design/hangs.md
-      - design/job-names.md
-      - design/changes.md
-      - design/standby-processes.md
       - design/state.md
-      - design/trainings.md
-      - design/resizing.md
-      - design/rollback.md
-      - design/data-order.md
-      - design/transformers.md
-      - design/lightning.md
-      - design/ring-protocol.md
-      - design/reduction-servers.md
-      - design/ring-worker.md
-      - design/reproducibility.md
-      - design/membership.md
-      - design/runs.md
-      - design/event-log.md
-      - design/state-directory.md
-      - design/shards.md
       - design/checkpoints.md
+      - design/membership.md
+      - design/event-log.md
       - design/monitor.md
-      - design/progress.md
-      - design/loss-spikes.md
-      - design/report.md
+      - design/ring.md
+      - design/shards.md
       - design/security.md
-      - design/scale.md
-      - design/simulation.md
+      - design/integrations.md
