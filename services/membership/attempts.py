@@ -155,7 +155,7 @@ class FailureSeries(Struct):
 
     The *retry period* limits how long a job without ``--max-restarts`` retries. It grows with the
     seconds that the run has `worked`, because a script that has trained for a long time is more
-    likely to fail from an outage than from a bug. See docs/design/disturbances.md.
+    likely to fail from an outage than from a bug. See docs/design/restart-mode.md.
     """
 
     started_at: float

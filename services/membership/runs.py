@@ -15,7 +15,7 @@ submission and membership. The result depends on what the replacement node has d
 * B has term 5 or higher, or is itself a continued run. Another run may then have trained without
   a record in this log, so the service also refuses A.
 
-No other process publishes `job.submitted` or `job.finished`. See docs/design/runs.md.
+No other process publishes `job.submitted` or `job.finished`. See docs/design/membership.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
 """The reduction server, which adds a share of the workers' gradients.
 
-See docs/design/reduction-servers.md.
+See docs/design/ring.md.
 """

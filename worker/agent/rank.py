@@ -137,7 +137,7 @@ def known_step(step: int) -> int | None:
 
 @dataclass
 class FinalStall:
-    """Keeps the stall that best explains a rank's exit. See docs/design/hangs.md.
+    """Keeps the stall that best explains a rank's exit. See docs/design/restart-mode.md.
 
     A collective that fails looks complete in the next report, so a report without a stall does not
     clear the stored one.

@@ -1,4 +1,4 @@
-"""Determines whether a rank is stalled, and what it waits for. See docs/design/hangs.md."""
+"""Determines whether a rank is stalled, and what it waits for. See docs/design/restart-mode.md."""
 
 from __future__ import annotations
 

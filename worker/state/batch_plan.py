@@ -4,7 +4,7 @@ The *global batch* is the number of samples in one optimizer step across all ran
 compare two plans. The *run plan* is saved with the state, and defines the global batch to keep. The
 *script plan* has the settings that the script passes to its Trainer now, at the current world size.
 
-This module is pure; see docs/design/resizing.md.
+This module is pure; see docs/design/restart-mode.md.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Detects spikes in a sequence of losses.
 
-The detector uses no I/O or clock. See docs/design/loss-spikes.md.
+The detector uses no I/O or clock. See docs/design/state.md.
 """
 
 from __future__ import annotations

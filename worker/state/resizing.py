@@ -2,7 +2,7 @@
 
 All ranks report each restriction to their agents, and the job then avoids other sizes. If the ranks
 already run at another size, the report *ends the attempt*: it never returns, and the job restarts
-at a usable size, waits for one, or fails. See docs/design/resizing.md.
+at a usable size, waits for one, or fails. See docs/design/restart-mode.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Decides when a job may restart in order to use more nodes. See docs/design/resizing.md.
+"""Decides when a job may restart in order to use more nodes. See docs/design/restart-mode.md.
 
 **Backoff.** Each second that a resize costs adds ``--grow-after`` seconds to a backoff, which only
 training reduces. For example, with ``--grow-after 10``::

@@ -10,7 +10,7 @@ of four nodes stops sending heartbeats while the ranks are running:
 
 A node that may have caused a failure is *blamed*, and must pass a new health check before it starts
 ranks. It usually reports that it is ready before it is blamed, so each ``node.ready`` names the
-attempt after which the node last passed its check. See docs/design/disturbances.md.
+attempt after which the node last passed its check. See docs/design/restart-mode.md.
 """
 
 from __future__ import annotations

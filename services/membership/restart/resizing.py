@@ -1,4 +1,4 @@
-"""Decides when a healthy attempt stops for a resize or a remediation. See docs/design/resizing.md.
+"""Decides when a healthy attempt stops for a resize or a remediation.
 
 A *layout* lists an attempt's nodes with their numbers of ranks, as in ``(("a", 8), ("b", 4))``.
 The nodes prepare their standbys for the next layout while the ranks still train:

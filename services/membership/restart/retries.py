@@ -14,7 +14,7 @@ Suppose that under the second policy, three attempts raise the same exception wi
 3. A rank on node b fails, so the script is at fault. The run ends if its retry period has expired.
 
 A numerical fault causes a *rollback* instead, which is a planned restart from an earlier step. See
-docs/design/rollback.md.
+docs/design/state.md.
 """
 
 from __future__ import annotations

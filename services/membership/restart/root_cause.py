@@ -1,4 +1,4 @@
-"""Finds the root cause of a failed attempt. See docs/design/hangs.md.
+"""Finds the root cause of a failed attempt. See docs/design/restart-mode.md.
 
 When one rank fails or hangs, its peers usually fail too, with a communication error or (under NCCL)
 with SIGABRT. Such failures are *secondary*. For example, if rank 2 raises `ValueError`, rank 0 may

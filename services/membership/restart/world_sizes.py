@@ -10,7 +10,7 @@ five nodes have two ranks each, and the global batch allows only 4, 8 or 16 rank
 * The *fallback* is the size to which the job returns, normally the last one that has trained.
 
 For example, a job trains with 8 ranks, grows to 12 and crashes before its next step. It restarts
-with 8 ranks, and avoids 12 for `MIN_BACKOFF` seconds. See docs/design/resizing.md.
+with 8 ranks, and avoids 12 for `MIN_BACKOFF` seconds. See docs/design/restart-mode.md.
 """
 
 from __future__ import annotations

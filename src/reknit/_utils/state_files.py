@@ -1,6 +1,6 @@
 """Writes a process's logs and traces to the state directory, which may be full or hang.
 
-See docs/design/state-directory.md.
+See docs/design/event-log.md.
 """
 
 from __future__ import annotations

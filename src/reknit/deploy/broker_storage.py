@@ -4,7 +4,7 @@ The store may be in an NFS home directory with a quota. If TMPDIR is a separate 
 enough space, nats-server therefore runs in a *working directory* there, and a thread copies new
 events back to the store. A *pointer file* in the store names that directory, so that the next
 broker finds any events that were not copied. The store also has a *reserve*, a filler file that is
-deleted when the disk is full. See docs/design/state-directory.md.
+deleted when the disk is full. See docs/design/event-log.md.
 """
 
 from __future__ import annotations

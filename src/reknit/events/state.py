@@ -1,6 +1,6 @@
 """Events about the training state: its checkpoints, resumes, rollbacks and numerical checks.
 
-All but those of checkpoints belong to restart mode. See docs/design/rollback.md.
+All but those of checkpoints belong to restart mode. See docs/design/state.md.
 """
 
 from __future__ import annotations

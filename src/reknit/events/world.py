@@ -8,7 +8,7 @@ from typing import Literal
 from .common import Event, Layout, Member, Mode, Record
 from .state import NumericalChecks
 
-# --- World sizes in restart mode. See docs/design/resizing.md ---
+# --- World sizes in restart mode. See docs/design/restart-mode.md ---
 
 
 class UsableSizes(Record, frozen=True):

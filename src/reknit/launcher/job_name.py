@@ -1,4 +1,4 @@
-"""Names the job of a command, so that a repetition finds it. See docs/design/job-names.md."""
+"""Names the job of a command, so that a repetition finds it. See docs/design/membership.md."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """A node's part in one run: its view of the run, its lease, and its recovery from a lost log.
 
-See docs/design/runs.md.
+See docs/design/membership.md.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ invocation with `SEED=2` resumes job 2, even if variables such as `HOSTNAME` hav
 
 A *job* is a reknit job, unless it is called a Slurm job. `job_name` stores the claims.
 
-See docs/design/job-names.md.
+See docs/design/membership.md.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ The launchers keep three kinds of files in that directory:
 For example, run A holds term 3 when the same job is submitted again as run B. B watches the leases
 in `wait_for_next_term`. If A keeps training and renews them, B is refused. If A is suspended, its
 leases expire, and B claims term 4. When A continues, its next renewal finds that it has been
-*superseded*, and its launcher requests the end of the run. See docs/design/runs.md.
+*superseded*, and its launcher requests the end of the run. See docs/design/membership.md.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ of all ranks now has half as many samples, so each setting that counts batches m
     batches per validation    10                  20
 
 Some scripts cannot be converted, such as those with manual optimization. The ranks then report
-which world sizes are usable. See docs/design/resizing.md.
+which world sizes are usable. See docs/design/restart-mode.md.
 """
 
 from __future__ import annotations

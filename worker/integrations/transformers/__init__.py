@@ -1,4 +1,4 @@
-"""Saves and resumes a ``Trainer`` of transformers with ``State``. See docs/design/transformers.md.
+"""Saves and resumes a ``Trainer`` of transformers with ``State``. See docs/design/integrations.md.
 
 The interface is `attach` and `train_attached` in `training`, which also shows the order of a
 training. `items` has what is saved, and `checkpoint_files` protects the Trainer's checkpoints.

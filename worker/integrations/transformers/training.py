@@ -442,7 +442,7 @@ def _keep_global_batch(trainer: Any, loader: Any, handle: TrainerHandle) -> Any:
     """Set the accumulation, and return the loader from whose length the Trainer counts its steps.
 
     ``run_plan`` defines the steps of the run, and ``script_plan`` has the script's settings at the
-    current world size. See docs/design/resizing.md.
+    current world size. See docs/design/restart-mode.md.
     """
     args = trainer.args
     script_plan = BatchPlan(

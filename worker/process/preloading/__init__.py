@@ -1,4 +1,4 @@
 """Records the imports of a script, and repeats them in a standby process.
 
-See docs/design/standby-processes.md.
+See docs/design/restart-mode.md.
 """

@@ -1,4 +1,4 @@
-"""Adds the gradients on reduction servers. See docs/design/reduction-servers.md.
+"""Adds the gradients on reduction servers. See docs/design/ring.md.
 
 Background threads connect to the servers, so a step never waits for that. The members then
 *negotiate*: they all-gather their connections, from which each of them selects the same servers.

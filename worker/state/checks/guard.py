@@ -1,6 +1,6 @@
 """Reports numerical faults and loss spikes to the agent, and traces a fault to its origin.
 
-See docs/design/rollback.md and docs/design/loss-spikes.md.
+See docs/design/state.md.
 """
 
 from __future__ import annotations

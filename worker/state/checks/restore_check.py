@@ -138,7 +138,7 @@ class _Script(msgspec.Struct):
 
 
 class ScriptChanges:
-    """Reports edited files and hyperparameters on rank 0. See docs/design/changes.md.
+    """Reports edited files and hyperparameters on rank 0. See docs/design/state.md.
 
     For example, a user edits ``Adam(lr=0.1)`` to ``Adam(lr=0.01)`` and resumes the run. Loading the
     optimizer restores 0.1, so this class warns that the edit has no effect. It changes only

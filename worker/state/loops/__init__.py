@@ -12,5 +12,5 @@ that owns the loop, and the functions in ``loaders``, which examine an iterable.
 * The *pipeline* of an iterable consists of the wrappers, loaders, samplers and streams inside it.
   Its *variables* are their generators, integers and index lists.
 
-See docs/design/data-order.md and docs/design/resizing.md.
+See docs/design/state.md and docs/design/restart-mode.md.
 """

@@ -467,7 +467,7 @@ class _Iterations(TypedDict):
 
 
 class _SkippedSteps:
-    """Applies ``--skip-steps`` to the loops of one training. See docs/design/rollback.md.
+    """Applies ``--skip-steps`` to the loops of one training. See docs/design/state.md.
 
     An iteration is a step only if it has no inner loop, which is unknown before it runs. To never
     omit a whole epoch, a loop skips only if it has had no inner loop so far, and either iterates

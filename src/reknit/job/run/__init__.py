@@ -1,6 +1,6 @@
 """The rules about a run that several processes share, without I/O or clocks.
 
-Read `lifecycle.py` first, and see docs/design/runs.md.
+Read `lifecycle.py` first, and see docs/design/membership.md.
 
 - A *job* is a name under which *runs* follow each other.
 - A *launcher* is the `reknit run` command, which every node executes.

@@ -9,7 +9,7 @@ A rank that makes no progress reports a `Stall`. The reports determine the *susp
 
 The monitor raises an alert from this diagnosis. The membership service uses it for
 ``--stuck-after``, and to find the root cause after a collective has timed out. See
-docs/design/hangs.md.
+docs/design/restart-mode.md.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ For example, an operator reacts to a loss spike with `--rollback-to 100 --skip-s
 3. A `RecordedChange` next to the checkpoints preserves the change for later runs. They skip the
    same steps, and do not resume from the *abandoned* checkpoints after step 100.
 
-See docs/design/rollback.md.
+See docs/design/state.md.
 """
 
 from __future__ import annotations

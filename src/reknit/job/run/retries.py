@@ -5,7 +5,7 @@ overwrite its own checkpoints.
 
 An outage of a data source and a bug both raise the same exception in every attempt. Only waiting
 distinguishes them, and the longer a run has worked, the more waiting it is worth. See
-docs/design/disturbances.md.
+docs/design/restart-mode.md.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ with its own event log. Ownership is therefore divided into numbered terms. For 
 4. A resumes, but can no longer commit, because term 1 is not the latest.
 
 Leases only prevent the takeover of a healthy run. The terms alone protect the checkpoints. See
-docs/design/runs.md.
+docs/design/membership.md.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ For example, a rank crashes after step 120, and the job resumes from step 100::
 
     detection -> stopping -> waiting_for_nodes -> setup -> restoring -> setup -> repeated_steps
 
-That incident ends when the job has completed step 120 again. See docs/design/report.md.
+That incident ends when the job has completed step 120 again. See docs/design/monitor.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The messages between workers and a reduction server. See docs/design/reduction-servers.md.
+"""The messages between workers and a reduction server. See docs/design/ring.md.
 
 A *round* is one server's share of a sum. The server gives each connection a random ID. The workers
 exchange these IDs, and all that take part in a round then send the same description of it:

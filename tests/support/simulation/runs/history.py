@@ -1,4 +1,4 @@
-"""One seeded history of a job, with its faults and the invariants of docs/design/runs.md."""
+"""One seeded history of a job, with its faults and the invariants of docs/design/membership.md."""
 
 from __future__ import annotations
 
