@@ -146,7 +146,8 @@ class Gossip:
         if packet.updates:
             for update in packet.updates:
                 peers.apply(update, now)
-            self._due = min(self._due, peers.due())
+            # A confirmation can move a deadline into the past, which would look like a suspension.
+            self._due = min(self._due, max(now, peers.due()))
         for message in packet.parts:
             self._on_message(packet.sender, source, message, now)
 

@@ -84,6 +84,26 @@ def test_suspicion_timeout_is_extended_by_local_pause() -> None:
     assert 1.5 < net.until(lambda: bool(net.events_of("gone"))) < 2.5
 
 
+def test_late_confirmation_is_not_mistaken_for_a_local_pause() -> None:
+    members = [MemberUpdate(f"n{i}", 1, 0, MemberState.ALIVE, *address(f"n{i}")) for i in range(6)]
+    node = Gossip(LocalNode("n0", 1, address("n0")), preset=TRAIN, seed=1, now=0.0, members=members)
+
+    def accuse(by: str, now: float) -> None:
+        update = with_state(members[5], MemberState.SUSPECT, by)
+        node.on_packet(now, Packet(by, 1, "n0", (), (update,)), address(by))
+
+    accuse("n1", 0.0)
+    while node.due() < 4.0:
+        node.on_timer(node.due())
+    assert node.view.get("n5").present
+    # The confirmations shorten the timeout from 12 s to 2 s, which have already passed.
+    accuse("n2", 4.0)
+    accuse("n3", 4.0)
+    assert node.due() == 4.0
+    node.on_timer(4.0)
+    assert node.view.get("n5").state == MemberState.DEAD
+
+
 def test_views_merge_after_partition_heals() -> None:
     net = Net()
     names = net.add_many(12)
