@@ -307,7 +307,7 @@ class Runner(Generic[S]):
 
     def _forget(self, name: str) -> None:
         job = self._jobs.pop(name)
-        _cancel(job.publications.task, job.actions.task, job.wake_timer, job.loading)
+        _cancel(job.publications, job.actions, job.wake_timer, job.loading)
 
     def _job(self, name: str) -> _Job[S]:
         if name not in self._jobs:
@@ -624,7 +624,7 @@ def _stream_of(received: Received) -> str:
     return "records" if isinstance(received.event, StepsCommitted) else "events"
 
 
-def _cancel(*pending: asyncio.Task[None] | asyncio.TimerHandle | None) -> None:
+def _cancel(*pending: OutputQueue | asyncio.Task[None] | asyncio.TimerHandle | None) -> None:
     for work in pending:
         if work:
             work.cancel()

@@ -36,6 +36,12 @@ class OutputQueue:
         self._pending[key] = perform
         return True
 
+    def cancel(self) -> None:
+        """Drop all outputs, even if the current one makes this call because the log is lost."""
+        self._pending.clear()  # A task that cancels itself runs until it is next suspended.
+        if self.task:
+            self.task.cancel()
+
     async def _run(self) -> None:
         while self._pending:
             key = next(iter(self._pending))
@@ -43,7 +49,7 @@ class OutputQueue:
                 await self._pending[key]()
             except Exception as error:  # noqa: BLE001 - must not block later outputs
                 _log.error("failed to carry out a decision", job=self._job, exc_info=error)
-            del self._pending[key]
+            self._pending.pop(key, None)
 
 
 async def publish(

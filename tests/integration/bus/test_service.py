@@ -488,6 +488,25 @@ async def test_new_event_log_replaces_the_jobs_and_the_position(endpoint: Endpoi
     assert not runner.ready
 
 
+async def test_decisions_about_a_lost_log_do_not_reach_the_new_one(endpoint: Endpoint) -> None:
+    """The first publication discovers the loss, while the second one is queued."""
+    due: list[Publication] = []
+
+    def decide(state: Any, _item: ReducerInput) -> Decision[Any]:
+        publications = tuple(due)
+        due.clear()
+        return Decision(state, publications)
+
+    async with running(endpoint, decide) as runner, joined(endpoint) as bus:
+        await bus.publish("j", numbered(0))
+        await until(lambda: "j" in runner.states, "the event")
+        lost = bus.event_log_id
+        await bus._event_log._call(f"DELETE.{lost}")
+        due.extend(Publication(numbered(number), id=str(number)) for number in (1, 2))
+        await until(lambda: runner.ready and runner._bus.event_log_id != lost, "the new log")
+        assert numbers(await bus.backlog()) == []
+
+
 async def test_service_is_discoverable_even_after_a_broker_restart(broker: Broker) -> None:
     async def discover(operation: str) -> dict[str, Any]:
         async with joined(broker.endpoint) as bus, asyncio.timeout(60):
