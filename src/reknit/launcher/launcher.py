@@ -488,6 +488,8 @@ class Launcher:
     def _on_process_change(self, notice: Notice) -> None:
         if notice.kind == "started":
             self._record_processes()
+            if notice.name == AGENT and self._stop.requested.is_set():
+                self._supervisor.signal(AGENT, SIGTERM)  # The request arrived during its restart.
         elif notice.kind == "given up":
             self._console.warn(str(notice))
             if notice.name in (AGENT, "membership"):

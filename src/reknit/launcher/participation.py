@@ -244,8 +244,9 @@ class Participation:
         if task := self._renewals:
             self._renewals = None
             self.renew_lease()
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(task, _RELEASE_TIMEOUT)
+            # An error of the task must not interrupt the shutdown.
+            await asyncio.wait({task}, timeout=_RELEASE_TIMEOUT)
+            task.cancel()
 
     async def _hold_lease(self, lease: TermLease, attempted: asyncio.Event) -> None:
         is_failing = False
