@@ -19,7 +19,7 @@ import msgspec
 
 from reknit._utils import output, state_files
 from reknit._utils.atomic_file import own_directory
-from reknit._utils.background_tasks import Tasks
+from reknit._utils.background_tasks import Tasks, wait_for_event
 from reknit._utils.background_writer import BackgroundWriter
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError
 from reknit._utils.processes import with_parent_death_signal
@@ -244,9 +244,7 @@ class ControlPlane:
         pause = MIN_PAUSE
         while True:
             interval = _CHECK_INTERVAL if bus.connected else _DISCONNECTED_CHECK_INTERVAL
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(interval):
-                    await disconnected.wait()
+            await wait_for_event(disconnected, interval)
             disconnected.clear()
             if self._supervisor.stopping():
                 return

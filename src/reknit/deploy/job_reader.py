@@ -18,7 +18,7 @@ from typing import TypeVar
 from reknit._utils import output
 from reknit._utils.errors import ControlPlaneUnreachable, UsageError
 from reknit._utils.formatting import did_you_mean, format_names
-from reknit.bus.bus import Bus, Received
+from reknit.bus.bus import Bus, Received, sender_of
 from reknit.config.child_process_env import ROLE_OF_KEY, Endpoint
 from reknit.config.home import Home, JobDirectory
 from reknit.config.settings import Settings
@@ -26,9 +26,7 @@ from reknit.events import (
     AnyHeartbeat,
     JobFinished,
     JobSubmitted,
-    NodeHeartbeat,
     ServerHeartbeat,
-    WorkerHeartbeat,
 )
 from reknit.events.subjects import valid_name
 from reknit.job.status.json_report import ABSENT, RUNNING, Liveness, liveness_without_heartbeats
@@ -66,20 +64,14 @@ class JobReader:
         """
         if not self.live:
             return []
-        latest: dict[str, AnyHeartbeat] = {}
+        latest: dict[tuple[type, str], AnyHeartbeat] = {}
 
         def on_heartbeat(_job: str, heartbeat: AnyHeartbeat) -> None:
-            latest[_sender_of(heartbeat)] = heartbeat
+            latest[type(heartbeat), sender_of(heartbeat)] = heartbeat
 
         await self.bus.subscribe_heartbeats(on_heartbeat, job=self.job)
         await asyncio.sleep(seconds)
         return list(latest.values())
-
-    async def ping_nodes(self, nodes: Sequence[str]) -> set[str]:
-        """Return the subset of `nodes` on which `reknit run` is running and responds to a ping."""
-        if not self.live:
-            return set()
-        return await responding_nodes(self.bus, self.job, nodes)
 
     async def check_services(self) -> dict[str, bool]:
         """Return whether each service replies. The result is empty without the job's broker."""
@@ -91,17 +83,6 @@ class JobReader:
         return liveness_without_heartbeats(
             status, self.directory.launchers(), broker_reachable=reachable
         )
-
-
-def _sender_of(heartbeat: AnyHeartbeat) -> str:
-    """Return a key that identifies the sender among a job's workers, nodes and servers."""
-    match heartbeat:
-        case WorkerHeartbeat():
-            return f"worker/{heartbeat.worker}"
-        case NodeHeartbeat():
-            return f"node/{heartbeat.node}"
-        case ServerHeartbeat():
-            return f"server/{heartbeat.server}"
 
 
 @contextlib.asynccontextmanager
@@ -275,7 +256,9 @@ async def with_heartbeats(reader: JobReader, status: Status) -> tuple[Status, Li
     # Reduction servers can outlive the job's nodes, so their heartbeats do not show that the job is
     # running.
     has_live_node = any(not isinstance(heartbeat, ServerHeartbeat) for heartbeat in heartbeats)
-    if has_live_node or await reader.ping_nodes(list(status.nodes)):
+    if has_live_node or (
+        reader.live and await responding_nodes(reader.bus, reader.job, list(status.nodes))
+    ):
         return status, RUNNING
     return status, reader.liveness_without_heartbeats(status)
 

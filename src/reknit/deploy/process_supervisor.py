@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from reknit._utils.errors import ControlPlaneUnreachable
+from reknit._utils.background_tasks import wait_for_event
 from reknit._utils.non_utf8_text import BYTES
 from reknit._utils.processes import adopt_orphans, with_parent_death_signal
 from reknit._utils.state_files import LogFile
@@ -67,34 +67,6 @@ def module(name: str, module_name: str, env: Mapping[str, str], log: Path | None
     """Return a program that runs a Python module."""
     # With `-P`, a file such as `queue.py` in the user's working directory cannot shadow a module.
     return Program(name, (sys.executable, "-P", "-m", module_name), env, log)
-
-
-@dataclasses.dataclass(slots=True)
-class BrokerFailureCounter:
-    """Counts a program's consecutive exits that were caused by an unreachable broker.
-
-    `Backoff` cannot detect this case, because the program waits for the broker long enough to look
-    healthy.
-    """
-
-    maximum: int = 3  # Number of such exits after which the broker is considered permanently down.
-    consecutive_failures: int = 0
-
-    def record_exit(self, code: int) -> bool:
-        """Record a child process's exit code.
-
-        Return True if it has repeatedly failed to reach the broker.
-        """
-        if code == ControlPlaneUnreachable.exit_code:
-            self.consecutive_failures += 1
-        else:
-            self.consecutive_failures = 0
-        return self.is_broker_down
-
-    @property
-    def is_broker_down(self) -> bool:
-        """Whether the broker is considered permanently down."""
-        return self.consecutive_failures >= self.maximum
 
 
 class Notice(NamedTuple):
@@ -162,8 +134,7 @@ class _Child(asyncio.SubprocessProtocol):
 
     async def wait(self) -> int:
         await self._exited.wait()
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(self._closed.wait(), _PIPE_CLOSE_TIMEOUT)
+        await wait_for_event(self._closed, _PIPE_CLOSE_TIMEOUT)
         self.transport.close()
         return self.transport.get_returncode() or 0
 

@@ -25,7 +25,7 @@ import psutil
 from msgspec.structs import replace
 
 from reknit._utils import output, state_files
-from reknit._utils.background_tasks import Tasks
+from reknit._utils.background_tasks import Tasks, wait_for_event, wait_for_first
 from reknit._utils.errors import (
     MISSING_NODES_EXIT_CODE,
     ControlPlaneUnreachable,
@@ -47,7 +47,6 @@ from reknit.deploy.control_plane import ControlPlane, has_drained, server_progra
 from reknit.deploy.local_addresses import route_to
 from reknit.deploy.process_supervisor import (
     USER_SIGNALS,
-    BrokerFailureCounter,
     Notice,
     ProcessSupervisor,
     become_supervisor,
@@ -63,7 +62,7 @@ from .console import Console
 from .host_list_watcher import HostListWatcher, read
 from .job_name import JobNamer
 from .outcome import FINISH_TIMEOUT, determine_outcome, responding_peers, wait_for_peers, wait_until
-from .participation import Participation, StopCauses, wait_up_to
+from .participation import Participation, StopCauses
 from .preemption import PreemptionWatcher
 from .preflight import apply_accelerate_config, check_transport, find, oversubscription_warning
 from .run_spec import (
@@ -85,6 +84,7 @@ _QUIET_POLL_INTERVAL = 2.0  # Restart mode has no progress bar to update.
 _STARTUP_SECONDS = 10.0  # Frequent polls during this time show the dashboard's URL promptly.
 _EXIT_EVENT_TIMEOUT = 1.0
 _AGENT_EXIT_MARGIN = 10.0
+_MAX_BROKER_FAILURES = 3  # Consecutive exits of an agent that cannot reach the broker to join.
 _SERVICE_GRACE = 5.0
 _STORAGE_CHECK_INTERVAL = 5.0
 
@@ -174,7 +174,7 @@ class Launcher:
         self._preemption = PreemptionWatcher(node.preempt_file, node.preempt_url, console.notify)
         self._bus: Bus | None = None
         self._name_lock = contextlib.ExitStack()
-        self._broker_failures = BrokerFailureCounter()
+        self._broker_failures = 0
         self._waiting_agent: AgentCommand | None = None  # It has no configuration yet.
         self._agent_code: int | None = None
         self._outcome_text = ""  # As `reknit status --all` shows it.
@@ -283,7 +283,7 @@ class Launcher:
         async with Tasks() as tasks:
             entering: asyncio.Task[JoinedRun] = tasks.start(submission.enter())
             stopping = tasks.start(self._stop.requested.wait())
-            await asyncio.wait({entering, stopping}, return_when=asyncio.FIRST_COMPLETED)
+            await wait_for_first(entering, stopping)
             if self._stop.fatal_error:
                 raise RunFailed(self._stop.fatal_error)
         return entering.result()  # After a stop signal, this raises `CancelledError`.
@@ -310,7 +310,7 @@ class Launcher:
 
         has_lost_claim = run.is_superseded
         if has_lost_claim:
-            await wait_up_to(FINISH_TIMEOUT, run.finished)  # The renewal has requested its end.
+            await wait_for_event(run.finished, FINISH_TIMEOUT)  # The renewal has requested its end.
         elif not self._stop.requested.is_set():
             context = agent_context(launch, spec, run.node, self._plane.endpoint, self._address)
             agent = self._waiting_agent or await self._spawn_agent()
@@ -360,11 +360,7 @@ class Launcher:
         while not agent_exit.done():
             is_steady = now > self._started_at + _STARTUP_SECONDS and run.bus.connected
             if is_steady and not is_ring and not stop_requested.done():
-                await asyncio.wait(
-                    {agent_exit, stop_requested},
-                    timeout=_QUIET_POLL_INTERVAL,
-                    return_when=asyncio.FIRST_COMPLETED,
-                )
+                await wait_for_first(agent_exit, stop_requested, timeout=_QUIET_POLL_INTERVAL)
             else:  # Wake up in phase with the heartbeats.
                 await asyncio.wait({agent_exit}, timeout=-time.monotonic() % _POLL_INTERVAL)
             now = time.monotonic()
@@ -413,9 +409,12 @@ class Launcher:
             or self._stop.requested.is_set()
         ):
             return True
-        is_joining_remote_job = not run.hosts_broker and not run.has_agent_joined
-        if is_joining_remote_job and self._broker_failures.record_exit(code):
-            return True
+        if not run.hosts_broker and not run.has_agent_joined:
+            # The agent waits for the broker long enough to look healthy to the supervisor.
+            is_unreachable = code == ControlPlaneUnreachable.exit_code
+            self._broker_failures = self._broker_failures + 1 if is_unreachable else 0
+            if self._broker_failures >= _MAX_BROKER_FAILURES:
+                return True
         if code == MISSING_NODES_EXIT_CODE:
             # Without a stop request for missing nodes, the ring has stalled without a broker.
             if not run.status.stop_reason:
@@ -441,7 +440,7 @@ class Launcher:
                 f"job {run.job!r} rejected the agent of node {run.node!r}",
                 hint="choose a different name for this node with --node",
             )
-        if self._broker_failures.is_broker_down:
+        if self._broker_failures >= _MAX_BROKER_FAILURES:
             raise ControlPlaneUnreachable(
                 f"the broker {url} became unreachable before this node joined job {run.job}",
                 hint="the job has probably just finished; if not, run the command again",

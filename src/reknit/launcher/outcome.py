@@ -12,6 +12,7 @@ import signal
 import time
 from collections.abc import Callable
 
+from reknit._utils.background_tasks import wait_for_event
 from reknit._utils.errors import MISSING_NODES_EXIT_CODE, ControlPlaneUnreachable, RunFailed
 from reknit.deploy.service_health import responding_nodes, run_service
 from reknit.events import AgentLeft
@@ -20,7 +21,7 @@ from reknit.job.run.stopping import NodeOutcome
 from reknit.job.status.cluster import GONE
 from reknit.job.status.model import Status
 
-from .participation import Participation, StopCauses, wait_up_to
+from .participation import Participation, StopCauses
 
 FINISH_TIMEOUT = 5.0  # Seconds to wait for `job.finished` after the agent has exited.
 _FINISH_TIMEOUT_WITH_PEERS = 1.0  # The run may continue on those nodes without finishing.
@@ -39,7 +40,7 @@ async def determine_outcome(run: Participation, code: int | None) -> tuple[NodeO
             timeout = _FINISH_TIMEOUT_AFTER_SIGNAL
         elif peers:
             timeout = _FINISH_TIMEOUT_WITH_PEERS
-        await wait_up_to(timeout, run.finished)
+        await wait_for_event(run.finished, timeout)
     status = run.status
     if finished := status.finished:
         if code == RunFailed.exit_code:

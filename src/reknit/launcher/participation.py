@@ -11,7 +11,7 @@ import copy
 import signal
 import time
 
-from reknit._utils.background_tasks import Tasks
+from reknit._utils.background_tasks import Tasks, wait_for_event
 from reknit._utils.errors import ReknitError
 from reknit.bus.bus import Bus, Received
 from reknit.checkpoint.commit import RunRecords
@@ -80,13 +80,6 @@ class StopCauses:
         self.requested.set()
 
 
-async def wait_up_to(seconds: float, event: asyncio.Event) -> None:
-    """Wait for an event, and return normally after a timeout."""
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await event.wait()
-
-
 class Participation:
     """Follows the run that this node has joined, and keeps the run's term alive."""
 
@@ -148,7 +141,7 @@ class Participation:
         self.status.is_abridged = self.subscription.is_abridged
         self._is_live = True
         self.tasks.start(self._follow_ring() if self.spec.mode == "ring" else self._sample_ranks())
-        await wait_up_to(LISTING_TIMEOUT, attempted)
+        await wait_for_event(attempted, LISTING_TIMEOUT)
 
     # --- Events and heartbeats ---
 
@@ -273,7 +266,7 @@ class Participation:
                     request = RunEndRequested(run, "failed", SUPERSEDED, superseded=True)
                     self.bus.post(self.job, request, id=f"superseded/{run}")
             attempted.set()
-            await wait_up_to(RETRY_PAUSE if is_failing else RENEW_SECONDS, self._renewal_due)
+            await wait_for_event(self._renewal_due, RETRY_PAUSE if is_failing else RENEW_SECONDS)
         with contextlib.suppress(ReknitError, OSError):  # The lease then expires.
             await in_thread(lease.remove, self.spec)
 
@@ -323,7 +316,7 @@ class Participation:
             self._console.notify(
                 f"waiting for a node with a more recent state of run {spec.run} to reconnect"
             )
-            await wait_up_to(spec.join_timeout or JOIN_TIMEOUT, self._log_has_run)
+            await wait_for_event(self._log_has_run, spec.join_timeout or JOIN_TIMEOUT)
 
         # A leaving node does not register, so that a resubmitted command can open a new run.
         if self._is_leaving or self.bus.event_log_id != event_log:

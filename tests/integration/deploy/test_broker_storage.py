@@ -16,7 +16,7 @@ import pytest
 
 from harness.waiting import until
 from reknit.bus.bus import Bus
-from reknit.bus.streams import EVENT_LOG, LEDGER, Stream
+from reknit.bus.streams import EVENT_LOG, LEDGER, StreamSpec
 from reknit.deploy._nats_server_compat import has_known_layout, log_files
 from reknit.deploy.broker_storage import LogCopy
 from reknit.deploy.embedded_broker import Broker
@@ -160,7 +160,7 @@ async def test_cleanup_of_tmpdir_loses_no_event(start: Start, tmp_path: Path, pa
 
 @pytest.mark.parametrize("stream", [EVENT_LOG, LEDGER], ids=["events", "ledger"])
 async def test_stream_that_is_replaced_before_the_first_copy_leaves_the_store(
-    start: Start, stream: Stream
+    start: Start, stream: StreamSpec
 ) -> None:
     for name in (f"{stream.prefix}-old", f"{stream.prefix}-new"):
         broker = start()

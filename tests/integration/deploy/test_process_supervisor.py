@@ -12,7 +12,6 @@ import pytest
 
 from harness.waiting import until
 from reknit.deploy.process_supervisor import (
-    BrokerFailureCounter,
     Notice,
     ProcessSupervisor,
     Program,
@@ -56,11 +55,6 @@ async def test_crash_loop_is_abandoned_and_reports_last_output(tmp_path: Path) -
     assert notices[-1].kind == "given up"
     assert "no such thing" in str(notices[-1])
     await supervisor.stop(1.0)
-
-
-def test_consecutive_unreachable_broker_exits_reach_limit() -> None:
-    unreached = BrokerFailureCounter(maximum=3)
-    assert [unreached.record_exit(code) for code in (75, 75, 1, 75, 75, 75)] == [False] * 5 + [True]
 
 
 async def test_expected_exit_is_not_restarted() -> None:

@@ -27,6 +27,7 @@ async def test_refused_run_starts_no_agent_and_unwritable_run_file_only_warns(
     monkeypatch.setattr(
         "reknit.launcher.launcher.agent_context", lambda *_: pytest.fail("an agent starts")
     )
+    monkeypatch.setattr("reknit.launcher.launcher._EXIT_EVENT_TIMEOUT", 0.0)
     settings = resolve({}, {}, tmp_path)
     script = Script(Path("/train.py"), None, (), "train.py")
     directory = Home(tmp_path).job("job")
@@ -42,6 +43,9 @@ async def test_refused_run_starts_no_agent_and_unwritable_run_file_only_warns(
         run = launcher.run = Participation(
             bus, "job", entry, console, launcher._stop, hosts_broker=False
         )
+        # The third consecutive failure to reach the broker is final.
+        exits = [await launcher._is_final_exit(code) for code in (75, -9, 75, 75, 75)]
+        assert exits == [False] * 4 + [True]
         await launcher._train(run, launch.spec)
         await run.tasks.stop()
         await run.release_lease()
