@@ -11,19 +11,20 @@ import dataclasses
 import io
 import json
 import os
-import re
 import signal
 import socket
 import sys
 import tempfile
-from contextlib import redirect_stderr, suppress
+import traceback
+from contextlib import suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
+from textwrap import indent
 from typing import NoReturn
 
 import msgspec
 
-from reknit._compat import flight_recorder
+from reknit._compat import flight_recorder, torch_internals
 from reknit._utils import printed_tracebacks
 from reknit._utils.non_utf8_text import for_os
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
@@ -203,48 +204,52 @@ def _run_script(
         recorder.start(imports_channel, directory, inherited)
 
     pid = os.getpid()
-    stderr = _stderr_inode()
+    stderr = _identify_stderr()
     reporter.start()
     error = script_runner.run(spec.script, args, module=spec.module)
     is_rank = os.getpid() == pid  # A child that the script forked with os.fork() also returns here.
 
-    is_repeated = False
     if is_rank:
         reporter.stop()
         if error is not None and not isinstance(error, SystemExit):
-            described = rank_error(error)
             with suppress(OSError):
-                agent_channel.send(agent, agent_channel.Raised(described))
-            # A script that has redirected stderr must find the whole traceback in its own file.
-            if (record := start.printed_tracebacks) and _stderr_inode() == stderr:
-                is_repeated = not printed_tracebacks.add(record, described.traceback)
+                agent_channel.send(agent, agent_channel.Raised(rank_error(error)))
     if isinstance(error, KeyboardInterrupt) and script_runner.stop_signal_expected.is_set():
         # The traceback would only show where `State` waited. The script's excepthook still runs.
         error.__traceback__ = None
-    code = _report_without_frames(error) if is_repeated else script_runner.report(error)
+    # A script that has redirected stderr or set an excepthook decides itself what is printed.
+    is_stock = stderr and _identify_stderr() == stderr and torch_internals.has_stock_excepthook()
+    if is_stock and start.printed_tracebacks and isinstance(error, Exception | KeyboardInterrupt):
+        code = _report_once(error, start)
+    else:
+        code = script_runner.report(error)
     del error  # Its traceback keeps the script's objects alive, and they must be finalized.
     while is_rank and script_runner.exit_handlers:
         script_runner.exit_handlers.pop()(code)
     script_runner.exit_interpreter(code)
 
 
-def _stderr_inode() -> int | None:
-    with suppress(OSError):
+def _identify_stderr() -> object:
+    with suppress(AttributeError, OSError, ValueError):
         if sys.stderr is sys.__stderr__:
-            return os.fstat(2).st_ino
+            return sys.stderr.write, os.fstat(sys.stderr.fileno()).st_ino
     return None
 
 
-def _report_without_frames(error: BaseException | None) -> int:
-    """Pass the whole exception to the script's excepthook, but omit the frames that it prints."""
-    printed = io.StringIO()
-    try:
-        with redirect_stderr(printed):
-            return script_runner.report(error)
-    finally:
-        # torch.distributed adds the rank to each line.
-        frames = r"(?m)^(\[rank\d+\]: )?(Traceback \(most recent call last\):|  .*)\n"
-        sys.stderr.write(re.sub(frames, "", printed.getvalue()))
+def _report_once(error: BaseException, start: agent_channel.Start) -> int:
+    """Report an exception, but omit its frames if another rank of this node prints the same."""
+    record = start.printed_tracebacks
+    if printed_tracebacks.add(record, f"claimed: {traceback.format_exception(error)}"):
+        code = script_runner.report(error)
+        # If this rank is killed before this point, the launcher prints the traceback.
+        printed_tracebacks.add(record, rank_error(error).traceback)
+        return code
+    # The excepthook of torch.distributed adds this prefix.
+    rank = start.environment.get("RANK")
+    prefix = f"[rank{rank}]: " if rank and sys.excepthook is not sys.__excepthook__ else ""
+    with suppress(OSError):
+        sys.stderr.write(indent("".join(traceback.format_exception(error, limit=0)), prefix))
+    return 128 + signal.SIGINT if isinstance(error, KeyboardInterrupt) else 1
 
 
 def _execute(command: list[str], start: agent_channel.Start, agent: socket.socket) -> NoReturn:

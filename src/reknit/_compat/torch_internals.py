@@ -545,3 +545,14 @@ def rejecting_collectives(message: str) -> Iterator[None]:
 
     with Rejecting():
         yield
+
+
+def has_stock_excepthook() -> bool:
+    """Return whether only ``init_process_group``, if anything, has wrapped Python's excepthook.
+
+    If torch changes its wrapper, the result is False, and repeated tracebacks are printed in full.
+    """
+    hook: Any = sys.excepthook
+    while inspect.isfunction(hook) and hook.__code__.co_name == "_distributed_excepthook":
+        hook = inspect.getclosurevars(hook).nonlocals.get("old_hook")
+    return hook is sys.__excepthook__

@@ -152,6 +152,21 @@ def test_log_files_keep_repeated_tracebacks(sandbox: Sandbox, flags: list[str], 
     assert [text.count("prnt('typo')") for text in (*logs, run.shown)] == [1, 1, 1], run.shown
 
 
+@pytest.mark.parametrize(
+    "script",
+    [
+        "sys.excepthook = lambda *_: print('  ' + 'x' * 5, file=sys.stderr)",
+        "sys.excepthook = lambda *_: (print('  ' + 'x' * 5, file=sys.stderr), os._exit(1))",
+        "def fail(): raise ValueError('details:\\n  ' + 'x' * 5)",
+    ],
+)
+def test_repeated_failure_loses_no_output(sandbox: Sandbox, script: str) -> None:
+    sandbox.script("train.py", f"import os, sys\n{script}\nfail()")
+    run = sandbox.call("run", "--max-restarts=1", "train.py", code=1)
+    assert run.shown.count("  xxxxx") == 2, run.shown
+    assert run.shown.count("Traceback") == 1, run.shown
+
+
 def test_script_that_completes_without_training_has_no_goodput(sandbox: Sandbox) -> None:
     sandbox.script("train.py", "print(1)")
     assert "completed: " in sandbox.call("run", "train.py").err[-1]

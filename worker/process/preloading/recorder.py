@@ -65,26 +65,20 @@ def start(agent: socket.socket, script_directory: str, inherited: tuple[str, ...
     sys.meta_path.insert(0, _recorder)
 
 
-def finish() -> bool:
+def finish() -> None:
     """Remove the finder, and notify the agent that the script has started up.
 
-    Any thread may call this.
-
-    Returns:
-        False if nothing was done, because an import is in progress.
+    Any thread may call this. It does nothing while an import is in progress.
     """
     global _recorder  # noqa: PLW0603 - A process runs one script.
     recorder = _recorder
-    if recorder is None:
-        return True
-    if recorder.is_importing:
-        return False
+    if recorder is None or recorder.is_importing:
+        return
 
     _recorder = None
     # Another thread may be iterating over the list, so it is replaced rather than changed.
     sys.meta_path = [finder for finder in sys.meta_path if finder is not recorder]
     recorder.finish()
-    return True
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
