@@ -8,7 +8,7 @@ READY  := $(VENV)/.ready
 STAMP  := $(VENV)/.stamp
 CPU_TORCH := https://download.pytorch.org/whl/cpu
 
-.PHONY: help setup demo test test-slow test-all test-gpu test-cuda test-frameworks test-tensorflow test-schedulers test-wheel test-versions lint format docs screenshot bench bench-peers soak coverage fuzz lock audit dist sbom clean
+.PHONY: help setup demo test test-slow test-all test-gpu test-cuda test-frameworks test-tensorflow test-schedulers test-wheel test-versions lint format reference docs screenshot bench bench-peers soak coverage fuzz lock audit dist sbom clean
 .DEFAULT_GOAL := help
 
 help:  ## List the targets
@@ -159,23 +159,26 @@ VERSIONS_DIR ?= build/versions
 test-versions: setup  ## Test with the oldest and the newest supported torch, in environments under VERSIONS_DIR
 	$(BIN)/python tests/release/check_versions.py $(VERSIONS_DIR) $(VERSIONS)
 
-lint: setup  ## Check style, formatting, types and layers
+lint: setup  ## Check style, formatting, types, layers and size
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
 	$(BIN)/mypy
 	$(BIN)/lint-imports
+	$(BIN)/python tools/size.py
 
 format: setup  ## Apply ruff's fixes and formatting
 	$(BIN)/ruff check --fix
 	$(BIN)/ruff format
 
+reference: $(READY)  ## Regenerate the pages in docs/reference from the code
+	$(BIN)/python tools/reference.py
+
 $(VENV)/.docs: $(READY)
 	@$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt -e '.[docs]'
 	@touch $@
 
-# mkdocstrings formats signatures with ruff if it finds ruff on the PATH.
 docs: $(VENV)/.docs  ## Build the documentation site into build/site
-	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/mkdocs build --strict
+	$(BIN)/mkdocs build --strict
 
 screenshot: setup  ## Regenerate the README's screenshot of the dashboard
 	mkdir -p build/screenshots && rm -f build/screenshots/report.png

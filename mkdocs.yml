@@ -4,8 +4,6 @@ site_description: Elastic, fault-tolerant PyTorch training
 site_dir: build/site
 use_directory_urls: false # Links also work when the site is opened from the file system.
 strict: true
-exclude_docs: |
-  /hooks/
 
 validation:
   omitted_files: warn
@@ -30,9 +28,6 @@ theme:
       scheme: slate
       toggle: { icon: material/weather-sunny, name: Switch to light mode }
 
-extra_css:
-  - stylesheets/extra.css
-
 markdown_extensions:
   - admonition
   - attr_list
@@ -42,35 +37,11 @@ markdown_extensions:
   - pymdownx.superfences
   - toc: { permalink: true, toc_depth: 4 }
 
-hooks:
-  - docs/hooks/reference.py
-
-plugins:
-  - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [src]
-          options:
-            allow_inspection: false # Read the source without importing it, and therefore without importing torch.
-            extensions: [docs/hooks/docstrings.py]
-            docstring_section_style: list
-            docstring_options: { warn_missing_types: false }
-            filters: ["!^_"]
-            heading_level: 3
-            line_length: 72
-            members_order: source
-            merge_init_into_class: true
-            separate_signature: true
-            show_root_full_path: false
-            show_root_heading: true
-            show_signature_annotations: true
-            show_source: false
-
 nav:
   - Get started:
       - Overview: index.md
       - quickstart.md
+      - tutorial.md
       - what-happens-when.md
       - troubleshooting.md
       - comparison.md

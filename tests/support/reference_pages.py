@@ -1,13 +1,13 @@
-"""Reads the reference pages that the documentation build generates from the code."""
+"""Reads the reference pages."""
 
 from __future__ import annotations
 
-import runpy
+import re
 
 from support.documentation import ROOT
 
 
 def documented_metrics() -> set[str]:
-    """Return the names of the metrics on the generated reference page."""
-    hook = runpy.run_path(str(ROOT / "docs/hooks/reference.py"))
-    return {entry.split("`")[1] for entry in hook["all_metrics"]()}
+    """Return the names of the metrics on the reference page."""
+    page = (ROOT / "docs/reference/metrics.md").read_text()
+    return set(re.findall(r"^- `(\w+)", page, re.MULTILINE))

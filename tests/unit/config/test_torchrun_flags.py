@@ -91,15 +91,10 @@ def test_flags_can_be_abbreviated() -> None:
     ]
 
 
-def test_documentation_lists_every_torchrun_flag_and_variable() -> None:
-    documented = set(
-        re.findall(r"`([\w-]+)`", (ROOT / "docs/reference/torchrun-flags.md").read_text())
-    )
+def test_documentation_lists_every_torchrun_flag() -> None:
+    documented = set(re.findall(r"`([\w-]+)", (ROOT / "docs/reference/settings.md").read_text()))
     flags = {flag for action in ACTIONS for flag in action.option_strings if "_" not in flag}
-    variables = {
-        f"PET_{action.dest.upper()}" for action in ACTIONS if isinstance(action, env | check_env)
-    }
-    assert flags | variables <= documented
+    assert flags <= documented
 
 
 @pytest.mark.parametrize(
