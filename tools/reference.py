@@ -24,6 +24,8 @@ from reknit.config import settings
 from reknit.job.status.alerts import AlertType
 from reknit.services.monitor import metrics
 
+Function = ast.FunctionDef | ast.AsyncFunctionDef
+
 ROOT = Path(__file__).parents[1]
 MARKER = "<!-- `make reference` generates the rest of this page. -->"
 
@@ -44,8 +46,6 @@ API = {
     "Shard": "worker/leases/api.py",
     "reknit.open": "worker/leases/file_cache.py",
 }
-# The introduction of cli.md describes these options.
-COMMON_OPTIONS = {"--job", "--nats", "--json", "--checkpoint-dir"}
 INTERNAL_METHODS = {"Step.check_finished"}
 
 
@@ -86,11 +86,11 @@ def _python_api() -> Iterator[str]:
 
 
 def _definitions(parent: ast.Module | ast.ClassDef) -> dict[str, Any]:
-    kinds = (ast.ClassDef, ast.FunctionDef)
+    kinds = (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
     return {node.name: node for node in parent.body if isinstance(node, kinds)}
 
 
-def _members(owner: ast.ClassDef, *, properties: bool) -> Iterator[ast.FunctionDef]:
+def _members(owner: ast.ClassDef, *, properties: bool) -> Iterator[Function]:
     for name, node in _definitions(owner).items():
         is_public = not name.startswith("_") and f"{owner.name}.{name}" not in INTERNAL_METHODS
         is_property = "property" in map(ast.unparse, node.decorator_list)
@@ -98,11 +98,11 @@ def _members(owner: ast.ClassDef, *, properties: bool) -> Iterator[ast.FunctionD
             yield node
 
 
-def _describe(node: ast.ClassDef | ast.FunctionDef) -> Iterator[str]:
+def _describe(node: ast.ClassDef | Function) -> Iterator[str]:
     """Yield the signature, summary, arguments, attributes and result of a class or function."""
     docstring = ast.get_docstring(node) or ""
     arguments = _section(docstring, "Args")
-    if isinstance(node, ast.FunctionDef):
+    if not isinstance(node, ast.ClassDef):
         yield _signature(node.name, node)
     elif arguments and (constructor := _definitions(node).get("__init__")):
         yield _signature(node.name, constructor)
@@ -122,25 +122,31 @@ def _section(docstring: str, title: str) -> str:
     return textwrap.dedent(match[1]) if match else ""
 
 
-def _signature(name: str, function: ast.FunctionDef) -> str:
+def _signature(name: str, function: Function) -> str:
     for node in ast.walk(function.args):
         if isinstance(node, ast.arg):
             node.annotation = None
     parameters = re.sub(r"^self(, /)?(, )?", "", ast.unparse(function.args))
-    return f"`{name}({parameters})`"
+    prefix = "async " if isinstance(function, ast.AsyncFunctionDef) else ""
+    return f"`{prefix}{name}({parameters})`"
 
 
 def _cli() -> Iterator[str]:
-    for path, command in _commands("reknit", typer.main.get_command(application())):
+    commands = dict(_commands("reknit", typer.main.get_command(application())))
+    common = commands["reknit checkpoints show"].params  # It has no parameter of its own.
+    yield "## Common parameters"
+    yield _list(_entry([_name(one)], "", one.help, None) for one in common)
+
+    described = {parameter.help for parameter in common}
+    described |= {settings.field_of(name).metadata["doc"] for name in settings.NAMES}
+    for path, command in commands.items():
         yield f"## {path}"
         listed, entries = [], []
         for parameter in command.params:
-            is_setting = parameter.name in settings.NAMES
-            if parameter.hidden or (is_setting and path == "reknit run"):
+            if parameter.hidden or (path == "reknit run" and parameter.name in settings.NAMES):
                 continue
-            flag = max(parameter.opts, key=len)
-            if flag in COMMON_OPTIONS or _repeats_setting(parameter):
-                listed.append(flag)
+            if parameter.help in described:
+                listed.append(_name(parameter))
             else:
                 entries.append(_parameter(parameter))
         yield _summary(command.help) + (f" Accepts {_names(listed)}." if listed else "")
@@ -157,8 +163,9 @@ def _commands(path: str, group: Any) -> Iterator[tuple[str, Any]]:
             yield f"{path} {name}", command
 
 
-def _repeats_setting(parameter: Any) -> bool:
-    return any(parameter.help == settings.field_of(name).metadata["doc"] for name in settings.NAMES)
+def _name(parameter: Any) -> str:
+    is_argument = parameter.param_type_name == "argument"
+    return parameter.metavar.strip("[]") if is_argument else parameter.opts[0]
 
 
 def _parameter(parameter: Any) -> str:

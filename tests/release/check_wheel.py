@@ -93,11 +93,9 @@ def reknit_commands() -> list[list[str]]:
 def test_quickstart_gives_the_weights_of_torchrun_after_a_kill_and_a_stop(
     installed: Sandbox,
 ) -> None:
-    doctor, run_ddp, run_state, status, *reports, dashboard, resume, export = reknit_commands()
-    for name in ("ddp.py", "train.py"):
-        installed.script(name, program(PAGE, name).code)
+    doctor, run_state, status, report, dashboard, resume, export = reknit_commands()
+    installed.script("train.py", program(PAGE, "train.py").code)
     print(call(installed, *doctor).shown)
-    assert "epoch 1:" in call(installed, *run_ddp).shown
 
     job = start(installed, *run_state)
     job.until("epoch 2:", TIMEOUT)
@@ -106,8 +104,8 @@ def test_quickstart_gives_the_weights_of_torchrun_after_a_kill_and_a_stop(
     job.until("from memory", TIMEOUT)
     epochs = job.shown.count(": loss ")
     poll(
-        lambda: all("SIGKILL" in call(installed, *report).shown for report in reports),
-        "the reports of the kill",
+        lambda: "SIGKILL" in call(installed, *report).shown,
+        "the report of the kill",
     )
     server = start(installed, *dashboard)
     server.until("http://", TIMEOUT)
