@@ -26,7 +26,7 @@ INTERNAL_NAMES = (
     r"\bREKNIT_(AGENT|WORKER|PRELOAD_MODULES|MEMORY_LIMIT)\b",
     r"\b(manifest|run|up|endpoint|authority)\.json(?!\()|monitor\.(token|port)|nats\.log",
     r"run-records|step-record|working-directory|\bstep-0000|\bchunk-[0*]",
-    r'"jobs/|/ "(jobs|up)["/]|reknit-(snapshot|members)',
+    r'"jobs/|/ "(jobs|up)["/]|reknit-(snapshot|members\b)',
 )
 
 
