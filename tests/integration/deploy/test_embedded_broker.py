@@ -15,6 +15,7 @@ import subprocess
 import sys
 import threading
 from pathlib import Path
+from typing import Any
 
 import psutil
 import pytest
@@ -72,6 +73,29 @@ def test_broker_listens_only_on_loopback(broker: Broker) -> None:
 def test_broker_fsyncs_every_append(broker: Broker) -> None:
     config = json.loads((broker.store / "nats.conf").read_text())
     assert config["jetstream"]["sync_interval"] == "always"
+
+
+def test_new_port_is_chosen_when_free_port_is_taken_before_bind(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ports: list[int] = []
+    spawn = subprocess.Popen
+
+    def take_first_port_and_spawn(command: list[str], **options: Any) -> object:
+        ports.append(json.loads((options["cwd"] / "nats.conf").read_text())["port"])
+        if len(ports) == 1:
+            other.bind(("127.0.0.1", ports[0]))
+        return spawn(command, **options)
+
+    broker = Broker(tmp_path)
+    with socket.socket() as other, monkeypatch.context() as patch:
+        patch.setattr(subprocess, "Popen", take_first_port_and_spawn)
+        try:
+            assert broker.start().url == f"nats://127.0.0.1:{ports[-1]}"
+            assert ports[-1] != ports[0]
+            assert broker.alive
+        finally:
+            broker.stop()
 
 
 def test_port_in_use_error_names_process_and_option(tmp_path: Path) -> None:

@@ -202,3 +202,20 @@ async def test_failure_to_spawn_a_replacement_is_reported() -> None:
     assert await supervisor.wait("p") == 3
     assert [n.kind for n in notices] == ["started", "died", "given up"]
     assert "failed to start a new process" in str(notices[-1])
+
+
+async def test_pause_before_a_restart_doubles_up_to_its_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    pauses: list[float] = []
+
+    async def record_pause(seconds: float) -> None:
+        pauses.append(seconds)
+
+    monkeypatch.setattr("reknit.deploy.process_supervisor._MAX_FAILURES", 6)
+    monkeypatch.setattr("reknit.deploy.process_supervisor.MAX_PAUSE", 0.5)
+    monkeypatch.setattr(asyncio, "sleep", record_pause)
+    supervisor = ProcessSupervisor(lambda _: None)
+    await supervisor.start(Program("p", ("/bin/sh", "-c", "exit 3")))
+    assert await supervisor.wait("p") == 3
+    assert pauses == pytest.approx([0.1, 0.2, 0.4, 0.5, 0.5])
