@@ -87,6 +87,9 @@ def _apply_event(view: View, event: Event, item: ReducerInput) -> tuple[object, 
     view.apply(event, item)
 
     ended = range(view.traced_incidents, status.timeline.count_ended())
+    if status.finished and status.finished.outcome == "failed" and status.timeline.incidents:
+        # The last incident stays open for a resubmission, but its spans need their root now.
+        ended = range(ended.start, status.timeline.incident.number + 1)
     view.traced_incidents += len(ended)
     if ended and item.live and status.mode == "restart":
         actions += [RecoveryTrace(*recovery) for recovery in status.timeline.recoveries(ended)]

@@ -613,3 +613,21 @@ def test_memory_is_bounded_when_nodes_keep_arriving_under_new_names(
     ):
         assert len(kept) <= 8
     assert status.failures.root.worker == "spot0"
+
+
+def test_failure_that_ends_a_run_is_traced_once_even_if_the_job_resumes() -> None:
+    job = training_job()
+    for node in "ab":
+        job.exit(120, node, 100, 1, code=1)
+    job.fail(121, "a")
+    job.at(122, JobFinished("first", "failed", "a failed"))
+    job.submit(200, "second", first_run="first")
+    job.start(202, setup=(210, 0), restore=(210, 100), first_step=(220, 101))
+
+    view = View(Status("j"))
+    traces = []
+    for seq, (time, event) in enumerate(job.log, 1):
+        decision = decide(view, ReducerInput("j", event, time, seq, broker_time=1000 + time))
+        traces += [(time, each.name) for each in decision.actions]
+    assert view.status.timeline.runs == ["first", "second"]
+    assert traces == [(122, "recovery/first/1")]
