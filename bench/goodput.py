@@ -28,7 +28,7 @@ The results for each system are:
 
 The exit status is 1 unless both modes of reknit have a higher goodput than both peers, ring mode
 has at least as many useful samples per second as torchft, and restart mode keeps at least 73 %.
-draw_goodput.py draws the stored result. See docs/benchmarks.md for the settings of the peers.
+draw_goodput.py draws the stored result. benchlib/spot_systems.py configures the peers.
 """
 
 from __future__ import annotations

@@ -51,13 +51,13 @@ BENCHMARKS = {
         "checkpoint.py --saves 6 --only reknit reknit_restart dcp", tables.checkpoint
     ),
     "goodput": Benchmark("goodput.py --quick", tables.goodput),
-    "disturbances": Benchmark("disturbances.py", tables.disturbances, is_long=True),
+    "disturbances": Benchmark("disturbances.py", tables.disturbances_in_brief, is_long=True),
     "recovery": Benchmark(
         "recovery.py --systems reknit,torchrun,torchft --count 9", tables.recovery
     ),
     "join": Benchmark("join.py --joins 3", tables.join),
-    "throughput": Benchmark("throughput.py --quick", tables.throughput),
-    "throughput_tcp": Benchmark("throughput.py --quick --tcp", tables.throughput),
+    "throughput": Benchmark("throughput.py --workers 2 --once", tables.throughput),
+    "throughput_tcp": Benchmark("throughput.py --workers 2 --once --tcp", tables.throughput),
     "reduction_slow": Benchmark(
         "reduction.py --only training --jobs servers servers_bf16 --mbit 50 --steps 45",
         tables.reduction,
@@ -83,11 +83,18 @@ def store(name: str, report: Any, machine: dict[str, Any], directory: Path = RES
 
 def page(directory: Path = RESULTS) -> str:
     """Return the page, in which each `{{ NAME }}` of the template is that benchmark's table."""
-    text = re.sub(r"{{ (\w+) }}", lambda match: _table(match[1], directory), TEMPLATE.read_text())
+    machines: list[str] = []
+    text = re.sub(
+        r"{{ (\w+) }}", lambda match: _table(match[1], directory, machines), TEMPLATE.read_text()
+    )
+    if machines:
+        text += "\n## Machines\n\n"
+        text += "".join(f"{number}. {machine}\n" for number, machine in enumerate(machines, 1))
     return f"{text}\n{_NOTICE}\n"
 
 
-def _table(name: str, directory: Path) -> str:
+def _table(name: str, directory: Path, machines: list[str]) -> str:
+    """Return a table with its caption, and add its machine to `machines` if it is new."""
     benchmark = BENCHMARKS[name]
     file = directory / f"{name}.json"
     if not file.exists():
@@ -95,7 +102,10 @@ def _table(name: str, directory: Path) -> str:
     result = json.loads(file.read_text())
     table = tables.markdown(benchmark.table(result["report"]))
     machine = _describe(result["machine"])
-    caption = f"Measured on {result['date']} ({machine}) with `{result['command']}`."
+    if machine not in machines:
+        machines.append(machine)
+    link = f"[machine {machines.index(machine) + 1}](#machines)"
+    caption = f"Measured on {result['date']} ({link}) with `{result['command']}`."
     if "note" in result:
         caption += f" {result['note']}"
     return f"{table}\n\n{caption}"

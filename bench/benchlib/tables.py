@@ -25,6 +25,8 @@ _NAMES = {
     "torchft-tuned": "torchft with short timeouts",
     "dcp": "`dcp.async_save`",
     "mlp": "MLP",
+    "conv": "CNN",
+    "transformer": "Transformer",
     "ddp": "DDP",
     "lightning_automatic": "Lightning",
     "trainer_ddp": "`Trainer` with DDP",
@@ -141,6 +143,25 @@ def disturbances(report: list[Report]) -> Rows:
         }
 
 
+def disturbances_in_brief(report: list[Report]) -> Rows:
+    """Merge the cases in which both jobs continue after the same pause into one row."""
+    ties = []
+    for row, cells in zip(
+        msgspec.convert(report, list[results.Row]), disturbances(report), strict=True
+    ):
+        if row.reknit and row.reknit.is_unharmed and cells["reknit"] == cells["torchrun"]:
+            ties.append(cells["Case"])
+        else:
+            yield cells
+    if ties:
+        yield {
+            "Case": ", ".join(ties),
+            "Disturbance": "The script's `--help` describes these cases.",
+            "reknit": "continues, same pause",
+            "torchrun": "continues, same pause",
+        }
+
+
 def recovery(report: Report) -> Rows:
     for system in ("reknit", "torchrun", "torchft", "torchft-tuned"):
         faults = report["details"].get(system)
@@ -176,8 +197,8 @@ def throughput(report: Report) -> Rows:
             yield {
                 "Model": _name(model),
                 "Workers": workers,
-                "reknit (samples per second)": spread((ring for ring, _ in rates), 0),
-                "DDP (samples per second)": spread((ddp for _, ddp in rates), 0),
+                "reknit (samples per second)": spread((ring for ring, _ in rates), 1),
+                "DDP (samples per second)": spread((ddp for _, ddp in rates), 1),
                 "reknit / DDP": spread(ring / ddp for ring, ddp in rates),
             }
 
