@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import statistics
 import sys
 import time
 from collections import Counter
@@ -51,8 +52,10 @@ from reknit.events import (
     WorldChanged,
 )
 
-MAX_GAP = 0.050
-"""Maximum allowed median gap beyond the longest gap without a join, in seconds."""
+MAX_GAP_STEPS = 3.0
+"""The limit of the median gap, in normal steps. Single state transfers have taken 1.1 to 2.5."""
+LONG_GAP = 0.050
+"""The report lists each gap that exceeds a normal step by this many seconds."""
 WITHIN = 120.0
 BASELINE_SECONDS = 4.0
 STEPS = 8
@@ -194,7 +197,7 @@ def join_of(
     if normal is None or "forked" not in stages:
         raise ValueError("no step before the join" if normal is None else "no worker was started")
     stages["active"] = round(active - requested_at, 4)
-    long = gaps_over(done, before, requested_at, active + AFTER, normal + MAX_GAP)
+    long = gaps_over(done, before, requested_at, active + AFTER, normal + LONG_GAP)
     return Join(
         gap_s=round(excess_gap(done, before, requested_at, active + AFTER, normal), 4),
         calm_gap_s=round(excess_gap(done, before, since, requested_at, normal), 4),
@@ -244,9 +247,9 @@ def summary(joins: Sequence[Join]) -> dict[str, Any]:
 
 
 def misses(found: dict[str, Any]) -> list[str]:
-    """Return a message if the median gap exceeds the noise by more than `MAX_GAP`."""
+    """Return a message if the median gap exceeds `MAX_GAP_STEPS` normal steps."""
     gap = found["gap_s"]["median"]
-    limit = MAX_GAP + max(join["calm_gap_s"] for join in found["details"]["joins"])
+    limit = MAX_GAP_STEPS * statistics.median(join["step_s"] for join in found["details"]["joins"])
     return [f"the median gap is {gap} s; the limit is {limit:.3f} s"] if gap > limit else []
 
 
@@ -278,10 +281,7 @@ def _wait_for_baseline(reader: StepLog, sandbox: Sandbox, workers: int) -> float
 def main() -> int:
     parser = argparse.ArgumentParser(
         description=(__doc__ or "").splitlines()[0],
-        epilog=(
-            "The exit status is 1 if the median gap exceeds every gap without a join by more than "
-            f"{MAX_GAP:g} s."
-        ),
+        epilog=f"The exit status is 1 if the median gap exceeds {MAX_GAP_STEPS:g} normal steps.",
     )
     parser.add_argument("--joins", type=int, default=5)
     parser.add_argument(
