@@ -140,8 +140,8 @@ def _probe_nccl(*names: str) -> None:
             resolve_name(f"torch.distributed:ProcessGroupNCCL.{name}")
 
 
-# These probes create process groups or import large modules, so they need a process of their own. A
-# rank checks the script's process group instead.
+# These probes create process groups, draw random numbers or import large modules, so they need a
+# process of their own. A rank checks the script's process group instead.
 
 
 def _hash_store() -> Any:
@@ -283,6 +283,19 @@ def _probe_wrapper_names() -> None:
     _expect("the list of prefixes", prefixes, internals.WRAPPER_PREFIXES)
 
 
+def _probe_spectral_norm() -> None:
+    from torch import nn
+
+    hooked = nn.utils.spectral_norm(nn.Linear(1, 1))
+    parametrized = nn.utils.parametrizations.spectral_norm(nn.Linear(1, 1))
+    recognized = [
+        internals.is_spectral_norm_vector(module, name)
+        for module in (hooked, *parametrized.modules())
+        for name in internals.own_buffers(module)
+    ]
+    _expect("recognizing the vectors of spectral normalization", recognized, [True] * 4)
+
+
 def _probe_numa_binding() -> None:
     query = internals.numa_query("node", 0)  # Only a GPU could show what it returns.
     inspect.signature(query.func).bind(**query.keywords)
@@ -347,6 +360,11 @@ Feature(
     "copying the state without collectives",
     "a training that follows a `break` may be unable to resume",
     _probe_rejecting_collectives,
+)
+Feature(
+    "merging the buffers of spectral normalization in ring mode",
+    "the script must declare them with ring.merge",
+    _probe_spectral_norm,
 )
 Feature("binding ranks to NUMA nodes", "--numa-binding is an error", _probe_numa_binding)
 

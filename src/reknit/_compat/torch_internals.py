@@ -121,6 +121,14 @@ def is_norm_layer(module: torch.nn.Module) -> bool:
     return isinstance(module, sys.modules["torch"].nn.modules.batchnorm._NormBase)
 
 
+def is_spectral_norm_vector(module: torch.nn.Module, buffer: str) -> bool:
+    """Return whether the named buffer is a singular vector of spectral normalization."""
+    # Spectral normalization is either a parametrization, or a hook that renames the weight.
+    weight, _, vector = buffer.rpartition("_")
+    is_parametrization = type(module).__module__ == "torch.nn.utils.parametrizations"
+    return vector in ("u", "v") and (is_parametrization or hasattr(module, f"{weight}_orig"))
+
+
 def uncompiled(module: torch.nn.Module) -> Any:
     """Return the module that ``torch.compile`` has wrapped, or the module itself."""
     return getattr(module, "_orig_mod", module)

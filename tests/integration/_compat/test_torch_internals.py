@@ -115,6 +115,22 @@ def test_module_functions() -> None:
     assert torch_internals.uncompiled(compiled) is layer
 
 
+def test_spectral_norm_vectors_are_distinguished_from_other_buffers() -> None:
+    model = nn.Sequential(
+        nn.utils.spectral_norm(nn.Linear(2, 2)),
+        nn.utils.parametrizations.spectral_norm(nn.Linear(2, 2)),
+        nn.utils.parametrizations.orthogonal(nn.Linear(2, 2)),
+    )
+    model[0].register_buffer("queue_u", torch.zeros(1))
+    vectors = [
+        name
+        for module in model.modules()
+        for name in torch_internals.own_buffers(module)
+        if torch_internals.is_spectral_norm_vector(module, name)
+    ]
+    assert vectors == ["weight_u", "weight_v", "_u", "_v"]
+
+
 def test_data_loading_functions() -> None:
     with torch_internals.worker_info(info := object()):
         assert get_worker_info() is info

@@ -25,7 +25,12 @@ from collections.abc import Callable, Iterator
 
 import torch
 
-from reknit._compat.torch_internals import is_norm_layer, is_persistent, own_buffers
+from reknit._compat.torch_internals import (
+    is_norm_layer,
+    is_persistent,
+    is_spectral_norm_vector,
+    own_buffers,
+)
 from reknit._utils.errors import UnsupportedInRingMode, UsageError
 from reknit.checkpoint.codec import dtype_name, parse_dtype
 from reknit.worker.process.accelerator import HOST, common_device
@@ -103,10 +108,7 @@ class MergeRules:
             if kind.__name__ in _MIN_MAX_OBSERVERS:
                 return {"min_val": "min", "max_val": "max"}.get(attribute)
             return "mean_of_all" if attribute == "histogram" else "mean"
-        # Spectral normalization is either a parametrization, or a hook that renames the weight.
-        weight, _, vector = attribute.rpartition("_")
-        is_parametrization = kind.__module__ == "torch.nn.utils.parametrizations"
-        if vector in ("u", "v") and (is_parametrization or hasattr(module, f"{weight}_orig")):
+        if is_spectral_norm_vector(module, attribute):
             return "mean"
         return _NORM_RULES.get(attribute) if is_norm_layer(module) else None
 
