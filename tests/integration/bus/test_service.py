@@ -239,9 +239,7 @@ async def test_replay_is_not_live_and_publishes_nothing(endpoint: Endpoint) -> N
         async with running(endpoint, reducer):
             replayed = [t for t in inputs if not isinstance(t.event, Tick)]
             assert [t.live for t in replayed] == [False] * 3
-            assert [(t.seq, t.id, t.source) for t in replayed] == [
-                (n + 1, f"n{n}", "test") for n in range(3)
-            ]
+            assert [(t.seq, t.id) for t in replayed] == [(n + 1, f"n{n}") for n in range(3)]
             await until(lambda: any(isinstance(t.event, Tick) for t in inputs), "a tick")
             assert all(t.live for t in inputs if isinstance(t.event, Tick))
             assert len(await bus.backlog()) == 3

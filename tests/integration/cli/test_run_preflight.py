@@ -96,7 +96,7 @@ def test_command_fails_when_no_directory_can_hold_a_socket(
     sandbox.script("s.py", SCRIPT)
     (tmpdir := sandbox.directory / ("0" * 116)).mkdir()
     main = (
-        "import reknit.cli, reknit.config.socket_directory as sockets; sockets._FALLBACKS = (); "
+        "import reknit.cli, reknit.config.sockets as sockets; sockets._FALLBACKS = (); "
         "reknit.cli.main()"
     )
     command = Command(
