@@ -58,7 +58,7 @@ MIN_SAVING = 0.001  # A saving of fewer seconds is measurement noise.
 # oscillation when a worker speeds up after getting less work. A check without a gain subtracts one.
 MIN_CHECKS = 3
 MAX_CHECKS = 24
-STRAGGLER_FACTOR = 1.5  # A worker that is this much slower than the others' median is named.
+STRAGGLER_FACTOR = 1.5  # A worker that is this much slower than its peers' median is named.
 
 _Key = tuple[str, int]  # A worker's ID and incarnation.
 

@@ -125,7 +125,7 @@ class Connection:
         """Track the run, and return an input if the node's registration has advanced.
 
         After a resubmission, the supervisor first accepts the events that follow it. It announces
-        the workers again once the new `node.joined` has come back from the log.
+        the workers again once the new `node.joined` has been read from the log.
         """
         event, seq, joined = received.event, received.seq, self._joined
         match event:

@@ -1,7 +1,7 @@
 """The agent's side of the forkservers, from which a new process inherits its imports.
 
 The base forkserver is the one of `multiprocessing`. It forks the shared forkserver for `TORCH`,
-which forks another one for each larger set of modules.
+which forks another forkserver for each larger set of modules.
 """
 
 from __future__ import annotations

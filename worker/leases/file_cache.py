@@ -3,9 +3,9 @@
 The owners of a file are chosen by rendezvous hashing. All nodes agree on them without
 communication, and the loss of a node changes the owners of only the files that it stored.
 
-Files travel over connections that are separate from the ring, in the same way in both directions:
+Files are sent over connections that are separate from the ring, in the same way in both directions:
 the sender offers `{keys, digest, size}`, the receiver replies `{wanted}`, and the content follows.
-A client asks for an offer with `{get: key}`, and receives `{}` if the server lacks the file.
+A client requests an offer with `{get: key}`, and receives `{}` if the server lacks the file.
 """
 
 from __future__ import annotations
@@ -145,7 +145,7 @@ class Files:
         ranking = [peers.get(node) for node in rank_nodes(address, [*peers, self._context.node])]
 
         def ask_owners(key: str) -> CachedFile | None:
-            # A node that has just joined may have displaced an owner, so one more is asked.
+            # A node that has just joined may have displaced an owner, so one more is queried.
             for peer in filter(None, ranking[: _COPIES + 1]):
                 if cached := self._exchange(peer, lambda sock: self._request(sock, key)):
                     return cached

@@ -159,7 +159,7 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
 
     # The generation of this attempt.
     generation: int
-    # The path of each snapshot file on this node, by name.
+    # The path of each snapshot file on this node, keyed by name.
     files: dict[str, str]
     # Where the agent serves these files.
     address: str

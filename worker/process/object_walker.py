@@ -30,7 +30,7 @@ def walk(
     yielded for each path.
 
     Args:
-        roots: The objects to start from, by name.
+        roots: The objects to start from, keyed by name.
         max_depth: The maximum number of attributes or items between a root and a value.
         descend: Returns whether to visit the attributes or items of an object.
         max_objects: The walk stops after this many distinct objects.

@@ -260,7 +260,7 @@ def decide(
 
 
 def _hand_over(commit: Commit, ring: Sequence[str], slots: int) -> None:
-    """Give the slots of the leaving members to the others, and release them."""
+    """Give the slots of the leaving members to the remaining ones, and release them."""
     leaving = commit.proposal.leaving
     busy = [owner.worker for owner in commit.next_owners]
     successors = [worker for worker in busy if worker not in leaving]
@@ -390,7 +390,7 @@ def enders(reports: Sequence[Report]) -> list[Report]:
     stopping. It can therefore neither end the run, nor continue it without the oldest script.
     """
     left = [report for report in reports if report.has_left_loop]
-    # A request to leave may have caused a `break`, which then says nothing about the run.
+    # A request to leave may have caused a `break`, which then implies nothing about the run.
     staying = [report for report in reports if not report.is_leaving]
     if not staying:
         return left

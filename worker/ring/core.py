@@ -3,7 +3,7 @@
 A member votes only when it has the whole sum. If any member has committed a step, all members
 therefore hold its result, and a recovery resends nothing.
 
-The script waits for its peers in `start`, `run_step`, `evaluate` and `finish`. Each of them begins
+The script waits for its peers in `start`, `run_step`, `evaluate` and `finish`. Each of them starts
 its exchange by passing a proposal around the ring. Unless all members propose the same step with
 the same digests, a handshake follows, wherever each of them is. It repairs one kind of difference,
 and is repeated until none is left, when the ring is *settled*.
@@ -163,7 +163,7 @@ class RingCore:
                     self._results[key] = known[0]
                 elif not missing:
                     self._results[key] = agreement.ordered_means(scores[n] for n in range(count))
-                elif not agreement.missed_commit(reports):  # Otherwise more members will come.
+                elif not agreement.missed_commit(reports):  # Otherwise more members will join.
                     place = [peer.worker for peer in peers].index(self.job.worker)
                     share = missing[place :: len(peers)]
             scores |= {number: score(number) for number in share}

@@ -45,7 +45,7 @@ class Evaluator:
         self._loop = loop
         self._job = loop.core.job
         self._point = ""
-        self._counts = collections.Counter[str]()  # Of the evaluations at `_point`, by name.
+        self._counts = collections.Counter[str]()  # Of the evaluations at `_point`, keyed by name.
         self._key = ""
         self._finished_by_peers = collections.deque[str](maxlen=100)
         self._stuck_after = math.inf

@@ -253,7 +253,7 @@ class Saving:
             pending = self._copy_share(contents, common_size, writers)
         except StateError as error:
             if context.worker != writers[0]:
-                raise  # The others would wait for this share. They start again without this worker.
+                raise  # Its peers would wait for this share. They start again without this worker.
             return f"{context.worker}: {error}"
         if pending is None:
             return None
@@ -547,7 +547,7 @@ class _NodeSnapshots:
         try:
             if shortage := self.describe_shortage(size):
                 raise StateError(shortage)
-            # Both files are allocated at once, so that a run needs no further memory later on.
+            # Both files are allocated together, so that a run needs no further memory later on.
             for each in self.files:
                 each.allocate(size, pin_for=memory.pinning_device(contents.tensors))
         except (StateError, OSError) as error:

@@ -103,7 +103,7 @@ class Tracked:
         self.non_modules.pop(ACCUMULATION_KEY, None)
 
     def optimizers(self) -> dict[str, torch.optim.Optimizer]:
-        """Return the optimizers by name."""
+        """Return the optimizers, keyed by name."""
         return {
             name: item
             for name, item in self.non_modules.items()
@@ -145,7 +145,7 @@ class Tracked:
         return sum(buffer is not None for buffers in owned for buffer in buffers.values())
 
     def submodules(self) -> dict[str, nn.Module]:
-        """Return the modules and all their submodules by name."""
+        """Return the modules and all their submodules, keyed by name."""
         return {
             path: module
             for name, root in self.modules.items()

@@ -78,7 +78,7 @@ class BatchPlan(msgspec.Struct, frozen=True):
     micro_batch_size: int
     accumulation_steps: int
     model_parallel_size: int = 1  # The number of ranks that process the same micro-batch.
-    batch_counts: dict[str, int] = {}  # The other settings that count batches, by name.
+    batch_counts: dict[str, int] = {}  # The other settings that count batches, keyed by name.
 
     @property
     def samples_per_batch(self) -> int:

@@ -592,7 +592,7 @@ class BatchWatcher:
         """Report a resumed epoch that has missed the update with which other epochs end.
 
         With 10 batches and an accumulation of 4, a script steps after batches 4, 8 and 10. If its
-        index restarts at zero, it misses the last of these. Either observation can come first.
+        index restarts at zero, it misses the last of these. Either observation can occur first.
         """
         if has_stepped:
             self._steps_at_epoch_end |= self.meter.would_step_early

@@ -2,7 +2,7 @@
 
 A *saver* writes a snapshot from the node's shared memory to storage, when the training processes
 cannot do so themselves. In restart mode, a snapshot is spread over the nodes, so their savers form
-a group. In ring mode, each node has the whole state, and is a group of its own.
+a group. In ring mode, each node has the whole state, and is a separate group.
 
 The agent imports this module, so it must not import torch.
 """

@@ -349,7 +349,7 @@ class RingTick:
 
         # A paused job ignores latencies, whose fluctuations would cause needless changes.
         members = first_order(workers, log_state.max_active, Topology(log_state.nodes))
-        if self._local.removal:  # This comes first, because a retry keeps all members.
+        if self._local.removal:  # This is first, because a retry keeps all members.
             is_due = self._is_removal_due()
         elif retry_at:
             return self._announce_retry(retry_at)

@@ -222,7 +222,7 @@ def _has_retried_enough(log_state: LogState) -> bool:
 
 
 def _no_restarts_left(log_state: LogState, alive: Collection[Member]) -> JobFinished | None:
-    """Fail the run at its restart limit, or if all agents have given up on their workers."""
+    """Fail the run at its restart limit, or if all agents have stopped restarting their workers."""
     restarts, limit = log_state.restarts, log_state.spec.max_restarts
     nodes = log_state.nodes.values()
     endings = map(log_state.termination_of, log_state.started_processes.values())

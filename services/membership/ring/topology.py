@@ -2,7 +2,7 @@
 
 Location labels such as `--label rack=r7` take precedence. Measured round-trip times decide the
 order where the labels do not. They are rounded up to 0.5, 1, 2, 4, ... ms, because smaller
-differences are noise and do not justify deviating from the order by name.
+differences are noise and do not justify deviating from the alphabetical order.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ Place = tuple[str, ...]
 class Topology(Struct, frozen=True):
     """The locations of a job's nodes and the latencies between them."""
 
-    # Nodes by name. An unknown node is treated as having no labels and a separate host.
+    # Keyed by node name. An unknown node is treated as having no labels and a separate host.
     nodes: Mapping[str, Node] = {}
     # Round-trip time in milliseconds, by measuring node and then by target node.
     rtt: Mapping[str, Mapping[str, float]] = {}

@@ -40,7 +40,7 @@ class Threshold(NamedTuple):
 
 
 LOST_TIME = Threshold(0.15, 0.08)  # The share of their time that the other ranks lose to one rank.
-SLOWNESS = Threshold(2.0, 1.5)  # A worker's compute time, relative to the median of the others.
+SLOWNESS = Threshold(2.0, 1.5)  # A worker's compute time, relative to the median of its peers.
 IDLE_TIME = Threshold(0.25, 0.125)  # The share of a step's compute time in which workers are idle.
 
 HOLD = 10.0

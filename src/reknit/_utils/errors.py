@@ -56,7 +56,7 @@ class ReknitError(Exception):
 
     def __init__(self, message: str, *, hint: str = "") -> None:
         super().__init__(message)
-        self.hint = hint  # One sentence that tells the user what to do next, or empty.
+        self.hint = hint  # One sentence with the user's next step, or empty.
         if hint:
             self.add_note(f"hint: {hint}")  # Makes the hint appear in tracebacks.
 

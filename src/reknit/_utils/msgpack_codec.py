@@ -89,7 +89,7 @@ def typed(value: Any, kind: type[T] | Any) -> T:
     try:
         result: T = msgspec.convert(value, kind, builtin_types=(bytes,))
     except (msgspec.ValidationError, UnicodeEncodeError) as error:
-        # The latter comes from formatting the error.
+        # Formatting the error raises the latter.
         raise WireError(f"message does not match its schema: {error}") from error
     return result
 

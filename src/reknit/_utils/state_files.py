@@ -123,7 +123,7 @@ class LogFile:
 def service_of(job: str) -> str:
     """Return the name of the NATS service from which the logs of a job's workers can be requested.
 
-    A request is addressed to a node by name, and its payload is the worker's name.
+    A request is addressed to a node's name, and its payload is the worker's name.
     """
     return f"output-{job}"
 

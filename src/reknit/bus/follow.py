@@ -105,7 +105,7 @@ class _Cursor:
             self._complete_through = self._last
 
     async def replay(self) -> None:
-        self.needs_replay.clear()  # A request during this replay causes another one.
+        self.needs_replay.clear()  # A request during this replay causes a further replay.
         delivered = self._delivered  # A `reset` replaces it, which voids this replay.
         position = self._complete_through
 

@@ -190,7 +190,7 @@ def _mark_exclusions(
     adopted_runs = ancestry(manifests, *own_runs) - own_runs
     for item in listed:
         manifest, problem, status = item.manifest, item.problem, item.status
-        # A job without checkpoints of its own can resume from any copy.
+        # A job without its own checkpoints can resume from any copy.
         if manifest and own_runs and manifest.job != job and manifest.run not in adopted_runs:
             problem = f"{item.path.name}: belongs to job {manifest.job}"
             status = CheckpointStatus.FOREIGN

@@ -63,7 +63,7 @@ _LOADABLE_TYPES = (
 
 
 def load(path: str | os.PathLike[str] = "latest", *, rank: int | None = None) -> dict[str, Any]:
-    """Load a checkpoint, and return the state dict or value of each item of the `State` by name.
+    """Load a checkpoint, and return the state dict or value of each named item of the `State`.
 
     Parameter names have no `torch.compile` or DistributedDataParallel prefixes, and all tensors are
     whole and on the CPU. `state["reknit"]` contains the job, run, checkpoint ID, step and epoch.

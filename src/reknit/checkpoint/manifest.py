@@ -183,7 +183,7 @@ class Manifest(Record, frozen=True):
 
     @property
     def base_files(self) -> dict[str, int]:
-        """The size of each file that the checkpoint needs in `BASE`, by name."""
+        """The size of each file that the checkpoint needs in `BASE`, keyed by name."""
         return {chunk.base_file: chunk.bytes for chunk in self.chunks if chunk.in_base}
 
     def verified_steps_for(self, terms: RunConfiguration | None) -> int:

@@ -37,7 +37,7 @@ COMMAND_SECTIONS = {
     "Cluster": ("up", "down", "secure", "service"),
     "Troubleshooting": ("doctor", "config", "debug"),
 }
-# Any other command is in a module of its own name.
+# Any other command is in a module of the same name.
 _MODULE_OF = {
     **dict.fromkeys(("stop", "restart", "scale", "drain", "debug"), "control"),
     **dict.fromkeys(("ledger", "shards"), "data"),

@@ -239,7 +239,7 @@ class JobDirectory(ControlDirectory):
 
     @property
     def is_in_use(self) -> bool:
-        """Whether a launcher runs on this machine, or on another one that shares this directory."""
+        """Whether a launcher runs on this machine, or on another that shares this directory."""
         return self.running or bool(self.claimed())
 
     @property

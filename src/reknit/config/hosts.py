@@ -189,7 +189,7 @@ def _add_host(hosts: dict[str, int], entry: str) -> None:
 
 
 class HostIndex:
-    """An index of the host list by name and address, for finding the host of a node."""
+    """An index of the host list's names and addresses, for finding the host of a node."""
 
     def __init__(self, hosts: Sequence[ListedHost]) -> None:
         self._by_name = {host.host: host for host in hosts}

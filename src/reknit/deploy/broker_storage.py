@@ -206,7 +206,7 @@ class LogCopy:
         self._destination = destination
         self._versions: dict[Path, tuple[int, int]] = {}  # The size and time of each copied file.
         self._digests: dict[Path, int] = {}  # These avoid reading the destination repeatedly.
-        # The newest blocks stay open, so that their last events survive a cleanup of TMPDIR.
+        # The latest blocks stay open, so that their last events survive a cleanup of TMPDIR.
         self._open_blocks: dict[Path, int] = {}
 
     def is_outdated(self) -> bool:

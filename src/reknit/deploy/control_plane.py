@@ -99,7 +99,7 @@ class ControlPlane:
         self._is_external = False
         self._broker: Broker | None = None
         self._directory_lock = contextlib.ExitStack()
-        # A storage check can block, so it runs on a thread of its own.
+        # A storage check can block, so it runs on a separate thread.
         self._checker = BackgroundWriter("broker-storage")
         self._dashboard: DashboardMessage | None = None
         self._dashboard_read: Future[None] | None = None

@@ -242,7 +242,7 @@ async def with_heartbeats(reader: JobReader, status: Status) -> tuple[Status, Li
     """
     if status.finished is not None:
         return status, ABSENT
-    # This comes first, because the heartbeats would age during the wait for a missing service.
+    # This is first, because the heartbeats would age during the wait for a missing service.
     services = await reader.check_services()
     if status.state == "starting" and services.get("membership"):
         # A launcher starts the other services only after it has submitted the job.

@@ -93,7 +93,7 @@ class RunConfiguration(Record, frozen=True):
     dataset_fingerprint: DatasetFingerprint = msgspec.field(
         default=DatasetFingerprint(), name="content"
     )
-    # Maps the user's source files to their digests. The script comes first.
+    # Maps the user's source files to their digests. The script is first.
     source_digests: dict[str, str] = msgspec.field(default_factory=dict, name="code")
     order: Order = Order.SHUFFLED
     # Number of samples dropped from each epoch by the loader's `drop_last`.

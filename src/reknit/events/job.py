@@ -16,7 +16,7 @@ _DEFAULT_STUCK_AFTER = 120.0
 
 
 class Continuation(Record, frozen=True):
-    """Describes a run that began in an earlier event log, which is lost."""
+    """Describes a run that started in an earlier event log, which is lost."""
 
     # New generations are above this number, which the earlier log cannot reach.
     generation_base: int
@@ -316,7 +316,7 @@ class JobFinished(Event, frozen=True, tag="job.finished"):
     missing_nodes: bool = False
     # The ranks have failed, but the evidence identifies no `root_worker`.
     unattributed: bool = False
-    # The run never started, because another one has precedence. Its nodes submit again.
+    # The run never started, because another run has precedence. Its nodes submit again.
     withdrawn: bool = False
     # Restart mode: the run has completed, but the script left its last outermost loop early. The
     # training may be unfinished, so the same command resumes it.

@@ -280,7 +280,7 @@ class Console(Screen):
 
 
 def mode_line(spec: JobSubmitted) -> str:
-    """Return the first message of a run, which says what follows a failure."""
+    """Return the first message of a run, which describes what follows a failure."""
     if spec.mode == "ring":
         return (
             "ring mode: after a failure, the other workers finish the current step, and no step "

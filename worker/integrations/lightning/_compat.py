@@ -127,7 +127,7 @@ def _probe_results(trainer: Any) -> None:
         raise ValueError(f"the restored mean of self.log is {mean} instead of 2")
 
 
-# Classes and attributes by name
+# Lookup of classes and attributes
 
 
 def package_of(trainer: object) -> Any:
@@ -234,7 +234,7 @@ def prefetched_batches(fetcher: Any | None) -> list[Any]:
 
 
 def count_started_as_fetched(trainer: Any, fetcher: Any) -> None:
-    """Let a fetcher that has started in mid-epoch recognize the last batch."""
+    """Let a fetcher that has started within an epoch recognize the last batch."""
     fetcher.fetched += started_batches(trainer)
 
 

@@ -126,7 +126,7 @@ class CheckpointFiles:
                     setattr(callback, name, value)
 
     def is_latest(self, path: str) -> bool:
-        """Return whether a file is ``last.ckpt`` or the newest in a directory of the Trainer."""
+        """Return whether a file is ``last.ckpt`` or the latest in a directory of the Trainer."""
         filesystem, local = url_to_fs(path)
         file, directory = Path(local), posixpath.dirname(local)
         own_directories = {_normalized(callback.dirpath) for callback in self._callbacks}

@@ -82,7 +82,7 @@ class CheckpointFiles:
         step = self._trainer.state.global_step
         current = Path(output_dir, f"checkpoint-{step}").resolve()
         with suppress(OSError):
-            os.utime(current)  # Overwriting its files does not make a directory the newest.
+            os.utime(current)  # Overwriting its files does not make a directory the latest.
 
         later = {path for path, saved_step in self._later_steps.items() if saved_step > step}
         limit = options["save_total_limit"] or 0

@@ -53,7 +53,7 @@ class Position:
     """What the Trainer keeps in local variables, or computes incorrectly for streams."""
 
     epoch: int = 0
-    first_step: int = 0  # The global step at which this epoch began.
+    first_step: int = 0  # The global step at which this epoch started.
     skipped_steps: int = 0  # Those of this epoch in the Trainer's checkpoint or a finished run.
     seconds: float = 0.0  # The training time of all attempts, without the lost steps.
     finished: bool = False

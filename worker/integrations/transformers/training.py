@@ -148,7 +148,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         _compat.wrap(trainer, "set_initial_training_values", self._adapt_accumulation)
         _compat.wrap(trainer, "get_batch_samples", self._get_batch_samples)
         _compat.wrap_loop(trainer, self._run_epoch, self._finalize)
-        # It comes first, so that the other callbacks see the restored step, as they do when the
+        # It is first, so that the other callbacks see the restored step, as they do when the
         # Trainer itself resumes.
         trainer.callback_handler.callbacks.insert(0, self)
 
@@ -221,7 +221,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
 
         if resumes and args.should_save:
             files.remove_temporary_files()
-        # After the loss of all state, a restart at step 0 cannot be told from a new run.
+        # After the loss of all state, a restart at step 0 cannot be distinguished from a new run.
         may_repeat_steps = (resumes or loops.is_first) and not loops.is_skipped
         if args.should_save and may_repeat_steps and not loops.follows_rollback:
             files.protect_later()

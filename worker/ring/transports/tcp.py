@@ -1,6 +1,6 @@
 """The ordered sum over the ring's links.
 
-The partial sums travel in chunks from the first owner to the last one, and the total continues
+The partial sums are sent in chunks from the first owner to the last one, and the total continues
 around the ring. With three workers that own one slot each, every chunk takes this path::
 
     0 -> 1   g0

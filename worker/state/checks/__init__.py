@@ -9,6 +9,6 @@
 
 The *digests* of a step are hashes of its batch, learning rates, random generators and weights. A
 *trace* has one rank's digests by step. A *replay* is an attempt that repeats steps on purpose,
-after a numerical fault or in a *resume test* (``--test-resume``). The *verdict* tells the user
+after a numerical fault or in a *resume test* (``--test-resume``). The *verdict* shows the user
 whether a resume was exact.
 """

@@ -145,7 +145,7 @@ class FiniteCheck:
             that uses NaN as a placeholder may have been finite when it was saved.
 
     Attributes:
-        tolerated: The level of each tensor that is intentionally not finite, by name.
+        tolerated: The level of each tensor that is intentionally not finite, keyed by name.
     """
 
     def __init__(self, saved: Description | None = None) -> None:

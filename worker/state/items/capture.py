@@ -64,7 +64,7 @@ def capture(items: Items, values: Mapping[str, Any], *, gradients: bool = True) 
     encoded = {}
     optimizer_tensors: list[int] = []
     with random_state.preserved(collector.accelerator):  # A `state_dict()` may draw numbers.
-        # Modules come first. After an evaluation, FSDP2 shows unsharded parameters until
+        # Modules are first. After an evaluation, FSDP2 shows unsharded parameters until
         # `state_dict()` is called, and `get_optimizer_state_dict` would not recognize them.
         for name in sorted(values, key=lambda name: not isinstance(values[name], nn.Module)):
             item = items.stand_in(values[name])

@@ -208,7 +208,7 @@ class Items:
 
     @property
     def values(self) -> Mapping[str, Any]:
-        """A live view of the items by name, in which its members replace each collection."""
+        """A live view of the named items, in which its members replace each collection."""
         if self._collections:  # The script may have replaced a member.
             self._update_values()
         return self._values
@@ -354,7 +354,7 @@ class Items:
         return {name: item for name, item in self.values.items() if not needs_object(item)}
 
     def generator_states(self) -> dict[str, Any]:
-        """Return the states of the random generators in the ``State``, by name."""
+        """Return the states of the random generators in the ``State``, keyed by name."""
         return {name: accessors(item).read() for name, item in self.values.items() if is_rng(item)}
 
     def small_values(self) -> dict[str, Any]:

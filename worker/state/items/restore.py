@@ -665,7 +665,7 @@ class _Reader:
 def _for_each(
     names: Collection[str], load: Callable[[str], Any], *, ignore_errors: bool = False
 ) -> dict[str, Any]:
-    """Return the results of ``load`` by name, and name an item that rejects its state."""
+    """Return the results of ``load`` for each item, and name an item that rejects its state."""
     results = {}
     for name in names:
         try:

@@ -123,7 +123,7 @@ def get(connection: socket.socket, name: str, offset: int, target: memoryview) -
 
 
 def list_parts(context: RunContext, node: str, address: str) -> dict[str, Part]:
-    """Return the header of each complete snapshot file on another node, by name."""
+    """Return the header of each complete snapshot file on another node, keyed by name."""
     with connect(context, node, address) as connection:
         send(connection, {"list": True})
         encoded = memoryview(bytearray(receive(connection)["size"]))

@@ -290,7 +290,7 @@ class InheritedSnapshots:
     fails to open a reported copy reads the part from a different node, if one has it.
 
     Attributes:
-        files: The descriptors of this node's files that have not been released, by name.
+        files: The descriptors of this node's files that have not been released, keyed by name.
         inventories: What each rank has reported.
         copies: The copies that the nodes held at the restart, including released ones.
         has_only_abandoned_copies: Whether copies exist, but a rollback has abandoned all of them.

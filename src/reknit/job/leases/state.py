@@ -214,7 +214,7 @@ class Leases:
     leases: dict[str, LeaseState] = field(default_factory=dict)
     nodes: dict[str, str] = field(default_factory=dict)  # Of the workers that use leases.
     dead_incarnations: dict[str, int] = field(default_factory=dict)  # The highest of each worker.
-    # The lease and the shard on which each worker has stopped. The shard is requeued at once, but
+    # The lease and the shard on which each worker has stopped. The shard is requeued now, but
     # only a later event shows whether it has failed, or whether the worker was preempted.
     interrupted_shards: dict[str, tuple[str, int]] = field(default_factory=dict)
 

@@ -280,7 +280,7 @@ class StepHistory:
 
 
 def clip(spans: Iterable[Span], first: int, end: int) -> list[Span]:
-    """Return the parts of the spans that lie in `[first, end)`."""
+    """Return the parts of the spans that are in `[first, end)`."""
     parts = (Span(max(span.first, first), min(span.end, end), span.generation) for span in spans)
     return [span for span in parts if span.first < span.end]
 

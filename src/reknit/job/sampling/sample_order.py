@@ -226,7 +226,7 @@ class IndexedSchedule(SampleSchedule):
 def _index_block(schedule: IndexedSchedule, epoch: int, start: int) -> npt.NDArray[np.int64]:
     import numpy as np  # noqa: PLC0415 - The services do not need NumPy.
 
-    # The blocks overlap, so that each micro-batch lies within one of them.
+    # The blocks overlap, so that each micro-batch is within one of them.
     end = min(start + _BLOCK + schedule.micro_batch, schedule.samples)
     indices = np.arange(start, end, dtype=np.int64)
     if schedule.order == Order.SHUFFLED:

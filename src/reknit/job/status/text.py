@@ -165,7 +165,7 @@ def describe_nondeterminism(worker: str, difference: str) -> str:
 
 
 def describe_reduction(servers: int, reason: str) -> str:
-    """Describe who adds the gradients and why.
+    """Describe where the gradients are added and why.
 
     `servers` is the number of reduction servers in use.
     """

@@ -1,6 +1,6 @@
 """Derives the incidents of a job from its events, across the runs that resume each other.
 
-In restart mode, each attempt lies between two incidents. The first sign that it is ending opens an
+In restart mode, each attempt is between two incidents. The first sign that it is ending opens an
 `unexplained` incident, which later events correct. For example, a killed rank causes these events::
 
     WorkerExited       opens an incident, and labels it as a `failure`

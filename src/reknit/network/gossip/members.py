@@ -74,7 +74,7 @@ def with_state(update: MemberUpdate, state: MemberState, by: str) -> MemberUpdat
 
 
 def newer(update: MemberUpdate, than: MemberUpdate) -> bool:
-    """Return whether an update supersedes another one about the same node."""
+    """Return whether an update supersedes another update about the same node."""
     return update.precedence > than.precedence
 
 

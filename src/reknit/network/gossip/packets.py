@@ -80,7 +80,7 @@ class Sync(_Array, frozen=True, tag=4):
     """The digests of the sender's buckets. The receiver sends back those that differ."""
 
     sums: tuple[int, ...]
-    answer: bool = False  # It replies to a `Sync`, and does not cause another one.
+    answer: bool = False  # It replies to a `Sync`, and does not cause a further reply.
 
 
 Message = Ping | Ack | PingReq | Nack | Sync

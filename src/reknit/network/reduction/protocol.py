@@ -3,7 +3,7 @@
 A *round* is one server's share of a sum. The server gives each connection a random ID. The workers
 exchange these IDs, and all that take part in a round then send the same description of it:
 
-    server -> ALIVE    at once and then periodically, with the connection's ID as its number
+    server -> ALIVE    immediately and then periodically, with the connection's ID as its number
     worker -> ROUND    the `Round`
     worker -> TERM     for each chunk, one frame per term of this worker
     server -> SUM      for each chunk, its sum for a receiver, or else an empty acknowledgment
