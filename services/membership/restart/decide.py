@@ -11,10 +11,15 @@ that rank 1 is killed:
     agents     node.ready                                    Attempts.ready
     service    world.changed (running)  _start               a new Attempt
 
+This is one possible order, because the other exits and `node.ready` race with the service's events.
 The root cause waits for all exits, so the order in which a failure and its consequences were
 reported does not matter. Only a hang is published first, and then causes the pause. A planned stop,
 such as a resize, has no root cause, and ranks that have all exited need no pause. The service's
 events are spans of one trace.
+
+`retries.handle_failure` decides whether a failure is retried or ends the run. A script's failure is
+retried only if the script is `known_to_resume`, which means that it has used `reknit.State` or that
+the user has set a positive `--max-restarts`.
 """
 
 from __future__ import annotations
