@@ -165,6 +165,15 @@ def _probe_group_timeout() -> None:
         _expect("the timeout of a process group", internals.default_group_timeout(), _TIMEOUT)
 
 
+def _probe_excepthook() -> None:
+    previous, sys.excepthook = sys.excepthook, sys.__excepthook__
+    try:
+        with _single_rank_group():
+            _expect("recognizing torch's excepthook", internals.has_stock_excepthook())
+    finally:
+        sys.excepthook = previous
+
+
 def _probe_collective_errors() -> None:
     import torch.distributed as dist
 
@@ -366,6 +375,7 @@ Feature(
     "the script must declare them with ring.merge",
     _probe_spectral_norm,
 )
+Feature("printing a repeated traceback once", "each rank prints it in full", _probe_excepthook)
 Feature("binding ranks to NUMA nodes", "--numa-binding is an error", _probe_numa_binding)
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import datetime
 import importlib.util
+import sys
 
 import pytest
 import torch
@@ -166,6 +167,15 @@ def test_group_timeout_is_read_through_debug_wrapper(request: pytest.FixtureRequ
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1, timeout=timeout)
     request.addfinalizer(dist.destroy_process_group)
     assert torch_internals.default_group_timeout() == timeout
+
+
+@pytest.mark.parametrize("is_stock", [True, False])
+def test_excepthook_is_recognized_inside_the_wrapper_of_torch(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, is_stock: bool
+) -> None:
+    monkeypatch.setattr(sys, "excepthook", sys.__excepthook__ if is_stock else print)
+    request.getfixturevalue("single_rank_group")
+    assert torch_internals.has_stock_excepthook() == is_stock
 
 
 def test_backend_functions() -> None:
