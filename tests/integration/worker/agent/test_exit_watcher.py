@@ -303,6 +303,19 @@ def test_exec_by_script_is_not_reported_as_dying(make_agent: Make, tmp_path: Pat
     assert [type(e) for e in exit_events(agent, started)] == [WorkerExited]
 
 
+@pytest.mark.slow
+def test_worker_without_lock_is_not_watched(make_agent: Make) -> None:
+    arguments = f"[sys.executable, '-c', {EXITS_ON_REQUEST!r}]"
+    agent = make_agent(f"import os, sys; os.execv(sys.executable, {arguments})").submit().start()
+    agent.wait_for_output("runs")  # The exec has released the lock.
+    started = agent.started()
+    agent.world(1, agent.register(started))
+    agent.wait_for_output("w0-0 does not hold its liveness lock")
+    os.kill(started.pid, signal.SIGKILL)
+    agent.event(WorkerExited)
+    assert [type(e) for e in exit_events(agent, started)] == [WorkerExited]
+
+
 def test_killed_agent_publishes_no_worker_events(make_agent: Make) -> None:
     agent = make_agent(FOREVER.format(megabytes=1)).submit().start()
     started = registered(agent)
@@ -337,9 +350,11 @@ def test_agent_leaks_nothing_after_many_worker_deaths(make_agent: Make) -> None:
     count = 30
     agent = make_agent(EXITS_ON_REQUEST, nproc=count).submit().start()
     workers = [agent.started(n + 1) for n in range(count)]
-    for started in workers:
+    until(lambda: agent.output().count("runs") == count, "all run")
+    watched = workers[:20]  # The locks of unwatched workers must be closed too.
+    for started in watched:
         agent.register(started)
-    until(lambda: watchers(agent) == count, "all are watched")
+    until(lambda: watchers(agent) == len(watched), "the registered workers are watched")
     for number, started in enumerate(workers):
         os.kill(started.pid, signal.SIGKILL if number % 2 else signal.SIGTERM)
     agent.event(WorkerExited, count)

@@ -15,6 +15,7 @@ import pytest
 from harness.waiting import until
 from reknit.bus.bus import Received
 from reknit.events import AgentJoined, AgentLeft, WorkerExited
+from reknit.worker.agent.guard import _publish_will
 from reknit.worker.agent.preload import SETUP_VARIABLE
 from support.agents import AgentUnderTest, alive
 
@@ -129,3 +130,8 @@ def test_last_will_is_not_exposed_to_workers(make_agent: Make) -> None:
     agent = make_agent(source).submit().start()
     agent.wait_for_output("runs")
     assert SETUP_VARIABLE not in agent.output()
+
+
+@pytest.mark.parametrize("will", ["", "{}", '[{"url": "nats://127.0.0.1:1"}, "j", "w0", -1]'])
+def test_invalid_last_will_is_ignored(will: str) -> None:
+    _publish_will(os.getpid(), will)  # It must neither raise nor wait for this process to die.
