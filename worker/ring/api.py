@@ -381,7 +381,7 @@ class Ring:
         Args:
             dataset: A map-style dataset, or a ``DataLoader`` over one. It must be equal on all
                 workers.
-            measure: Returns the metrics of a batch by name. Each is either the mean over the batch,
+            measure: Returns a dict of metrics for a batch. Each is either the mean over the batch,
                 as a number or a tensor with one element, or a ``(sum, count)`` pair. It runs under
                 ``torch.no_grad()``, with a seed that is specific to the micro-batch.
             micro_batch: The number of samples per micro-batch. It defaults to the batch size of a

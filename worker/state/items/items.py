@@ -342,7 +342,7 @@ class Items:
         return [item for item in self if isinstance(item, EngineState)]
 
     def modules(self) -> dict[str, nn.Module]:
-        """Return the ``nn.Module`` objects in the ``State`` that are saved as modules, by name."""
+        """Return the named ``nn.Module`` objects in the ``State`` that are saved as modules."""
         return {
             name: item
             for name, item in self.values.items()

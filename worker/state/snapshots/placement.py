@@ -27,7 +27,7 @@ class NodeDemand(NamedTuple):
 
 
 class Placement(NamedTuple):
-    """The node that holds each node's replicas, if any, and the memory that each needs, by name."""
+    """The node that holds each node's replicas, if any, and the memory that each needs."""
 
     holders: dict[str, str]
     needed_bytes: dict[str, int]

@@ -333,7 +333,7 @@ class SavedState:
 class MemorySource:
     """A ``PartSource`` that reads a snapshot from this node's files, or else from other nodes.
 
-    ``files`` has the descriptors of the local copies that this rank could open, by name. The caller
+    ``files`` maps names to descriptors of the local copies that this rank could open. The caller
     still owns them. The constructor raises ``CheckpointError`` if a part has no readable copy.
     """
 
