@@ -304,10 +304,14 @@ def test_exec_by_script_is_not_reported_as_dying(make_agent: Make, tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_worker_without_lock_is_not_watched(make_agent: Make) -> None:
-    arguments = f"[sys.executable, '-c', {EXITS_ON_REQUEST!r}]"
-    agent = make_agent(f"import os, sys; os.execv(sys.executable, {arguments})").submit().start()
-    agent.wait_for_output("runs")  # The exec has released the lock.
+def test_worker_without_lock_is_not_watched(make_agent: Make, tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(
+        "import os\n"
+        "from reknit.worker.process.liveness_lock import LivenessLock\n"
+        "os.register_at_fork(after_in_child=lambda: setattr(LivenessLock, 'hold', lambda _: None))"
+    )
+    agent = make_agent(EXITS_ON_REQUEST).submit().start({"PYTHONPATH": str(tmp_path)})
+    agent.wait_for_output("runs")
     started = agent.started()
     agent.world(1, agent.register(started))
     agent.wait_for_output("w0-0 does not hold its liveness lock")
