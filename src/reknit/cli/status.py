@@ -9,9 +9,11 @@ from typer import Option
 
 from reknit._utils import output
 from reknit._utils.errors import UsageError
+from reknit.bus.bus import Bus
 from reknit.config.home import Home, JobDirectory
 from reknit.config.settings import Settings
-from reknit.deploy.job_reader import JobReader, build_status, read_job
+from reknit.deploy.job_reader import JobReader, build_status, read_broker, read_job
+from reknit.deploy.service_health import check_services
 from reknit.events import (
     ServerHeartbeat,
     WorldChanged,
@@ -112,10 +114,10 @@ def status(  # noqa: PLR0912 - One branch per view.
         rows, now = read_job(settings, _read_nodes)
         print_rows(rows, "no node has joined yet", lambda row: node_row(row, now), as_json=as_json)
     elif follow:
-        read_job(settings, lambda reader: _follow_services(reader, as_json=as_json))
+        read_broker(settings, lambda bus, live: _follow_services(bus, live, as_json=as_json))
     elif services:
         print_rows(
-            read_job(settings, _read_all_services),
+            read_broker(settings, _read_all_services),
             "no service replied; check that the job is running",
             lambda row: {column: row[column] or "-" for column in _SERVICE_COLUMNS},
             as_json=as_json,
@@ -281,9 +283,9 @@ def node_row(node: dict[str, Any], now: float) -> dict[str, Any]:
     return cells
 
 
-async def _read_services(reader: JobReader) -> dict[str, dict[str, Any]]:
+async def _read_services(bus: Bus) -> dict[str, dict[str, Any]]:
     """Return the row of each service by instance ID, including those of other applications."""
-    replies = await reader.bus.discover_services(_SERVICE_TIMEOUT)
+    replies = await bus.discover_services(_SERVICE_TIMEOUT)
     rows = []
     for instance, info in replies.items():
         fields = {**info, **(info.get("metadata") or {})}
@@ -293,10 +295,10 @@ async def _read_services(reader: JobReader) -> dict[str, dict[str, Any]]:
     return {row["id"]: row for row in rows}
 
 
-async def _read_all_services(reader: JobReader) -> list[dict[str, Any]]:
+async def _read_all_services(bus: Bus, live: bool) -> list[dict[str, Any]]:
     """Return a row for each instance that replies, and for each missing service."""
-    services = await reader.check_services()
-    rows = list((await _read_services(reader)).values())
+    services = await check_services(bus) if live else {}
+    rows = list((await _read_services(bus)).values())
     listed = {row["name"] for row in rows}
     for name, is_up in services.items():
         if not is_up and f"reknit-{name}" not in listed:
@@ -306,13 +308,13 @@ async def _read_all_services(reader: JobReader) -> list[dict[str, Any]]:
     return rows
 
 
-async def _follow_services(reader: JobReader, *, as_json: bool) -> None:
-    if not reader.live:
+async def _follow_services(bus: Bus, live: bool, *, as_json: bool) -> None:
+    if not live:
         output.note("the job's broker is not running, so there will be no changes")
     previous: dict[str, dict[str, Any]] = {}
     while True:
         # This paces the loop, because it always collects replies for `_SERVICE_TIMEOUT`.
-        current = await _read_services(reader)
+        current = await _read_services(bus)
         for instance, row in sorted((previous | current).items()):
             if instance not in previous:
                 change = "joined"

@@ -131,6 +131,25 @@ def read_job(settings: Settings, read: Callable[[JobReader], Awaitable[T]]) -> T
     return asyncio.run(connect_and_call())
 
 
+def read_broker(settings: Settings, read: Callable[[Bus, bool], Awaitable[T]]) -> T:
+    """Like `read_job`, but a shared broker needs no job. `read` also receives `JobReader.live`."""
+    control = settings.control
+    up = Home.at(control.home).up
+    shared = None
+    if control.nats:
+        shared = parse_endpoint(control.nats, control.nats_replicas)
+    elif up.is_broker_locked:
+        shared = up.endpoint()
+    if settings.job.job or shared is None:
+        return read_job(settings, lambda reader: read(reader.bus, reader.live))
+
+    async def connect_and_call() -> T:
+        async with connected(shared) as bus:
+            return await read(bus, True)
+
+    return asyncio.run(connect_and_call())
+
+
 def needs_broker_lookup(settings: Settings) -> bool:
     """Return whether a command that needs only the job's checkpoint location must use the broker.
 

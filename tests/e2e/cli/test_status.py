@@ -1,6 +1,6 @@
 """``reknit status`` and ``--discover`` on a two-node job.
 
-The tests share the job, and the last one finishes it.
+Most tests share the job, and the last one finishes it.
 """
 
 from __future__ import annotations
@@ -8,11 +8,13 @@ from __future__ import annotations
 import json
 import os
 import signal
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from harness.sandbox import WITHOUT_TORCH, Command, Sandbox
+from harness.state_directory import endpoint_file
 from harness.waiting import TIMEOUT
 from support.runs.probes import GATED, events, poll, wait_for_scripts
 
@@ -46,6 +48,20 @@ def launchers(module_sandbox: Sandbox) -> dict[str, Command]:
 @pytest.fixture
 def sandbox(module_sandbox: Sandbox, launchers: dict[str, Command]) -> Sandbox:
     return module_sandbox
+
+
+@pytest.mark.parametrize("is_secured", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_status_lists_services_before_the_first_job(tmp_path: Path, is_secured: bool) -> None:
+    with Sandbox(tmp_path) as sandbox:
+        if is_secured:
+            sandbox.call("secure", "init")
+        sandbox.call("up")
+        broker = str(endpoint_file(sandbox.home))
+        if is_secured:
+            [broker] = sandbox.call("secure", "node", "viewer", "--job=j", "--role=reader").out
+        for flags in ([], ["--nats", broker]):
+            rows = sandbox.json("status", "--services", *flags)
+            assert {row["name"] for row in rows if row["pid"]} == SERVICES
 
 
 def test_status_shows_listed_hosts_and_node_labels(sandbox: Sandbox) -> None:
