@@ -154,7 +154,7 @@ def _cli() -> Iterator[str]:
 
 
 def _commands(path: str, group: Any) -> Iterator[tuple[str, Any]]:
-    for name, command in group.commands.items():
+    for name, command in sorted(group.commands.items()):  # Imports determine their order.
         if command.hidden:
             continue
         if hasattr(command, "commands"):
