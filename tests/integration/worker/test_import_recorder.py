@@ -159,3 +159,9 @@ def test_draw_from_a_replaced_numpy_generator_stops_the_recording(tmp_path: Path
     recorded = record(tmp_path, script, draws="import numpy; numpy.random.rand()")
     assert "first" in recorded
     assert "draws" not in recorded
+
+
+@pytest.mark.parametrize("setting", ["enable", "disable"])
+def test_import_keeps_the_setting_of_the_garbage_collector(tmp_path: Path, setting: str) -> None:
+    script = f"import gc; gc.{setting}(); before = gc.isenabled(); import numpy\n"
+    assert "numpy" in record(tmp_path, script + "assert gc.isenabled() == before")

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import ctypes
 import dataclasses
+import gc
 import mmap
 import os
 import random
@@ -242,10 +243,16 @@ class _Recorder:
             self._script_changes.add(self._latest, before)
             modules_before = sys.modules.keys() - {name}
             resident = _resident_bytes()
+            # As in a forkserver, these imports do not pause for garbage collections.
+            pauses_collector = name in SHARED and gc.isenabled()
             self.is_importing = True
             try:
+                if pauses_collector:
+                    gc.disable()
                 loader.exec_module(module)
             finally:
+                if pauses_collector:
+                    gc.enable()
                 self.is_importing = False
                 self._latest = self._read_state_or_stop()
             added_bytes = _resident_bytes() - resident
