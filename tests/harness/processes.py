@@ -6,7 +6,6 @@ import contextlib
 import os
 import signal
 import time
-from pathlib import Path
 
 import psutil
 
@@ -68,10 +67,3 @@ def kill(*pids: int) -> float:
     stopped_at = send_signal(signal.SIGSTOP, *pids)
     send_signal(signal.SIGKILL, *pids)
     return stopped_at
-
-
-def state_of(pid: int) -> str:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
-    except OSError:
-        return "Z"

@@ -37,7 +37,7 @@ def numbers(received: list[Received]) -> list[int]:
 
 @contextlib.asynccontextmanager
 async def joined(
-    endpoint: Endpoint, source: str = "test", timeout: float = 10.0
+    endpoint: Endpoint, source: str = "test", timeout: float = TIMEOUT
 ) -> AsyncIterator[Bus]:
     """Yield a connected bus, and close it on exit."""
     bus = await Bus.connect(endpoint, source=source, timeout=timeout)

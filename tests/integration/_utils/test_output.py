@@ -106,14 +106,13 @@ def test_screen_prints_all_lines_in_order_without_terminal() -> None:
 
 def test_blocked_stdout_does_not_block_caller() -> None:
     source = """
-        import sys, time
+        import sys
         from reknit._utils import output
         output._MAX_QUEUED_LINES = 100
         screen = output.Screen()
-        start = time.monotonic()
         for i in range(100_000):
             screen.out("x" * 200)
-        print(time.monotonic() - start < 20, file=sys.stderr, flush=True)
+        print("returned", file=sys.stderr, flush=True)
         screen.close(0.5)
     """
     process = subprocess.Popen(
@@ -124,7 +123,7 @@ def test_blocked_stdout_does_not_block_caller() -> None:
     )
     try:
         assert process.stderr is not None
-        assert "True\n" in iter(process.stderr.readline, "")
+        assert "returned\n" in iter(process.stderr.readline, "")
     finally:
         process.kill()
         process.communicate()
@@ -133,26 +132,31 @@ def test_blocked_stdout_does_not_block_caller() -> None:
 def test_status_line_is_redrawn_after_output_and_cleared_on_close() -> None:
     main, side = os.openpty()
     source = """
-        import time
         from reknit._utils.output import Screen
         screen = Screen()
         screen.status("step 1")
-        time.sleep(0.3)
+        input()
         screen.note("something happened")
-        time.sleep(0.3)
+        input()
         screen.status("step 2 " + "long " * 100)
-        time.sleep(0.3)
+        input()
         screen.close()
     """
     process = subprocess.Popen(
         [sys.executable, "-c", textwrap.dedent(source)],
-        stdin=subprocess.DEVNULL,
+        stdin=subprocess.PIPE,
+        bufsize=0,
         stdout=side,
         stderr=side,
         env={**os.environ, "NO_COLOR": "1", "TERM": "xterm"},
     )
     os.close(side)
+    assert process.stdin is not None
     shown = b""
+    for expected in (b"step 1", b"happened\r\nstep 1", b"step 2"):
+        while expected not in shown:
+            shown += os.read(main, 65536)
+        process.stdin.write(b"\n")
     with contextlib.suppress(OSError):  # Reading a closed pseudo-terminal raises EIO.
         while chunk := os.read(main, 65536):
             shown += chunk

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import time
+import asyncio
 from pathlib import Path
 
 import pytest
 
+from harness.waiting import TIMEOUT
 from reknit._utils.errors import UsageError
 from reknit.bus.bus import Bus
 from reknit.bus.connection import Connection
@@ -27,12 +28,12 @@ def without_jetstream_for_account(config: dict[str, object]) -> None:
 @pytest.mark.parametrize("make", [without_jetstream, without_jetstream_for_account])
 async def test_broker_without_jetstream_is_rejected(tmp_path: Path, make: object) -> None:
     server = PlainServer(tmp_path / "store", make)  # type: ignore[arg-type]
-    start_time = time.monotonic()
     try:
         with pytest.raises(UsageError, match="JetStream is disabled") as raised:
-            await Bus.connect(server.start(), source="t", timeout=30.0)
+            await asyncio.wait_for(
+                Bus.connect(server.start(), source="t", timeout=2 * TIMEOUT), TIMEOUT
+            )
         assert "--jetstream" in raised.value.hint
-        assert time.monotonic() - start_time < 20.0
     finally:
         server.stop()
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.waiting import TIMEOUT
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, StaleWorld, UsageError
 from reknit.bus.bus import Bus, FollowFrom, Received
@@ -249,24 +250,27 @@ async def test_heartbeats_are_delivered_but_not_stored(endpoint: Endpoint) -> No
 
 
 async def test_request_reply(endpoint: Endpoint) -> None:
+    released = asyncio.Event()
     async with joined(endpoint) as bus, joined(endpoint) as other:
 
         async def handler(request: bytes) -> bytes:
             if request == b"bad":
                 raise ValueError("bad request")
-            await asyncio.sleep(0.05 if request == b"slow" else 0)
+            if request == b"slow":
+                await released.wait()
             return request.upper()
 
         with pytest.raises(ControlPlaneUnreachable, match="'monitor' is not responding") as raised:
             await other.request("monitor", "ping", timeout=0.2)
         assert "reknit service monitor" in raised.value.hint
         await bus.serve("monitor", "ping", handler)
-        slow = asyncio.create_task(other.request("monitor", "ping", b"slow"))
-        assert await other.request("monitor", "ping", b"fast") == b"FAST"
+        slow = asyncio.create_task(other.request("monitor", "ping", b"slow", TIMEOUT))
+        assert await other.request("monitor", "ping", b"fast", TIMEOUT) == b"FAST"
         assert not slow.done()  # A slow handler does not block other requests.
+        released.set()
         assert await slow == b"SLOW"
         with pytest.raises(ControlPlaneUnreachable, match=r"'ping'.*ValueError: bad request"):
-            await other.request("monitor", "ping", b"bad")
+            await other.request("monitor", "ping", b"bad", TIMEOUT)
 
 
 async def test_request_waits_for_service_to_start(endpoint: Endpoint) -> None:

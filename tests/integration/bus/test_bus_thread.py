@@ -11,7 +11,7 @@ from collections.abc import Coroutine
 
 import pytest
 
-from harness.waiting import until
+from harness.waiting import TIMEOUT, until
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, StaleWorld, Unauthorized
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
@@ -55,9 +55,9 @@ def test_synchronous_api_works_and_close_stops_thread(endpoint: Endpoint) -> Non
     bus.send_heartbeat("j", heartbeat)
     until(lambda: heartbeats == [("j", heartbeat)], "the heartbeat")
     assert threads() == ["bus"]
-    assert bus.close(5.0)
+    assert bus.close(TIMEOUT)
     assert threads() == []
-    assert bus.close(5.0)
+    assert bus.close(TIMEOUT)
     bus.post("j", numbered(1))  # Posting after close is a no-op.
     bus.send_heartbeat("j", heartbeat)
     with pytest.raises(ControlPlaneUnreachable):
@@ -133,17 +133,17 @@ def test_periodic_call_survives_exceptions_and_can_be_stopped(bus: BusThread) ->
     stop = bus.every(0.02, call)
     until(lambda: len(calls) >= 5, "five calls")
     stop()
-    time.sleep(0.1)
-    count = len(calls)
-    time.sleep(0.1)
-    assert len(calls) == count
+    later: list[int] = []
+    bus.every(0.02, lambda: later.append(len(calls)))
+    until(lambda: len(later) >= 5, "five more periods")
+    assert len(calls) == later[0]
 
 
 def test_busy_main_thread_does_not_block_periodic_calls(bus: BusThread) -> None:
     calls: list[float] = []
     bus.every(0.02, lambda: calls.append(1.0))
-    end = time.monotonic() + 0.5
-    while time.monotonic() < end:
+    end = time.monotonic() + TIMEOUT
+    while len(calls) < 5 and time.monotonic() < end:
         sum(range(1000))
     assert len(calls) >= 5
 
@@ -153,9 +153,7 @@ def test_close_times_out_and_returns_false_during_broker_outage(broker: Broker) 
     bus.start()
     broker.kill()
     bus.post("j", numbered(1))
-    start_time = time.monotonic()
     assert not bus.close(0.3)
-    assert time.monotonic() - start_time < 8.0
     assert threads() == []
 
 

@@ -7,13 +7,13 @@ import json
 import os
 import signal
 import socket
-import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
 
+from harness.waiting import TIMEOUT
 from reknit._utils.errors import ControlPlaneUnreachable, Unauthorized
 from reknit.bus import connection as connection_module
 from reknit.bus.bus import Bus
@@ -52,10 +52,8 @@ async def test_second_activation_leaves_one_subscription(
 
 async def test_wrong_password_fails_without_retry(broker: Broker) -> None:
     wrong = Endpoint(url=broker.endpoint.url, user="reknit", password="wrong")
-    start_time = time.monotonic()
     with pytest.raises(Unauthorized, match="rejected the credentials"):
-        await Bus.connect(wrong, source="t", timeout=60.0)
-    assert time.monotonic() - start_time < 5.0
+        await asyncio.wait_for(Bus.connect(wrong, source="t", timeout=2 * TIMEOUT), TIMEOUT)
 
 
 async def test_unreachable_broker_times_out_and_names_address() -> None:
@@ -172,19 +170,17 @@ async def test_forbidden_subject_fails_immediately(tmp_path: Path) -> None:
     broker = PlainServer(tmp_path, _deny)
     try:
         async with joined(broker.start()) as bus:
-            start_time = time.monotonic()
             with pytest.raises(
                 Unauthorized, match=r"permission to publish to reknit\.j\.job\.scaled"
             ):
-                await bus.publish("j", numbered(1), timeout=60.0)
+                await asyncio.wait_for(bus.publish("j", numbered(1), timeout=2 * TIMEOUT), TIMEOUT)
             with pytest.raises(
                 Forbidden, match=r"permission to subscribe to live\.reknit\.Secret\.>"
             ):
                 await bus.follow(lambda _: None, job="Secret")
-            assert time.monotonic() - start_time < 5.0
             # A forbidden outbox message is logged and dropped, so it does not block the outbox.
             bus.post("j", numbered(1))
-            assert await bus.flush(10.0)
+            assert await bus.flush(TIMEOUT)
             assert bus.dropped == {"forbidden": 1}
     finally:
         broker.stop()

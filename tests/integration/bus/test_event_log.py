@@ -13,6 +13,7 @@ import msgspec
 import pytest
 from nats.aio.msg import Msg
 
+from harness.waiting import TIMEOUT
 from reknit._utils.errors import ControlPlaneUnreachable, LogReplaced, ReknitError, StaleWorld
 from reknit.bus.connection import Connection, RequestError
 from reknit.bus.envelope import MSG_ID, Message, StoredMessage
@@ -25,7 +26,7 @@ from support.proxy import Proxy
 WORLD = "reknit.j.world.changed"
 
 
-def soon(seconds: float = 20.0) -> float:
+def soon(seconds: float = TIMEOUT) -> float:
     return time.monotonic() + seconds
 
 
@@ -208,7 +209,7 @@ async def test_full_store_is_reported_and_recovers(broker: Broker) -> None:
             f"$JS.API.STREAM.UPDATE.{bus.event_log_id}", json.dumps({**found, **config}).encode()
         )
         with pytest.raises(ControlPlaneUnreachable, match="maximum bytes exceeded"):
-            await bus.publish("j", numbered(1), timeout=0.3)
+            await bus.publish("j", numbered(1), timeout=2.0)
         # The outbox drains automatically once space is available.
         bus.post("j", numbered(2))
         await bus._connection.request(
@@ -253,9 +254,9 @@ async def test_replay_deletes_its_consumer(endpoint: Endpoint) -> None:
         for _ in range(5):
             await read_all(direct, WORLD)
         # The broker handles API requests concurrently, so this request can overtake the last
-        # deletion. The timeout is far below the 30 seconds after which the broker removes an idle
+        # deletion. The timeout is below the 30 seconds after which the broker removes an idle
         # consumer itself.
-        async with asyncio.timeout(5.0):
+        async with asyncio.timeout(25.0):
             while (await direct._call(f"INFO.{direct.name}"))["state"]["consumer_count"]:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
 

@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 from nats.micro.service import ServiceInfo, ServicePing
 
+from harness.waiting import TIMEOUT
 from reknit import telemetry
 from reknit.bus.bus import Bus, Received
 from reknit.bus.reducer_types import (
@@ -216,7 +217,7 @@ async def test_service_exits_on_sigterm_during_broker_outage(broker: Broker) -> 
             await ready(bus)
         broker.kill()
         service.terminate()
-        assert await asyncio.to_thread(service.wait, 20) == 0
+        assert await asyncio.to_thread(service.wait, TIMEOUT) == 0
     finally:
         service.kill()
         service.communicate()
@@ -332,12 +333,13 @@ async def test_reducer_receives_heartbeats_and_disconnects(endpoint: Endpoint) -
                 t.job for t in inputs if isinstance(t.event, Disconnected) and t.event.name == "w7"
             }
 
+        clients = set()
         while notified_jobs() != {"j", "k"}:
             other = await Bus.connect(endpoint, source="w7")
-            client = other.client_id
+            clients.add(other.client_id)
             await other.close()
             await asyncio.sleep(0.05)
-        assert client in {t.event.client_id for t in inputs if isinstance(t.event, Disconnected)}
+        assert clients & {t.event.client_id for t in inputs if isinstance(t.event, Disconnected)}
 
 
 async def test_quiet_job_receives_neither_ticks_nor_heartbeats_until_an_event_needs_them(
@@ -426,10 +428,8 @@ async def test_finished_job_stops_receiving_ticks(
         await bus.publish("over", JobSubmitted(run="r", script="train.py"))
         await bus.publish("over", JobFinished(run="r", outcome="completed"))
         await bus.publish("over", numbered(2))
-        await asyncio.sleep(0.3)
         ticks.clear()
-        await until(lambda: len(ticks) > 5, "ticks")
-        assert set(ticks) == {"runs"}
+        await until(lambda: ticks[-6:] == ["runs"] * 6, "ticks for only the running job")
 
 
 async def test_publication_creates_spans_only_when_it_starts_trace(

@@ -12,6 +12,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from harness.waiting import TIMEOUT
 from reknit._utils.errors import UsageError
 from reknit.config.hosts import (
     HostIndex,
@@ -198,10 +199,12 @@ def test_unusable_source_is_reported(tmp_path: Path) -> None:
 def test_hanging_script_is_killed_with_its_children(tmp_path: Path, last_command: str) -> None:
     pid_file = tmp_path / "pid"
     hangs = script(tmp_path, f"sleep 1000 & echo $! > {pid_file}; {last_command}")
-    with pytest.raises(UsageError, match=r"timed out after 0\.5 s"):
-        asyncio.run(read(hangs, timeout=0.5))
+    pid_file.touch()
+    while not pid_file.read_text():  # The timeout can expire before the script has a child.
+        with pytest.raises(UsageError, match=r"timed out after 0\.2 s"):
+            asyncio.run(read(hangs, timeout=0.2))
     pid = int(pid_file.read_text())
-    deadline = time.monotonic() + 10
+    deadline = time.monotonic() + TIMEOUT
     while psutil.pid_exists(pid) and psutil.Process(pid).status() != psutil.STATUS_ZOMBIE:
         assert time.monotonic() < deadline
         time.sleep(0.01)

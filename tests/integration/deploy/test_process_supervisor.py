@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from harness.waiting import until
+from harness.waiting import TIMEOUT, until
 from reknit.deploy.process_supervisor import (
     Notice,
     ProcessSupervisor,
@@ -40,7 +40,7 @@ async def test_killed_process_is_restarted_and_stop_ends_it() -> None:
     os.kill(notices[0].pid, signal.SIGKILL)
     await wait_until(lambda: len(notices) == 3, "the process to be restarted")
     assert [mark.what for mark in supervisor.process_ids] == ["p"]
-    await supervisor.stop(5.0)
+    await supervisor.stop(TIMEOUT)
     assert [n.kind for n in notices] == ["started", "died", "started", "ended"]
     assert "SIGKILL" in str(notices[1])
     assert set(psutil.Process().children()) <= set(others)
@@ -119,7 +119,7 @@ async def test_kill_terminates_process_group() -> None:
     await supervisor.start(python("p", source))
     await wait_until(lambda: output, "grandchild")
     supervisor.kill()
-    await asyncio.wait_for(supervisor.wait("p"), 5.0)
+    await asyncio.wait_for(supervisor.wait("p"), TIMEOUT)
     await wait_until(lambda: not alive(int(output[0])), "the grandchild to exit")
 
 

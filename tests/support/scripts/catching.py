@@ -14,8 +14,6 @@ from torch import nn
 from support.scripts.passes import ROWS, net
 from support.worker.declaration import declare
 
-STEPS = 18
-
 
 def train(ring: Any, gate: Any, pace: float = 0.0, **_: Any) -> list[str]:
     """Train and return the weight sums. Sample 5 always fails, and step 8 always fails on w1."""

@@ -16,7 +16,6 @@ from torch.utils.data import TensorDataset
 from support.worker.declaration import declare
 
 SAMPLES, MICRO_BATCH, SLOTS, EPOCHS = 200, 4, 4, 5
-STEPS = EPOCHS * -(-SAMPLES // (MICRO_BATCH * SLOTS))
 CHANGES = 5
 """The step before which the first modification happens.
 

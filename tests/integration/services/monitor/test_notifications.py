@@ -13,6 +13,7 @@ import pytest
 import stamina
 from msgspec import structs
 
+from harness.waiting import TIMEOUT
 from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus import Received
 from reknit.config.child_process_env import Endpoint
@@ -118,7 +119,7 @@ async def test_invalid_webhook_url_exits_with_usage_error(
 ) -> None:
     with ServiceProcess("monitor", endpoint, REKNIT_ALERT_WEBHOOK="ftp://x") as monitor:
         assert monitor._process is not None
-        assert await asyncio.to_thread(monitor._process.wait, 20) == 2
+        assert await asyncio.to_thread(monitor._process.wait, TIMEOUT) == 2
     stderr = capfd.readouterr().err
     assert "REKNIT_ALERT_WEBHOOK" in stderr
     assert "Traceback" not in stderr

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import statistics
-import time
 from pathlib import Path
 
 import pytest
@@ -116,11 +114,9 @@ def _is_plan_for(received: Received, generation: int) -> bool:
 async def test_plan_span_belongs_to_trace_of_membership_change(
     endpoint: Endpoint, tmp_path: Path
 ) -> None:
-    received: list[tuple[float, Received]] = []
+    received: list[Received] = []
     async with joined(endpoint) as bus:
-        await bus.follow(
-            lambda r: received.append((time.monotonic(), r)), job="j", areas=["world", "shards"]
-        )
+        await bus.follow(received.append, job="j", areas=["world", "shards"])
         with ServiceProcess(
             "shards", endpoint, REKNIT_TRACE_DIR=str(tmp_path / "traces")
         ) as service:
@@ -129,9 +125,9 @@ async def test_plan_span_belongs_to_trace_of_membership_change(
             for generation in range(1, 21):
                 await bus.publish("j", world(generation, member("a")), trace=TRACE)
                 await until(
-                    lambda g=generation: any(_is_plan_for(r, g) for _, r in received), "a plan"
+                    lambda g=generation: any(_is_plan_for(r, g) for r in received), "a plan"
                 )
-            traces = [r.trace for _, r in received if isinstance(r.event, ShardsPlanned)]
+            traces = [r.trace for r in received if isinstance(r.event, ShardsPlanned)]
             assert set(traces) == {TRACE}
             assert service.terminate() == 0
     lines = [
@@ -142,11 +138,3 @@ async def test_plan_span_belongs_to_trace_of_membership_change(
     spans = [s for s in lines if s["name"] == "shards.plan"]
     assert len(spans) == 20
     assert {(s["trace"], s["parent"]) for s in spans} == {(TRACE[3:35], TRACE[36:52])}
-    times = {r.event.generation: [] for _, r in received}
-    for at, r in received:
-        times[r.event.generation].append(at)
-    delays = sorted(plan - begin for begin, plan in times.values())
-    print(
-        f"membership change to plan: median {statistics.median(delays) * 1e3:.1f} ms, max "
-        f"{delays[-1] * 1e3:.1f} ms"
-    )

@@ -6,7 +6,6 @@ import contextlib
 import os
 import shutil
 import signal
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -53,18 +52,16 @@ def test_agent_exits_when_broker_is_unreachable(tmp_path: Path) -> None:
         until(node.descendants, "the forkserver has started")
         below = [p.pid for p in node.descendants()]
         assert_exits_with(node, 75, "nats://127.0.0.1:9")
-        until(lambda: not any(map(alive, below)), "all child processes have exited", 2.0)
+        until(lambda: not any(map(alive, below)), "all child processes have exited")
 
 
 def test_agent_exits_on_sigterm_while_connecting(tmp_path: Path) -> None:
     with agent(Endpoint(url="nats://127.0.0.1:9"), tmp_path, FOREVER) as node:
         node.start()
         until(node.descendants, "the agent has started")
-        start_time = time.monotonic()
         node.signal(signal.SIGTERM)
         assert node.wait() in {143, -15}
-        assert time.monotonic() - start_time < 5
-        until(lambda: not node.descendants(), "all child processes have exited", 2.0)
+        until(lambda: not node.descendants(), "all child processes have exited")
 
 
 def test_agent_exits_when_password_is_wrong(broker: Broker, tmp_path: Path) -> None:

@@ -4,26 +4,15 @@ copied.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 import reknit
 from reknit.config.child_process_env import Endpoint
-from reknit.deploy.embedded_broker import Broker
 from reknit.events import CheckpointCommitted, CheckpointFailed, CheckpointRequested
 from support.scripts.changing import fade
 from support.worker_group import WorkerGroup
-
-
-@pytest.fixture(scope="module")
-def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Endpoint]:
-    broker = Broker(tmp_path_factory.mktemp("broker"))
-    try:
-        yield broker.start()
-    finally:
-        broker.stop()
 
 
 @pytest.mark.slow

@@ -5,7 +5,6 @@ Untracked ones cause an error or a warning.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -16,7 +15,6 @@ from torch.optim import lr_scheduler
 import reknit
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import Endpoint
-from reknit.deploy.embedded_broker import Broker
 from reknit.events import WorkerDiverged, WorkerRefused
 from reknit.worker.process import script_misuse
 from reknit.worker.ring.tracked import Tracked
@@ -26,15 +24,6 @@ from support.worker.sent_state import send
 from support.worker_group import WorkerGroup, alone
 
 SCRIPT = f"{train.__module__}:{train.__name__}"
-
-
-@pytest.fixture
-def endpoint(tmp_path: Path) -> Iterator[Endpoint]:
-    broker = Broker(tmp_path / "broker")
-    try:
-        yield broker.start()
-    finally:
-        broker.stop()
 
 
 @pytest.fixture(autouse=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -18,22 +18,12 @@ from torch.utils.data import TensorDataset
 import reknit
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import Endpoint
-from reknit.deploy.embedded_broker import Broker
 from reknit.events import WorkerFailed, WorkerRefused
 from reknit.worker.ring.gradients.buffers import UndeclaredBufferError
 from support.scripts.changing import CHANGES, train
 from support.worker_group import WorkerGroup, alone
 
 SCRIPT = f"{train.__module__}:{train.__name__}"
-
-
-@pytest.fixture(scope="module")
-def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Endpoint]:
-    broker = Broker(tmp_path_factory.mktemp("broker"))
-    try:
-        yield broker.start()
-    finally:
-        broker.stop()
 
 
 CASES = ["unfrozen", "buffers", "replaced", "counter"]
@@ -98,20 +88,11 @@ def test_worker_fails_if_it_joins_in_step_that_adds_parameter_group_too_early(
 # Single worker
 
 
-@pytest.fixture
-def one_thread() -> Iterator[None]:
-    before = torch.get_num_threads()
-    torch.set_num_threads(1)
-    yield
-    torch.set_num_threads(before)
-
-
 def rows() -> TensorDataset:
     x = torch.randn(96, 8, generator=torch.Generator().manual_seed(0))
     return TensorDataset(x, (x.sum(1) > 0).long())
 
 
-@pytest.mark.usefixtures("one_thread")
 def test_unfreezing_matches_zero_learning_rate() -> None:
     def run(*, frozen: bool) -> list[torch.Tensor]:
         torch.manual_seed(1)
@@ -171,7 +152,6 @@ class Stack(nn.Module):
         self.keys = torch.cat([x, self.keys])[:64]
 
 
-@pytest.mark.usefixtures("one_thread")
 @pytest.mark.parametrize(("kind", "name"), [(Growing, "bank"), (Queue, "keys"), (Stack, "keys")])
 def test_buffer_that_cannot_be_averaged_is_named_in_error(kind: type[nn.Module], name: str) -> None:
     def run() -> None:
@@ -212,14 +192,12 @@ def train_first_layer(layer: nn.Module, *, slots: int = 4, declare: bool = False
             optimizer.step()
 
 
-@pytest.mark.usefixtures("one_thread")
 def test_changing_buffer_of_custom_module_must_be_declared() -> None:
     with pytest.raises(UndeclaredBufferError) as caught:
         train_first_layer(RunningMean())
     assert "the buffer model.0.mean changes" in str(caught.value)
 
 
-@pytest.mark.usefixtures("one_thread")
 @pytest.mark.parametrize(("slots", "declare"), [(4, True), (1, False)])
 def test_custom_buffer_is_updated_when_declared_or_with_one_slot(slots: int, declare: bool) -> None:
     layer = RunningMean()
@@ -227,7 +205,6 @@ def test_custom_buffer_is_updated_when_declared_or_with_one_slot(slots: int, dec
     assert layer.mean.all()
 
 
-@pytest.mark.usefixtures("one_thread")
 @pytest.mark.parametrize("wrap", [nn.utils.spectral_norm, nn.utils.parametrizations.spectral_norm])
 def test_buffers_of_torch_layers_need_no_declaration(
     wrap: Callable[[nn.Module], nn.Module],
@@ -243,7 +220,6 @@ def per_channel_layer(*, fused: bool) -> nn.Module:
     return qat.Linear(8, 8, qconfig=qconfig)
 
 
-@pytest.mark.usefixtures("one_thread")
 @pytest.mark.parametrize("fused", [False, True])
 def test_per_channel_observer_is_named_in_error_when_first_step_resizes_it(fused: bool) -> None:
     with pytest.raises(
@@ -253,7 +229,6 @@ def test_per_channel_observer_is_named_in_error_when_first_step_resizes_it(fused
     assert "forward pass before ring.steps" in caught.value.hint
 
 
-@pytest.mark.usefixtures("one_thread")
 @pytest.mark.parametrize("fused", [False, True])
 def test_per_channel_observer_is_updated_when_forward_pass_precedes_tracking(fused: bool) -> None:
     layer = per_channel_layer(fused=fused)
@@ -273,7 +248,6 @@ def test_merge_rejects_unknown_buffer_and_method() -> None:
             ring.merge("model.running_mean", "median")
 
 
-@pytest.mark.usefixtures("one_thread")
 @pytest.mark.parametrize(
     ("momentum", "again", "warning"), [(0.0, False, ""), (0.9, False, ""), (0.0, True, "SGD")]
 )
@@ -295,7 +269,6 @@ def test_optimizer_created_mid_run_triggers_warning(
     assert warning in stderr
 
 
-@pytest.mark.usefixtures("one_thread")
 def test_untracked_loss_with_parameters_is_rejected() -> None:
     """The loss module's last parameter has no gradient, but the others do."""
     model, kept = nn.Linear(8, 2), SimpleNamespace(center=nn.Linear(2, 2))

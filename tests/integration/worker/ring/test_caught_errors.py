@@ -2,27 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
-import pytest
-
 from reknit.config.child_process_env import Endpoint
-from reknit.deploy.embedded_broker import Broker
 from reknit.events import WorkerFailed
 from support.scripts.catching import count_skipped, train
 from support.worker_group import WorkerGroup, alone
 
 SCRIPT = f"{train.__module__}:{train.__name__}"
-
-
-@pytest.fixture
-def endpoint(tmp_path: Path) -> Iterator[Endpoint]:
-    broker = Broker(tmp_path / "broker")
-    try:
-        yield broker.start()
-    finally:
-        broker.stop()
 
 
 def test_micro_batch_is_skipped_only_if_all_workers_raise(

@@ -15,10 +15,8 @@ import reknit
 
 @pytest.fixture(autouse=True)
 def restore_defaults():
-    threads, dtype = torch.get_num_threads(), torch.get_default_dtype()
-    torch.set_num_threads(1)
+    dtype = torch.get_default_dtype()
     yield
-    torch.set_num_threads(threads)
     torch.set_default_dtype(dtype)
 
 

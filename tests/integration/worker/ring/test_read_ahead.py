@@ -4,7 +4,6 @@ micro-batch.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -17,7 +16,6 @@ from torch import nn
 import reknit
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import Endpoint
-from reknit.deploy.embedded_broker import Broker
 from reknit.events import StepsCommitted, WorkerFailed
 from reknit.worker.process import script_misuse
 from support.scripts import read_ahead
@@ -27,15 +25,6 @@ from support.worker_group import WorkerGroup, alone
 
 SCRIPT = f"{read_ahead.__name__}:train"
 TOO_EARLY = "requested the next micro-batch of step"
-
-
-@pytest.fixture(scope="module")
-def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Endpoint]:
-    broker = Broker(tmp_path_factory.mktemp("broker"))
-    try:
-        yield broker.start()
-    finally:
-        broker.stop()
 
 
 @pytest.mark.parametrize("plain_backward", [True, False])

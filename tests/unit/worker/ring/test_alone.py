@@ -21,14 +21,6 @@ from reknit.job.sampling.sample_order import IndexedSchedule, slot_seed
 SLOTS, MICRO, SAMPLES, EPOCHS = 4, 6, 50, 2
 
 
-@pytest.fixture(autouse=True)
-def one_thread():
-    before = torch.get_num_threads()
-    torch.set_num_threads(1)
-    yield
-    torch.set_num_threads(before)
-
-
 def data(dtype=torch.float32) -> TensorDataset:
     g = torch.Generator().manual_seed(5)
     x = torch.randn(SAMPLES, 8, generator=g)

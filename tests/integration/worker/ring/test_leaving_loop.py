@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-import torch
 
 from reknit.config.child_process_env import Endpoint
-from reknit.deploy.embedded_broker import Broker
 from reknit.events import WorkerFinished, WorkerLeaving
 from support.scripts.leavers import train
 from support.worker_group import Gate, WorkerGroup
@@ -17,23 +14,6 @@ from support.worker_group import Gate, WorkerGroup
 SCRIPT = "support.scripts.leavers:train"
 JOINED = 250
 """A step by which the new worker has joined. See `add_third_worker`."""
-
-
-@pytest.fixture(autouse=True)
-def one_thread() -> Iterator[None]:
-    before = torch.get_num_threads()
-    torch.set_num_threads(1)
-    yield
-    torch.set_num_threads(before)
-
-
-@pytest.fixture(scope="module")
-def endpoint(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Endpoint]:
-    broker = Broker(tmp_path_factory.mktemp("broker"))
-    try:
-        yield broker.start()
-    finally:
-        broker.stop()
 
 
 @pytest.mark.parametrize("size", [1, 3])
