@@ -196,9 +196,9 @@ async def test_follower_skips_undecodable_messages(
             foreign_event,
         ]
         for data in bad:
-            await bus._connection.request("reknit.j.job.scaled", data)
+            await bus._connection.request("reknit.j.job.scaled", data, timeout=TIMEOUT)
         await bus._connection.request(
-            "reknit.j.job.scaled.too.long", msgpack_codec.encode(numbered(1))
+            "reknit.j.job.scaled.too.long", msgpack_codec.encode(numbered(1)), timeout=TIMEOUT
         )
         await bus.publish("j", numbered(1))
         await until(lambda: received, "the valid event")
@@ -420,12 +420,14 @@ async def test_compare_and_set_ignores_undecodable_messages(endpoint: Endpoint) 
     async with joined(endpoint) as bus:
         first = await bus.publish("j", world(1), expect_last=0)
         for _ in range(3):
-            await bus._connection.request("reknit.j.world.changed", b"\xc1\xff\x00junk")
+            await bus._connection.request(
+                "reknit.j.world.changed", b"\xc1\xff\x00junk", timeout=TIMEOUT
+            )
         second = await bus.publish("j", world(2), expect_last=first)
         assert second == first + 4
         with pytest.raises(StaleWorld):
             await bus.publish("j", world(2), expect_last=first)
-        await bus._connection.request("reknit.j.world.changed", b"\xc1")
+        await bus._connection.request("reknit.j.world.changed", b"\xc1", timeout=TIMEOUT)
         # A valid event was stored since `first`, so this still conflicts.
         with pytest.raises(StaleWorld):
             await bus.publish("j", world(2), expect_last=first)
@@ -436,5 +438,7 @@ async def test_compare_and_set_ignores_event_of_another_subject(endpoint: Endpoi
     async with joined(endpoint) as bus:
         first = await bus.publish("j", numbered(1), expect_last=0)
         misplaced = JobSubmitted(run="r", script="train.py")
-        await bus._connection.request("reknit.j.job.scaled", msgpack_codec.encode(misplaced))
+        await bus._connection.request(
+            "reknit.j.job.scaled", msgpack_codec.encode(misplaced), timeout=TIMEOUT
+        )
         assert await bus.publish("j", numbered(2), expect_last=first) == first + 2

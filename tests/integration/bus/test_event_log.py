@@ -133,7 +133,7 @@ async def test_retry_after_duplicate_window_is_stored_once(
         await stored(direct)
         await direct.append(Message(WORLD, b"y", {MSG_ID: "b"}), deadline=soon())
         await asyncio.sleep(2 * window)
-        again = await direct.connection.request(WORLD, b"y", headers={MSG_ID: "b"})
+        again = await direct.connection.request(WORLD, b"y", headers={MSG_ID: "b"}, timeout=TIMEOUT)
         assert json.loads(again.data)["seq"] == 3  # The broker no longer deduplicates this ID.
         proxy.drop_replies = False
         proxy.cut()
@@ -187,7 +187,9 @@ async def test_incompatible_existing_stream_is_rejected(broker: Broker) -> None:
             "storage": "file",
             "retention": "limits",
         }
-        await connection.request("$JS.API.STREAM.CREATE.REKNIT", json.dumps(config).encode())
+        await connection.request(
+            "$JS.API.STREAM.CREATE.REKNIT", json.dumps(config).encode(), timeout=TIMEOUT
+        )
         with pytest.raises(
             ReknitError, match=r"exists, but does not store .*reknit\.\*\.checkpoint\.>"
         ):
@@ -203,10 +205,16 @@ async def test_full_store_is_reported_and_recovers(broker: Broker) -> None:
     async with joined(broker.endpoint) as bus:
         config = {"max_bytes": 100, "discard": "new"}
         found = json.loads(
-            (await bus._connection.request(f"$JS.API.STREAM.INFO.{bus.event_log_id}")).data
+            (
+                await bus._connection.request(
+                    f"$JS.API.STREAM.INFO.{bus.event_log_id}", timeout=TIMEOUT
+                )
+            ).data
         )["config"]
         await bus._connection.request(
-            f"$JS.API.STREAM.UPDATE.{bus.event_log_id}", json.dumps({**found, **config}).encode()
+            f"$JS.API.STREAM.UPDATE.{bus.event_log_id}",
+            json.dumps({**found, **config}).encode(),
+            timeout=TIMEOUT,
         )
         with pytest.raises(ControlPlaneUnreachable, match="maximum bytes exceeded"):
             await bus.publish("j", numbered(1), timeout=2.0)
@@ -215,6 +223,7 @@ async def test_full_store_is_reported_and_recovers(broker: Broker) -> None:
         await bus._connection.request(
             f"$JS.API.STREAM.UPDATE.{bus.event_log_id}",
             json.dumps({**found, "max_bytes": -1}).encode(),
+            timeout=TIMEOUT,
         )
         assert await bus.flush(20.0)
 

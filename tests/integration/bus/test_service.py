@@ -482,7 +482,7 @@ async def test_new_event_log_replaces_the_jobs_and_the_position(endpoint: Endpoi
         await bus._event_log._call(f"DELETE.{bus.event_log_id}")
         bus.post("new", numbered(1))
         await until(lambda: runner.ready and list(runner.states) == ["new"], "the new log")
-        assert json.loads(await bus.request("service", "ping"))["seq"] == 1
+        assert json.loads(await bus.request("service", "ping", timeout=TIMEOUT))["seq"] == 1
     assert not runner.ready
 
 

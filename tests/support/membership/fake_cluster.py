@@ -293,3 +293,23 @@ class FakeCluster(FakeProcesses):
                 ),
             ).state
         return view
+
+
+def full_ring(*workers: str, **spec: object) -> FakeCluster:
+    """Start a ring with committed steps and, by default, no room for another node."""
+    cluster = FakeCluster(**{"min_nodes": 1, "max_nodes": len(workers), **spec})
+    cluster.start_run(*workers)
+    cluster.committed(3)
+    cluster.run(2.0)
+    return cluster
+
+
+def open_ring(*workers: str, began: bool = True, **spec: object) -> FakeCluster:
+    """Start a ring with room for more nodes. It has committed steps if `began` is true."""
+    cluster = FakeCluster(**{"min_nodes": 1, "max_nodes": 8, "last_call": 0.5, **spec})
+    for worker in workers:
+        cluster.register(worker)
+    cluster.run(2.0)
+    if began:
+        cluster.committed(3)
+    return cluster

@@ -16,6 +16,7 @@ from unittest.mock import Mock
 import httpx
 import pytest
 
+from harness.waiting import TIMEOUT
 from reknit.bus.bus import Received
 from reknit.config.child_process_env import Endpoint
 from reknit.config.settings import MonitorSettings
@@ -127,7 +128,7 @@ async def test_monitor_serves_status_dashboard_metrics_and_health(
             await bus.publish("j", STUCK)
             status: dict[str, Any] = {}
             while status.get("alerts", []) == [] or status["progress"]["loss"] != 0.25:
-                status = json.loads(await bus.request("monitor", "status", b"j"))
+                status = json.loads(await bus.request("monitor", "status", b"j", timeout=TIMEOUT))
             assert status["state"] == "degraded"
             assert status["world"]["members"] == ["a", "b"]
             assert status["progress"]["committed"] == 3
@@ -135,7 +136,7 @@ async def test_monitor_serves_status_dashboard_metrics_and_health(
             assert {"worker", "phase", "step", "rate", "rss", "loss", "node"} <= set(
                 status["workers"][0]
             )
-            unknown = json.loads(await bus.request("monitor", "status", b"other"))
+            unknown = json.loads(await bus.request("monitor", "status", b"other", timeout=TIMEOUT))
             assert unknown == {"job": "other", "state": "unknown", "known": ["j"]}
 
             async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{reply['port']}") as http:
@@ -208,7 +209,10 @@ async def test_monitor_runs_without_dashboard_when_port_is_in_use(
                 reply = await ready(bus, "monitor", monitor.pid)
                 assert "port" not in reply
                 await submit_job(bus)
-                assert json.loads(await bus.request("monitor", "status", b"j"))["job"] == "j"
+                assert (
+                    json.loads(await bus.request("monitor", "status", b"j", timeout=TIMEOUT))["job"]
+                    == "j"
+                )
     assert f"cannot listen on 127.0.0.1:{port}" in (stderr := capfd.readouterr().err)
     assert "REKNIT_MONITOR_PORT" in stderr
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.waiting import until
+from harness.waiting import TIMEOUT, until
 from reknit.events import (
     AgentLeft,
     DrainRequested,
@@ -81,7 +81,7 @@ def test_killed_worker_is_restarted(make_agent: Make) -> None:
 # torchrun kills workers after a fixed time, even while they save:
 # https://github.com/pytorch/pytorch/issues/68258
 def test_drain_by_signal_waits_for_the_step(make_agent: Make, tmp_path: Path) -> None:
-    agent = make_agent(DRAINS.format(save=0.7), grace=20.0).submit().start()
+    agent = make_agent(DRAINS.format(save=0.7), grace=TIMEOUT).submit().start()
     agent.wait_for_output("runs")
     agent.signal(signal.SIGTERM)
     assert agent.wait() == 0
@@ -104,9 +104,13 @@ def test_drain_kills_worker_after_grace_period(make_agent: Make, tmp_path: Path)
     agent.wait_for_output("did not exit in time (drained: maintenance)")
 
 
-def test_script_without_session_exits_on_first_sigterm(make_agent: Make) -> None:
-    agent = make_agent(FOREVER).submit().start()
+def test_script_without_session_ignores_sighup_and_exits_on_first_sigterm(make_agent: Make) -> None:
+    agent = make_agent(FOREVER, grace=TIMEOUT).submit().start()
     agent.wait_for_output("runs")
+    pid = agent.started().pid
+    agent.signal(signal.SIGHUP)
+    os.kill(pid, signal.SIGHUP)
+    os.kill(pid, signal.SIGINT)
     agent.publish(JobStopRequested(reason="enough"))
     assert agent.wait() == 0
     exited = agent.event(WorkerExited)
@@ -152,18 +156,6 @@ def test_second_signal_terminates_agent_immediately(make_agent: Make) -> None:
     agent.signal(signal.SIGINT)
     assert agent.wait(10) == 130
     until(lambda: not any(alive(p.pid) for p in below), "all child processes have exited", 2)
-
-
-def test_agent_and_worker_ignore_sighup(make_agent: Make) -> None:
-    agent = make_agent(FOREVER).submit().start()
-    agent.wait_for_output("runs")
-    pid = agent.started().pid
-    agent.signal(signal.SIGHUP)
-    os.kill(pid, signal.SIGHUP)
-    os.kill(pid, signal.SIGINT)
-    agent.publish(DrainRequested(target="w0"))
-    assert agent.wait() == 0
-    assert agent.event(WorkerExited).code == 143
 
 
 @pytest.mark.slow

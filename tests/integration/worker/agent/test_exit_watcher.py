@@ -210,6 +210,7 @@ def test_first_dying_event_lists_other_killed_workers(make_agent: Make) -> None:
         agent.signal(signal.SIGSTOP)
         for victim in started[:2]:
             os.kill(victim.pid, signal.SIGKILL)
+        until(lambda: not any(alive(victim.pid) for victim in started[:2]), "both deaths")
         agent.signal(signal.SIGCONT)
         first = agent.event(WorkerDying)
     reported = {first.worker: first.pid, **first.others}
@@ -325,7 +326,7 @@ def test_killed_agent_publishes_no_worker_events(make_agent: Make) -> None:
     started = registered(agent)
     agent.signal(signal.SIGKILL)
     agent.wait()
-    until(lambda: not alive(started.pid), "the worker has exited", 5)
+    until(lambda: not alive(started.pid), "the worker has exited")
     assert not exit_events(agent, started)
 
 

@@ -22,8 +22,8 @@ from support.agents import AgentUnderTest, alive
 Make = Callable[..., AgentUnderTest]
 
 FOREVER = """
-import time
-print("runs", flush=True)
+import os, time
+print(sorted(os.environ), "runs", flush=True)
 while True:
     time.sleep(0.05)
 """
@@ -104,8 +104,9 @@ def test_suspended_agent_does_not_trigger_last_will(make_agent: Make) -> None:
     assert not agent.events(AgentLeft)
 
 
-def test_graceful_exit_does_not_trigger_last_will(make_agent: Make) -> None:
+def test_last_will_is_hidden_from_workers_and_unused_after_graceful_exit(make_agent: Make) -> None:
     agent = running(make_agent, nproc=1)
+    assert SETUP_VARIABLE not in agent.output()
     pids = {p.pid for p in agent.descendants()}
     agent.signal(signal.SIGTERM)
     assert agent.wait() == 0
@@ -122,14 +123,6 @@ def test_replacement_guard_inherits_last_will(make_agent: Make) -> None:
     guard_of(agent)
     agent.signal(signal.SIGKILL)
     assert agent.event(AgentLeft).is_from_subreaper
-
-
-def test_last_will_is_not_exposed_to_workers(make_agent: Make) -> None:
-    """The last will is not in the environment of workers or their children."""
-    source = FOREVER.replace('print("runs"', 'import os; print(sorted(os.environ), "runs"')
-    agent = make_agent(source).submit().start()
-    agent.wait_for_output("runs")
-    assert SETUP_VARIABLE not in agent.output()
 
 
 @pytest.mark.parametrize("will", ["", "{}", '[{"url": "nats://127.0.0.1:1"}, "j", "w0", -1]'])

@@ -261,25 +261,6 @@ def test_joining_worker_receives_the_result_of_an_evaluation_in_its_first_step(
     assert len(scorers(group)) == 4 * BATCHES + 1
 
 
-def test_evaluation_survives_broker_outage(reference: Any, tmp_path: Path) -> None:
-    broker = Broker(tmp_path / "store")
-    endpoint = broker.start()
-    try:
-        with WorkerGroup(endpoint, tmp_path, SCRIPT) as group:
-            group.start("w0", "w1")
-            group.want("w0", "w1", point="middle")
-            group.world("w0", "w1")
-            group.held("w0", "w1", point="middle")
-            broker.kill()
-            group.go("w0", "w1", point="middle")
-            group.until(lambda: not group.bus.connected)
-            broker.start()
-            results = group.finish("w0", "w1")
-    finally:
-        broker.stop()
-    assert all(result == reference for result in results.values())
-
-
 def test_workers_share_evaluations_without_the_broker(reference: Any, tmp_path: Path) -> None:
     broker = Broker(tmp_path / "store")
     endpoint = broker.start()

@@ -5,20 +5,12 @@ from __future__ import annotations
 import pytest
 
 from reknit.events import ProcessStateChanged, WorldChanged
-from support.membership.fake_cluster import FakeCluster
+from support.membership.fake_cluster import FakeCluster, full_ring
 
 SOON = 0.06
 """Time in seconds allowed for an eviction on conclusive evidence, which takes a few event round
 trips.
 """
-
-
-def ring_of(*workers: str, **spec: object) -> FakeCluster:
-    cluster = FakeCluster(**{"min_nodes": 1, "max_nodes": len(workers), **spec})
-    cluster.start_run(*workers)
-    cluster.committed(3)
-    cluster.run(2.0)
-    return cluster
 
 
 def gone(cluster: FakeCluster, worker: str) -> float:
@@ -35,7 +27,7 @@ def stuck(cluster: FakeCluster, worker: str, state: str) -> None:
 
 
 def test_process_exit_is_conclusive() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.kill("b-0")
     assert gone(cluster, "b-0") < SOON
     assert cluster.members == ["a-0", "c-0"]
@@ -46,7 +38,7 @@ def test_process_exit_is_conclusive() -> None:
 
 
 def test_membership_change_includes_evidence_from_ring_neighbors() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.broken("a-0", "b-0")
     cluster.broken("c-0", "b-0")
     cluster.kill("b-0")
@@ -56,7 +48,7 @@ def test_membership_change_includes_evidence_from_ring_neighbors() -> None:
 
 
 def test_disconnect_and_refused_probe_evict_without_agent_report() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.kill("b-0", silent=True)
     cluster.disconnect(cluster.workers["b-0"].client_id)
     assert gone(cluster, "b-0") < SOON
@@ -64,7 +56,7 @@ def test_disconnect_and_refused_probe_evict_without_agent_report() -> None:
 
 
 def test_connection_is_identified_by_name_after_reconnect() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = full_ring("a-0", "b-0")
     cluster.kill("b-0", silent=True)
     cluster.disconnect(99999, "b-0")
     assert gone(cluster, "b-0") < SOON
@@ -72,14 +64,14 @@ def test_connection_is_identified_by_name_after_reconnect() -> None:
 
 @pytest.mark.parametrize("name", ["launcher/b", "b", "monitor", "b-00"])
 def test_unrelated_disconnect_triggers_no_probe(name: str) -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = full_ring("a-0", "b-0")
     cluster.disconnect(99999, name)
     cluster.run(1.0)
     assert not cluster.probes
 
 
 def test_reconnect_does_not_evict_worker() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = full_ring("a-0", "b-0")
     cluster.disconnect(cluster.workers["b-0"].client_id)
     cluster.run(10.0)
     assert [d.worker for d in cluster.probes] == ["b-0"]
@@ -87,7 +79,7 @@ def test_reconnect_does_not_evict_worker() -> None:
 
 
 def test_killed_node_causes_one_change_within_milliseconds() -> None:
-    cluster = ring_of("a-0", "b-0", "b-1", "b-2", "c-0")
+    cluster = full_ring("a-0", "b-0", "b-1", "b-2", "c-0")
     cluster.nodes["b"] = False
     for index in range(3):
         cluster.kill(f"b-{index}", silent=True)
@@ -103,7 +95,7 @@ def test_killed_node_causes_one_change_within_milliseconds() -> None:
 
 
 def test_eviction_waits_for_pending_probes() -> None:
-    cluster = ring_of("a-0", "b-0", "b-1", "b-2", "c-0")
+    cluster = full_ring("a-0", "b-0", "b-1", "b-2", "c-0")
     cluster.nodes["b"] = False
     for index in range(3):
         cluster.kill(f"b-{index}", silent=True)
@@ -115,7 +107,7 @@ def test_eviction_waits_for_pending_probes() -> None:
 
 
 def test_wait_for_pending_probes_is_bounded() -> None:
-    cluster = ring_of("a-0", "b-0", "b-1")
+    cluster = full_ring("a-0", "b-0", "b-1")
     cluster.kill("b-0", silent=True)
     cluster.disconnect(0, "agent/b")
     assert gone(cluster, "b-0") < 0.1
@@ -123,7 +115,7 @@ def test_wait_for_pending_probes_is_bounded() -> None:
 
 
 def test_membership_change_is_republished_only_when_lost() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = full_ring("a-0", "b-0")
     before = cluster.publish_attempts
     cluster.kill("b-0")
     cluster.run(5.0)
@@ -139,7 +131,7 @@ def test_membership_change_is_republished_only_when_lost() -> None:
 
 
 def test_agent_disconnect_triggers_probes_of_its_workers() -> None:
-    cluster = ring_of("a-0", "b-0", "b-1")
+    cluster = full_ring("a-0", "b-0", "b-1")
     cluster.disconnect(0, "agent/b")
     cluster.run(3.0)
     assert sorted(d.worker for d in cluster.probes) == ["b-0", "b-1"]
@@ -148,7 +140,7 @@ def test_agent_disconnect_triggers_probes_of_its_workers() -> None:
 
 def test_simultaneous_deaths_cause_one_change() -> None:
     names = [f"n{i}-{j}" for i in range(8) for j in range(4)]
-    cluster = ring_of(*names)
+    cluster = full_ring(*names)
     for name in names[4:20]:
         cluster.kill(name)
     cluster.run(1.0)
@@ -161,7 +153,7 @@ def test_simultaneous_deaths_cause_one_change() -> None:
 
 
 def test_heartbeats_from_previous_incarnation_are_ignored() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.kill("b-0")
     cluster.run(1.0)
     old = cluster.workers["b-0"]
@@ -175,7 +167,7 @@ def test_heartbeats_from_previous_incarnation_are_ignored() -> None:
 
 
 def test_exit_of_previous_incarnation_is_ignored() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = full_ring("a-0", "b-0")
     cluster.kill("b-0")
     cluster.run(1.0)
     old = cluster.workers["b-0"]
@@ -191,7 +183,7 @@ def test_exit_of_previous_incarnation_is_ignored() -> None:
 
 
 def test_evicted_worker_rejoins_after_resuming() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.workers["a-0"].sends_heartbeats = False
     cluster.later(0.5, lambda: stuck(cluster, "a-0", "T stopped"))
     gone(cluster, "a-0")
@@ -206,7 +198,7 @@ def test_evicted_worker_rejoins_after_resuming() -> None:
 
 
 def test_death_is_detected_when_agent_reports_older_incarnation() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.workers["a-0"].sends_heartbeats = False
     cluster.later(0.5, lambda: stuck(cluster, "a-0", "T stopped"))
     gone(cluster, "a-0")
@@ -221,7 +213,7 @@ def test_death_is_detected_when_agent_reports_older_incarnation() -> None:
 
 
 def test_inferred_deaths_close_in_time_are_batched() -> None:
-    cluster = ring_of(*(f"{n}-0" for n in "abcdef"))
+    cluster = full_ring(*(f"{n}-0" for n in "abcdef"))
     for delay, name in ((0.0, "b-0"), (0.06, "d-0"), (0.12, "e-0")):
         cluster.later(
             delay, lambda name=name: setattr(cluster.workers[name], "sends_heartbeats", False)
@@ -233,7 +225,7 @@ def test_inferred_deaths_close_in_time_are_batched() -> None:
 
 
 def test_death_trace_starts_at_first_evidence() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = full_ring("a-0", "b-0")
     first = cluster.now
     cluster.kill("b-0")
     gone(cluster, "b-0")
@@ -248,7 +240,7 @@ def test_death_trace_starts_at_first_evidence() -> None:
 def test_evidence_text_is_bounded_in_large_ring() -> None:
     """Listing every waiting worker for each dead worker would make the event grow quadratically."""
     size, lost = 60, 20
-    cluster = ring_of(*(f"n{i}-0" for i in range(size)))
+    cluster = full_ring(*(f"n{i}-0" for i in range(size)))
     for proc in cluster.workers.values():
         proc.phase, proc.in_phase = "reduce", 0.0
     for i in range(lost):
@@ -268,7 +260,7 @@ def test_eviction_on_inconclusive_evidence_has_publish_deadline() -> None:
     stays valid.
     """
     for silent in (True, False):
-        cluster = ring_of("a-0", "b-0", "c-0")
+        cluster = full_ring("a-0", "b-0", "c-0")
         cluster.drop_publications = True
         cluster.nodes["b"] = False
         cluster.kill("b-0", silent=silent)

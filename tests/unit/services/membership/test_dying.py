@@ -13,22 +13,14 @@ from reknit.services.membership.ring.failure_detector import (
     BURST_WAIT_PER_FAILURE,
     MAX_BURST_WAIT,
 )
-from support.membership.fake_cluster import FakeCluster
+from support.membership.fake_cluster import full_ring
 
 SOON = 0.06
 """Time in seconds allowed for a few event round trips."""
 
 
-def ring_of(*workers: str, **spec: object) -> FakeCluster:
-    cluster = FakeCluster(**{"min_nodes": 1, "max_nodes": len(workers), **spec})
-    cluster.start_run(*workers)
-    cluster.committed(3)
-    cluster.run(2.0)
-    return cluster
-
-
 def test_exiting_worker_is_evicted_without_second_change_on_exit() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.dies("b-0", exit_after=1.0)
     assert cluster.until(lambda: "b-0" not in cluster.members) < SOON
     assert [(e.source, e.certain) for e in cluster.world.evidence] == [("dying", True)]
@@ -42,7 +34,7 @@ def test_exiting_worker_is_evicted_without_second_change_on_exit() -> None:
 
 def test_burst_of_deaths_causes_one_change() -> None:
     workers = [f"{node}-{i}" for node in "abc" for i in range(4)]
-    cluster = ring_of(*workers)
+    cluster = full_ring(*workers)
     cluster.dies("a-1", others=("a-2", "a-3"))
     for number, worker in enumerate(workers[4:-1]):
         cluster.later(0.01 + 0.012 * number, lambda w=worker: cluster.dies(w))
@@ -51,7 +43,7 @@ def test_burst_of_deaths_causes_one_change() -> None:
 
 
 def test_death_of_all_workers_of_node_waits_for_further_deaths() -> None:
-    cluster = ring_of("a-0", "a-1", "b-0", "b-1", "c-0")
+    cluster = full_ring("a-0", "a-1", "b-0", "b-1", "c-0")
     cluster.dies("a-0", others=("a-1",))
     cluster.later(0.015, lambda: cluster.dies("b-0", others=("b-1",)))
     assert (
@@ -62,7 +54,7 @@ def test_death_of_all_workers_of_node_waits_for_further_deaths() -> None:
 
 
 def test_workers_killed_together_are_evicted_together() -> None:
-    cluster = ring_of("a-0", "a-1", "b-0")
+    cluster = full_ring("a-0", "a-1", "b-0")
     cluster.dies("a-0", others=("a-1",))
     cluster.later(0.3, lambda: cluster.dies("a-1"))
     assert cluster.until(lambda: cluster.members == ["b-0"], 1.0) < SOON
@@ -72,7 +64,7 @@ def test_workers_killed_together_are_evicted_together() -> None:
 
 
 def test_late_death_report_does_not_evict_successor() -> None:
-    cluster = ring_of("a-0", "a-1", "b-0")
+    cluster = full_ring("a-0", "a-1", "b-0")
     old = cluster.workers["a-1"].pid
     cluster.dies("a-1")
     cluster.run(1.0)
@@ -91,7 +83,7 @@ def test_late_death_report_does_not_evict_successor() -> None:
 
 
 def test_two_deaths_do_not_wait_long_for_third() -> None:
-    cluster = ring_of("a-0", "a-1", "b-0", "b-1")
+    cluster = full_ring("a-0", "a-1", "b-0", "b-1")
     cluster.dies("a-0")
     cluster.dies("b-0")
     assert cluster.until(lambda: cluster.members == ["a-1", "b-1"], 1.0) < SOON
@@ -99,7 +91,7 @@ def test_two_deaths_do_not_wait_long_for_third() -> None:
 
 @pytest.mark.parametrize("exit_after", [0.0, 0.001, 0.03, 1.0])
 def test_early_death_report_does_not_change_restart_count(exit_after: float) -> None:
-    clusters = [ring_of("a-0", "b-0", "c-0"), ring_of("a-0", "b-0", "c-0")]
+    clusters = [full_ring("a-0", "b-0", "c-0"), full_ring("a-0", "b-0", "c-0")]
     clusters[0].dies("b-0", exit_after)
     clusters[1].later(exit_after, lambda: clusters[1].kill("b-0"))
     for cluster in clusters:
@@ -117,7 +109,7 @@ def test_early_death_report_does_not_change_restart_count(exit_after: float) -> 
 
 
 def test_exit_counts_against_restart_budget() -> None:
-    cluster = ring_of("a-0", "b-0", max_restarts=1)
+    cluster = full_ring("a-0", "b-0", max_restarts=1)
     for incarnation in (2, 3):
         cluster.dies("b-0")
         cluster.run(1.0)
@@ -130,7 +122,7 @@ def test_exit_counts_against_restart_budget() -> None:
 
 
 def test_finished_or_departed_worker_is_not_counted_as_failure() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.leaving("b-0")
     cluster.run(0.5)
     cluster.idle("b-0")
@@ -149,7 +141,7 @@ def test_finished_or_departed_worker_is_not_counted_as_failure() -> None:
 
 @pytest.mark.parametrize("how", ["drain", "node", "leaving", "expected"])
 def test_worker_asked_to_leave_counts_as_graceful_leave(how: str) -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     if how == "leaving":
         cluster.leaving("b-0")
     elif how != "expected":
@@ -162,7 +154,7 @@ def test_worker_asked_to_leave_counts_as_graceful_leave(how: str) -> None:
 
 
 def test_script_exception_takes_precedence_over_exit_report() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     proc = cluster.workers["b-0"]
     dying = WorkerDying(worker="b-0", incarnation=1, node="b", pid=proc.pid)
     cluster.later(0.01, lambda: cluster.publish(dying) and None)
@@ -174,7 +166,7 @@ def test_script_exception_takes_precedence_over_exit_report() -> None:
 
 
 def test_job_pauses_and_resumes_when_all_workers_die() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = full_ring("a-0", "b-0")
     for worker in ("a-0", "b-0"):
         cluster.dies(worker)
     cluster.run(1.0)
@@ -190,7 +182,7 @@ def test_death_report_matches_worker_that_rejoined_with_new_incarnation() -> Non
     """The agent may still identify the process by the incarnation number that it was started
     with.
     """
-    cluster = ring_of("a-0", "b-0")
+    cluster = full_ring("a-0", "b-0")
     proc = cluster.workers["b-0"]
     cluster.reregister("b-0", incarnation=2)
     cluster.run(1.0)
@@ -202,7 +194,7 @@ def test_death_report_matches_worker_that_rejoined_with_new_incarnation() -> Non
 
 @pytest.mark.parametrize(("worker", "incarnation"), [("b-0", 1), ("x-0", 1), ("b-0", 99)])
 def test_stale_or_unknown_death_report_is_ignored(worker: str, incarnation: int) -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = full_ring("a-0", "b-0")
     cluster.kill("b-0")
     cluster.run(1.0)
     cluster.register("b-0", 2)
@@ -214,7 +206,7 @@ def test_stale_or_unknown_death_report_is_ignored(worker: str, incarnation: int)
 
 
 def test_two_services_publish_one_change() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0", services=2)
+    cluster = full_ring("a-0", "b-0", "c-0", services=2)
     cluster.dies("b-0")
     cluster.dies("c-0", exit_after=None)
     cluster.run(3.0)
@@ -224,7 +216,7 @@ def test_two_services_publish_one_change() -> None:
 
 
 def test_death_before_registration_causes_no_change() -> None:
-    cluster = ring_of("a-0", "b-0", max_nodes=3)
+    cluster = full_ring("a-0", "b-0", max_nodes=3)
     cluster.workers["c-0"] = cluster.start("c-0")
     cluster.dies("c-0")
     cluster.run(2.0)

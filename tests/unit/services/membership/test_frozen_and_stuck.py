@@ -5,15 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reknit.events import ProcessStateChanged
-from support.membership.fake_cluster import FakeCluster
-
-
-def ring_of(*workers: str, **spec: object) -> FakeCluster:
-    cluster = FakeCluster(**{"min_nodes": 1, "max_nodes": len(workers), **spec})
-    cluster.start_run(*workers)
-    cluster.committed(3)
-    cluster.run(2.0)
-    return cluster
+from support.membership.fake_cluster import FakeCluster, full_ring
 
 
 def gone(cluster: FakeCluster, worker: str) -> float:
@@ -30,7 +22,7 @@ def stuck(cluster: FakeCluster, worker: str, state: str) -> None:
 
 
 def test_frozen_worker_is_evicted_within_two_seconds() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.workers["b-0"].sends_heartbeats = False
     cluster.later(0.6, lambda: stuck(cluster, "b-0", "T stopped"))
     assert 0.6 < gone(cluster, "b-0") < 2.0
@@ -40,14 +32,14 @@ def test_frozen_worker_is_evicted_within_two_seconds() -> None:
 
 
 def test_frozen_report_does_not_evict_while_heartbeats_arrive() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = full_ring("a-0", "b-0")
     stuck(cluster, "b-0", "D uninterruptible")
     cluster.run(30.0)
     assert len(cluster.worlds) == 1
 
 
 def test_running_report_clears_frozen_evidence() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = full_ring("a-0", "b-0")
     stuck(cluster, "b-0", "T stopped")
     stuck(cluster, "b-0", "R running")
     cluster.workers["b-0"].sends_heartbeats = False
@@ -56,7 +48,7 @@ def test_running_report_clears_frozen_evidence() -> None:
 
 
 def test_missed_heartbeats_alone_do_not_evict() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.workers["b-0"].sends_heartbeats = False
     cluster.run(60.0)
     assert len(cluster.worlds) == 1
@@ -67,7 +59,7 @@ def test_disconnect_with_missed_heartbeats_does_not_evict() -> None:
     """A worker that has only lost its broker connection keeps training, because the ring does not
     use the broker.
     """
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.workers["b-0"].sends_heartbeats = False
     cluster.disconnect(cluster.workers["b-0"].client_id)
     cluster.run(60.0)
@@ -75,7 +67,7 @@ def test_disconnect_with_missed_heartbeats_does_not_evict() -> None:
 
 
 def test_host_lost_without_tcp_reset_is_evicted_quickly() -> None:
-    cluster = ring_of("a-0", "b-0", "b-1", "c-0")
+    cluster = full_ring("a-0", "b-0", "b-1", "c-0")
     cluster.nodes["b"] = False
     for name in ("b-0", "b-1"):
         cluster.workers[name].sends_heartbeats, cluster.workers[name].probe_result = False, "silent"
@@ -86,7 +78,7 @@ def test_host_lost_without_tcp_reset_is_evicted_quickly() -> None:
 
 
 def test_probe_timeout_does_not_evict_while_heartbeats_arrive() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = full_ring("a-0", "b-0")
     cluster.workers["b-0"].probe_result = "silent"
     cluster.disconnect(cluster.workers["b-0"].client_id)
     cluster.run(30.0)
@@ -98,7 +90,7 @@ def test_frozen_node_is_detected_by_waiting_peers(phase: str) -> None:
     """When an agent and its worker freeze together, nothing reports it and the kernel still accepts
     connections.
     """
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.nodes["b"] = False
     cluster.workers["b-0"].sends_heartbeats = False
     for name in ("a-0", "c-0"):
@@ -108,7 +100,7 @@ def test_frozen_node_is_detected_by_waiting_peers(phase: str) -> None:
 
 
 def test_unresponsive_worker_is_not_blamed_while_another_is_computing() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.nodes["b"] = False
     cluster.workers["b-0"].sends_heartbeats = False
     cluster.workers["a-0"].phase, cluster.workers["a-0"].in_phase = "reduce", 0.0
@@ -120,7 +112,7 @@ def test_worker_holding_gil_is_not_evicted() -> None:
     """The worker misses heartbeats and blocks its peers, but its agent is responsive and reports no
     problem.
     """
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.workers["b-0"].sends_heartbeats = False
     for name in ("a-0", "c-0"):
         cluster.workers[name].phase = "reduce"
@@ -129,7 +121,7 @@ def test_worker_holding_gil_is_not_evicted() -> None:
 
 
 def test_long_step_on_disconnected_node_does_not_evict() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.nodes["b"] = False
     cluster.workers["b-0"].sends_heartbeats = False
     for name in ("a-0", "c-0"):
@@ -153,7 +145,7 @@ def test_hung_worker_is_evicted_after_stuck_after_timeout(
     limit: float, phase: str, others: str, ahead: int
 ) -> None:
     """A worker can hang within a step, or between steps where scripts save and evaluate."""
-    cluster = ring_of("a-0", "b-0", "c-0", stuck_after=limit)
+    cluster = full_ring("a-0", "b-0", "c-0", stuck_after=limit)
     begin = cluster.now
     for name in ("a-0", "c-0"):
         cluster.workers[name].phase, cluster.workers[name].step, cluster.workers[name].in_phase = (
@@ -170,7 +162,7 @@ def test_hung_worker_is_evicted_after_stuck_after_timeout(
 
 
 def test_hang_is_detected_while_planned_change_is_pending() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0", stuck_after=5.0)
+    cluster = full_ring("a-0", "b-0", "c-0", stuck_after=5.0)
     cluster.ring = cluster.world.generation
     for name in ("a-0", "c-0"):
         cluster.workers[name].phase, cluster.workers[name].step, cluster.workers[name].in_phase = (
@@ -192,7 +184,7 @@ def test_hang_is_detected_while_planned_change_is_pending() -> None:
 
 
 def test_worker_that_makes_progress_is_not_evicted() -> None:
-    cluster = ring_of("a-0", "b-0", stuck_after=5.0)
+    cluster = full_ring("a-0", "b-0", stuck_after=5.0)
     for step in range(1, 10):
         cluster.workers["a-0"].phase = "reduce"
         cluster.workers["a-0"].step = cluster.workers["b-0"].step = step
@@ -202,7 +194,7 @@ def test_worker_that_makes_progress_is_not_evicted() -> None:
 
 
 def test_hang_timeout_starts_when_peers_begin_waiting() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0", stuck_after=10.0)
+    cluster = full_ring("a-0", "b-0", "c-0", stuck_after=10.0)
     for proc in cluster.workers.values():
         proc.step, proc.in_phase = 7, 0.0
     cluster.run(15.0)
@@ -214,7 +206,7 @@ def test_hang_timeout_starts_when_peers_begin_waiting() -> None:
 
 
 def test_no_worker_is_hung_when_no_peer_waits() -> None:
-    cluster = ring_of("a-0", "b-0", stuck_after=2.0)
+    cluster = full_ring("a-0", "b-0", stuck_after=2.0)
     for proc in cluster.workers.values():
         proc.phase = "user"
     cluster.run(30.0)
@@ -227,7 +219,7 @@ def enter(cluster: FakeCluster, worker: str, phase: str) -> None:
 
 @pytest.mark.parametrize("phase", ["compute", "user", "evaluate"])
 def test_survivor_may_connect_late_for_ten_times_the_timeout(phase: str) -> None:
-    cluster = ring_of("a-0", "b-0", "c-0", stuck_after=1.0)
+    cluster = full_ring("a-0", "b-0", "c-0", stuck_after=1.0)
     cluster.workers["b-0"].generation = 1
     enter(cluster, "b-0", phase)
     cluster.kill("c-0", silent=True)
@@ -239,7 +231,7 @@ def test_survivor_may_connect_late_for_ten_times_the_timeout(phase: str) -> None
 
 
 def test_joiner_is_evicted_only_when_one_piece_of_the_state_exceeds_the_timeout() -> None:
-    cluster = ring_of("a-0", stuck_after=2.0)
+    cluster = full_ring("a-0", stuck_after=2.0)
     cluster.sync_seconds = None
     cluster.register("b-0")
     enter(cluster, "a-0", "recover")
@@ -252,14 +244,14 @@ def test_joiner_is_evicted_only_when_one_piece_of_the_state_exceeds_the_timeout(
 
 
 def test_worker_that_waits_for_the_state_is_not_blocked() -> None:
-    cluster = ring_of("a-0", "b-0", stuck_after=1.0)
+    cluster = full_ring("a-0", "b-0", stuck_after=1.0)
     enter(cluster, "b-0", "sync")
     cluster.run(20.0)
     assert len(cluster.worlds) == 1
 
 
 def test_service_wakes_up_when_the_wait_after_three_deaths_ends() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0", "d-0")
+    cluster = full_ring("a-0", "b-0", "c-0", "d-0")
     for name in "a-0", "b-0", "c-0":
         cluster.kill(name)
     assert 0.045 < gone(cluster, "a-0") < 0.05

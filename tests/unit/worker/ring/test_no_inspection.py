@@ -13,7 +13,7 @@ import torch.nn.functional as F
 import reknit
 from support.scripts.passes import ROWS, net
 
-ROOT = Path(__file__).parents[5]
+ROOT = Path(__file__).parents[4]
 
 
 def test_sources_do_not_trace_the_script_or_read_its_variables() -> None:

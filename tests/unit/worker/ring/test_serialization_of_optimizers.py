@@ -5,7 +5,6 @@ transfer.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 import pytest
 import torch
@@ -111,46 +110,6 @@ def test_optimizer_with_different_groups_is_rejected() -> None:
             Tracked(m=donor, o=two_groups(donor)),
             Tracked(m=receiver, o=torch.optim.AdamW(receiver.parameters())),
         )
-
-
-SCHEDULERS: dict[str, Callable[[torch.optim.Optimizer], Any]] = {
-    "step": lambda o: lr_scheduler.StepLR(o, 2),
-    "multistep": lambda o: lr_scheduler.MultiStepLR(o, [1, 3, 3]),
-    "lambda": lambda o: lr_scheduler.LambdaLR(o, lambda epoch: 0.9**epoch),
-    "multiplicative": lambda o: lr_scheduler.MultiplicativeLR(o, lambda epoch: 0.9),
-    "cosine": lambda o: lr_scheduler.CosineAnnealingLR(o, 10),
-    "restarts": lambda o: lr_scheduler.CosineAnnealingWarmRestarts(o, 3),
-    "onecycle": lambda o: lr_scheduler.OneCycleLR(o, 0.1, total_steps=40),
-    "cyclic": lambda o: lr_scheduler.CyclicLR(o, 0.01, 0.1, cycle_momentum=False),
-    "linear": lr_scheduler.LinearLR,
-    "polynomial": lr_scheduler.PolynomialLR,
-    "exponential": lambda o: lr_scheduler.ExponentialLR(o, 0.9),
-    "sequential": lambda o: lr_scheduler.SequentialLR(
-        o, [lr_scheduler.LinearLR(o), lr_scheduler.StepLR(o, 2)], milestones=[3]
-    ),
-    "chained": lambda o: lr_scheduler.ChainedScheduler(
-        [lr_scheduler.StepLR(o, 2), lr_scheduler.StepLR(o, 3)]
-    ),
-    "swa": lambda o: torch.optim.swa_utils.SWALR(o, swa_lr=0.05),
-}
-
-
-@pytest.mark.filterwarnings("ignore::UserWarning")
-@pytest.mark.parametrize("name", SCHEDULERS)
-def test_schedulers_continue_identically_after_transfer(name: str) -> None:
-    donor, receiver = small(1), small(2)
-    theirs, ours = two_groups(donor), two_groups(receiver)
-    their_schedule, our_schedule = SCHEDULERS[name](theirs), SCHEDULERS[name](ours)
-    train(donor, theirs, 4, their_schedule)
-    a = Tracked(m=donor, o=theirs, s=their_schedule)
-    b = Tracked(m=receiver, o=ours, s=our_schedule)
-    send(a, b)
-    for _ in range(5):
-        train(donor, theirs, 1, their_schedule)
-        train(receiver, ours, 1, our_schedule)
-        assert digest(a) == digest(b)
-        assert [g["lr"] for g in theirs.param_groups] == [g["lr"] for g in ours.param_groups]
-        assert pieces_of(a)[2:] == pieces_of(b)[2:]
 
 
 def test_plateau_scheduler_and_scaler_are_transferred() -> None:

@@ -5,24 +5,13 @@ from __future__ import annotations
 import pytest
 
 from reknit.events import AgentLeft, LeaseLoopChanged
-from support.membership.fake_cluster import FakeCluster
-
-
-def ring_of(*workers: str, began: bool = True, **spec: object) -> FakeCluster:
-    cluster = FakeCluster(**{"min_nodes": 1, "max_nodes": 8, "last_call": 0.5, **spec})
-    for worker in workers:
-        cluster.register(worker)
-    cluster.run(2.0)
-    if began:
-        cluster.committed(3)
-    return cluster
-
+from support.membership.fake_cluster import FakeCluster, open_ring
 
 # Completion
 
 
 def test_run_completes_when_all_workers_finish() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.finished("a-0", 10)
     cluster.run(5.0)
     assert cluster.end is None
@@ -43,7 +32,7 @@ def test_run_completes_when_all_workers_finish() -> None:
 
 
 def test_worker_that_dies_after_another_finished_is_evicted() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = open_ring("a-0", "b-0", "c-0")
     cluster.finished("a-0", 10)
     cluster.kill("b-0")
     cluster.run(0.5)
@@ -60,7 +49,7 @@ def test_worker_that_finished_in_previous_generation_is_removed() -> None:
     """The finish event was in flight during the membership change, so the worker will never join
     the new ring.
     """
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = open_ring("a-0", "b-0", "c-0")
     cluster.kill("c-0")
     cluster.run(0.05)
     assert cluster.members == ["a-0", "b-0"]
@@ -75,7 +64,7 @@ def test_worker_that_finished_in_previous_generation_is_removed() -> None:
 
 @pytest.mark.parametrize("need", ["recover", "sync", "wait", "break"])
 def test_finished_worker_is_removed_when_a_peer_needs_a_ring(need: str) -> None:
-    cluster = ring_of("a-0", "b-0", min_nodes=2)
+    cluster = open_ring("a-0", "b-0", min_nodes=2)
     cluster.finished("a-0", 10)
     if need == "break":
         cluster.broken("b-0", "a-0")
@@ -87,7 +76,7 @@ def test_finished_worker_is_removed_when_a_peer_needs_a_ring(need: str) -> None:
 
 
 def test_outdated_phase_causes_no_change_at_the_end() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.workers["b-0"].phase = "recover"
     cluster.run(0.3)
     cluster.workers["b-0"].phase = "finish"
@@ -97,7 +86,7 @@ def test_outdated_phase_causes_no_change_at_the_end() -> None:
 
 
 def test_member_without_the_state_may_exit_after_a_peer_has_finished() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.sync_seconds = None
     cluster.register("c-0")
     cluster.run(1.0)
@@ -112,14 +101,14 @@ def test_member_without_the_state_may_exit_after_a_peer_has_finished() -> None:
 
 
 def test_interrupted_run_does_not_complete_when_the_leaving_event_was_lost() -> None:
-    cluster = ring_of("a-0")
+    cluster = open_ring("a-0")
     cluster.finished("a-0", 1, interrupted=True)
     cluster.run(0.5)
     assert cluster.end is None
 
 
 def test_run_fails_when_final_weights_contain_nan() -> None:
-    cluster = ring_of("a-0")
+    cluster = open_ring("a-0")
     cluster.finished("a-0", 10, nan_parameter="model.bias")
     cluster.run(0.5)
     assert cluster.end is not None
@@ -128,7 +117,7 @@ def test_run_fails_when_final_weights_contain_nan() -> None:
 
 
 def test_run_completes_when_last_unfinished_worker_dies() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.finished("a-0", 10)
     cluster.kill("b-0")
     cluster.run(0.5)
@@ -137,7 +126,7 @@ def test_run_completes_when_last_unfinished_worker_dies() -> None:
 
 
 def test_no_worker_is_admitted_after_member_finished() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.finished("a-0", 10)
     cluster.register("c-0")
     cluster.run(2.0)
@@ -145,7 +134,7 @@ def test_no_worker_is_admitted_after_member_finished() -> None:
 
 
 def test_run_completes_when_training_loop_exits_early() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.finished("a-0", 4)
     cluster.finished("b-0", 4)
     cluster.run(0.5)
@@ -154,7 +143,7 @@ def test_run_completes_when_training_loop_exits_early() -> None:
 
 
 def test_run_completes_when_leaving_worker_reaches_last_step() -> None:
-    cluster = ring_of("a-0")
+    cluster = open_ring("a-0")
     cluster.leaving("a-0")
     cluster.finished("a-0", 10)
     cluster.run(0.5)
@@ -216,7 +205,7 @@ def test_completion_without_ring_requires_minimum_nodes() -> None:
 
 
 def test_second_run_resets_state_and_continues_generations() -> None:
-    cluster = ring_of("a-0", "b-0", max_restarts=1)
+    cluster = open_ring("a-0", "b-0", max_restarts=1)
     cluster.kill("b-0")
     cluster.run(0.5)
     cluster.finished("a-0", 10)
@@ -239,7 +228,7 @@ def test_second_run_resets_state_and_continues_generations() -> None:
 
 
 def test_late_events_from_previous_run_are_ignored() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.stop(at_once=True)
     cluster.run(6.0)
     assert cluster.end is not None
@@ -252,7 +241,7 @@ def test_late_events_from_previous_run_are_ignored() -> None:
 
 
 def test_submission_during_active_run_is_ignored() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.submit("run2")
     cluster.run(1.0)
     assert cluster.services[0].view.log_state.run == "run1"

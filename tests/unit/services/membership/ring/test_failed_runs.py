@@ -5,21 +5,11 @@ from __future__ import annotations
 import pytest
 
 from reknit.events import AgentLeft, WorkerUnreachable
-from support.membership.fake_cluster import FakeCluster
-
-
-def ring_of(*workers: str, began: bool = True, **spec: object) -> FakeCluster:
-    cluster = FakeCluster(**{"min_nodes": 1, "max_nodes": 8, "last_call": 0.5, **spec})
-    for worker in workers:
-        cluster.register(worker)
-    cluster.run(2.0)
-    if began:
-        cluster.committed(3)
-    return cluster
+from support.membership.fake_cluster import FakeCluster, open_ring
 
 
 def test_failure_before_first_step_is_not_retried() -> None:
-    cluster = ring_of("a-0", "b-0", began=False)
+    cluster = open_ring("a-0", "b-0", began=False)
     cluster.failed("b-0", "ValueError: boom", 0)
     cluster.run(0.5)
     assert cluster.end is not None
@@ -61,7 +51,7 @@ def test_external_failure_before_first_step_is_retried(code: int) -> None:
 
 
 def test_repeated_crash_before_first_step_fails_run() -> None:
-    cluster = ring_of("a-0", "b-0", began=False)
+    cluster = open_ring("a-0", "b-0", began=False)
     for incarnation in range(2, 6):
         assert cluster.end is None
         cluster.exited("b-0", code=-11)
@@ -76,7 +66,7 @@ def test_repeated_crash_before_first_step_fails_run() -> None:
 
 
 def test_external_kills_do_not_count_as_script_failures() -> None:
-    cluster = ring_of("a-0", "b-0", began=False)
+    cluster = open_ring("a-0", "b-0", began=False)
     for incarnation in range(2, 12):
         cluster.kill("b-0")
         cluster.run(0.5)
@@ -86,7 +76,7 @@ def test_external_kills_do_not_count_as_script_failures() -> None:
 
 
 def test_exception_after_first_step_is_retried() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.failed("b-0", step=4)
     cluster.run(0.5)
     assert (cluster.end, cluster.members) == (None, ["a-0"])
@@ -98,14 +88,14 @@ def test_exception_after_first_step_is_retried() -> None:
 
 
 def test_failure_is_retried_when_step_commit_is_still_in_flight() -> None:
-    cluster = ring_of("a-0", "b-0", began=False)
+    cluster = open_ring("a-0", "b-0", began=False)
     cluster.failed("b-0", step=5)
     cluster.run(0.5)
     assert cluster.end is None
 
 
 def test_repeated_exception_at_same_step_fails_run() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = open_ring("a-0", "b-0", "c-0")
     for attempt in range(2, 6):
         assert cluster.end is None
         cluster.failed("b-0", "ValueError: bad sample", 5)
@@ -121,7 +111,7 @@ def test_repeated_exception_at_same_step_fails_run() -> None:
 
 
 def test_usage_error_on_all_workers_is_not_retried() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.failed("a-0", "reknit._utils.errors.UsageError: no", 5)
     cluster.run(0.5)
     assert cluster.end is None  # The error may be specific to this worker's files.
@@ -132,7 +122,7 @@ def test_usage_error_on_all_workers_is_not_retried() -> None:
 
 
 def test_repeated_exit_at_same_step_fails_run() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     for attempt in range(2, 6):
         assert cluster.end is None
         cluster.exited("b-0", code=3)
@@ -149,7 +139,7 @@ def test_repeated_divergence_fails_run_with_advice() -> None:
     """The workers diverge at a different step each time, as when the wall clock decides whether to
     step.
     """
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     for attempt in range(2, 6):
         assert cluster.end is None
         for name in ("a-0", "b-0"):
@@ -171,7 +161,7 @@ def test_repeated_divergence_fails_run_with_advice() -> None:
 
 def test_same_step_failing_on_different_workers_fails_run() -> None:
     names = [f"{n}-0" for n in "abcdef"]
-    cluster = ring_of(*names)
+    cluster = open_ring(*names)
     for name in names[:4]:
         cluster.failed(name, "ValueError: bad sample", 5)
         cluster.run(0.3)
@@ -181,7 +171,7 @@ def test_same_step_failing_on_different_workers_fails_run() -> None:
 
 def test_exception_reported_after_death_becomes_its_cause() -> None:
     """The refused TCP probe reaches the event log before the worker's own error report."""
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     proc = cluster.workers["b-0"]
     cluster.publish(
         WorkerUnreachable(
@@ -199,7 +189,7 @@ def test_exception_reported_after_death_becomes_its_cause() -> None:
 
 
 def test_failures_at_distant_steps_do_not_fail_run() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     for attempt in range(2, 10):
         cluster.failed("b-0", step=5 + 20 * attempt)
         cluster.run(0.5)
@@ -210,7 +200,7 @@ def test_failures_at_distant_steps_do_not_fail_run() -> None:
 
 
 def test_same_step_failing_after_progress_does_not_fail_run() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     for attempt in range(2, 8):
         cluster.failed("b-0", step=5)
         cluster.run(0.5)
@@ -221,7 +211,7 @@ def test_same_step_failing_after_progress_does_not_fail_run() -> None:
 
 
 def test_restart_budget_is_shared_by_all_nodes() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0", max_restarts=3)
+    cluster = open_ring("a-0", "b-0", "c-0", max_restarts=3)
     for number, name in enumerate(("a-0", "b-0", "c-0", "a-0"), 1):
         assert cluster.end is None
         cluster.failed(name, f"RuntimeError: {number}", 10 * number)
@@ -240,7 +230,7 @@ def test_restart_budget_is_shared_by_all_nodes() -> None:
 
 @pytest.mark.parametrize("budget", [0, 1])
 def test_small_restart_budget_is_enforced(budget: int) -> None:
-    cluster = ring_of("a-0", "b-0", max_restarts=budget)
+    cluster = open_ring("a-0", "b-0", max_restarts=budget)
     for number in range(budget + 1):
         assert cluster.end is None
         cluster.kill("b-0")
@@ -252,7 +242,7 @@ def test_small_restart_budget_is_enforced(budget: int) -> None:
 
 
 def test_root_cause_is_reported_instead_of_secondary_errors() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0", "d-0", began=False)
+    cluster = open_ring("a-0", "b-0", "c-0", "d-0", began=False)
     for name, error in (
         ("a-0", "ConnectionResetError: [Errno 104] Connection reset by peer"),
         ("d-0", "ValueError: boom"),
@@ -266,7 +256,7 @@ def test_root_cause_is_reported_instead_of_secondary_errors() -> None:
 
 
 def test_failing_joining_worker_does_not_end_healthy_run() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     proc = cluster.start("c-0")
     cluster.workers["c-0"] = proc
     cluster.exited("c-0", code=1, stderr_tail="SyntaxError: bad")
@@ -275,7 +265,7 @@ def test_failing_joining_worker_does_not_end_healthy_run() -> None:
 
 
 def test_run_fails_when_all_nodes_leave_after_errors() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     for name in ("a-0", "b-0"):
         cluster.exited(name, code=3, stderr_tail="OSError: data is gone")
         cluster.run(0.3)
@@ -290,7 +280,7 @@ def test_run_fails_when_all_nodes_leave_after_errors() -> None:
 def test_run_stays_open_when_all_agents_are_killed_or_preempted_after_a_failure(
     swept: bool,
 ) -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     for name in ("a-0", "b-0"):
         cluster.kill(name)
         cluster.nodes[name[0]] = False
@@ -300,7 +290,7 @@ def test_run_stays_open_when_all_agents_are_killed_or_preempted_after_a_failure(
 
 
 def test_root_cause_is_error_line_and_not_hint() -> None:
-    cluster = ring_of("a-0", began=False)
+    cluster = open_ring("a-0", began=False)
     cluster.failed("a-0", "reknit.StateError: it differs\nhint: start a new run")
     cluster.run(0.5)
     assert cluster.end is not None
@@ -308,7 +298,7 @@ def test_root_cause_is_error_line_and_not_hint() -> None:
 
 
 def test_failed_run_counts_committed_steps_when_their_records_are_lost() -> None:
-    cluster = ring_of("a-0")
+    cluster = open_ring("a-0")
     cluster.failed("a-0", "UsageError: invalid", 9)
     cluster.run(0.5)
     assert cluster.end is not None
@@ -316,7 +306,7 @@ def test_failed_run_counts_committed_steps_when_their_records_are_lost() -> None
 
 
 def test_root_cause_skips_secondary_errors_when_only_last_node_gives_up() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.failed("a-0", "ConnectionResetError: [Errno 104] Connection reset by peer", 4)
     cluster.failed("b-0", "ValueError: boom", 4)
     cluster.publish(AgentLeft(node="a"))

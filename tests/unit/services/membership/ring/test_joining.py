@@ -6,20 +6,11 @@ import msgspec
 import pytest
 
 from reknit.events import JobInexact
-from support.membership.fake_cluster import TERMS, FakeCluster
-
-
-def ring_of(*workers: str, **spec: object) -> FakeCluster:
-    cluster = FakeCluster(**{"min_nodes": 1, "max_nodes": 8, "last_call": 0.5, **spec})
-    for worker in workers:
-        cluster.register(worker)
-    cluster.run(2.0)
-    cluster.committed(3)
-    return cluster
+from support.membership.fake_cluster import TERMS, FakeCluster, open_ring
 
 
 def test_joining_worker_is_placed_at_tail() -> None:
-    cluster = ring_of("b-0", "c-0")
+    cluster = open_ring("b-0", "c-0")
     cluster.register("a-0")
     assert 0.09 < cluster.until(lambda: "a-0" in cluster.members) < 0.15
     assert cluster.members == ["b-0", "c-0", "a-0"]
@@ -29,7 +20,7 @@ def test_joining_worker_is_placed_at_tail() -> None:
 
 
 def test_simultaneous_joins_cause_one_change() -> None:
-    cluster = ring_of("a-0")
+    cluster = open_ring("a-0")
     for i, name in enumerate("bcdefg"):
         cluster.later(0.015 * i, lambda name=name: cluster.register(f"{name}-0") and None)
     cluster.run(3.0)
@@ -38,7 +29,7 @@ def test_simultaneous_joins_cause_one_change() -> None:
 
 
 def test_join_is_delayed_after_recent_change() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.register("c-0")
     cluster.until(lambda: "c-0" in cluster.members)
     cluster.register("d-0")
@@ -46,7 +37,7 @@ def test_join_is_delayed_after_recent_change() -> None:
 
 
 def test_eviction_also_admits_waiting_workers() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = open_ring("a-0", "b-0", "c-0")
     cluster.register("d-0")
     cluster.kill("b-0")
     cluster.run(1.0)
@@ -59,7 +50,7 @@ def test_eviction_also_admits_waiting_workers() -> None:
 
 
 def test_repeated_registration_causes_no_change() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.reregister("a-0", client_id=777)
     cluster.run(2.0)
     assert len(cluster.worlds) == 1
@@ -85,7 +76,7 @@ def test_repeated_registration_causes_no_change() -> None:
 def test_mismatched_configuration_is_rejected_without_disrupting_ring(
     changes: dict[str, object], expected: str
 ) -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.register("c-0", terms=msgspec.structs.replace(TERMS, **changes))
     cluster.run(5.0)
     assert [(r.worker, r.incarnation) for r in cluster.refusals] == [("c-0", 1)]
@@ -95,7 +86,7 @@ def test_mismatched_configuration_is_rejected_without_disrupting_ring(
 
 @pytest.mark.parametrize("incarnation", [3, 5])
 def test_duplicate_worker_id_is_rejected(incarnation: int) -> None:
-    cluster = ring_of("a-0")
+    cluster = open_ring("a-0")
     cluster.register("b-0", 5)
     cluster.run(1.0)
     first = cluster.workers["b-0"]
@@ -112,7 +103,7 @@ def test_duplicate_worker_id_is_rejected(incarnation: int) -> None:
 
 
 def test_duplicate_id_from_different_node_is_rejected_despite_higher_incarnation() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     first = cluster.workers["b-0"]
     second = cluster.start("b-0", 9, "c")
     cluster.workers["b-0"] = second
@@ -127,7 +118,7 @@ def test_duplicate_id_from_different_node_is_rejected_despite_higher_incarnation
 
 
 def test_higher_incarnation_replaces_previous_one() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = open_ring("a-0", "b-0", "c-0")
     cluster.register("b-0", 2)
     cluster.run(1.0)
     assert cluster.members == ["a-0", "c-0", "b-0"]
@@ -137,7 +128,7 @@ def test_higher_incarnation_replaces_previous_one() -> None:
 
 
 def test_dead_worker_id_is_reusable_at_new_address_with_lower_incarnation() -> None:
-    cluster = ring_of("a-0")
+    cluster = open_ring("a-0")
     cluster.register("b-0", 1000)
     cluster.run(1.0)
     cluster.kill("b-0")
@@ -149,7 +140,7 @@ def test_dead_worker_id_is_reusable_at_new_address_with_lower_incarnation() -> N
 
 
 def test_dead_incarnation_cannot_rejoin() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.kill("b-0")
     cluster.run(1.0)
     cluster.reregister("b-0")
@@ -158,7 +149,7 @@ def test_dead_incarnation_cannot_rejoin() -> None:
 
 
 def test_different_process_cannot_reuse_dead_incarnation() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.kill("b-0")
     cluster.run(1.0)
     cluster.reregister("b-0", pid=4711, address="127.0.0.1:9")
@@ -168,7 +159,7 @@ def test_different_process_cannot_reuse_dead_incarnation() -> None:
 
 
 def test_new_id_at_existing_address_evicts_old_worker() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     address = cluster.workers["b-0"].address
     cluster.workers["b-0"].sends_heartbeats = False
     cluster.register("b2-0", address=address)
@@ -179,7 +170,7 @@ def test_new_id_at_existing_address_evicts_old_worker() -> None:
 
 
 def test_worker_of_different_run_is_rejected() -> None:
-    cluster = ring_of("a-0")
+    cluster = open_ring("a-0")
     cluster.register("b-0", run="yesterday")
     cluster.run(1.0)
     assert (
@@ -189,7 +180,7 @@ def test_worker_of_different_run_is_rejected() -> None:
 
 
 def test_flapping_worker_does_not_evict_others() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     for round_ in range(2, 12):
         cluster.kill("b-0")
         cluster.run([0.05, 0.2, 1.0, 2.0][round_ % 4])
@@ -202,7 +193,7 @@ def test_flapping_worker_does_not_evict_others() -> None:
 
 
 def test_worker_that_dies_before_admission_causes_no_change() -> None:
-    cluster = ring_of("a-0")
+    cluster = open_ring("a-0")
     cluster.register("b-0")
     cluster.kill("b-0")
     cluster.run(2.0)
@@ -211,7 +202,7 @@ def test_worker_that_dies_before_admission_causes_no_change() -> None:
 
 def test_start_of_new_incarnation_evicts_previous_one() -> None:
     """An agent that was killed with its workers cannot report their exits after it restarts."""
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.workers["b-0"].sends_heartbeats = False
     cluster.start("b-0", 2)
     cluster.run(0.5)
@@ -224,7 +215,7 @@ def test_agent_restart_evicts_all_previous_workers_of_node() -> None:
 
     The job pauses until the new workers register.
     """
-    cluster = ring_of("a-0", "a-1")
+    cluster = open_ring("a-0", "a-1")
     for worker in ("a-0", "a-1"):
         cluster.workers[worker].sends_heartbeats = False
     cluster.node("a", nproc=2)
@@ -245,7 +236,7 @@ def inexact(cluster: FakeCluster) -> list[JobInexact]:
 
 
 def test_relaxed_numerics_admit_mismatched_worker_and_report_it_once() -> None:
-    cluster = ring_of("a-0", numerics="relaxed")
+    cluster = open_ring("a-0", numerics="relaxed")
     cluster.register("b-0", terms=msgspec.structs.replace(TERMS, numerics={"t": "2"}))
     cluster.register("c-0")
     cluster.until(lambda: {"b-0", "c-0"} <= set(cluster.members))
@@ -277,7 +268,7 @@ def test_different_gpu_model_is_admitted_and_reported_when_kernels_are_nondeterm
 
 
 def test_incompatible_configuration_is_rejected_with_relaxed_numerics() -> None:
-    cluster = ring_of("a-0", numerics="relaxed")
+    cluster = open_ring("a-0", numerics="relaxed")
     cluster.register("b-0", terms=msgspec.structs.replace(TERMS, slots=3, numerics={"t": "2"}))
     cluster.run(2.0)
     assert cluster.members == ["a-0"]

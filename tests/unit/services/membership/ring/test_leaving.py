@@ -7,22 +7,13 @@ import itertools
 import pytest
 
 from reknit.events import AgentJoined, AgentLeft, WorkerExited, WorkerLeaving
-from support.membership.fake_cluster import FakeCluster
+from support.membership.fake_cluster import FakeCluster, open_ring
 
 SOON = 0.01
 
 
-def ring_of(*workers: str, **spec: object) -> FakeCluster:
-    cluster = FakeCluster(**{"min_nodes": 1, "max_nodes": 8, "last_call": 0.5, **spec})
-    for worker in workers:
-        cluster.register(worker)
-    cluster.run(2.0)
-    cluster.committed(3)
-    return cluster
-
-
 def test_leaving_worker_stays_until_idle() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = open_ring("a-0", "b-0", "c-0")
     cluster.leaving("b-0")
     cluster.run(5.0)
     assert len(cluster.worlds) == 1
@@ -37,7 +28,7 @@ def test_leaving_worker_stays_until_idle() -> None:
 
 
 def test_leaving_worker_is_removed_when_it_finishes() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = open_ring("a-0", "b-0", "c-0")
     cluster.leaving("b-0")
     cluster.finished("b-0", 5)
     assert cluster.until(lambda: "b-0" not in cluster.members) < SOON
@@ -45,7 +36,7 @@ def test_leaving_worker_is_removed_when_it_finishes() -> None:
 
 
 def test_exit_of_leaving_worker_is_expected_with_any_code() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = open_ring("a-0", "b-0", "c-0")
     cluster.leaving("b-0")
     cluster.exited("b-0", code=-9)
     assert cluster.until(lambda: "b-0" not in cluster.members) < SOON
@@ -54,7 +45,7 @@ def test_exit_of_leaving_worker_is_expected_with_any_code() -> None:
 
 
 def test_only_worker_with_state_saves_it_before_leaving() -> None:
-    cluster = ring_of("a-0", "b-0", min_nodes=2)
+    cluster = open_ring("a-0", "b-0", min_nodes=2)
     cluster.kill("b-0")
     cluster.register("c-0")
     cluster.run(1.0)
@@ -67,7 +58,7 @@ def test_only_worker_with_state_saves_it_before_leaving() -> None:
 
 
 def test_unrelated_change_lists_leaving_workers() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = open_ring("a-0", "b-0", "c-0")
     cluster.leaving("b-0")
     cluster.kill("c-0")
     cluster.run(0.5)
@@ -75,7 +66,7 @@ def test_unrelated_change_lists_leaving_workers() -> None:
 
 
 def test_draining_node_marks_all_its_workers_as_leaving() -> None:
-    cluster = ring_of("a-0", "b-0", "b-1")
+    cluster = open_ring("a-0", "b-0", "b-1")
     cluster.drain("b")
     cluster.kill("a-0")
     cluster.run(0.5)
@@ -86,7 +77,7 @@ def test_draining_node_marks_all_its_workers_as_leaving() -> None:
 
 
 def test_drained_worker_is_admitted_after_restart() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.drain("c-0")
     proc = cluster.start("c-0")
     cluster.workers["c-0"] = proc
@@ -102,7 +93,7 @@ def test_drained_worker_is_admitted_after_restart() -> None:
 
 @pytest.mark.parametrize("order", list(itertools.permutations(["a", "b", "c"])))
 def test_nodes_leave_gracefully_in_any_order(order: tuple[str, ...]) -> None:
-    cluster = ring_of("a-0", "b-0", "c-0", "d-0")
+    cluster = open_ring("a-0", "b-0", "c-0", "d-0")
     for node in order:
         cluster.leaving(f"{node}-0")
         cluster.run(0.5)
@@ -121,7 +112,7 @@ def test_nodes_leave_gracefully_in_any_order(order: tuple[str, ...]) -> None:
 
 
 def test_agent_leave_removes_its_workers() -> None:
-    cluster = ring_of("a-0", "b-0", "b-1")
+    cluster = open_ring("a-0", "b-0", "b-1")
     cluster.node_left("b")
     assert cluster.until(lambda: cluster.members == ["a-0"]) < SOON
     assert len(cluster.worlds) == 2
@@ -129,7 +120,7 @@ def test_agent_leave_removes_its_workers() -> None:
 
 
 def test_new_agent_clears_drain_of_previous_agent() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.drain("b")
     cluster.leaving("b-0")
     cluster.node("b")
@@ -143,7 +134,7 @@ def test_new_agent_clears_drain_of_previous_agent() -> None:
 
 
 def test_late_leave_of_previous_agent_is_ignored() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     before = next(
         seq for seq, event, _ in cluster.log if isinstance(event, AgentJoined) and event.node == "b"
     )
@@ -161,7 +152,7 @@ def test_late_leave_of_previous_agent_is_ignored() -> None:
 
 
 def test_subreaper_report_evicts_all_workers_of_node() -> None:
-    cluster = ring_of("a-0", "b-0", "b-1", "c-0")
+    cluster = open_ring("a-0", "b-0", "b-1", "c-0")
     arrival = next(
         seq for seq, event, _ in cluster.log if isinstance(event, AgentJoined) and event.node == "b"
     )
@@ -199,7 +190,7 @@ def test_subreaper_report_evicts_all_workers_of_node() -> None:
 
 def test_stop_does_not_cause_change_per_worker() -> None:
     names = [f"{n}-0" for n in "abcdef"]
-    cluster = ring_of(*names)
+    cluster = open_ring(*names)
     cluster.stop()
     for name in names:
         cluster.leaving(name)
@@ -213,7 +204,7 @@ def test_stop_does_not_cause_change_per_worker() -> None:
 
 
 def test_idle_worker_is_removed_while_others_are_still_leaving() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = open_ring("a-0", "b-0", "c-0")
     for name in ("a-0", "b-0", "c-0"):
         cluster.leaving(name)
     cluster.idle("a-0")
@@ -222,7 +213,7 @@ def test_idle_worker_is_removed_while_others_are_still_leaving() -> None:
 
 
 def test_stop_ends_run_when_all_workers_have_exited() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.stop()
     cluster.run(10.0)
     assert cluster.end is None
@@ -235,7 +226,7 @@ def test_stop_ends_run_when_all_workers_have_exited() -> None:
 
 
 def test_immediate_stop_ends_run_without_exit_reports() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.stop(at_once=True)
     for name in ("a-0", "b-0"):
         cluster.kill(name, silent=True)
@@ -244,7 +235,7 @@ def test_immediate_stop_ends_run_without_exit_reports() -> None:
 
 
 def test_no_worker_is_admitted_after_stop() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.stop()
     cluster.register("c-0")
     cluster.run(2.0)

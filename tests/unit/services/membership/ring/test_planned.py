@@ -6,27 +6,18 @@ from collections.abc import Callable
 
 import pytest
 
-from support.membership.fake_cluster import FakeCluster
-
-
-def ring_of(*workers: str, **spec: object) -> FakeCluster:
-    cluster = FakeCluster(**{"min_nodes": 1, "max_nodes": 8, "last_call": 0.5, **spec})
-    for worker in workers:
-        cluster.register(worker)
-    cluster.run(2.0)
-    cluster.committed(3)
-    return cluster
+from support.membership.fake_cluster import FakeCluster, open_ring
 
 
 def joins() -> FakeCluster:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.register("c-0")
     cluster.until(lambda: "c-0" in cluster.members)
     return cluster
 
 
 def promotes() -> FakeCluster:
-    cluster = ring_of("a-0", "b-0", "c-0", max_nodes=2)
+    cluster = open_ring("a-0", "b-0", "c-0", max_nodes=2)
     assert cluster.roles["c-0"] == "spare"
     cluster.scale(3)
     cluster.until(lambda: cluster.roles["c-0"] == "active")
@@ -34,7 +25,7 @@ def promotes() -> FakeCluster:
 
 
 def leaves() -> FakeCluster:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = open_ring("a-0", "b-0", "c-0")
     cluster.leaving("b-0")
     cluster.idle("b-0")
     cluster.until(lambda: "b-0" not in cluster.members)
@@ -47,7 +38,7 @@ def test_change_is_planned_when_no_worker_is_lost(play: Callable[[], FakeCluster
 
 
 def all_workers_lost() -> FakeCluster:
-    cluster = ring_of("a-0")
+    cluster = open_ring("a-0")
     cluster.kill("a-0")
     cluster.run(1.0)
     cluster.register("a-0", 2)
@@ -56,7 +47,7 @@ def all_workers_lost() -> FakeCluster:
 
 
 def resumes() -> FakeCluster:
-    cluster = ring_of("a-0", "b-0", min_nodes=2)
+    cluster = open_ring("a-0", "b-0", min_nodes=2)
     cluster.kill("b-0")
     cluster.run(1.0)
     assert cluster.world.status == "paused"
@@ -66,7 +57,7 @@ def resumes() -> FakeCluster:
 
 
 def pauses() -> FakeCluster:
-    cluster = ring_of("a-0", "b-0", min_nodes=2)
+    cluster = open_ring("a-0", "b-0", min_nodes=2)
     cluster.leaving("b-0")
     cluster.idle("b-0")
     cluster.until(lambda: cluster.world.status == "paused")
@@ -74,7 +65,7 @@ def pauses() -> FakeCluster:
 
 
 def dies() -> FakeCluster:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = open_ring("a-0", "b-0", "c-0")
     cluster.leaving("b-0")
     cluster.idle("b-0")
     cluster.kill("c-0")
@@ -83,7 +74,7 @@ def dies() -> FakeCluster:
 
 
 def killed_while_leaving() -> FakeCluster:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = open_ring("a-0", "b-0", "c-0")
     cluster.leaving("b-0")
     cluster.exited("b-0", code=-9)
     cluster.until(lambda: "b-0" not in cluster.members)
@@ -91,14 +82,14 @@ def killed_while_leaving() -> FakeCluster:
 
 
 def breaks() -> FakeCluster:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = open_ring("a-0", "b-0", "c-0")
     cluster.broken("a-0", "b-0")
     cluster.until(lambda: len(cluster.worlds) == 2)
     return cluster
 
 
 def finishes() -> FakeCluster:
-    cluster = ring_of("a-0", "b-0", "c-0", spares=0, max_nodes=2)
+    cluster = open_ring("a-0", "b-0", "c-0", spares=0, max_nodes=2)
     cluster.finished("a-0", 10)
     cluster.run(0.5)
     cluster.scale(3)
@@ -116,14 +107,14 @@ def test_change_is_unplanned_after_failure_or_pause(play: Callable[[], FakeClust
 
 
 def test_agent_leave_is_unplanned() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = open_ring("a-0", "b-0", "c-0")
     cluster.node_left("b")
     cluster.until(lambda: "b-0" not in cluster.members)
     assert not cluster.world.planned
 
 
 def test_join_during_ring_break_is_unplanned() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = open_ring("a-0", "b-0", "c-0")
     cluster.register("d-0")
     cluster.run(0.09)
     cluster.broken("a-0", "b-0")
@@ -132,7 +123,7 @@ def test_join_during_ring_break_is_unplanned() -> None:
 
 
 def test_final_membership_is_unplanned() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = open_ring("a-0", "b-0")
     cluster.finished("a-0", 10)
     cluster.finished("b-0", 10)
     cluster.until(lambda: cluster.world.status == "finished")

@@ -6,19 +6,11 @@ import itertools
 
 import pytest
 
-from support.membership.fake_cluster import FakeCluster
-
-
-def ring_of(*workers: str) -> FakeCluster:
-    cluster = FakeCluster(min_nodes=1, max_nodes=len(workers))
-    cluster.start_run(*workers)
-    cluster.committed(3)
-    cluster.run(2.0)
-    return cluster
+from support.membership.fake_cluster import full_ring
 
 
 def test_broken_link_starts_new_generation_with_same_members() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.broken("a-0", "b-0", error="ECONNRESET")
     cluster.broken("b-0", "a-0")
     took = cluster.until(lambda: len(cluster.worlds) == 2)
@@ -33,7 +25,7 @@ def test_broken_link_starts_new_generation_with_same_members() -> None:
 
 
 def test_divergence_rebuilds_ring_without_waiting_for_death() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.broken(
         "b-0",
         "a-0",
@@ -54,7 +46,7 @@ def test_divergence_rebuilds_ring_without_waiting_for_death() -> None:
 
 def test_cascading_break_reports_cause_one_change() -> None:
     names = [f"{n}-0" for n in "abcdef"]
-    cluster = ring_of(*names)
+    cluster = full_ring(*names)
     for i, name in enumerate(names):
         cluster.later(0.002 * i, lambda a=name, b=names[(i + 1) % 6]: cluster.broken(a, b))
         cluster.later(0.002 * i + 0.001, lambda a=name, b=names[i - 1]: cluster.broken(a, b))
@@ -63,7 +55,7 @@ def test_cascading_break_reports_cause_one_change() -> None:
 
 
 def test_break_followed_by_death_causes_one_change() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.broken("a-0", "b-0")
     cluster.later(0.1, lambda: cluster.kill("b-0"))
     cluster.run(5.0)
@@ -72,7 +64,7 @@ def test_break_followed_by_death_causes_one_change() -> None:
 
 
 def test_peer_is_probed_after_unexplained_break() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.kill("b-0", silent=True)
     cluster.broken("a-0", "b-0")
     cluster.broken("c-0", "b-0")
@@ -81,7 +73,7 @@ def test_peer_is_probed_after_unexplained_break() -> None:
 
 
 def test_peer_that_also_reports_break_is_not_probed() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.broken("a-0", "b-0")
     cluster.broken("b-0", "a-0")
     cluster.run(5.0)
@@ -90,14 +82,14 @@ def test_peer_that_also_reports_break_is_not_probed() -> None:
 
 @pytest.mark.parametrize("generation", [0, 99])
 def test_reports_from_different_generation_are_ignored(generation: int) -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.broken("a-0", "b-0", generation=generation)
     cluster.run(2.0)
     assert len(cluster.worlds) == 1
 
 
 def test_late_report_from_previous_generation_is_ignored() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.kill("b-0")
     cluster.run(1.0)
     cluster.broken("a-0", "b-0", generation=1)
@@ -107,7 +99,7 @@ def test_late_report_from_previous_generation_is_ignored() -> None:
 
 
 def test_reports_involving_nonmembers_are_ignored() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.register("x-0")
     cluster.broken("x-0", "a-0")
     cluster.broken("a-0", "nobody")
@@ -120,7 +112,7 @@ def test_reports_from_both_neighbors_do_not_evict() -> None:
     """Reports from both ring neighbors are the same kind of evidence, and eviction requires two
     kinds.
     """
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.broken("a-0", "b-0")
     cluster.broken("c-0", "b-0")
     cluster.run(3.0)
@@ -128,7 +120,7 @@ def test_reports_from_both_neighbors_do_not_evict() -> None:
 
 
 def test_break_report_with_missed_heartbeats_evicts_worker() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     cluster.workers["b-0"].sends_heartbeats = False
     cluster.run(3.0)
     assert len(cluster.worlds) == 1
@@ -137,7 +129,7 @@ def test_break_report_with_missed_heartbeats_evicts_worker() -> None:
 
 
 def test_repeatedly_broken_link_is_avoided_without_eviction() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0", "d-0")
+    cluster = full_ring("a-0", "b-0", "c-0", "d-0")
     for _ in range(2):
         cluster.committed(10)
         cluster.broken("b-0", "c-0")
@@ -150,7 +142,7 @@ def test_repeatedly_broken_link_is_avoided_without_eviction() -> None:
 
 
 def test_rebuilds_back_off_when_no_step_is_committed() -> None:
-    cluster = ring_of("a-0", "b-0", "c-0")
+    cluster = full_ring("a-0", "b-0", "c-0")
     waits = []
     for _ in range(6):
         before = len(cluster.worlds)
@@ -168,7 +160,7 @@ def test_rebuilds_back_off_when_no_step_is_committed() -> None:
 
 
 def test_joining_worker_that_dies_before_connecting_is_evicted() -> None:
-    cluster = ring_of("a-0", "b-0")
+    cluster = full_ring("a-0", "b-0")
     cluster.register("c-0")
     cluster.run(1.0)
     cluster.broken("b-0", "c-0")
