@@ -18,10 +18,14 @@ from harness.sandbox import RING_MODULES, Sandbox
 # counterexamples, pass
 # --hypothesis-profile=default.
 settings.register_profile("reproducible", deadline=None, derandomize=True)
+settings.register_profile("quick", settings.get_profile("reproducible"), max_examples=20)
 settings.load_profile("reproducible")
 
 # The tests run more threads than there are CPUs, so a spinning thread delays the one it waits for.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+
+# With the default threshold, full collections keep traversing the objects of large packages.
+gc.set_threshold(10_000)
 
 # A forked data loader must not collect the garbage of earlier tests. Destructors that join threads,
 # such as that of a process group, hang or crash in the child. Other handlers run there before
@@ -42,6 +46,14 @@ def sandbox(tmp_path: Path) -> Iterator[Sandbox]:
         yield created
 
 
+@pytest.fixture(
+    params=[pytest.param(False, id="sample"), pytest.param(True, id="all", marks=pytest.mark.slow)]
+)
+def exhaustive(request: pytest.FixtureRequest) -> bool:
+    """Run a test twice: with a sample of its cases, and as a slow test with all of them."""
+    return bool(request.param)
+
+
 @pytest.fixture
 def single_rank_group() -> Iterator[None]:
     """Initialize a default gloo process group that outlives the test's DDP models.
@@ -58,6 +70,8 @@ def single_rank_group() -> Iterator[None]:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("markexpr") == "not slow" and not config.getoption("--hypothesis-profile"):
+        settings.load_profile("quick")
     if not hasattr(config, "workerinput"):  # The workers of pytest-xdist inherit the mark.
         config.add_cleanup(sweeper.start().communicate)
 

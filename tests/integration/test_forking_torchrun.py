@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from harness.sandbox import Sandbox
 from harness.waiting import TIMEOUT
 from support.launcher_comparison import forking_torchrun
@@ -16,6 +18,7 @@ if os.environ["RANK"] == "1":
 """
 
 
+@pytest.mark.slow
 def test_torchrun_succeeds_when_ranks_exit_without_returning(tmp_path: Path) -> None:
     script = tmp_path / "script.py"
     script.write_text(SCRIPT)

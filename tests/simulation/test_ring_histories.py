@@ -34,8 +34,8 @@ def tour(size: int) -> Run:
     return run.after(1, "a", join).after(2, "b", Worker.drain)
 
 
-def fail_at_each_moment(fault: Action, size: int) -> None:
-    for moment in range(1, tour(size).play().moments + 1):
+def fail_at_each_moment(fault: Action, size: int, stride: int = 1) -> None:
+    for moment in range(1, tour(size).play().moments + 1, stride):
         run = tour(size)
         run.faults[moment] = fault
         run.play()
@@ -97,8 +97,8 @@ def test_tour_has_a_planned_join_a_planned_departure_and_checkpoints() -> None:
     assert not run.events(RingBroken)
 
 
-def test_worker_can_die_at_every_send_and_receive() -> None:
-    fail_at_each_moment(Worker.kill, size=2)
+def test_worker_can_die_at_every_send_and_receive(exhaustive: bool) -> None:
+    fail_at_each_moment(Worker.kill, size=2, stride=1 if exhaustive else 11)
 
 
 @pytest.mark.slow
@@ -129,6 +129,7 @@ def fold_without_vote(
     return update(None) if kind is int else fold(links, kind, update)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("owner", "name", "mutant", "violation"),
     [

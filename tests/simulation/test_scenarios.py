@@ -24,8 +24,8 @@ def failure_message(scenario: Scenario, seed: int, outcome: Outcome) -> str:
 
 
 @pytest.mark.parametrize("seed", FEW)
-def test_invariants_hold(seed: int) -> None:
-    scenario = draw(seed, nodes=30)
+def test_invariants_hold(seed: int, exhaustive: bool) -> None:
+    scenario = draw(seed, nodes=30 if exhaustive else 10)
     outcome = play(scenario, seed)
     assert not outcome.violations, failure_message(scenario, seed, outcome)
     assert outcome.worlds >= 1

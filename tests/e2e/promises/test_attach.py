@@ -47,6 +47,7 @@ def test_trainer_gives_the_weights_of_torchrun_when_a_rank_is_killed(
     assert (sandbox.directory / weights).read_text() == (expected / weights).read_text()
 
 
+@pytest.mark.slow
 def test_script_that_trains_without_a_trainer_is_not_restarted(sandbox: Sandbox) -> None:
     source = """
 import torch

@@ -115,6 +115,7 @@ def test_stop_saves_the_last_step_and_the_same_command_resumes(job: RingJob) -> 
     job.assert_bitwise_identical(since)
 
 
+@pytest.mark.slow
 def test_job_returns_to_its_checkpoint_when_a_bit_flips_in_one_of_two_workers(job: RingJob) -> None:
     checkpoint = latest_checkpoint(job)
     workers = victim, _ = ensure_running(job)

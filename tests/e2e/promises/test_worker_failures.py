@@ -321,6 +321,7 @@ def test_training_continues_with_an_alert_when_the_disk_is_full(job: RingJob) ->
     job.wait_for_event("checkpoint.committed", full)
 
 
+@pytest.mark.slow
 def test_worker_that_computes_wrong_gradients_is_evicted_in_its_first_step(job: RingJob) -> None:
     workers = job.wait_for_ring(3)
     since = job.mark()

@@ -82,3 +82,10 @@ def assert_shard_is_located_on(rank: int, dtensor: Any) -> None:
     own = dtensors.own_block(dtensor)
     if own.numel:
         assert dtensors.expected_holders(dtensors.shard_grid(dtensor), dtensor.shape, own) == [rank]
+
+
+def use_normal_priority() -> None:
+    """Keep a joining worker from yielding the CPU to the other tests."""
+    from reknit.worker.process import cpu_priority
+
+    cpu_priority.restore()

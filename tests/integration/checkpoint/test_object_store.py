@@ -193,6 +193,7 @@ def test_temporary_outage_is_retried(server: ObjectServer, tmp_path: Path) -> No
     assert found[0].step == 10
 
 
+@pytest.mark.slow
 def test_persistent_outage_raises_instead_of_falling_back(
     server: ObjectServer, tmp_path: Path
 ) -> None:
@@ -209,6 +210,7 @@ def test_persistent_outage_raises_instead_of_falling_back(
         read_manifest(listed[0].path)
 
 
+@pytest.mark.slow
 def test_latest_checkpoint_is_found_despite_stale_listing(
     server: ObjectServer, tmp_path: Path
 ) -> None:

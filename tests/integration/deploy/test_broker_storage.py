@@ -101,6 +101,7 @@ async def test_broker_uses_the_store_when_the_working_directory_lacks_a_block(st
     assert await publish(start()) == "ab"
 
 
+@pytest.mark.slow
 async def test_interrupted_copy_of_a_running_broker_holds_the_earlier_events(start: Start) -> None:
     broker = start()
     copy = LogCopy(broker.storage.directory, broker.store)

@@ -16,6 +16,8 @@ import pytest
 ROOT = Path(__file__).resolve().parents[3]
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
 
+pytestmark = pytest.mark.slow
+
 
 class Built(NamedTuple):
     sdist: Path
@@ -130,7 +132,6 @@ def test_installed_wheel_imports_without_the_source_tree(built: Built, tmp_path:
     assert [Path(name).is_relative_to(site) for name in run.stdout.split()] == [True, True]
 
 
-@pytest.mark.slow
 def test_declared_build_requirements_are_enough(built: Built, tmp_path: Path) -> None:
     isolated = build(tmp_path)
 

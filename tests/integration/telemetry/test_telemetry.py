@@ -159,6 +159,7 @@ def test_otel_variables_override_service_name_and_host_but_not_instance_id(tmp_p
     assert attributes["service.instance.id"] == "me"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("variables", "sent", "written"),
     [

@@ -16,6 +16,7 @@ import time
 from pathlib import Path
 
 import psutil
+from rank_probes import use_normal_priority
 from torch.nn import functional
 from workload import MICRO_BATCH, SEED, SLOTS, build, digest
 
@@ -68,6 +69,7 @@ class SyncPoint:
         pause_if_active("pause-sync", self.worker)
 
 
+use_normal_priority()
 data, model, optimizer = build()
 state = reknit.State(model=model, optimizer=optimizer)
 with reknit.join(state) as ring:

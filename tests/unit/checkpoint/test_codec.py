@@ -14,7 +14,7 @@ import hypothesis.strategies as st
 import numpy as np
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import given
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import StateError, WireError
@@ -115,7 +115,6 @@ def containers(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
     )
 
 
-@settings(max_examples=100, deadline=None)
 @given(st.recursive(plain, containers, max_leaves=20))
 def test_arbitrary_value_round_trips(value: Any) -> None:
     assert same(round_trip(value), value)

@@ -172,6 +172,7 @@ def test_hf_export_supports_other_model_families(tmp_path: Path) -> None:
         assert again.dtype == model.dtype
 
 
+@pytest.mark.slow
 def test_hf_export_rejects_peft_model(tmp_path: Path) -> None:
     transformers = pytest.importorskip("transformers")
     peft = pytest.importorskip("peft")

@@ -71,6 +71,7 @@ def test_agent_exits_when_password_is_wrong(broker: Broker, tmp_path: Path) -> N
         assert_exits_with(node, 77, "credentials")
 
 
+@pytest.mark.slow
 def test_agent_replaces_worker_during_broker_outage(broker: Broker, tmp_path: Path) -> None:
     with agent(broker.endpoint, tmp_path, FOREVER, nproc=2) as node:
         node.submit().start()
@@ -117,6 +118,7 @@ def test_agent_joins_again_when_its_run_is_opened_after_its_start(
         assert node.event(AgentJoined, 2).is_reregistration
 
 
+@pytest.mark.slow
 def test_agent_registers_its_processes_when_a_new_log_continues_its_run(
     broker: Broker, tmp_path: Path
 ) -> None:

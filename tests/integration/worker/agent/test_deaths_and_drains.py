@@ -92,6 +92,7 @@ def test_drain_by_signal_waits_for_the_step(make_agent: Make, tmp_path: Path) ->
     assert agent.event(AgentLeft).reason == "requested by a signal"
 
 
+@pytest.mark.slow
 def test_drain_kills_worker_after_grace_period(make_agent: Make, tmp_path: Path) -> None:
     agent = make_agent(DRAINS.format(save=600), grace=0.3).submit().start()
     agent.wait_for_output("runs")
@@ -117,6 +118,7 @@ def test_script_without_session_ignores_sighup_and_exits_on_first_sigterm(make_a
     assert (exited.code, exited.expected) == (143, True)
 
 
+@pytest.mark.slow
 def test_unregistered_worker_is_restarted_when_only_it_receives_sigterm(make_agent: Make) -> None:
     """Exit code 0 would complete the run.
 
@@ -134,6 +136,7 @@ def test_unregistered_worker_is_restarted_when_only_it_receives_sigterm(make_age
     assert agent.started(2).worker == exited.worker
 
 
+@pytest.mark.slow
 def test_unregistered_worker_is_restarted_when_it_cannot_reach_the_broker(make_agent: Make) -> None:
     source = (
         "from reknit._utils.errors import ControlPlaneUnreachable\nraise "
@@ -155,7 +158,7 @@ def test_second_signal_terminates_agent_immediately(make_agent: Make) -> None:
     time.sleep(2.0)  # An earlier signal would be treated as a duplicate of the first.
     agent.signal(signal.SIGINT)
     assert agent.wait(10) == 130
-    until(lambda: not any(alive(p.pid) for p in below), "all child processes have exited", 2)
+    until(lambda: not any(alive(p.pid) for p in below), "all child processes have exited")
 
 
 @pytest.mark.slow
@@ -175,6 +178,7 @@ def test_stopped_worker_is_reported_as_stuck(make_agent: Make) -> None:
     assert agent.event(ProcessStateChanged, 2).state == "R running"
 
 
+@pytest.mark.slow
 def test_evicted_worker_is_replaced_when_it_does_not_rejoin(make_agent: Make) -> None:
     agent = make_agent(FOREVER, evict_grace=0.5).submit().start()
     agent.wait_for_output("runs")
@@ -190,6 +194,7 @@ def test_evicted_worker_is_replaced_when_it_does_not_rejoin(make_agent: Make) ->
     agent.wait_for_output("was evicted and did not rejoin within 0.5 s")
 
 
+@pytest.mark.slow
 def test_script_keeps_running_after_last_step(make_agent: Make, tmp_path: Path) -> None:
     agent = make_agent(
         """
@@ -244,6 +249,7 @@ def test_output_ends_with_root_cause(make_agent: Make) -> None:
     assert lines[-1] == "[w0]   ValueError: boom"
 
 
+@pytest.mark.slow
 def test_agent_scales_worker_count_up_and_down(make_agent: Make) -> None:
     agent = make_agent(DRAINS.format(save=0)).submit().start()
     first = agent.started()

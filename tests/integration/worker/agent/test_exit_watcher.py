@@ -198,6 +198,7 @@ def test_worker_dying_is_published_before_worker_exited(make_agent: Make) -> Non
     assert [type(e) for e in exit_events(agent, started)] == [WorkerDying, WorkerExited]
 
 
+@pytest.mark.slow
 def test_first_dying_event_lists_other_killed_workers(make_agent: Make) -> None:
     agent = make_agent(FOREVER.format(megabytes=1), nproc=3).submit().start()
     until(lambda: agent.output().count("runs") == 3, "all run")
@@ -239,6 +240,7 @@ while not os.path.exists("go"):
 """
 
 
+@pytest.mark.slow
 def test_script_that_exits_mid_run_is_reported_as_dying(make_agent: Make, tmp_path: Path) -> None:
     agent = make_agent(EXITS_ON_REQUEST).submit().start()
     started = registered(agent)
@@ -283,6 +285,7 @@ def test_finished_worker_is_not_reported_as_dying(make_agent: Make, tmp_path: Pa
     assert exited.expected
 
 
+@pytest.mark.slow
 def test_exec_by_script_is_not_reported_as_dying(make_agent: Make, tmp_path: Path) -> None:
     other = "import time; print('other', flush=True); time.sleep(600)"
     agent = (
@@ -321,6 +324,7 @@ def test_worker_without_lock_is_not_watched(make_agent: Make, tmp_path: Path) ->
     assert [type(e) for e in exit_events(agent, started)] == [WorkerExited]
 
 
+@pytest.mark.slow
 def test_killed_agent_publishes_no_worker_events(make_agent: Make) -> None:
     agent = make_agent(FOREVER.format(megabytes=1)).submit().start()
     started = registered(agent)
@@ -330,6 +334,7 @@ def test_killed_agent_publishes_no_worker_events(make_agent: Make) -> None:
     assert not exit_events(agent, started)
 
 
+@pytest.mark.slow
 def test_agent_falls_back_to_exit_status_without_liveness_locks(
     make_agent: Make, tmp_path: Path
 ) -> None:

@@ -141,6 +141,7 @@ def run_script(tmp_path: Path, source: str, *arguments: str) -> None:
     assert result.returncode == 0, result.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["restart", "ring"])
 def test_workers_start_when_tmpdir_was_emptied(tmp_path: Path, mode: str) -> None:
     run_script(tmp_path, CLEANED_TMPDIR, mode)

@@ -72,6 +72,7 @@ def test_agents_discover_peers_and_report_unresponsive_ones(make_agent: Make) ->
         until(lambda: set(latest["n0"].rtt) == {"n1"}, "n2 is no longer probed")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("gossip", ["off", ""])
 def test_agent_has_no_gossip_address_when_gossip_is_off(make_agent: Make, gossip: str) -> None:
     agent = make_agent(FOREVER, **({"gossip": gossip} if gossip else {})).submit().start()

@@ -81,6 +81,7 @@ def test_guard_publishes_agent_left_when_agent_is_killed(make_agent: Make, victi
     assert len(agent.events(AgentLeft)) == 1
 
 
+@pytest.mark.slow
 def test_temporary_directory_is_removed_when_agent_is_killed(make_agent: Make) -> None:
     # tmp_path can be too long for socket paths, and the agent would then use another directory.
     with TemporaryDirectory() as directory:
@@ -92,6 +93,7 @@ def test_temporary_directory_is_removed_when_agent_is_killed(make_agent: Make) -
         until(lambda: not list(scratch.iterdir()), "the temporary directory is removed")
 
 
+@pytest.mark.slow
 def test_suspended_agent_does_not_trigger_last_will(make_agent: Make) -> None:
     agent = running(make_agent, nproc=1)
     agent.signal(signal.SIGSTOP)

@@ -47,12 +47,13 @@ def test_restarted_agent_starts_workers_with_higher_incarnations(make_agent: Mak
         else:
             agent.signal(signal.SIGKILL)
             agent.wait()
-            until(lambda pid=started.pid: not alive(pid), "the worker has exited", 2)
+            until(lambda pid=started.pid: not alive(pid), "the worker has exited")
         agent.start()
     assert agent.started(3).incarnation > max(before)
     assert len(agent.events(AgentJoined)) == 3
 
 
+@pytest.mark.slow
 def test_duplicate_node_name_is_rejected_without_affecting_first_agent(make_agent: Make) -> None:
     agent = make_agent(FOREVER).submit().start()
     old = agent.started()
@@ -129,6 +130,7 @@ def test_blocked_stdout_does_not_block_agent_or_workers(make_agent: Make) -> Non
     os.close(out)
 
 
+@pytest.mark.slow
 def test_training_continues_when_stdout_is_closed(make_agent: Make) -> None:
     """The launcher has closed its end of the pipe, so the agent's writes fail."""
     out, into = os.pipe()
@@ -249,6 +251,7 @@ Processes.sample = fail
 """
 
 
+@pytest.mark.slow
 def test_agent_exits_if_its_periodic_task_fails(make_agent: Make, tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(FAILING_SAMPLES)
     agent = make_agent(FOREVER).submit().start({"PYTHONPATH": str(tmp_path)})

@@ -84,6 +84,7 @@ def test_number_of_metrics_is_bounded(recorder: metrics.Recorder) -> None:
     assert recorder.latest()["loss"].value == 2.0
 
 
+@pytest.mark.slow
 def test_log_does_not_synchronize_the_device() -> None:
     path = os.pathsep.join([str(Path(__file__).parents[3]), *sys.path])
     subprocess.run(

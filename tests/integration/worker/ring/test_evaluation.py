@@ -226,6 +226,7 @@ def test_result_is_identical_when_worker_is_killed_mid_evaluation(
     assert all(result == reference for result in results.values())
 
 
+@pytest.mark.slow
 def test_worker_that_hangs_in_an_evaluation_is_evicted_and_rejoins(
     reference: Any, endpoint: Endpoint, tmp_path: Path
 ) -> None:
@@ -282,6 +283,7 @@ def test_workers_share_evaluations_without_the_broker(reference: Any, tmp_path: 
         broker.stop()
 
 
+@pytest.mark.slow
 def test_worker_can_join_between_two_evaluations(
     reference: Any, endpoint: Endpoint, tmp_path: Path
 ) -> None:
@@ -309,6 +311,7 @@ def test_spare_takes_part_in_evaluation(reference: Any, endpoint: Endpoint, tmp_
     assert all(result == reference for result in results.values())
 
 
+@pytest.mark.slow
 def test_worker_hanging_after_last_step_exits_when_others_finish(
     reference: Any, endpoint: Endpoint, tmp_path: Path
 ) -> None:
@@ -328,6 +331,7 @@ def test_worker_hanging_after_last_step_exits_when_others_finish(
     assert "gate.hold" in failed.traceback, "the traceback must show where the worker hangs"
 
 
+@pytest.mark.slow
 def test_evaluation_works_after_early_stop(endpoint: Endpoint, tmp_path: Path) -> None:
     """All workers break out of the loop at the same step and evaluate while the ring shuts down."""
     expected = alone(SCRIPT, tmp_path, stop=True)
@@ -339,6 +343,7 @@ def test_evaluation_works_after_early_stop(endpoint: Endpoint, tmp_path: Path) -
     assert all(result == expected for result in results.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", ["w0", "w2"])
 def test_evaluation_after_last_step_survives_a_death_without_a_new_generation(
     victim: str, reference: Any, endpoint: Endpoint, tmp_path: Path
@@ -355,6 +360,7 @@ def test_evaluation_after_last_step_survives_a_death_without_a_new_generation(
         group.until(lambda: "end" in {event.name for event in group.of(EvaluationFinished)})
 
 
+@pytest.mark.slow
 def test_results_of_abandoned_lineage_are_not_reused(
     reference: Any, endpoint: Endpoint, tmp_path: Path
 ) -> None:

@@ -73,6 +73,7 @@ def test_planned_join_recomputes_nothing(group: WorkerGroup, transport: str) -> 
     assert not group.of(RingBroken)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("verifies", [False, True])
 def test_changes_before_the_micro_batch_loop_apply_once(group: WorkerGroup, verifies: bool) -> None:
     """The state that w2 receives, and forwards to w3, already includes this step's changes."""
@@ -112,6 +113,7 @@ def test_failure_names_the_step_of_the_received_state(group: WorkerGroup) -> Non
     finish(group, "w0")
 
 
+@pytest.mark.slow
 def test_failure_names_the_step_to_which_an_evicted_worker_has_jumped(group: WorkerGroup) -> None:
     group.start("w0", "w1", hold={"w1": (8, 0)})
     group.start("w2", hold={"w2": (HELD, 0)}, raises="after", raises_from=HELD)
@@ -129,6 +131,7 @@ def test_failure_names_the_step_to_which_an_evicted_worker_has_jumped(group: Wor
     finish(group, "w0")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
 def test_run_continues_when_the_joining_worker_fails(group: WorkerGroup, fault: int) -> None:
     start_members(group)

@@ -45,6 +45,7 @@ def test_joining_worker_receives_tracked_values(endpoint: Endpoint, tmp_path: Pa
         assert group.finish("w0", "w2", "w3") == dict.fromkeys(("w0", "w2", "w3"), expected)
 
 
+@pytest.mark.slow
 def test_joining_worker_that_lacks_a_changed_module_attribute_is_evicted(
     endpoint: Endpoint, tmp_path: Path
 ) -> None:
@@ -63,6 +64,7 @@ def test_joining_worker_that_lacks_a_changed_module_attribute_is_evicted(
         } == {"w2"}
 
 
+@pytest.mark.slow
 def test_worker_that_keeps_diverging_is_evicted(endpoint: Endpoint, tmp_path: Path) -> None:
     with WorkerGroup(endpoint, tmp_path, f"{SCRIPT}_with_untracked_decay", pace=0.01) as group:
         group.verifies = True

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import pytest
 import torch.distributed as dist
 import torch.multiprocessing
 
@@ -89,6 +90,7 @@ def run_rank(rank: int, store: str) -> None:
     group.exit_barrier()
 
 
+@pytest.mark.slow
 def test_ranks_exchange_messages_and_agree_on_shared_buckets(tmp_path: Path) -> None:
     env = os.environ | {"PYTHONPATH": str(Path(__file__).parents[3]), "GLOO_SOCKET_IFNAME": "lo"}
     subprocess.run(

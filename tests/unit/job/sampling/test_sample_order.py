@@ -8,7 +8,7 @@ import dataclasses
 
 import numpy as np
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from reknit._utils.errors import UsageError
@@ -37,7 +37,6 @@ def test_epoch_order_is_permutation(samples: int, seed: int, epoch: int) -> None
 
 
 @given(schedules)
-@settings(max_examples=60)
 def test_every_epoch_has_every_sample_once(schedule: IndexedSchedule) -> None:
     for epoch in range(schedule.epochs):
         steps = [s for s in range(schedule.steps) if schedule.epoch_of(s) == epoch]

@@ -7,7 +7,7 @@ from __future__ import annotations
 import json
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit.events import (
@@ -432,7 +432,6 @@ def test_rejected_worker_shows_reason() -> None:
 
 
 @given(seed=st.integers(0, 2**32))
-@settings(max_examples=80, deadline=None)
 def test_status_matches_event_log_for_random_histories(seed: int) -> None:
     history = random_history(seed)
     status = status_after(*history.events)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit.network.gossip.config import TRAIN
@@ -130,7 +130,6 @@ def test_two_nodes_have_one_observer_each() -> None:
     assert set(aggregate_reports({"a": ["b"]}, watched, TRAIN).unreachable) == {"b"}
 
 
-@settings(max_examples=50)
 @given(st.dictionaries(st.sampled_from(NAMES), st.sets(st.sampled_from(NAMES)), max_size=12))
 def test_unreported_node_is_never_unreachable(reported_by: dict[str, set[str]]) -> None:
     found = aggregate_reports(reported_by, WATCHED, TRAIN)

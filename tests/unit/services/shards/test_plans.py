@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit.events import (
@@ -359,7 +359,6 @@ def _reducer_input(log: ReducerHarness[ShardsState], event: object) -> object:
 
 
 @given(seed=st.integers(0, 2**32))
-@settings(max_examples=40, deadline=None)
 def test_plans_cover_all_slots_and_replay_matches_in_random_histories(seed: int) -> None:
     rng = random.Random(seed)
     history = random_history(seed)

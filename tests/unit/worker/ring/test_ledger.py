@@ -88,6 +88,7 @@ def test_acknowledgment_from_before_a_rewind_keeps_the_repeated_step(create) -> 
     flush_until(ledger, 3)
 
 
+@pytest.mark.slow
 def test_backlog_of_a_long_outage_fits_the_message_limit(create) -> None:
     events = []
     ledger = create(events.append)

@@ -81,6 +81,7 @@ def test_result_is_identical_after_failure_and_join(
     assert group.of(RingRecovered)
 
 
+@pytest.mark.slow
 def test_training_continues_after_frozen_worker_is_evicted(
     baseline: dict[str, Any], group: WorkerGroup
 ) -> None:

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 import xxhash
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit.network.links.ring_links import LinkBroken, RingLinks
@@ -92,7 +92,6 @@ class Step:
 
 
 @pytest.mark.parametrize("shared", [False, True])
-@settings(max_examples=60, deadline=None)
 @given(
     owned=st.lists(st.integers(0, 4), min_size=1, max_size=6).filter(any),
     block=st.integers(1, 5),
@@ -116,11 +115,12 @@ def test_sum_is_exact_when_the_sockets_are_full(owned):
 
 
 @pytest.mark.parametrize("merged", [False, True])
-def test_total_of_two_workers_is_canonical_however_their_slots_are_stored(merged):
+def test_total_of_two_workers_is_canonical_however_their_slots_are_stored(merged, exhaustive):
     transports = transports_of([False] * 2)
     with LocalRing(2) as ring:
         ring.connect()
-        for *owned, block in itertools.product(range(1, 7), range(1, 4), range(1, 4)):
+        cases = list(itertools.product(range(1, 7), range(1, 4), range(1, 4)))
+        for *owned, block in cases if exhaustive else cases[::5]:
             assert (
                 ring.run(Step(transports, owned, block, 600_000, merged=merged).run) == [True] * 2
             )
@@ -140,7 +140,9 @@ def test_gradients_bypass_the_links_only_if_all_members_share_memory(shares):
 @pytest.mark.parametrize(
     ("owned", "to"), [(owned, to) for owned in ((3, 2, 1), (2, 2)) for to in range(len(owned))]
 )
-def test_damage_at_any_byte_is_detected_and_the_sum_can_be_repeated(fault, shared, owned, to):
+def test_damage_at_any_byte_is_detected_and_the_sum_can_be_repeated(
+    fault, shared, owned, to, exhaustive
+):
     step = Step(transports_of([shared] * len(owned)), owned, 2, 8)
     again = functools.partial(step.run, negotiate=False)
     with LocalRing(len(owned)) as ring:
@@ -149,7 +151,7 @@ def test_damage_at_any_byte_is_detected_and_the_sum_can_be_repeated(fault, share
         proxy.passed = 0
         ring.run(again)
         assert proxy.passed
-        for position in range(proxy.passed):
+        for position in range(0, proxy.passed, 1 if exhaustive else 23):
             setattr(ring.connect_through_proxy(to), fault, position)
             results = ring.run(again)
             assert isinstance(results[to], LinkBroken), position

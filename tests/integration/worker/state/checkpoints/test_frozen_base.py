@@ -43,7 +43,9 @@ from reknit.worker.state.tensors.tensor_bytes import checksums
 from reknit.worker.state.trainings import Trainings
 from support.checkpoints import JOB, RUN, run_context
 
-on_both_storages = pytest.mark.parametrize("root", ["disk", "store"], indirect=True)
+on_both_storages = pytest.mark.parametrize(
+    "root", ["disk", pytest.param("store", marks=pytest.mark.slow)], indirect=True
+)
 
 
 def create_model(seed: int = 0) -> nn.ModuleDict:
@@ -413,6 +415,7 @@ def test_linked_checkpoint_and_copied_job_find_the_base(rank: Rank, tmp_path: Pa
     rank.assert_saved_in(copy / path.name)
 
 
+@pytest.mark.slow
 def test_recipe_in_the_guide_saves_a_peft_adapter(
     rank: Rank, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -120,8 +120,14 @@ def assert_resumes(
         assert attempt.warnings == []
 
 
+@pytest.mark.parametrize(("name", "persistent"), [("generator", True), ("unbatched", False)])
+def test_loader_resumes_within_an_epoch(name: str, persistent: bool) -> None:
+    assert_resumes(OPTIONS[name], [(1, 6)], persistent_workers=persistent)
+
+
 # Workers that are not persistent start in every epoch, which is slow. They differ only in how the
 # seed is drawn, so they are tested with the loaders that affect this draw.
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "persistent"),
     [(name, True) for name in OPTIONS]
@@ -138,7 +144,7 @@ def test_loader_resumes_when_workers_are_not_forked(method: str) -> None:
     assert_resumes(lambda: OPTIONS["shuffle"]() | {"num_workers": 1}, [(1, 5)], **more)
 
 
-@pytest.mark.parametrize("length", [3, None])
+@pytest.mark.parametrize("length", [3, pytest.param(None, marks=pytest.mark.slow)])
 def test_idle_persistent_workers_are_restored(length: int | None) -> None:
     options = OPTIONS["shuffle"]() | {"persistent_workers": True}
     loader = build(0, **options)
@@ -154,7 +160,7 @@ def test_idle_persistent_workers_are_restored(length: int | None) -> None:
     assert steps(attempt.epoch(loader)) == expected
 
 
-@pytest.mark.parametrize("persistent", [False, True])
+@pytest.mark.parametrize("persistent", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_loader_behaves_the_same_outside_the_loop(persistent: bool) -> None:
     loader = build(0, **OPTIONS["shuffle"](), persistent_workers=persistent)
     expected = [steps(loader, length) for length in (3, 5, None, None)]

@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import torch
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit.worker.ring.gradients.layout import Section, Shape
@@ -23,7 +23,6 @@ SHAPE = Shape(
 )
 
 
-@settings(max_examples=60)
 @given(
     owned=st.lists(st.integers(0, 3), min_size=1, max_size=7).filter(any),
     bucket=st.sampled_from([64, 136, 4096]),

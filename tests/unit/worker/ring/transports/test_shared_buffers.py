@@ -17,6 +17,7 @@ def used_bytes(buffers: SharedBuffers) -> int:
     return os.fstat(buffers.address.descriptor).st_blocks * 512
 
 
+@pytest.mark.slow
 def test_another_process_reads_a_buffer_but_cannot_write_it() -> None:
     buffers = SharedBuffers()
     first, second = buffers.allocate(10), buffers.allocate(10)
