@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from reknit.config.child_process_env import Endpoint
 from reknit.events import WorkerFailed
 from support.scripts.catching import count_skipped, train
@@ -12,6 +14,7 @@ from support.worker_group import WorkerGroup, alone
 SCRIPT = f"{train.__module__}:{train.__name__}"
 
 
+@pytest.mark.slow
 def test_micro_batch_is_skipped_only_if_all_workers_raise(
     endpoint: Endpoint, tmp_path: Path
 ) -> None:
@@ -28,6 +31,7 @@ def test_micro_batch_is_skipped_only_if_all_workers_raise(
         assert group.finish("w0", "w2") == {"w0": expected, "w2": expected}
 
 
+@pytest.mark.slow
 def test_micro_batch_that_is_skipped_without_an_exception_runs_once(
     endpoint: Endpoint, tmp_path: Path
 ) -> None:

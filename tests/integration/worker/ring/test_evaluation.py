@@ -192,6 +192,7 @@ def test_evaluate_rejects_invalid_calls() -> None:
 # Several workers
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3])
 def test_result_is_identical_for_any_number_of_workers(
     count: int, reference: Any, endpoint: Endpoint, tmp_path: Path
@@ -212,6 +213,7 @@ def test_result_is_identical_for_any_number_of_workers(
     )
 
 
+@pytest.mark.slow
 def test_result_is_identical_when_worker_is_killed_mid_evaluation(
     reference: Any, endpoint: Endpoint, tmp_path: Path
 ) -> None:
@@ -249,6 +251,7 @@ def test_worker_that_hangs_in_an_evaluation_is_evicted_and_rejoins(
         assert group.finish("w0", "w1") == {"w0": reference, "w1": reference}
 
 
+@pytest.mark.slow
 def test_joining_worker_receives_the_result_of_an_evaluation_in_its_first_step(
     reference: Any, endpoint: Endpoint, tmp_path: Path
 ) -> None:
@@ -262,6 +265,7 @@ def test_joining_worker_receives_the_result_of_an_evaluation_in_its_first_step(
     assert len(scorers(group)) == 4 * BATCHES + 1
 
 
+@pytest.mark.slow
 def test_workers_share_evaluations_without_the_broker(reference: Any, tmp_path: Path) -> None:
     broker = Broker(tmp_path / "store")
     endpoint = broker.start()
@@ -302,6 +306,7 @@ def test_worker_can_join_between_two_evaluations(
     assert "end" in found
 
 
+@pytest.mark.slow
 def test_spare_takes_part_in_evaluation(reference: Any, endpoint: Endpoint, tmp_path: Path) -> None:
     with WorkerGroup(endpoint, tmp_path, SCRIPT) as group:
         group.start("w0", "w1")

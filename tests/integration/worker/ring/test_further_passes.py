@@ -44,6 +44,7 @@ def test_lbfgs_matches_plain_torch() -> None:
     assert losses[-1] < 0.05
 
 
+@pytest.mark.slow
 def test_lbfgs_result_is_identical_after_worker_death(endpoint: Endpoint, tmp_path: Path) -> None:
     expected = lbfgs(None)
     with WorkerGroup(endpoint, tmp_path, "support.scripts.passes:lbfgs", joins=False) as group:

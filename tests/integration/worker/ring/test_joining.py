@@ -102,6 +102,7 @@ def test_worker_without_memory_for_the_state_fails_once(group: WorkerGroup) -> N
     assert group.registered("w2").incarnation == 1
 
 
+@pytest.mark.slow
 def test_failure_names_the_step_of_the_received_state(group: WorkerGroup) -> None:
     start_members(group)
     group.start("w2", raises="before")
@@ -143,6 +144,7 @@ def test_run_continues_when_the_joining_worker_fails(group: WorkerGroup, fault: 
     finish(group, "w0")
 
 
+@pytest.mark.slow
 def test_worker_that_is_never_admitted_exits_normally(group: WorkerGroup) -> None:
     start_members(group)
     group.start("w2")
@@ -155,6 +157,7 @@ def test_worker_that_is_never_admitted_exits_normally(group: WorkerGroup) -> Non
     assert not group.of(WorkerFailed)
 
 
+@pytest.mark.slow
 def test_member_that_waits_for_the_state_exits_normally_when_the_run_completes(
     group: WorkerGroup,
 ) -> None:

@@ -16,6 +16,7 @@ JOINED = 250
 """A step by which the new worker has joined. See `add_third_worker`."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3])
 def test_all_workers_break_at_same_step(endpoint: Endpoint, tmp_path: Path, size: int) -> None:
     names = [f"w{number}" for number in range(size)]

@@ -156,6 +156,7 @@ def test_nonfinite_samples_are_reported_for_single_worker(tmp_path: Path) -> Non
     assert alone("support.cases:train", tmp_path, case="bad")["nonfinite"] == expected_bad()
 
 
+@pytest.mark.slow
 def test_nonfinite_samples_are_reported_on_all_workers_and_in_event_log(
     endpoint: Endpoint, tmp_path: Path
 ) -> None:

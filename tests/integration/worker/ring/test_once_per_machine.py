@@ -26,6 +26,7 @@ def run_id() -> str:
     return uuid.uuid4().hex
 
 
+@pytest.mark.slow
 def test_once_passes_to_next_worker_when_first_dies(tmp_path: Path, run_id: str) -> None:
     workers = [
         multiprocessing.get_context("forkserver").Process(

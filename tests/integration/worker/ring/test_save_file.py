@@ -16,6 +16,7 @@ from support.worker_group import WorkerGroup
 SCRIPT = "support.scripts.saves_each_step:train"
 
 
+@pytest.mark.slow
 def test_only_main_process_writes(endpoint: Endpoint, tmp_path: Path) -> None:
     path = tmp_path / "best.pt"
     with WorkerGroup(endpoint, tmp_path, SCRIPT, path=str(path)) as group:
@@ -28,6 +29,7 @@ def test_only_main_process_writes(endpoint: Endpoint, tmp_path: Path) -> None:
     assert [p.name for p in tmp_path.iterdir() if p.is_file()] == ["best.pt"]
 
 
+@pytest.mark.slow
 def test_previous_file_survives_when_main_process_dies_while_writing(
     endpoint: Endpoint, tmp_path: Path
 ) -> None:

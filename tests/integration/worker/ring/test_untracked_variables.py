@@ -31,6 +31,7 @@ def no_earlier_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(script_misuse, "_warned", set())
 
 
+@pytest.mark.slow
 def test_joining_worker_receives_tracked_values(endpoint: Endpoint, tmp_path: Path) -> None:
     expected = alone(SCRIPT, tmp_path)
     assert expected[0] == STEPS

@@ -17,8 +17,10 @@ from reknit.job.ledger.exactly_once import verify
 from support.services.history import History, random_history
 from support.services.ledger_records import TERMS, baseline_events, read_with
 
+EXAMPLES = settings().max_examples * 3 // 2
 
-@pytest.mark.parametrize("seed", range(150))
+
+@pytest.mark.parametrize("seed", range(EXAMPLES))
 def test_valid_history_is_accepted(seed: int) -> None:
     history = random_history(seed)
     proof = verify(history.events)
@@ -29,7 +31,7 @@ def test_valid_history_is_accepted(seed: int) -> None:
 
 
 @given(seed=st.integers(0, 2**32), cut=st.floats(0, 1))
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=EXAMPLES)
 def test_prefix_of_valid_history_has_no_conflicts(seed: int, cut: float) -> None:
     events = random_history(seed).events
     proof = verify(events[: int(len(events) * cut)])
@@ -38,7 +40,7 @@ def test_prefix_of_valid_history_has_no_conflicts(seed: int, cut: float) -> None
 
 
 @given(seed=st.integers(0, 2**32), data=st.data())
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=EXAMPLES)
 def test_injected_fault_is_detected(seed: int, data: st.DataObject) -> None:
     events = random_history(seed).events
     original = verify(events)
@@ -59,7 +61,7 @@ def test_injected_fault_is_detected(seed: int, data: st.DataObject) -> None:
 
 
 @given(seed=st.integers(0, 2**32), recent=st.integers(1, 4), data=st.data())
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=EXAMPLES)
 def test_evicting_old_steps_does_not_change_result(
     seed: int, recent: int, data: st.DataObject
 ) -> None:

@@ -21,6 +21,7 @@ from support.worker_group import WorkerGroup, alone
 SCRIPT = "support.scripts.loaders:train"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("start_method", START_METHODS)
 def test_loader_processes_give_identical_weights_when_workers_die_and_join(
     endpoint: Endpoint, tmp_path: Path, start_method: str
@@ -48,6 +49,7 @@ def test_loader_processes_give_identical_weights_when_workers_die_and_join(
         ] * 2
 
 
+@pytest.mark.slow
 def test_worker_is_evicted_when_its_sampler_order_differs(
     endpoint: Endpoint, tmp_path: Path
 ) -> None:
