@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from reknit._utils import log
 from reknit._utils.errors import ReknitError
 from reknit.bus.bus import Bus
+from reknit.bus.service import package_version
 from reknit.deploy.service_health import ServiceWatcher
 from reknit.job.sampling.step_time_histogram import LAST_BUCKET, bound
 from reknit.job.status.cluster import GONE
@@ -212,7 +213,7 @@ class Sources:
 
     def collect(self) -> Iterator[Metric]:
         """Yield the metrics that have a value."""
-        from prometheus_client.core import Metric  # noqa: PLC0415 - Only a scrape needs it.
+        from prometheus_client import Metric  # noqa: PLC0415 - Only a scrape needs it.
 
         samples = defaultdict(list)
         for name, value, *labels in self._samples():
@@ -227,9 +228,7 @@ class Sources:
                     yield metric
 
     def _samples(self) -> Samples:
-        from importlib.metadata import version  # noqa: PLC0415 - Only a scrape needs it.
-
-        yield "build_info", 1, version("reknit")
+        yield "build_info", 1, package_version()
         for job, view in self.views().items():
             summary = report(view.status, self.clock())
             for name, value, *labels in (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import importlib
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
@@ -63,6 +64,7 @@ class Sender:
     @contextlib.asynccontextmanager
     async def sending(self) -> AsyncIterator[None]:
         """Deliver in the background, and wait briefly for the queue to drain on exit."""
+        importlib.import_module("stamina")  # The first alert may be about a disk that hangs.
         async with Tasks() as tasks:
             tasks.start(self._send_all())
             try:
@@ -86,7 +88,7 @@ class Sender:
                 self._queue.task_done()
 
     async def _send(self, batch: Batch) -> None:
-        import stamina  # noqa: PLC0415 - The start of a job does not need it.
+        import stamina  # noqa: PLC0415 - Only a job with recipients needs it.
 
         def log_retry(details: stamina.instrumentation.RetryDetails) -> None:
             _log.warning("retrying an alert notification", reason=str(details.caused_by))

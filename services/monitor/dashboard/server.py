@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import importlib
 import os
 import secrets
 import socket
@@ -53,7 +54,9 @@ async def serving(
                 _write_port_file(port)
 
                 # Importing the web server earlier would take CPU time from the starting ranks.
+                # A thread imports it, so that a disk that hangs does not stop the alerts.
                 await readable(listener)
+                await asyncio.to_thread(importlib.import_module, ".routes", __package__)
                 from . import routes  # noqa: PLC0415
 
                 has_clients = True

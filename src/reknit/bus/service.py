@@ -17,6 +17,7 @@ later. A job without errors pays for neither.
 from __future__ import annotations
 
 import asyncio
+import importlib.metadata
 import itertools
 import json
 import math
@@ -39,6 +40,7 @@ from reknit._utils import log
 from reknit._utils.background_tasks import Tasks, until_next_period, wait_for_event, wait_for_first
 from reknit._utils.errors import ReknitError
 from reknit._utils.formatting import format_count
+from reknit._utils.processes import resident_bytes
 from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
 from reknit.events import AnyHeartbeat, JobExpired, JobFinished, JobSubmitted, StepsCommitted
 from reknit.events.subjects import service_subject
@@ -566,12 +568,11 @@ class Runner(Generic[S]):
         service = self._service
         name = f"reknit-{service.name}"
         instance = secrets.token_hex(5)
+        version = package_version()
 
         async def describe(operation: str, _request: bytes) -> bytes:
-            import psutil  # noqa: PLC0415 - a start does not need it
-
             status, reason = self.health
-            usage = {"rss": psutil.Process().memory_info().rss, "cpu_seconds": time.process_time()}
+            usage = {"rss": resident_bytes(), "cpu_seconds": time.process_time()}
             endpoint = {
                 "name": PING,
                 "subject": service_subject(service.name, PING),
@@ -583,7 +584,7 @@ class Runner(Generic[S]):
                 "type": f"io.nats.micro.v1.{operation.lower()}_response",
                 "name": name,
                 "id": instance,
-                "version": _version(),
+                "version": version,
                 "description": service.about,
                 "metadata": {
                     "node": socket.gethostname(),
@@ -614,10 +615,9 @@ async def _take_turns(apply: Callable[[Received], None], events: Iterable[Receiv
 
 
 @cache
-def _version() -> str:
-    from importlib.metadata import version  # noqa: PLC0415 - a start does not need it
-
-    return version("reknit")
+def package_version() -> str:
+    """Return reknit's version. A service reads it at its start, because a disk may hang later."""
+    return importlib.metadata.version("reknit")
 
 
 def _stream_of(received: Received) -> str:

@@ -18,7 +18,6 @@ from __future__ import annotations
 import ctypes
 import dataclasses
 import gc
-import mmap
 import os
 import random
 import socket
@@ -32,11 +31,11 @@ from importlib.machinery import (
     SourceFileLoader,
     SourcelessFileLoader,
 )
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 from reknit._compat import torch_internals
+from reknit._utils.processes import resident_bytes
 from reknit.worker.process.script_snapshot import is_user_file
 
 from . import channel
@@ -242,7 +241,7 @@ class _Recorder:
             before = before_creation or self._read_state_or_stop()
             self._script_changes.add(self._latest, before)
             modules_before = sys.modules.keys() - {name}
-            resident = _resident_bytes()
+            resident = resident_bytes()
             # As in a forkserver, these imports do not pause for garbage collections.
             pauses_collector = name in SHARED and gc.isenabled()
             self.is_importing = True
@@ -255,7 +254,7 @@ class _Recorder:
                     gc.enable()
                 self.is_importing = False
                 self._latest = self._read_state_or_stop()
-            added_bytes = _resident_bytes() - resident
+            added_bytes = resident_bytes() - resident
             self._report_or_stop(name, before, self._latest, modules_before, added_bytes)
 
         loader.exec_module = exec_module
@@ -363,8 +362,3 @@ def _is_user_module(name: str) -> bool:
     if not isinstance(file, str) or os.sep not in file:
         return False
     return "/site-packages/" not in file and is_user_file(file)
-
-
-def _resident_bytes() -> int:
-    pages = Path("/proc/self/statm").read_text().split()[1]
-    return int(pages) * mmap.PAGESIZE
