@@ -231,7 +231,7 @@ def _run_script(
 
 def _identify_stderr() -> object:
     with suppress(AttributeError, OSError, ValueError):
-        if sys.stderr is sys.__stderr__:
+        if sys.stderr is sys.__stderr__ and sys.stderr is not None:
             return sys.stderr.write, os.fstat(sys.stderr.fileno()).st_ino
     return None
 
