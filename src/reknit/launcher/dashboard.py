@@ -15,7 +15,7 @@ import urllib.request
 from pathlib import Path
 from urllib.parse import urlencode, urlsplit
 
-from reknit._utils import output
+from reknit._utils import log, output
 from reknit._utils.errors import ControlPlaneUnreachable
 from reknit._utils.processes import with_parent_death_signal
 from reknit.config import child_process_env
@@ -109,6 +109,7 @@ def _serve(reader: JobReader, directory: Path) -> subprocess.Popen[bytes]:
         "REKNIT_HOME": str(reader.directory.home),
         MONITOR_PORT_FILE: str(directory / "port"),
         "REKNIT_MONITOR_TOKEN_FILE": str(directory / "token"),
+        log.LEVEL: "warning",  # The server would also print its URL, which lacks the token.
     }
     command = [
         sys.executable,
