@@ -143,7 +143,7 @@ def noisy_job(nodes: int, ranks_per_node: int) -> Iterator[NoisyJob]:
             min_nodes=nodes,
             max_nodes=nodes,
             ring=False,
-            flags=["--nats", url],
+            flags=["--nats", url, "--max-restarts=10"],
         )
         for _ in range(nodes):
             stack.callback(job.kill_node, job.add_node())
