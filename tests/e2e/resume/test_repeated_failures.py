@@ -41,6 +41,6 @@ def test_resume_that_differs_is_reported_after_the_job_has_completed(sandbox: Sa
     """
     sandbox.script("train.py", "import rank_probes\nrank_probes.report_inexact_resume(step=40)")
     job = sandbox.call("run", "--job", JOB, "train.py")
-    assert "resume differs after step 40" in job.err[-2]  # The goodput follows.
+    assert "resume differs after step 40" in job.err[-1], job.shown
     assert sandbox.json("status", "--job", JOB)["resume"]["mismatch"]["step"] == 40
     assert "resume-differs" in sandbox.call("alerts", "--all", "--job", JOB).shown
