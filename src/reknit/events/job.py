@@ -134,6 +134,8 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     # Whether the command has `--resume never`. If a scheduler requeues that command, `resume` can
     # also be set, and takes precedence.
     fresh: bool = False
+    # The scheduler's ID and the value of `--resume`, both of which a requeued command repeats.
+    requeue_key: str = ""
 
     # Whether all workers compare their weights before each step is committed.
     verify_weights: bool = False

@@ -102,10 +102,12 @@ def build_launch_spec(
         check_torch_connections(node, spec)
 
     identity = settings.job.run_id
+    if scheduler_id := scheduler_run_id(identity, os.environ, at_terminal=is_at_terminal()):
+        spec = replace(spec, requeue_key=f"{scheduler_id}/{settings.checkpoint.resume}")
     # Slurm's ID would skip this command if an identical one has completed in the same step. A claim
     # already identifies the job, and as with torchrun, a rendezvous command starts a new run.
     if not rendezvous and not has_slurm_claim:
-        identity = scheduler_run_id(identity, os.environ, at_terminal=is_at_terminal())
+        identity = scheduler_id
     return LaunchSpec(
         job,
         directory,

@@ -46,7 +46,7 @@ from reknit.job.run.history import (
     with_records,
     without_repeated_rollback,
 )
-from reknit.job.run.join_policy import run_to_resume
+from reknit.job.run.join_policy import is_requeue_of, run_to_resume
 from reknit.job.run.terms import RunRecord
 from reknit.job.sampling.sample_order import schedule_of
 from reknit.job.status.text import format_worker_counts
@@ -67,6 +67,10 @@ def choose_starting_point(
     # Checkpoints that a rollback has abandoned are visible, so their run can still be selected.
     saved_runs = {run_of_listed(each) for each in listed if each.is_visible}
     spec = _select_rollback_run(spec, job, last, saved_runs)
+    if automatic and spec.resume_run and is_requeue_of(last, spec):
+        spec = replace(
+            spec, resume_run=run_to_resume(job, spec, last, saved_runs) or spec.resume_run
+        )
     # These are not abandoned, but may be damaged, which a resume must report.
     eligible = [each for each in listed if not each.is_excluded]
     manifests = readable_manifests(eligible)

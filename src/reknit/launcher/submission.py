@@ -39,6 +39,7 @@ from reknit.job.run.join_policy import (
     StartDecision,
     decide_join,
     is_log_outdated,
+    is_requeue_of,
     previous_run,
 )
 from reknit.job.run.lifecycle import RunState, apply_event
@@ -225,8 +226,8 @@ class Submission:
         # The previous run may commit checkpoints during that wait, so they are read only now.
         last = previous_run(run, await in_thread(_read_latest_record, launch))
         # `--resume never` applies only to a command's first start, and not after a requeue.
-        may_resume = decision.is_fresh_already_applied or not decision.spec.fresh
-        automatic = launch.auto_resume and may_resume
+        is_requeued = decision.is_fresh_already_applied or is_requeue_of(last, decision.spec)
+        automatic = launch.auto_resume and (is_requeued or not decision.spec.fresh)
         spec, notice = await in_thread(
             choose_starting_point, decision.spec, job, last, automatic=automatic
         )

@@ -207,6 +207,20 @@ def previous_run(run_state: RunState, record: RunRecord | None) -> RunRecord | N
     return previous
 
 
+def is_requeue_of(previous: RunRecord | None, command: JobSubmitted) -> bool:
+    """Return whether a scheduler repeats an unfinished run's command, even without the event log.
+
+    That run has applied the command's `--resume`, and applying it again would discard its progress.
+    """
+    if previous is None or previous.completed or not command.requeue_key:
+        return False
+    return (
+        command.requeue_key == previous.requeue_key
+        and has_same_options(command.history_request, previous.history_request)
+        and not previous.difference_from(command)
+    )
+
+
 def run_to_resume(
     job: str, command: JobSubmitted, previous: RunRecord | None, saved: Collection[str]
 ) -> str:

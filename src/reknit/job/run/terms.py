@@ -51,6 +51,7 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     slots: int = 0
     resume_run: str = ""
     first_run: str = ""
+    requeue_key: str = ""
     history_request: HistoryRequest | None = None
     completed: bool = False  # Whether the run has completed, and has left nothing to resume.
     left_loop_early: bool = False  # Set instead of `completed`. See `JobFinished`.
