@@ -144,7 +144,8 @@ srun reknit run --nnodes=$SLURM_NNODES --rdzv-backend=c10d --rdzv-id=$RANDOM \\
 """
 
 
-def test_unnamed_job_resumes_when_it_is_requeued(slurm: Slurm) -> None:
+@pytest.mark.parametrize("resume", ["auto", "never"])
+def test_unnamed_job_resumes_when_it_is_requeued(slurm: Slurm, resume: str) -> None:
     steps = slurm.directory / "steps"
     steps.mkdir()
     notes = StepLog(steps)
@@ -157,6 +158,7 @@ def test_unnamed_job_resumes_when_it_is_requeued(slurm: Slurm) -> None:
         "-N2",
         "unnamed.sbatch",
         ADDRESS,
+        f"--resume={resume}",
         STATE_SCRIPT,
         steps,
         **WITH_TORCH,
