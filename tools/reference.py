@@ -99,7 +99,7 @@ def _members(owner: ast.ClassDef, *, properties: bool) -> Iterator[Function]:
 
 
 def _describe(node: ast.ClassDef | Function) -> Iterator[str]:
-    """Yield the signature, summary, arguments, attributes and result of a class or function."""
+    """Yield the signature, summary, arguments, attributes, result and exceptions."""
     docstring = ast.get_docstring(node) or ""
     arguments = _section(docstring, "Args")
     if not isinstance(node, ast.ClassDef):
@@ -108,18 +108,24 @@ def _describe(node: ast.ClassDef | Function) -> Iterator[str]:
         yield _signature(node.name, constructor)
     yield _summary(docstring)
 
-    described = arguments + _section(docstring, "Attributes")
-    entries = re.findall(r"^(\S[^:]*):(.*(?:\n .*)*)", described, re.MULTILINE)
+    entries = _split_entries(arguments + _section(docstring, "Attributes"))
     if isinstance(node, ast.ClassDef):
         entries += [(one.name, ast.get_docstring(one)) for one in _members(node, properties=True)]
     yield _list(f"`{name}`: {_summary(text)}" for name, text in entries)
     if result := _section(docstring, "Returns"):
         yield f"*Returns:* {_prose(result)}"
+    for name, condition in _split_entries(_section(docstring, "Raises")):
+        yield f"*Raises* `{name}`: {_prose(condition)}"
 
 
 def _section(docstring: str, title: str) -> str:
     match = re.search(rf"^{title}:\n((?: .*\n)+)", docstring + "\n", re.MULTILINE)
     return textwrap.dedent(match[1]) if match else ""
+
+
+def _split_entries(section: str) -> list[Any]:
+    """Return the name and the text of each entry in a section of a docstring."""
+    return re.findall(r"^(\S[^:]*):(.*(?:\n .*)*)", section, re.MULTILINE)
 
 
 def _signature(name: str, function: Function) -> str:

@@ -62,7 +62,7 @@ class State:
             example because their ``state_dict()`` has side effects or their ``load_state_dict()``
             ignores some tensors on purpose.
         max_trainings: The highest number of trainings in the script. Each of them keeps one
-            checkpoint.
+            checkpoint. The default is 32.
         **items: The state to save.
 
     Raises:
