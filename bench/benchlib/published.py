@@ -58,6 +58,7 @@ BENCHMARKS = {
     "join": Benchmark("join.py --joins 3", tables.join),
     "throughput": Benchmark("throughput.py --workers 2 --once", tables.throughput),
     "throughput_tcp": Benchmark("throughput.py --workers 2 --once --tcp", tables.throughput),
+    "memory": Benchmark("memory.py", tables.memory),
     "reduction_slow": Benchmark(
         "reduction.py --only training --jobs servers servers_bf16 --mbit 50 --steps 45",
         tables.reduction,

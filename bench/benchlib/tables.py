@@ -190,6 +190,15 @@ def join(report: Report) -> Rows:
     yield {heading: spread(entry[key] for entry in joins) for heading, key in columns.items()}
 
 
+def memory(report: Report) -> Rows:
+    runs = report["runs"]
+    yield {
+        "Ring mode (peak PSS, GB)": f"{runs['ring']['total_gb']:.2f}",
+        "DDP (peak PSS, GB)": f"{runs['ddp']['total_gb']:.2f}",
+        "reknit / DDP": f"{report['ratio']:.2f}",
+    }
+
+
 def throughput(report: Report) -> Rows:
     for model, settings in report["models"].items():
         for workers, result in settings["slots_are_workers"].items():
