@@ -129,11 +129,6 @@ def install() -> None:
     )
     write(PACKAGE / "__init__.py", (SOURCES / "loader.py").read_text())
     write(SITE / "cuda_emulator.pth", "import cuda_emulator\n")
-    # This module stands for a third-party package that initializes CUDA when it is imported.
-    write(
-        SITE / "queries_the_gpu.py",
-        "import torch\n\nCAPABILITY = torch.cuda.get_device_capability()\n",
-    )
 
 
 if __name__ == "__main__":

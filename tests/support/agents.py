@@ -17,6 +17,7 @@ from typing import Literal, TypeVar
 
 import psutil
 
+from harness.sandbox import PRELOAD_VARIABLE, WITHOUT_TORCH
 from harness.waiting import TIMEOUT, until
 from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus import Received
@@ -35,7 +36,6 @@ from reknit.events import (
 )
 
 E = TypeVar("E")
-PRELOAD = "REKNIT_PRELOAD_MODULES"
 PRELOAD_DIRECTORY = Path(__file__).with_name("agent_preload")
 
 
@@ -74,14 +74,8 @@ class AgentUnderTest:
         self._bus: BusThread | None = None
 
     def start(self, env: dict[str, str] | None = None, stdout: int | None = None) -> AgentUnderTest:
-        # Most test scripts do not need torch, and the agent starts three times faster without
-        # preloading it.
-        env = (
-            os.environ
-            | {AGENT: to_env(self.context), PRELOAD: "reknit.worker.ring.process"}
-            | (env or {})
-        )
-        env[PRELOAD] += ",counts_as_joined"
+        env = os.environ | {AGENT: to_env(self.context)} | WITHOUT_TORCH | (env or {})
+        env[PRELOAD_VARIABLE] += ",counts_as_joined"
         env["PYTHONPATH"] = os.pathsep.join(
             filter(None, (env.get("PYTHONPATH"), str(PRELOAD_DIRECTORY)))
         )

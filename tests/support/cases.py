@@ -46,9 +46,9 @@ class Case:
         raise NotImplementedError
 
 
-def _data(samples: int = 100, width: int = 8) -> TensorDataset:
+def _data(samples: int = 100) -> TensorDataset:
     g = torch.Generator().manual_seed(5)
-    x = torch.randn(samples, width, generator=g)
+    x = torch.randn(samples, 8, generator=g)
     return TensorDataset(x, (x[:, 0] + 0.3 * x[:, 1] > 0).long())
 
 
@@ -386,7 +386,6 @@ def train(
     seeds: dict[str, int] | None = None,
     epochs: int = 0,
     pace: float = 0.0,
-    block_size: int = 1,
     **_: Any,
 ) -> dict[str, Any]:
     """Train a case with reknit.
@@ -407,7 +406,6 @@ def train(
         c.dataset,
         micro_batch=c.micro,
         slots=c.slots,
-        block_size=block_size,
         epochs=epochs or c.epochs,
         seed=SEED,
     ):

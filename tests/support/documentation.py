@@ -19,7 +19,6 @@ class CodeBlock:
 
     page: str  # Path of the page, relative to the repository root.
     line: int  # Line number of the opening fence.
-    language: str
     # File name from `title="..."`, or empty. A titled Python block is a complete program.
     title: str
     code: str
@@ -40,9 +39,7 @@ def code_blocks(*languages: str) -> list[CodeBlock]:
                 line = text.count("\n", 0, match.start()) + 1
                 path = str(page.relative_to(ROOT))
                 blocks.append(
-                    CodeBlock(
-                        path, line, language, title[1] if title else "", textwrap.dedent(code)
-                    )
+                    CodeBlock(path, line, title[1] if title else "", textwrap.dedent(code))
                 )
     return blocks
 
@@ -61,3 +58,9 @@ def program(page: str, title: str) -> CodeBlock:
         block for block in code_blocks("python") if (block.page, block.title) == (page, title)
     ]
     return block
+
+
+def documented_metrics() -> set[str]:
+    """Return the names of the metrics on the reference page."""
+    page = (ROOT / "docs/reference/metrics.md").read_text()
+    return set(re.findall(r"^- `(\w+)", page, re.MULTILINE))

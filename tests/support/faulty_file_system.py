@@ -114,12 +114,12 @@ class FaultyFileSystem:
         return int(self._server.stdout.readline())
 
 
-def mount_or_skip(path: Path, within: Sequence[str] = ()) -> FaultyFileSystem:
+def mount_or_skip(path: Path) -> FaultyFileSystem:
     """Mount a faulty file system, or skip the current test if that is not possible."""
     import pytest  # The benchmarks use this module without pytest.
 
     try:
-        return FaultyFileSystem(path, within)
+        return FaultyFileSystem(path)
     except FuseUnavailable as error:
         pytest.skip(str(error))
 

@@ -23,12 +23,12 @@ import os
 import re
 import secrets
 import shlex
-import socket
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from harness.clusters import free_ports
 from harness.job import Job, reknit_run, torchrun
 from harness.sandbox import REKNIT, Command, Sandbox, with_preloaded
 from support.launcher_comparison import start
@@ -99,50 +99,33 @@ class GpuJobs(Job):
         self.finish(job, code=code)
         return job
 
-    def start_nodes(
-        self,
-        options: str = "",
-        *,
-        nodes: int = 2,
-        ranks: int = 1,
-        flags: str = "",
-        script: str = LOOP,
-        **variables: str,
-    ) -> list[Command]:
-        """Start a job on the nodes n0, n1 and so on.
-
-        Each has `ranks` GPUs of its own and a health check.
-        """
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            port = probe.getsockname()[1]
+    def start_nodes(self, options: str) -> list[Command]:
+        """Start a job on the nodes n0 and n1. Each has a GPU of its own and a health check."""
+        (port,) = free_ports(1)
         secret = secrets.token_hex(32)
         gpus = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1,2,3,4,5,6,7").split(",")
         commands = []
-        for index in range(nodes):
+        for index in range(2):
             node = f"n{index}"
             check = self.sandbox.script(f"check-{node}", '#!/bin/sh\necho >> "$0.log"\n')
             check.chmod(0o755)
             launcher = [
                 *REKNIT,
                 "run",
-                f"--nnodes={nodes}",
-                f"--nproc-per-node={ranks}",
+                "--nnodes=2",
+                "--nproc-per-node=1",
                 f"--health-check={check}",
-            ]
-            launcher += [
                 f"--node={node}",
                 f"--node-rank={index}",
                 "--master-addr=127.0.0.1",
                 f"--master-port={port}",
             ]
             node_variables = {
-                "CUDA_VISIBLE_DEVICES": ",".join(gpus[index * ranks : (index + 1) * ranks]),
+                "CUDA_VISIBLE_DEVICES": gpus[index],
                 "REKNIT_HOME": str(self.sandbox.home / node),
                 "REKNIT_SECRET": secret,
             }
-            commands.append(
-                self._start(launcher, flags, script, options, node_variables | variables)
-            )
+            commands.append(self._start(launcher, "", LOOP, options, node_variables))
         return commands
 
     def health_checks(self) -> dict[str, int]:

@@ -5,12 +5,12 @@ torchrun and reknit.
 from __future__ import annotations
 
 import os
-import socket
 import sys
 from collections.abc import Iterator
 
 import pytest
 
+from harness.clusters import free_ports
 from harness.job import reknit_run, torchrun
 from harness.sandbox import REKNIT, WITH_TORCH, Sandbox
 from harness.waiting import TIMEOUT, until
@@ -58,8 +58,7 @@ def test_script_matches_torchrun(
 
 
 def free_port() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return str(server.getsockname()[1])
+    return str(free_ports(1)[0])
 
 
 def test_parent_code_runs_once_when_script_spawns_its_ranks(sandbox: Sandbox) -> None:

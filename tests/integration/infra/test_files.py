@@ -25,7 +25,7 @@ from reknit.deploy import broker_lookup
 from reknit.deploy.service_health import SERVICES
 from reknit.services.monitor.metrics import STATES
 from reknit.services.monitor.providers import Kubernetes
-from support.reference_pages import documented_metrics
+from support.documentation import documented_metrics
 
 INFRA = Path(__file__).parents[3] / "infra"
 KNOWN_ENV = {name for setting in NAMES for name in env_names(setting)} | set(INTERNAL_ENV)

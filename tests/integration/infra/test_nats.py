@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import socket
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from harness.clusters import free_ports
 from reknit._utils.errors import Unauthorized
 from reknit.bus.bus import Bus
 from reknit.config.child_process_env import Endpoint
@@ -18,15 +18,9 @@ from support.buses import binary, joined, numbered, numbers, until
 CONFIG = Path(__file__).parents[3] / "infra" / "nats" / "server.conf"
 
 
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
-
-
 @pytest.fixture
 def endpoint(tmp_path: Path) -> Iterator[Endpoint]:
-    port = free_port()
+    (port,) = free_ports(1)
     config = tmp_path / "server.conf"
     text = (
         CONFIG.read_text()

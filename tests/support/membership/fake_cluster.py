@@ -73,7 +73,6 @@ class FakeCluster(FakeProcesses):
         """Whether events that the services publish are dropped."""
         self.publish_attempts = 0
         """Number of publications that the services have requested."""
-        self.stale = 0
         self.probes: list[TcpProbe] = []
         self.reasons: list[str] = []
         self.traces: list[tuple[str, TraceStart | None]] = []
@@ -204,7 +203,6 @@ class FakeCluster(FakeProcesses):
         if expect_last is not None:
             last = next((seq for seq, e, _ in reversed(self.log) if kind_of(e) == kind), 0)
             if last != expect_last:
-                self.stale += 1
                 return False
         seq = len(self.log) + 1
         self.log.append((seq, event, id_))

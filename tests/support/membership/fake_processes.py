@@ -212,12 +212,12 @@ class FakeProcesses:
         assert self.world.status == "running", self.world
         return self.world
 
-    def kill(self, worker: str, *, signal: int = 9, silent: bool = False) -> None:
+    def kill(self, worker: str, *, silent: bool = False) -> None:
         """Kill a worker process. Its agent reports the exit unless `silent` is set."""
         proc = self.workers[worker]
         proc.sends_heartbeats, proc.probe_result = False, "refused"
         if not silent:
-            self.exited(worker, code=-signal)
+            self.exited(worker)
 
     def exited(self, worker: str, code: int = -9, **more: Any) -> None:
         proc = self.workers[worker]
@@ -347,11 +347,11 @@ class FakeProcesses:
             )
         )
 
-    def committed(self, last: int, first: int = 0) -> None:
+    def committed(self, last: int) -> None:
         self.publish(
             StepsCommitted(
                 run=self.run_id,
-                first=first,
+                first=0,
                 last=last,
                 generation=self.world.generation,
                 ranges=(),

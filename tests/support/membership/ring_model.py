@@ -94,13 +94,13 @@ class Workers(FakeCluster):
         )
         self.later(at - self.now, call)
 
-    def _publish_from(self, process: Process, event: Event, id_: str = "") -> None:
+    def _publish_from(self, process: Process, event: Event) -> None:
         """Publish an event from a worker after a random delay, unless the worker is killed
         first.
         """
         self._schedule_delivery(
             f"from {process.name}",
-            lambda: None if process.killed else self.publish(event, id_) and None,
+            lambda: None if process.killed else self.publish(event) and None,
         )
 
     # Single worker

@@ -34,15 +34,11 @@ from support.run_state import run_state_of
 
 @dataclasses.dataclass
 class Node:
-    """A launcher and its agent.
-
-    `terminating` is set by SIGTERM, and `done` once the run is known to be over.
-    """
+    """A launcher and its agent. `terminating` is set by SIGTERM."""
 
     name: str
     process: Process | None = None
     terminating: bool = False
-    done: bool = False
     joined: int = 0
 
 
@@ -119,10 +115,6 @@ class Job(Workers):
         launcher = self.launchers.get(node)
         if launcher is not None:
             self._kill(launcher)
-
-    def stop(self, *, at_once: bool = False) -> None:
-        """Request a stop, like `reknit stop`."""
-        self.publish(JobStopRequested(at_once=at_once))
 
     def over(self) -> bool:
         """Return whether all launchers have exited."""

@@ -4,7 +4,6 @@ micro-batch.
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 import torch
@@ -15,15 +14,13 @@ from support.scripts.passes import ROWS, net
 from support.worker.declaration import declare
 
 
-def train(ring: Any, gate: Any, pace: float = 0.0, **_: Any) -> list[str]:
+def train(ring: Any, _gate: Any, **_: Any) -> list[str]:
     """Train and return the weight sums. Sample 5 always fails, and step 8 always fails on w1."""
     model = net()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     declare(ring, model=model, optimizer=optimizer)
     for step in ring.steps(ROWS, micro_batch=8, slots=4, epochs=6, seed=0):
-        for number, (x, y) in enumerate(step):
-            gate.hold_if_requested(step.index, number)
-            time.sleep(pace)
+        for x, y in step:
             try:
                 if any(torch.equal(row, ROWS[5][0]) for row in x):
                     raise ValueError("sample 5 is damaged")

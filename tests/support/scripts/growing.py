@@ -5,7 +5,6 @@ It uses batch norm, dropout and a scheduler.
 
 from __future__ import annotations
 
-import time
 from typing import Any
 
 import torch
@@ -21,7 +20,7 @@ SLOTS = 4
 
 
 def train(
-    ring: Any, gate: Any, accumulate: Any = None, pace: float = 0.0, epochs: int = 5, **_: Any
+    ring: Any, gate: Any, accumulate: Any = None, epochs: int = 5, **_: Any
 ) -> dict[str, Any]:
     """Train, and return each step's number of rounds, batch size and state hash, keyed by the step
     index.
@@ -29,7 +28,6 @@ def train(
     Args:
         accumulate: The schedule for `Ring.steps`, with string keys. If None, the gradient noise
             sets the batch size.
-        pace: Extra seconds per micro-batch.
     """
     torch.manual_seed(2)
     x = torch.randn(230, 6)
@@ -56,7 +54,6 @@ def train(
         for a, b in step:
             gate.hold_if_requested(step.index, passed.count(step.index))
             passed.append(step.index)
-            time.sleep(pace)
             out = model(a + 0.1 * drawn)
             step.backward(F.cross_entropy(out, b))
             step.log(right=(out.argmax(1) == b).double().mean())

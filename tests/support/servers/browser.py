@@ -77,13 +77,8 @@ class Page:
 
 
 @contextlib.contextmanager
-def chromium(
-    width: int = 1280, height: int = 1000, *, dark: bool = False
-) -> Iterator[webdriver.Chrome]:
-    """Yield a headless browser with the given window size.
-
-    Its console output is available through `errors`.
-    """
+def chromium() -> Iterator[webdriver.Chrome]:
+    """Yield a headless browser. Its console output is available through `errors`."""
     options = webdriver.ChromeOptions()
     options.binary_location = str(CHROMIUM)
     for flag in (
@@ -95,14 +90,12 @@ def chromium(
         "--force-prefers-reduced-motion",  # Animations are expensive without a GPU.
     ):
         options.add_argument(flag)
-    options.add_argument(f"--window-size={width},{height}")
+    options.add_argument("--window-size=1280,1000")
     options.set_capability("goog:loggingPrefs", {"browser": "ALL"})
     driver = webdriver.Chrome(
         options=options, service=webdriver.ChromeService(executable_path=str(DRIVER))
     )
     try:
-        if dark:
-            set_color_scheme(driver, dark=True)
         yield driver
     finally:
         driver.quit()

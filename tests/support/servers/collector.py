@@ -61,14 +61,12 @@ class Collector:
 
     Attributes:
         url: The value for `OTEL_EXPORTER_OTLP_ENDPOINT`.
-        encodings: The content encodings of the requests. An empty string means uncompressed.
     """
 
     def __init__(self, *, busy: bool = False) -> None:
         self._busy = busy
         self._lock = threading.Lock()
         self._spans: list[Span] = []
-        self.encodings: set[str] = set()
         self.refused: list[str] = []
         collector = self
 
@@ -110,7 +108,6 @@ class Collector:
             with self._lock:
                 # Exporters resend spans after a timeout, so ignore duplicates.
                 self._spans += [span for span in spans if span not in self._spans]
-                self.encodings.add(encoding)
             response = ExportTraceServiceResponse().SerializeToString()
             request.send_response(200)
             request.send_header("Content-Type", "application/x-protobuf")

@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 import random
 
+import msgspec
 import xxhash
 
 from reknit.events import (
@@ -142,7 +143,7 @@ class History:
             self.late.append(record)
             self.workers.remove(gone)
             self.change(removed=(gone,))
-            self.events.append(dataclasses_replace(record, generation=self.generation))
+            self.events.append(msgspec.structs.replace(record, generation=self.generation))
         else:
             self.workers.remove(gone)
             self.change(removed=(gone,))
@@ -214,12 +215,6 @@ class History:
         self.events.append(JobFinished(run=self.run, outcome="completed", step=self.step))
 
 
-def dataclasses_replace(record: StepsCommitted, **change: object) -> StepsCommitted:
-    import msgspec
-
-    return msgspec.structs.replace(record, **change)
-
-
 def taken_over(
     before: tuple[Range, ...], gone: str, left: list[str]
 ) -> tuple[tuple[Range, ...], int]:
@@ -251,7 +246,7 @@ def taken_over(
     return tuple(ranges), orphan.end - orphan.first
 
 
-def random_history(seed: int, *, finish: bool = True) -> History:
+def random_history(seed: int) -> History:
     """Return the history of a random run."""
     rng = random.Random(seed)
     terms = RunConfiguration(
@@ -270,6 +265,5 @@ def random_history(seed: int, *, finish: bool = True) -> History:
         else:
             what = rng.choice(("commit", "commit", "join", "save", "lose_all"))
         getattr(history, what)(rng)
-    if finish:
-        history.finish(rng)
+    history.finish(rng)
     return history

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
-from typing import Any
 
 from reknit.bus.bus import Bus
 from reknit.events import JobSubmitted, ProcessStateChanged, RunConfiguration, WorkerHeartbeat
@@ -16,21 +15,21 @@ STUCK = ProcessStateChanged(worker="b", incarnation=1, node="n", state="T stoppe
 RUNS = ProcessStateChanged(worker="b", incarnation=1, node="n", state="R running")
 
 
-async def submit_job(bus: Bus, job: str = "j", **spec: Any) -> None:
-    await bus.publish(job, JobSubmitted(run="r1", script="t.py", max_nodes=2, **spec))
+async def submit_job(bus: Bus) -> None:
+    await bus.publish("j", JobSubmitted(run="r1", script="t.py", max_nodes=2))
     for worker in "ab":
-        await bus.publish(job, registered(worker, TERMS))
-    await bus.publish(job, world(1, member("a"), member("b")))
+        await bus.publish("j", registered(worker, TERMS))
+    await bus.publish("j", world(1, member("a"), member("b")))
 
 
-async def send_heartbeats(bus: Bus, committed: int = 3, job: str = "j") -> None:
+async def send_heartbeats(bus: Bus) -> None:
     for worker in "ab":
         heartbeat = WorkerHeartbeat(
             worker=worker,
             incarnation=1,
             generation=1,
-            step=committed,
-            committed=committed,
+            step=3,
+            committed=3,
             phase="reduce",
             rate=123.0,
             step_seconds=0.05,
@@ -39,7 +38,7 @@ async def send_heartbeats(bus: Bus, committed: int = 3, job: str = "j") -> None:
             loss=0.25,
             rss=1 << 20,
         )
-        await bus.send_heartbeat(job, heartbeat)
+        await bus.send_heartbeat("j", heartbeat)
 
 
 @contextlib.asynccontextmanager

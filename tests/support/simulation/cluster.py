@@ -75,7 +75,6 @@ class Cluster:
         self.worlds: list[tuple[float, WorldChanged]] = []
         self.messages = 0
         self.bytes = 0
-        self.false_gone = 0
         self.watchers: list[Callable[[Node, GossipEvent], None]] = []
         self._draw = stream(seed, "faults")
         self.nodes = [Node(self, i, stream(seed, f"node/{i}")) for i in range(nodes)]
@@ -230,9 +229,6 @@ class Cluster:
         """Record a node's gossip events and pass them to the watchers."""
         for what in events:
             self.trace.note(self.clock.now, node.name, what.what, what.name)
-            if what.what == "gone" and what.detail != "left":
-                other = self.nodes[int(what.name[1:])]
-                self.false_gone += not other.active_faults and not node.active_faults
             for watch in self.watchers:
                 watch(node, what)
 

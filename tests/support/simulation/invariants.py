@@ -57,7 +57,6 @@ class Invariants:
         self.violations: list[Violation] = []  # Violations in order of detection.
         # Incarnations that were evicted although their nodes were healthy.
         self.evictions: list[WorkerKey] = []
-        self.largest = 0  # Size of the largest membership event in bytes.
         self._members: frozenset[WorkerKey] = frozenset()
         self._generation = 0
         self._quarantined_until: dict[str, float] = {}
@@ -103,7 +102,6 @@ class Invariants:
             )
         self._members, self._generation = worker_keys, world.generation
         size = len(msgpack_codec.encode(world))
-        self.largest = max(self.largest, size)
         if size > PAYLOAD:
             self._report("payload", f"world {world.generation} has {size} bytes")
 

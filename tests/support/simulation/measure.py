@@ -1,6 +1,4 @@
-"""Measures failure detection latency and gossip traffic in a simulated cluster, for capacity
-planning.
-"""
+"""Measures failure detection latency and gossip traffic in a simulated cluster."""
 
 from __future__ import annotations
 
@@ -39,15 +37,9 @@ class Measurements:
     known_s: float | None
     world_changes: int  # Number of membership changes after the crash.
     false_evictions: int  # Number of workers evicted although their nodes were healthy.
-    # Number of times that gossip declared a healthy node dead. This alone evicts no worker.
-    false_views: int
     msgs_per_node_s: float  # Gossip packets sent per node per second without faults.
     # Gossip bytes sent per node per second without faults, including IP and UDP headers.
     bytes_per_node_s: float
-    # Gossip packets sent per node in the busiest second after the crash.
-    peak_msgs_per_node_s: float
-    world_bytes: int  # Size of the largest membership event in bytes.
-    digest: str  # Hash of the simulation trace.
 
 
 def measure(config: MeasureConfig) -> Measurements:
@@ -67,11 +59,7 @@ def measure(config: MeasureConfig) -> Measurements:
     dead = {node.worker.worker_key for node in victims if node.worker is not None}
     crashed, before = cluster.clock.now, len(cluster.worlds)
     cluster.crash(victims, "power")
-    peak, left = 0, config.seconds
-    while left > 0:
-        messages = cluster.messages
-        cluster.run(min(1.0, left))
-        peak, left = max(peak, cluster.messages - messages), left - 1.0
+    cluster.run(config.seconds)
     worlds = cluster.worlds[before:]
     without = [
         (at, world.generation, dead & {(m.worker, m.incarnation) for m in world.members})
@@ -86,12 +74,8 @@ def measure(config: MeasureConfig) -> Measurements:
         known_s=_round(known - crashed if known is not None else None),
         world_changes=len(worlds),
         false_evictions=len(invariants.evictions),
-        false_views=cluster.false_gone,
         msgs_per_node_s=round(idle[0], 1),
         bytes_per_node_s=round(idle[1]),
-        peak_msgs_per_node_s=round(peak / max(1, config.nodes - config.crash), 1),
-        world_bytes=invariants.largest,
-        digest=cluster.trace.digest,
     )
 
 

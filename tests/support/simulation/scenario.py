@@ -76,10 +76,6 @@ class Outcome:
     digest: str  # Hash of the trace, which is identical for identical seeds.
     worlds: int  # Number of membership changes.
     lines: tuple[str, ...]  # Readable trace of faults and membership changes.
-    whole_after: float  # Seconds from the last fault until all live workers were members again.
-    equal_after: float  # Seconds from the last fault until all gossip views agreed.
-    seconds: float  # Total simulated time.
-    largest: int  # Size of the largest membership event in bytes.
 
 
 def play(scenario: Scenario, seed: int, *, reducer: Reducer = decide) -> Outcome:
@@ -99,7 +95,7 @@ def play(scenario: Scenario, seed: int, *, reducer: Reducer = decide) -> Outcome
     over = max([over, *(_end_time(fault) for fault in scenario.faults)])
     cluster.run(over)
     whole = _wait(cluster, invariants.membership_is_complete, REJOIN_TIMEOUT)
-    equal = whole + _wait(cluster, invariants.views_are_equal, CONVERGE - whole)
+    _wait(cluster, invariants.views_are_equal, CONVERGE - whole)
     cluster.run(_SETTLE_SECONDS)
     invariants.membership_is_complete(final=True)
     invariants.order()
@@ -108,10 +104,6 @@ def play(scenario: Scenario, seed: int, *, reducer: Reducer = decide) -> Outcome
         cluster.trace.digest,
         len(cluster.worlds),
         tuple(cluster.trace.lines),
-        whole,
-        equal,
-        cluster.clock.now,
-        invariants.largest,
     )
 
 

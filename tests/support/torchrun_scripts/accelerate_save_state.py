@@ -1,16 +1,12 @@
-"""Accelerate saves its state every 25 steps. A restart loads the latest complete state and skips the consumed batches."""
-import glob, hashlib, os
+"""Accelerate saves its state every 25 steps."""
+import glob, os
 import torch
 import torch.nn.functional as F
 from accelerate import Accelerator, DataLoaderConfiguration
 from accelerate.utils import set_seed
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
-
-def result(net):
-    raw = b"".join(t.detach().contiguous().numpy().tobytes() for t in net.state_dict().values())
-    total = sum(p.detach().double().abs().sum().item() for p in net.parameters())
-    return f"RESULT {hashlib.sha256(raw).hexdigest()[:16]} {total:.8f}"
+from weight_summary import result
 
 OUT = os.environ.get("OUT", "out")
 accelerator = Accelerator(cpu=True, dataloader_config=DataLoaderConfiguration(use_seedable_sampler=True))
@@ -22,17 +18,9 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
 scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, T_max=3 * len(loader))
 model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
 step = 0
-saved = sorted(glob.glob(f"{OUT}/step-*/complete"))
-if saved:
-    folder = os.path.dirname(saved[-1])
-    accelerator.load_state(folder)
-    step = int(folder.rsplit("-", 1)[1])
-    print(f"RESUMED from {folder}")
-first_epoch, skip = divmod(step, len(loader))
-for epoch in range(first_epoch, 3):
+for epoch in range(3):
     loader.set_epoch(epoch)
-    batches = accelerator.skip_first_batches(loader, skip) if skip and epoch == first_epoch else loader
-    for x, y in batches:
+    for x, y in loader:
         loss = F.cross_entropy(model(x), y)
         accelerator.backward(loss)
         optimizer.step()

@@ -1,16 +1,12 @@
 """Two towers train with a contrastive loss whose negatives are gathered from all ranks."""
-import hashlib, os
+import os
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
-
-def result(net):
-    raw = b"".join(t.detach().contiguous().numpy().tobytes() for t in net.state_dict().values())
-    total = sum(p.detach().double().abs().sum().item() for p in net.parameters())
-    return f"RESULT {hashlib.sha256(raw).hexdigest()[:16]} {total:.8f}"
+from weight_summary import result
 
 def gather(local):
     parts = [torch.empty_like(local) for _ in range(dist.get_world_size())]
@@ -37,13 +33,7 @@ sampler = DistributedSampler(data)
 loader = DataLoader(data, batch_size=8, sampler=sampler, drop_last=True)
 model = DDP(Towers())
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
-first = 0
-if os.path.exists(f"{OUT}/last.pt"):
-    saved = torch.load(f"{OUT}/last.pt")
-    model.module.load_state_dict(saved["model"])
-    optimizer.load_state_dict(saved["optimizer"])
-    first = saved["epoch"] + 1
-for epoch in range(first, 6):
+for epoch in range(6):
     sampler.set_epoch(epoch)
     for a, b in loader:
         left, right = model(a, b)

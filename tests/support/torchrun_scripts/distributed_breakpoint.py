@@ -1,16 +1,12 @@
 """Rank 0 enters the debugger at step BREAK_AT while the other ranks wait."""
-import hashlib, os
+import os
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
-
-def result(net):
-    raw = b"".join(t.detach().contiguous().numpy().tobytes() for t in net.state_dict().values())
-    total = sum(p.detach().double().abs().sum().item() for p in net.parameters())
-    return f"RESULT {hashlib.sha256(raw).hexdigest()[:16]} {total:.8f}"
+from weight_summary import result
 
 BREAK_AT = int(os.environ.get("BREAK_AT", -1))
 dist.init_process_group("gloo")

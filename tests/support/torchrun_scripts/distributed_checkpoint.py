@@ -1,5 +1,5 @@
 """All ranks save with torch.distributed.checkpoint after each epoch."""
-import glob, hashlib, os
+import glob, os
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
@@ -8,11 +8,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 import torch.distributed.checkpoint as dcp
 from torch.distributed.checkpoint.state_dict import get_state_dict
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
-
-def result(net):
-    raw = b"".join(t.detach().contiguous().numpy().tobytes() for t in net.state_dict().values())
-    total = sum(p.detach().double().abs().sum().item() for p in net.parameters())
-    return f"RESULT {hashlib.sha256(raw).hexdigest()[:16]} {total:.8f}"
+from weight_summary import result
 
 def state():
     weights, moments = get_state_dict(model, optimizer)

@@ -1,5 +1,5 @@
 """DataLoader workers read one file per sample. With DAMAGED=1, one file is truncated."""
-import hashlib, os
+import os
 import numpy as np
 import torch
 import torch.distributed as dist
@@ -7,11 +7,7 @@ import torch.nn.functional as F
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
-
-def result(net):
-    raw = b"".join(t.detach().contiguous().numpy().tobytes() for t in net.state_dict().values())
-    total = sum(p.detach().double().abs().sum().item() for p in net.parameters())
-    return f"RESULT {hashlib.sha256(raw).hexdigest()[:16]} {total:.8f}"
+from weight_summary import result
 
 class Files(Dataset):
     def __init__(self, folder):

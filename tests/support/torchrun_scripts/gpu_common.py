@@ -5,13 +5,11 @@ which count from 0. For example, `kill=5,9` kills rank 1 once in step 5 and once
 
     plain            Omit the lines that use reknit.
     victim=RANK      Inject the faults into this rank instead of rank 1.
-    delay=S          Wait before each fault.
     seconds=S        End `hang` and `gpu_hang` after this time.
     fault_timeout=S  Shorten the process group's timeout in the step of a fault, so that a slow start cannot exceed it.
     error_handling=A,B
                      Set TORCH_NCCL_ASYNC_ERROR_HANDLING to A until the first fault, to B until the second, and so on.
-    query            Import a package that initializes CUDA. This needs the emulator.
-    width=N, layers=N, batch_norm
+    width=N, layers=N
                      Change the model.
 """
 
@@ -37,9 +35,6 @@ WITH_REKNIT = "plain" not in OPTIONS
 EMULATOR = sys.modules.get("cuda_emulator")
 CYCLES_PER_SECOND = 1.7e9  # This is a typical clock rate of a GPU.
 
-if option("query"):
-    import queries_the_gpu
-
 
 def report(kind, value=None):
     """Print a value for `gpu_jobs.reports`. A single write keeps the lines of different ranks apart."""
@@ -54,10 +49,6 @@ def busy(seconds):
         torch.cuda._sleep(int(seconds * CYCLES_PER_SECOND))
 
 
-def raise_error():
-    raise RuntimeError("injected failure")
-
-
 def fail_kernel():
     """Trigger a device-side assertion, which a later CUDA call reports."""
     torch.zeros(1, device="cuda")[torch.full((1,), 9, device="cuda")]
@@ -70,15 +61,12 @@ def fail_link():
 
 FAULTS = {
     "kill": lambda: os.kill(os.getpid(), signal.SIGKILL),
-    "term": lambda: os.kill(os.getpid(), signal.SIGTERM),
-    "error": raise_error,
     "hang": lambda: time.sleep(float(option("seconds", 1000))),
     "gpu_hang": lambda: busy(float(option("seconds", 1000))),
     "cuda_error": fail_kernel,
     "oom": lambda: torch.empty(1 << 40, device="cuda"),
-    # A test that uses one of the following faults must be marked `emulated`.
+    # A test that uses the following fault must be marked `emulated`.
     "link": fail_link,
-    "ecc": lambda: EMULATOR.fail(),
 }
 _injected = {marker.name for marker in Path().glob("fault-*")}
 if option("error_handling"):
@@ -97,7 +85,6 @@ def fault(step):
             dist.group.WORLD.set_timeout(datetime.timedelta(seconds=float(option("fault_timeout"))))
         if IS_VICTIM:
             Path(marker).touch()
-            time.sleep(float(option("delay", 0)))
             report("FAULT", f"{name}-{step}")
             inject()
 
@@ -127,6 +114,5 @@ def dataset(size):
 def network():
     torch.manual_seed(0)
     width = int(option("width", 32))
-    norm = nn.BatchNorm1d(width) if option("batch_norm") else nn.LayerNorm(width)
     hidden = [nn.Linear(width, width) for _ in range(int(option("layers", 1)))]
-    return nn.Sequential(nn.Linear(16, width), norm, nn.ReLU(), nn.Dropout(0.1), *hidden, nn.Linear(width, 4))
+    return nn.Sequential(nn.Linear(16, width), nn.LayerNorm(width), nn.ReLU(), nn.Dropout(0.1), *hidden, nn.Linear(width, 4))

@@ -1,20 +1,16 @@
 """Lightning validates and saves a checkpoint four times per epoch."""
-import hashlib, os
+import os
 import lightning as L
 import torch
 import torch.nn.functional as F
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 from lightning.pytorch.callbacks import ModelCheckpoint
+from weight_summary import result
 
-def result(net):
-    raw = b"".join(t.detach().contiguous().numpy().tobytes() for t in net.state_dict().values())
-    total = sum(p.detach().double().abs().sum().item() for p in net.parameters())
-    return f"RESULT {hashlib.sha256(raw).hexdigest()[:16]} {total:.8f}"
-
-def loader(n, seed, shuffle=False, noise=0.0):
+def loader(n, seed, shuffle=False):
     x = torch.randn(n, 16, generator=torch.Generator().manual_seed(seed))
-    return DataLoader(TensorDataset(x + noise * x.flip(1), x[:, :4].argmax(1)), batch_size=8, shuffle=shuffle)
+    return DataLoader(TensorDataset(x, x[:, :4].argmax(1)), batch_size=8, shuffle=shuffle)
 
 class Classifier(L.LightningModule):
     def __init__(self):
@@ -42,13 +38,11 @@ class Classifier(L.LightningModule):
 
 OUT = os.environ.get("OUT", "out")
 L.seed_everything(0)
-parallel = {} if os.environ.get("PLAIN") else {"strategy": "ddp", "devices": 2}
 model = Classifier()
 checkpoints = ModelCheckpoint(OUT, filename="{step}", monitor="val_loss", save_top_k=2, save_last=True)
 trainer = L.Trainer(accelerator="cpu", max_epochs=3, val_check_interval=0.25, num_sanity_val_steps=0, callbacks=[checkpoints],
-                    default_root_dir=OUT, log_every_n_steps=10, enable_progress_bar=False, **parallel)
-last = f"{OUT}/last.ckpt"
-trainer.fit(model, loader(192, 1, shuffle=True), loader(32, 2), ckpt_path=last if os.path.exists(last) else None)
+                    default_root_dir=OUT, log_every_n_steps=10, enable_progress_bar=False, strategy="ddp", devices=2)
+trainer.fit(model, loader(192, 1, shuffle=True), loader(32, 2))
 if trainer.is_global_zero:
     files = ",".join(sorted(name for name in os.listdir(OUT) if name.endswith(".ckpt")))
     print(result(model), f"steps={trainer.global_step} best={checkpoints.best_model_score:.6f} files={files}")

@@ -1,20 +1,16 @@
 """Lightning applies StochasticWeightAveraging to a network with batch normalization."""
-import hashlib, os
+import os
 import lightning as L
 import torch
 import torch.nn.functional as F
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 from lightning.pytorch.callbacks import StochasticWeightAveraging
+from weight_summary import result
 
-def result(net):
-    raw = b"".join(t.detach().contiguous().numpy().tobytes() for t in net.state_dict().values())
-    total = sum(p.detach().double().abs().sum().item() for p in net.parameters())
-    return f"RESULT {hashlib.sha256(raw).hexdigest()[:16]} {total:.8f}"
-
-def loader(n, seed, shuffle=False, noise=0.0):
+def loader(n, seed, shuffle=False):
     x = torch.randn(n, 16, generator=torch.Generator().manual_seed(seed))
-    return DataLoader(TensorDataset(x + noise * x.flip(1), x[:, :4].argmax(1)), batch_size=8, shuffle=shuffle)
+    return DataLoader(TensorDataset(x, x[:, :4].argmax(1)), batch_size=8, shuffle=shuffle)
 
 class Classifier(L.LightningModule):
     def __init__(self):
@@ -31,11 +27,10 @@ class Classifier(L.LightningModule):
 
 OUT = os.environ.get("OUT", "out")
 L.seed_everything(0)
-parallel = {} if os.environ.get("PLAIN") else {"strategy": "ddp", "devices": 2}
 model = Classifier()
 swa = StochasticWeightAveraging(swa_lrs=0.02, swa_epoch_start=3, annealing_epochs=2, device="cpu")
 trainer = L.Trainer(accelerator="cpu", max_epochs=6, callbacks=[swa], default_root_dir=OUT, log_every_n_steps=10,
-                    enable_progress_bar=False, **parallel)
+                    enable_progress_bar=False, strategy="ddp", devices=2)
 trainer.fit(model, loader(480, 1, shuffle=True))
 if trainer.is_global_zero:
     x, y = loader(400, 2).dataset.tensors

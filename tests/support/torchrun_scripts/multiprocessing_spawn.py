@@ -1,5 +1,5 @@
 """The script spawns two ranks itself, and each rank has a DataLoader worker. It needs no launcher."""
-import hashlib, os
+import os
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
@@ -7,11 +7,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 import torch.multiprocessing as mp
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
-
-def result(net):
-    raw = b"".join(t.detach().contiguous().numpy().tobytes() for t in net.state_dict().values())
-    total = sum(p.detach().double().abs().sum().item() for p in net.parameters())
-    return f"RESULT {hashlib.sha256(raw).hexdigest()[:16]} {total:.8f}"
+from weight_summary import result
 
 class Rows(Dataset):
     def __init__(self, n):

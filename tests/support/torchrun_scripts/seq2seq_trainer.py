@@ -1,14 +1,10 @@
 """Seq2SeqTrainer generates during each evaluation, keeps the best model, and predicts with it."""
-import hashlib, os
+import os
 import numpy as np
 import torch
 from torch.nn.utils.rnn import pad_sequence
 from transformers import Seq2SeqTrainer, Seq2SeqTrainingArguments, T5Config, T5ForConditionalGeneration, set_seed
-
-def result(net):
-    raw = b"".join(t.detach().contiguous().numpy().tobytes() for t in net.state_dict().values())
-    total = sum(p.detach().double().abs().sum().item() for p in net.parameters())
-    return f"RESULT {hashlib.sha256(raw).hexdigest()[:16]} {total:.8f}"
+from weight_summary import result
 
 def pairs(n):
     sources = [torch.randint(2, 16, (2 + i % 5,)).tolist() for i in range(n)]

@@ -1,5 +1,5 @@
 """Rank 0 saves the position of torchdata's StatefulDataLoader every 20 steps."""
-import hashlib, os
+import os
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
@@ -7,11 +7,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel as DDP
 from torch.utils.data import DistributedSampler, TensorDataset
 from torchdata.stateful_dataloader import StatefulDataLoader
-
-def result(net):
-    raw = b"".join(t.detach().contiguous().numpy().tobytes() for t in net.state_dict().values())
-    total = sum(p.detach().double().abs().sum().item() for p in net.parameters())
-    return f"RESULT {hashlib.sha256(raw).hexdigest()[:16]} {total:.8f}"
+from weight_summary import result
 
 OUT = os.environ.get("OUT", "out")
 os.makedirs(OUT, exist_ok=True)
@@ -24,14 +20,8 @@ sampler = DistributedSampler(data)
 loader = StatefulDataLoader(data, batch_size=8, sampler=sampler)
 model = DDP(nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 4)))
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
-first = step = 0
-if os.path.exists(f"{OUT}/last.pt"):
-    saved = torch.load(f"{OUT}/last.pt", weights_only=False)
-    model.module.load_state_dict(saved["model"])
-    optimizer.load_state_dict(saved["optimizer"])
-    loader.load_state_dict(saved["loader"])
-    first, step = saved["epoch"], saved["step"]
-for epoch in range(first, 3):
+step = 0
+for epoch in range(3):
     sampler.set_epoch(epoch)
     for x, y in loader:
         loss = F.cross_entropy(model(x), y)

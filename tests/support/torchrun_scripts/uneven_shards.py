@@ -1,5 +1,5 @@
 """The ranks stream JSON Lines files of unequal length, and DDP's join() handles the uneven inputs."""
-import hashlib, json, os
+import json, os
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
@@ -8,11 +8,7 @@ from torch.nn.parallel import DistributedDataParallel as DDP
 from datasets import load_dataset
 from datasets.distributed import split_dataset_by_node
 from torch.utils.data import DataLoader
-
-def result(net):
-    raw = b"".join(t.detach().contiguous().numpy().tobytes() for t in net.state_dict().values())
-    total = sum(p.detach().double().abs().sum().item() for p in net.parameters())
-    return f"RESULT {hashlib.sha256(raw).hexdigest()[:16]} {total:.8f}"
+from weight_summary import result
 
 def collate(rows):
     return torch.tensor([row["x"] for row in rows]), torch.tensor([row["y"] for row in rows])

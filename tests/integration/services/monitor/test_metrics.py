@@ -31,7 +31,7 @@ from reknit.events import (
 from reknit.job.sampling.micro_batch_assignment import split
 from reknit.services.monitor.metrics import Sources, broker_samples, service_samples
 from reknit.services.monitor.notifications import recipients
-from support.reference_pages import documented_metrics
+from support.documentation import documented_metrics
 from support.services.watched import MonitoredJob
 
 
