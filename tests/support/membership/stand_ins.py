@@ -25,7 +25,6 @@ from reknit.config.child_process_env import Endpoint
 from reknit.events import (
     AgentJoined,
     NodeHeartbeat,
-    ProcessStateChanged,
     RunConfiguration,
     WorkerCaughtUp,
     WorkerExited,
@@ -127,7 +126,6 @@ async def agent(options: dict[str, Any]) -> None:
             client_id=bus.client_id,
         ),
     )
-    stuck: set[str] = set()
     processes: dict[str, asyncio.subprocess.Process] = {}
     incarnation = options.get("incarnation", 1)
 
@@ -160,16 +158,6 @@ async def agent(options: dict[str, Any]) -> None:
         watching.append(asyncio.create_task(watch(name)))
     while True:
         states = {name: state_of(p.pid) for name, p in processes.items() if p.returncode is None}
-        for name, state in states.items():
-            if (state == "T") != (name in stuck):
-                stuck ^= {name}
-                description = "T stopped" if state == "T" else "R running"
-                bus.post(
-                    job,
-                    ProcessStateChanged(
-                        worker=name, incarnation=incarnation, node=node, state=description
-                    ),
-                )
         await bus.send_heartbeat(job, NodeHeartbeat(node=node, workers=states))
         await asyncio.sleep(HEARTBEAT_INTERVAL)
 

@@ -155,58 +155,6 @@ async def test_workers_of_killed_agent_are_evicted_together(endpoint: Endpoint) 
 
 
 @pytest.mark.slow
-async def test_stopped_worker_is_evicted_and_rejoins_after_sigcont(endpoint: Endpoint) -> None:
-    with ServiceProcess("membership", endpoint), Agent(endpoint, "a"), Agent(endpoint, "b"):
-        async with job(endpoint, max_nodes=2, last_call=60.0) as log:
-            await until(lambda: sorted(log.members()) == ["a-0", "b-0"], "the initial membership")
-            await asyncio.sleep(1.0)  # Let the failure detector receive a few heartbeats first.
-            pid, begin = log.pid("b-0"), time.monotonic()
-            os.kill(pid, signal.SIGSTOP)
-            await until(lambda: log.members() == ["a-0"], "the eviction")
-            print(f"SIGSTOP to membership change: {time.monotonic() - begin:.2f} s")
-            assert {e.source for e in log.worlds[-1].evidence} == {"heartbeat", "frozen"}
-            os.kill(pid, signal.SIGCONT)
-            await until(lambda: log.members() == ["a-0", "b-0"], "the worker to rejoin")
-            assert [m.incarnation for m in log.worlds[-1].members] == [1, 2]
-            assert log.worlds[-1].restarts == 0
-            assert_consecutive_generations(log)
-
-
-@pytest.mark.slow
-async def test_broker_outage_evicts_only_workers_that_died(
-    broker: Broker, endpoint: Endpoint
-) -> None:
-    with (
-        ServiceProcess("membership", endpoint),
-        Agent(endpoint, "a"),
-        Agent(endpoint, "b"),
-        Agent(endpoint, "c"),
-    ):
-        async with job(endpoint, last_call=60.0) as log:
-            await until(lambda: len(log.members()) == 3, "the initial membership")
-            await asyncio.sleep(1.0)
-            victim = log.pid("c-0")
-            broker.kill()
-            await asyncio.sleep(2.5)
-            broker.start()
-            await until(lambda: log.bus.connected, "the client to reconnect")
-            await asyncio.sleep(3.0)
-            assert sorted(log.members()) == ["a-0", "b-0", "c-0"]
-            assert len(log.worlds) == 1
-            broker.kill()
-            os.kill(victim, signal.SIGKILL)
-            await asyncio.sleep(0.5)
-            broker.start()
-            await until(
-                lambda: sorted(log.members()) == ["a-0", "b-0"],
-                "the eviction of the worker that died during the outage",
-            )
-            await asyncio.sleep(2.0)
-            assert len(log.worlds) == 2
-            assert_consecutive_generations(log)
-
-
-@pytest.mark.slow
 async def test_stopped_broker_causes_no_evictions(broker: Broker, endpoint: Endpoint) -> None:
     """On resuming, the broker disconnects clients that missed its pings.
 

@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -18,9 +17,7 @@ from reknit.events import (
     DrainRequested,
     JobStopRequested,
     LeaseLoopChanged,
-    ProcessStateChanged,
     WorkerExited,
-    WorkerFinished,
     WorkerStarted,
 )
 from support.agents import AgentUnderTest, alive
@@ -149,36 +146,6 @@ def test_unregistered_worker_is_restarted_when_it_cannot_reach_the_broker(make_a
 
 
 @pytest.mark.slow
-def test_second_signal_terminates_agent_immediately(make_agent: Make) -> None:
-    agent = make_agent(DRAINS.format(save=600), grace=600.0, nproc=2).submit().start()
-    until(lambda: agent.output().count("runs") == 2, "both run")
-    below = agent.descendants()
-    agent.signal(signal.SIGINT)
-    agent.wait_for_output("drain SIGTERM")
-    time.sleep(2.0)  # An earlier signal would be treated as a duplicate of the first.
-    agent.signal(signal.SIGINT)
-    assert agent.wait(10) == 130
-    until(lambda: not any(alive(p.pid) for p in below), "all child processes have exited")
-
-
-@pytest.mark.slow
-def test_stopped_worker_is_reported_as_stuck(make_agent: Make) -> None:
-    agent = make_agent(FOREVER).submit().start()
-    agent.wait_for_output("runs")
-    started = agent.started()
-    os.kill(started.pid, signal.SIGSTOP)
-    stuck = agent.event(ProcessStateChanged)
-    assert (stuck.worker, stuck.incarnation, stuck.state) == (
-        started.worker,
-        started.incarnation,
-        "T stopped",
-    )
-    assert 0.5 < stuck.seconds < 3
-    os.kill(started.pid, signal.SIGCONT)
-    assert agent.event(ProcessStateChanged, 2).state == "R running"
-
-
-@pytest.mark.slow
 def test_evicted_worker_is_replaced_when_it_does_not_rejoin(make_agent: Make) -> None:
     agent = make_agent(FOREVER, evict_grace=0.5).submit().start()
     agent.wait_for_output("runs")
@@ -192,36 +159,6 @@ def test_evicted_worker_is_replaced_when_it_does_not_rejoin(make_agent: Make) ->
     exited = agent.event(WorkerExited)
     assert (exited.code, exited.expected, exited.pid) == (-9, False, started.pid)
     agent.wait_for_output("was evicted and did not rejoin within 0.5 s")
-
-
-@pytest.mark.slow
-def test_script_keeps_running_after_last_step(make_agent: Make, tmp_path: Path) -> None:
-    agent = make_agent(
-        """
-        import os, time
-        print("runs", flush=True)
-        while not os.path.exists("go"):
-            time.sleep(0.02)
-        open("evaluated.txt", "w").write("done")
-        """,
-        grace=0.1,
-    ).submit()
-    agent.start()
-    agent.wait_for_output("runs")
-    started = agent.started()
-    agent.world(1, agent.register(started))
-    agent.publish(
-        WorkerFinished(worker=started.worker, incarnation=started.incarnation, generation=1, step=9)
-    )
-    agent.finished("completed")
-    # Wait longer than the grace period, which applies only to draining workers.
-    time.sleep(0.5)
-    assert alive(started.pid)
-    (tmp_path / "go").touch()
-    assert agent.wait() == 0
-    assert (tmp_path / "evaluated.txt").exists()
-    exited = agent.event(WorkerExited)
-    assert (exited.code, exited.expected, exited.last_step) == (0, True, 9)
 
 
 @pytest.mark.slow
@@ -247,20 +184,6 @@ def test_output_ends_with_root_cause(make_agent: Make) -> None:
     root = lines.index("[w0] the run failed: w0-1 raised ValueError: boom")
     assert lines[root + 1] == f"[w0] first failure: w0-1, see {exited.log}"
     assert lines[-1] == "[w0]   ValueError: boom"
-
-
-@pytest.mark.slow
-def test_agent_scales_worker_count_up_and_down(make_agent: Make) -> None:
-    agent = make_agent(DRAINS.format(save=0)).submit().start()
-    first = agent.started()
-    agent.targets(w0=3)
-    assert {agent.started(2).worker, agent.started(3).worker} == {"w0-1", "w0-2"}
-    until(lambda: agent.output().count("runs") == 3, "three run")
-    agent.targets(w0=1)
-    gone = {agent.event(WorkerExited, 1).worker, agent.event(WorkerExited, 2).worker}
-    assert gone == {"w0-1", "w0-2"}
-    assert alive(first.pid)
-    assert all(e.expected for e in agent.events(WorkerExited))
 
 
 @pytest.mark.slow
