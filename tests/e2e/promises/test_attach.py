@@ -20,7 +20,7 @@ NO_EFFECT = "--attach has had no effect"
     [
         ("transformers", "preloaded"),
         pytest.param("transformers", "explicit", marks=pytest.mark.slow),
-        pytest.param("lightning", "imported", marks=pytest.mark.slow),
+        ("lightning", "imported"),
         pytest.param("lightning", "explicit", marks=pytest.mark.slow),
     ],
 )

@@ -97,7 +97,6 @@ def test_unchanged_script_restarts_from_its_own_checkpoint_when_a_rank_is_killed
     assert actual == [expected | {"restarts": 1, "steps": 20} for expected in ddp_under_torchrun]
 
 
-@pytest.mark.slow
 def test_multi_node_torchrun_command_gives_the_results_of_torchrun(
     sandbox: Sandbox, ddp_under_torchrun: list[Json]
 ) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import shutil
 
+import pytest
+
 from harness.checkpoints import overwrite_data_file
 from harness.sandbox import PRELOAD_VARIABLE, WITH_TORCH, Sandbox
 from support.restart_jobs import READY
@@ -34,6 +36,7 @@ RUN = ("run", "--job", "t", "--checkpoint-every-steps", "400")
 TOTAL = sum(range(1, 2001))
 
 
+@pytest.mark.promise
 def test_restart_loads_changed_package_without_state(sandbox: Sandbox) -> None:
     (sandbox.directory / "site-packages").mkdir()
     package = sandbox.script("site-packages/package.py", "VERSION = 1")
