@@ -23,6 +23,7 @@ from reknit.job.status.text import signal_name
 _POLL_INTERVAL = 2.0
 _RESOLVE_TIMEOUT = 5.0  # The system resolver's own timeout can be 30 seconds.
 _CONCURRENT_LOOKUPS = 32
+_STDOUT, _STDERR = 1, 2
 _REFRESH_PER_POLL = 4  # The number of known names that each poll resolves again.
 _MAX_BYTES = 4 << 20
 _WHOLE_LIST = ""  # The subject of a problem that concerns the list instead of one host.
@@ -149,6 +150,25 @@ def _read_file(path: str) -> bytes:
         ) from error
 
 
+class _Script(asyncio.SubprocessProtocol):
+    """Collects a script's output, and discards excessive data."""
+
+    def __init__(self) -> None:
+        self.output = {_STDOUT: b"", _STDERR: b""}
+        self.exited = asyncio.Event()
+        self.closed = asyncio.Event()  # The script has exited, and no child holds its pipes.
+
+    def pipe_data_received(self, fd: int, data: bytes) -> None:
+        if len(self.output[fd]) <= _MAX_BYTES:
+            self.output[fd] += data
+
+    def process_exited(self) -> None:
+        self.exited.set()
+
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
+        self.closed.set()
+
+
 async def _run_script(path: str, timeout: float) -> bytes:
     hint = (
         "the script must be executable, print HOST:SLOTS lines and exit with code 0 within "
@@ -156,38 +176,29 @@ async def _run_script(path: str, timeout: float) -> bytes:
     )
     try:
         # A new session lets us kill the script's children too, and shields the script from Ctrl-C.
-        process = await asyncio.create_subprocess_exec(
-            path, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, limit=_MAX_BYTES, start_new_session=True
+        transport, script = await asyncio.get_running_loop().subprocess_exec(
+            _Script, path, stdin=DEVNULL, stdout=PIPE, stderr=PIPE, start_new_session=True
         )
     except OSError as error:
         raise UsageError(f"the script cannot be run: {error.strerror}", hint=hint) from error
-    code = None
-    try:
-        async with asyncio.timeout(timeout):
-            out, err = await asyncio.gather(_drain(process.stdout), _drain(process.stderr))
-            code = await process.wait()
-    except TimeoutError:
-        raise UsageError(f"the script timed out after {timeout:g} s", hint=hint) from None
-    finally:
-        if code is None:  # Even if the script has exited, a child may still hold its pipes.
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            await process.wait()
-    if code == 0:
-        return out
+    with contextlib.closing(transport):
+        try:
+            async with asyncio.timeout(timeout):
+                await script.closed.wait()
+        except TimeoutError:
+            raise UsageError(f"the script timed out after {timeout:g} s", hint=hint) from None
+        finally:
+            if not script.closed.is_set():
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(transport.get_pid(), signal.SIGKILL)
+                await script.exited.wait()  # A child in another session may keep the pipes open.
+    code = transport.get_returncode()
+    if not code:
+        return script.output[_STDOUT]
     message = f"exited with code {code}" if code > 0 else f"was killed by {signal_name(code)}"
-    if lines := err.decode(errors="replace").strip().splitlines():
+    if lines := script.output[_STDERR].decode(errors="replace").strip().splitlines():
         message += f": {lines[-1]}"
     raise UsageError(message, hint=hint)
-
-
-async def _drain(stream: asyncio.StreamReader | None) -> bytes:
-    """Read until EOF, so that the process never blocks, but discard excessive data."""
-    kept = b""
-    while stream and (chunk := await stream.read(_MAX_BYTES)):
-        if len(kept) <= _MAX_BYTES:
-            kept += chunk
-    return kept
 
 
 async def resolve_host(host: str) -> tuple[str, ...]:

@@ -26,6 +26,8 @@ from reknit.config.hosts import (
 )
 from reknit.events import ListedHost
 from reknit.launcher.host_list_watcher import HostListWatcher, read, resolve_host
+from support.agents import alive
+from support.buses import until
 
 
 def script(directory: Path, body: str, name: str = "hosts.sh") -> HostSource:
@@ -208,6 +210,21 @@ def test_hanging_script_is_killed_with_its_children(tmp_path: Path, last_command
     while psutil.pid_exists(pid) and psutil.Process(pid).status() != psutil.STATUS_ZOMBIE:
         assert time.monotonic() < deadline
         time.sleep(0.01)
+
+
+@pytest.mark.parametrize("last_command", ["wait", "exit"])
+async def test_pipes_are_closed_when_a_child_of_the_script_survives(
+    tmp_path: Path, last_command: str
+) -> None:
+    """The child has its own session, and writes until its pipe has no reader."""
+    pid_file = tmp_path / "pid"
+    child = f"echo $$ > {pid_file}; while echo; do sleep 0.05; done"
+    hangs = script(tmp_path, f"setsid sh -c '{child}' & {last_command}")
+    pid_file.touch()
+    while not pid_file.read_text():
+        with pytest.raises(UsageError, match="timed out"):
+            await asyncio.wait_for(read(hangs, timeout=0.2), TIMEOUT)
+    await until(lambda: not alive(int(pid_file.read_text())), "the child to exit")
 
 
 # --- Names ---
