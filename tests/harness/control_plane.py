@@ -52,7 +52,7 @@ async def flood_broker(home: Path, job: str, worker: str, count: int) -> None:
 
 async def expire_finished_jobs(home: Path) -> None:
     """Delete events from the broker of `reknit up`, as if their retention period had passed."""
-    bus = await Bus.connect(Home(home).up.endpoint(), source="test", timeout=10.0)
+    bus = await Bus.connect(Home(home).up.endpoint(), source="test", timeout=TIMEOUT)
     try:
         await expire_jobs(bus, time.time() + lifecycle.RETENTION_SECONDS)
         remaining = await bus.backlog(areas=("job", "world"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -92,12 +93,12 @@ class Command:
             )
         self.out: list[str] = []
         self.err: list[str] = []
-        self._threads = [
-            threading.Thread(target=self._read, args=(stream, lines), daemon=True)
+        self._readers = {
+            stream: threading.Thread(target=self._read, args=(stream, lines), daemon=True)
             for stream, lines in ((self.process.stdout, self.out), (self.process.stderr, self.err))
             if stream is not None
-        ]
-        for thread in self._threads:
+        }
+        for thread in self._readers.values():
             thread.start()
         self._sandbox = sandbox
         sandbox.cleanup.enter_context(background.tracking(self._outcome))
@@ -108,7 +109,7 @@ class Command:
             return None
         if self._sandbox.processes():
             return None
-        self._settle(2.0)
+        self._settle()
         return f"exit code {self.process.returncode}:\n{self.shown}"
 
     def _read(self, stream: Any, lines: list[str]) -> None:
@@ -135,7 +136,7 @@ class Command:
         with contextlib.suppress(AssertionError):
             until(lambda: text in self.shown or self.process.poll() is not None, text, within)
         if self.process.poll() is not None:
-            self._settle(2.0)
+            self._settle()
         assert text in self.shown, f"{text!r} not in\n{self.shown}"
 
     def wait(self, within: float = TIMEOUT) -> int:
@@ -144,12 +145,18 @@ class Command:
         except subprocess.TimeoutExpired:
             raise WaitFailed(f"still running after {within} s:\n{self.shown}") from None
         background.unawaited.discard(self._outcome)
-        self._settle(2.0)
+        self._settle()
         return code
 
-    def _settle(self, within: float) -> None:
-        for thread in self._threads:
-            thread.join(within)
+    def _settle(self) -> None:
+        """Wait for the rest of the output, but only briefly while a descendant holds a pipe."""
+        for stream, thread in self._readers.items():
+            thread.join(2.0)
+            if thread.is_alive():
+                hangup = select.poll()
+                hangup.register(stream, select.POLLHUP)
+                if hangup.poll(0):
+                    thread.join(TIMEOUT)
 
     def signal(self, number: int) -> None:
         self.process.send_signal(number)
@@ -305,7 +312,7 @@ class Sandbox:
             send_signal(signal.SIGKILL, *remaining)
             time.sleep(0.02)
         for command in self.commands:
-            command.process.wait(5.0)
+            command.process.wait(TIMEOUT)
 
 
 def kill_control_plane(sandbox: Sandbox) -> None:

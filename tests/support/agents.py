@@ -64,8 +64,9 @@ class AgentUnderTest:
             "nproc": 1,
             "script": str(self.script),
             "log_dir": str(directory / "logs"),
-            "grace": 5.0,
-            "evict_grace": 1.0,
+            # A test that needs one of these periods to expire passes a shorter one.
+            "grace": TIMEOUT / 4,
+            "evict_grace": TIMEOUT / 4,
         }
         self.context = AgentContext(**(values | fields))  # type: ignore[arg-type]
         self.job = self.context.job

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import re
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 from harness.waiting import TIMEOUT
+from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import Endpoint
 from reknit.deploy.embedded_broker import Broker, binary
@@ -23,6 +25,25 @@ async def until(
     while not condition():
         assert time.monotonic() < deadline, f"timed out after {timeout:g} s waiting for: {what}"
         await asyncio.sleep(0.005)
+
+
+async def assert_times_out(call: Callable[[float], Awaitable[object]], cause: str) -> None:
+    """Assert that `call(timeout)` fails with a message that matches the pattern `cause`.
+
+    A short timeout can expire before the client knows the cause, so each attempt doubles it.
+    """
+    timeout = 0.25
+    while True:
+        try:
+            await call(timeout)
+        except ControlPlaneUnreachable as error:
+            if re.search(cause, str(error)):
+                return
+            if timeout > TIMEOUT / 4:
+                raise
+        else:
+            raise AssertionError("the call succeeded")
+        timeout *= 2
 
 
 def numbered(n: int) -> JobScaled:
@@ -65,6 +86,7 @@ class PlainServer(Broker):
 __all__ = [
     "Broker",
     "PlainServer",
+    "assert_times_out",
     "binary",
     "joined",
     "numbered",

@@ -14,12 +14,14 @@ class Proxy:
         port: The loopback port on which the proxy listens.
         drop_replies: While True, data from the server is discarded. Data from the client is still
             forwarded.
+        dropped_bytes: The amount of data that was discarded.
         cut_at: If set, all connections are reset the next time that a client sends these bytes.
     """
 
     def __init__(self, target_port: int) -> None:
         self.port = 0
         self.drop_replies = False
+        self.dropped_bytes = 0
         self.cut_at = b""
         self._target = target_port
         self._server: asyncio.Server | None = None
@@ -71,7 +73,9 @@ class Proxy:
                     self.cut_at = b""
                     self.cut()
                     return
-                if not (down and self.drop_replies):
+                if down and self.drop_replies:
+                    self.dropped_bytes += len(data)
+                else:
                     sink.write(data)
                     await sink.drain()
         sink.transport.abort()

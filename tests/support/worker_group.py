@@ -212,7 +212,7 @@ class WorkerGroup:
         pid = self.processes[name].pid
         assert pid is not None
         os.kill(pid, signal.SIGKILL)
-        self.processes[name].join(10.0)
+        self.processes[name].join(TIMEOUT)
 
     def held(self, *names: str, point: str = "gate") -> None:
         """Wait until these workers are blocked at the named point."""

@@ -52,6 +52,7 @@ _UNAVAILABLE_STATUS = 503  # There is no leader or no disk space, or the stream 
 
 SECOND = 1_000_000_000  # In the unit of the API.
 _TIMEOUT = 5  # Seconds to wait for a reply, or for the next message of a replay.
+_CONSUMER_IDLE_SECONDS = 30  # The broker then removes a consumer that its client failed to delete.
 _BATCH_MESSAGES = 500
 _BATCH_BYTES = 16 << 20  # Above the largest message, and below the broker's slow consumer limit.
 # With three replicas, all attempts miss the leader once in 200,000 reads.
@@ -143,7 +144,7 @@ async def replay(
         "ack_policy": "none",
         "mem_storage": True,
         "num_replicas": 1,
-        "inactive_threshold": 30 * SECOND,  # In case this client fails to delete the consumer.
+        "inactive_threshold": _CONSUMER_IDLE_SECONDS * SECOND,
         "deliver_policy": "by_start_sequence" if from_seq else "last",
         "opt_start_seq": from_seq or 0,
     }

@@ -151,7 +151,7 @@ async def test_oversized_event_is_rejected_without_blocking_outbox(endpoint: End
             await bus.publish("j", big)
         bus.post("j", big)
         bus.post("j", numbered(1))
-        assert await bus.flush(10.0)
+        assert await bus.flush(TIMEOUT)
         assert bus.dropped == {"refused": 1}
         assert numbers(await bus.backlog()) == [1]
         fits = Alert(
@@ -279,7 +279,7 @@ async def test_request_waits_for_service_to_start(endpoint: Endpoint) -> None:
         async def handler(request: bytes) -> bytes:
             return b"here"
 
-        request_task = asyncio.create_task(other.request("shards", "ping", timeout=20.0))
+        request_task = asyncio.create_task(other.request("shards", "ping", timeout=TIMEOUT))
         await asyncio.sleep(0.2)
         assert not request_task.done()
         await bus.serve("shards", "ping", handler)
@@ -300,7 +300,7 @@ async def test_each_request_is_handled_by_one_of_two_instances(endpoint: Endpoin
         await one.serve("x", "ping", counting(1))
         await two.serve("x", "ping", counting(2))
         for _ in range(20):
-            await client.request("x", "ping")
+            await client.request("x", "ping", timeout=TIMEOUT)
         assert len(handled_by) == 20
         assert set(handled_by) == {1, 2}
 
@@ -372,7 +372,7 @@ async def test_full_outbox_drops_and_counts_events(
         assert bus.dropped == {"full": 3}
         assert not await bus.flush(0.05)
         broker.start()
-        assert await bus.flush(20.0)
+        assert await bus.flush(TIMEOUT)
         assert numbers(await bus.backlog()) == list(range(10))
 
 
@@ -406,10 +406,10 @@ async def test_reads_wait_for_broker_restart(broker: Broker) -> None:
         with pytest.raises(ControlPlaneUnreachable):
             await bus.follow(lambda _received: None, from_seq=FollowFrom.NEW, timeout=0.0)
         following = asyncio.create_task(
-            bus.follow(lambda _received: None, from_seq=FollowFrom.NEW, timeout=30.0)
+            bus.follow(lambda _received: None, from_seq=FollowFrom.NEW, timeout=TIMEOUT)
         )
-        reading = asyncio.create_task(bus.backlog(timeout=30.0))
-        lookup = asyncio.create_task(bus.last("j", WorldChanged, timeout=30.0))
+        reading = asyncio.create_task(bus.backlog(timeout=TIMEOUT))
+        lookup = asyncio.create_task(bus.last("j", WorldChanged, timeout=TIMEOUT))
         await asyncio.sleep(0.1)
         broker.start()
         assert (await reading)[0] == await lookup

@@ -41,7 +41,7 @@ def test_synchronous_api_works_and_close_stops_thread(endpoint: Endpoint) -> Non
     assert numbers(received) == [0]
     for n in range(1, 50):
         bus.post("j", numbered(n))
-    assert bus.call(lambda b: b.flush(20.0), timeout=20.0)
+    assert bus.call(lambda b: b.flush(TIMEOUT), timeout=TIMEOUT)
     until(lambda: len(received) == 50, "all")
     assert numbers(received) == list(range(50))
     assert bus.connected
@@ -101,7 +101,7 @@ def test_concurrent_posts_preserve_per_thread_order(bus: BusThread) -> None:
         thread.start()
     for thread in posting:
         thread.join()
-    assert bus.call(lambda b: b.flush(20.0), timeout=20.0)
+    assert bus.call(lambda b: b.flush(TIMEOUT), timeout=TIMEOUT)
     stored = numbers(bus.call(lambda b: b.backlog()))
     for k in range(4):
         assert [n for n in stored if n // 100 == k] == list(range(100 * k, 100 * k + 50))
@@ -165,7 +165,7 @@ def test_posted_events_are_delivered_after_broker_outage(broker: Broker) -> None
         for n in range(10):
             bus.post("j", numbered(n))
         broker.start()
-        assert bus.call(lambda b: b.flush(20.0), timeout=20.0)
+        assert bus.call(lambda b: b.flush(TIMEOUT), timeout=TIMEOUT)
         assert numbers(bus.call(lambda b: b.backlog())) == list(range(10))
     finally:
         bus.close(1.0)

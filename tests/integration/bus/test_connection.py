@@ -19,13 +19,13 @@ from reknit.bus import connection as connection_module
 from reknit.bus.bus import Bus
 from reknit.bus.connection import Connection, Forbidden, RequestError, redact_url
 from reknit.config.child_process_env import Endpoint
-from support.buses import Broker, PlainServer, joined, numbered, numbers, until
+from support.buses import Broker, PlainServer, assert_times_out, joined, numbered, numbers, until
 from support.proxy import Proxy
 
 
 @asynccontextmanager
-async def opened(endpoint: Endpoint, timeout: float = 10.0) -> AsyncIterator[Connection]:
-    connection = await Connection.open(endpoint, name="test", timeout=timeout)
+async def opened(endpoint: Endpoint) -> AsyncIterator[Connection]:
+    connection = await Connection.open(endpoint, name="test", timeout=TIMEOUT)
     try:
         yield connection
     finally:
@@ -60,10 +60,11 @@ async def test_unreachable_broker_times_out_and_names_address() -> None:
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
-    with pytest.raises(
-        ControlPlaneUnreachable, match=rf"nats://127\.0\.0\.1:{port} cannot be reached.*Refused"
-    ):
-        await Bus.connect(Endpoint(url=f"nats://127.0.0.1:{port}"), source="t", timeout=0.3)
+    endpoint = Endpoint(url=f"nats://127.0.0.1:{port}")
+    await assert_times_out(
+        lambda timeout: Bus.connect(endpoint, source="t", timeout=timeout),
+        rf"nats://127\.0\.0\.1:{port} cannot be reached.*Refused",
+    )
 
 
 @pytest.mark.parametrize("greeting", [b"", b"SSH-2.0-OpenSSH_9.2\r\n"])
@@ -107,7 +108,7 @@ async def test_connect_waits_for_broker_to_start(tmp_path: Path) -> None:
     broker = Broker(tmp_path)
     endpoint = broker.start()
     broker.stop()
-    connecting = asyncio.create_task(Bus.connect(endpoint, source="t", timeout=30.0))
+    connecting = asyncio.create_task(Bus.connect(endpoint, source="t", timeout=TIMEOUT))
     try:
         await asyncio.sleep(0.3)
         assert not connecting.done()
@@ -140,11 +141,11 @@ async def test_connect_uses_working_address_from_list(broker: Broker) -> None:
 async def test_pending_request_fails_immediately_when_server_dies(broker: Broker) -> None:
     async with opened(broker.endpoint) as connection:
         await connection.subscribe("silent", lambda _message: None)
-        request_task = asyncio.create_task(connection.request("silent", timeout=300.0))
-        await connection.round_trip(5.0)
+        request_task = asyncio.create_task(connection.request("silent", timeout=TIMEOUT))
+        await connection.round_trip(TIMEOUT)
         broker.kill()
         with pytest.raises(RequestError) as raised:
-            await asyncio.wait_for(request_task, 30.0)
+            await request_task
         assert raised.value.cause == "interrupted"
 
 
@@ -247,7 +248,7 @@ async def test_slow_consumer_drops_are_counted_and_reported(
         subscription.on_drop = lambda: drops.append(1)
         for n in range(200):
             await connection.publish("flood", b"%d" % n)
-        await connection.round_trip(10.0)
+        await connection.round_trip(TIMEOUT)
         await until(lambda: len(received) + subscription.dropped == 200, "all")
         assert subscription.dropped == len(drops) > 0
 
@@ -277,7 +278,7 @@ async def test_no_event_is_lost_while_server_is_stopped(broker: Broker) -> None:
         os.kill(broker.pid, signal.SIGSTOP)
         try:
             publishing = [
-                asyncio.create_task(bus.publish("j", numbered(n), timeout=30.0))
+                asyncio.create_task(bus.publish("j", numbered(n), timeout=TIMEOUT))
                 for n in range(1, 6)
             ]
             for n in range(6, 11):
@@ -286,7 +287,7 @@ async def test_no_event_is_lost_while_server_is_stopped(broker: Broker) -> None:
         finally:
             os.kill(broker.pid, signal.SIGCONT)
         seqs = await asyncio.gather(*publishing)
-        assert await bus.flush(30.0)
+        assert await bus.flush(TIMEOUT)
         await until(lambda: len(received) == 11, "all events")
         assert sorted(numbers(received)) == list(range(11))
         assert len(set(seqs)) == 5

@@ -14,13 +14,13 @@ import pytest
 from nats.aio.msg import Msg
 
 from harness.waiting import TIMEOUT
-from reknit._utils.errors import ControlPlaneUnreachable, LogReplaced, ReknitError, StaleWorld
+from reknit._utils.errors import LogReplaced, ReknitError, StaleWorld
 from reknit.bus.connection import Connection, RequestError
 from reknit.bus.envelope import MSG_ID, Message, StoredMessage
 from reknit.bus.jetstream import live
 from reknit.bus.streams import EVENT_LOG, Stream
 from reknit.config.child_process_env import Endpoint
-from support.buses import Broker, joined, numbered, until
+from support.buses import Broker, assert_times_out, joined, numbered, until
 from support.proxy import Proxy
 
 WORLD = "reknit.j.world.changed"
@@ -36,9 +36,9 @@ async def event_logs(endpoint: Endpoint, proxy: Proxy) -> AsyncIterator[tuple[St
     replies.
     """
     through = f"nats://127.0.0.1:{proxy.port}"
-    direct = await Connection.open(endpoint, name="direct", timeout=10)
+    direct = await Connection.open(endpoint, name="direct", timeout=TIMEOUT)
     lossy = await Connection.open(
-        msgspec.structs.replace(endpoint, url=through), name="lossy", timeout=10
+        msgspec.structs.replace(endpoint, url=through), name="lossy", timeout=TIMEOUT
     )
     one, other = (Stream(c, EVENT_LOG) for c in (direct, lossy))
     try:
@@ -96,7 +96,7 @@ async def test_compare_and_set_conflict_is_detected_when_reply_is_lost(endpoint:
         appending = asyncio.create_task(
             lossy.append(Message(WORLD, b"mine", {MSG_ID: "w1"}), expect_last=0, deadline=soon())
         )
-        await asyncio.sleep(0.1)
+        await until(lambda: proxy.dropped_bytes, "the loss of the reply")
         proxy.drop_replies = False
         proxy.cut()
         with pytest.raises(StaleWorld, match="expected 0"):
@@ -120,8 +120,7 @@ async def test_retry_after_duplicate_window_is_stored_once(
     endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An outage can last longer than the broker's deduplication window."""
-    window = 0.3
-    monkeypatch.setattr("reknit.bus.streams.DUPLICATE_WINDOW", window)
+    monkeypatch.setattr("reknit.bus.streams.DUPLICATE_WINDOW", 0.3)
     async with (
         Proxy(port_of(endpoint)) as proxy,
         event_logs(endpoint, proxy) as (direct, lossy),
@@ -132,9 +131,11 @@ async def test_retry_after_duplicate_window_is_stored_once(
         )
         await stored(direct)
         await direct.append(Message(WORLD, b"y", {MSG_ID: "b"}), deadline=soon())
-        await asyncio.sleep(2 * window)
-        again = await direct.connection.request(WORLD, b"y", headers={MSG_ID: "b"}, timeout=TIMEOUT)
-        assert json.loads(again.data)["seq"] == 3  # The broker no longer deduplicates this ID.
+        # The broker stores this message again once it has forgotten both IDs.
+        async with asyncio.timeout(TIMEOUT):
+            while await direct.find_end(soon()) < 3:
+                await asyncio.sleep(0.05)
+                await direct.connection.request(WORLD, b"y", headers={MSG_ID: "b"}, timeout=TIMEOUT)
         proxy.drop_replies = False
         proxy.cut()
         assert await appending == 1
@@ -166,8 +167,9 @@ async def test_retryable_error_states_why_the_stream_cannot_be_recreated(broker:
         store = broker.store / "jetstream"
         store.rename(broker.store / "moved")
         store.touch()
-        with pytest.raises(ControlPlaneUnreachable, match="error creating store"):
-            await bus.publish("j", numbered(1), timeout=2.0)
+        await assert_times_out(
+            lambda timeout: bus.publish("j", numbered(1), timeout=timeout), "error creating store"
+        )
 
 
 async def test_concurrent_stream_creation_yields_one_stream(endpoint: Endpoint) -> None:
@@ -179,7 +181,7 @@ async def test_concurrent_stream_creation_yields_one_stream(endpoint: Endpoint) 
 
 async def test_incompatible_existing_stream_is_rejected(broker: Broker) -> None:
     end = broker.endpoint
-    connection = await Connection.open(end, name="t", timeout=10)
+    connection = await Connection.open(end, name="t", timeout=TIMEOUT)
     try:
         config = {
             "name": "REKNIT",
@@ -216,8 +218,9 @@ async def test_full_store_is_reported_and_recovers(broker: Broker) -> None:
             json.dumps({**found, **config}).encode(),
             timeout=TIMEOUT,
         )
-        with pytest.raises(ControlPlaneUnreachable, match="maximum bytes exceeded"):
-            await bus.publish("j", numbered(1), timeout=2.0)
+        await assert_times_out(
+            lambda timeout: bus.publish("j", numbered(1), timeout=timeout), "maximum bytes exceeded"
+        )
         # The outbox drains automatically once space is available.
         bus.post("j", numbered(2))
         await bus._connection.request(
@@ -225,7 +228,7 @@ async def test_full_store_is_reported_and_recovers(broker: Broker) -> None:
             json.dumps({**found, "max_bytes": -1}).encode(),
             timeout=TIMEOUT,
         )
-        assert await bus.flush(20.0)
+        assert await bus.flush(TIMEOUT)
 
 
 async def test_replay_fails_immediately_when_connection_is_lost(endpoint: Endpoint) -> None:
@@ -240,7 +243,7 @@ async def test_replay_fails_immediately_when_connection_is_lost(endpoint: Endpoi
         while await direct.find_end(soon()) < 700:  # noqa: ASYNC110 - polls the state of another process
             await asyncio.sleep(0.01)
         with pytest.raises(RequestError):
-            await asyncio.wait_for(lossy.replay(["reknit.>"], 1, cut), 20.0)
+            await asyncio.wait_for(lossy.replay(["reknit.>"], 1, cut), TIMEOUT)
 
 
 async def test_replay_of_large_messages_does_not_trigger_slow_consumer(endpoint: Endpoint) -> None:
@@ -257,15 +260,17 @@ async def test_replay_of_large_messages_does_not_trigger_slow_consumer(endpoint:
         assert not lost
 
 
-async def test_replay_deletes_its_consumer(endpoint: Endpoint) -> None:
+async def test_replay_deletes_its_consumer(
+    endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("reknit.bus.jetstream._CONSUMER_IDLE_SECONDS", int(2 * TIMEOUT))
     async with Proxy(port_of(endpoint)) as proxy, event_logs(endpoint, proxy) as (direct, _):
         await direct.append(Message(WORLD, b"x", {MSG_ID: "a"}), deadline=soon())
         for _ in range(5):
             await read_all(direct, WORLD)
         # The broker handles API requests concurrently, so this request can overtake the last
-        # deletion. The timeout is below the 30 seconds after which the broker removes an idle
-        # consumer itself.
-        async with asyncio.timeout(25.0):
+        # deletion.
+        async with asyncio.timeout(TIMEOUT):
             while (await direct._call(f"INFO.{direct.name}"))["state"]["consumer_count"]:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
 

@@ -17,6 +17,7 @@ import nats
 import pytest
 from nats.aio.msg import Msg
 
+from harness.waiting import TIMEOUT
 from reknit._utils import msgpack_codec
 from reknit.bus import connection as connection_module
 from reknit.bus import follow as follow_module
@@ -43,7 +44,7 @@ async def fill(bus: Bus, count: int, job: str = "j") -> None:
 
     Without these waits, a slow client would miss the broker's pings and lose its buffered events.
     """
-    before = await bus._event_log.find_end(time.monotonic() + 10)
+    before = await bus._event_log.find_end(time.monotonic() + TIMEOUT)
     for stored in range(1, count + 1):
         event = numbered(stored - 1)
         if stored % 100 == 0 or stored == count:
@@ -66,7 +67,7 @@ async def test_follower_receives_stored_events_then_live_events(endpoint: Endpoi
         assert follow._events._last == 10
         await follow.stop()
         await bus.publish("j", numbered(10))
-        await other._connection.round_trip(5.0)
+        await other._connection.round_trip(TIMEOUT)
         assert len(received) == 10
 
 
@@ -139,7 +140,7 @@ async def test_follower_started_during_publishing_misses_nothing(endpoint: Endpo
             received: list[Received] = []
             lists.append(received)
             await other.follow(received.append)
-        assert await bus.flush(30.0)
+        assert await bus.flush(TIMEOUT)
         await until(lambda: all(len(received) == 250 for received in lists), "all")
         assert len(lists) > 1
         for received in lists:
@@ -195,7 +196,7 @@ async def test_follower_catches_up_after_blocked_event_loop(endpoint: Endpoint) 
         await bus.follow(received.append)
         for n in range(20):
             other.post("j", numbered(n))
-        await other.flush(10.0)
+        await other.flush(TIMEOUT)
         time.sleep(4.5)  # noqa: ASYNC251 - simulates a blocking callback
         for n in range(20, 40):
             other.post("j", numbered(n))
@@ -277,7 +278,7 @@ async def test_acknowledged_events_survive_broker_kill(broker: Broker) -> None:
         await until(lambda: len(received) > seen + 50, "traffic")
         stop = True
         await asyncio.gather(*publishing)
-        assert await one.flush(30.0)
+        assert await one.flush(TIMEOUT)
 
         stored = await subscriber.backlog()
         await until(lambda: len(received) >= len(stored), "all events")
@@ -309,8 +310,8 @@ async def test_no_event_is_lost_across_repeated_disconnects(endpoint: Endpoint) 
                 await asyncio.sleep(rng.random() * 0.02)
                 proxy.cut()
                 proxy.drop_replies = False
-        assert await bus.flush(30.0)
-        assert await lossy.flush(30.0)
+        assert await bus.flush(TIMEOUT)
+        assert await lossy.flush(TIMEOUT)
         await until(lambda: len(received) >= 300, "all")
         assert received == await bus.backlog()
         assert sorted(numbers(received)) == list(range(300))
@@ -335,22 +336,23 @@ async def test_follower_continues_when_broker_restarts_empty(broker: Broker) -> 
         assert len({(r.event_log, r.seq) for r in received}) == 12
 
 
-async def test_follower_resumes_promptly_after_reconnect(broker: Broker) -> None:
-    """The delay is printed. The limit is loose, but a push consumer would exceed it with 19 s."""
-    async with joined(broker.endpoint) as bus, joined(broker.endpoint) as other:
+async def test_reconnect_makes_follower_replay_missed_events(
+    endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The follower needs neither a periodic replay nor a later event that reveals the gap."""
+    monkeypatch.setattr(follow_module, "_REPLAY_INTERVAL", 2 * TIMEOUT)
+    async with (
+        Proxy(port_of(endpoint)) as proxy,
+        joined(endpoint) as bus,
+        joined(through(endpoint, proxy)) as lossy,
+    ):
         received: list[Received] = []
-        await bus.follow(received.append)
-        elapsed = []
-        for n in range(5):
-            broker.kill()
-            await asyncio.sleep(0.1)
-            broker.start()
-            start_time = time.monotonic()
-            await other.publish("j", numbered(n))
-            await until(lambda n=n: len(received) == n + 1, "the event")
-            elapsed.append(time.monotonic() - start_time)
-        print("delivery resumed after", [f"{1000 * t:.0f} ms" for t in elapsed])
-        assert min(elapsed) < 5.0
+        await lossy.follow(received.append)
+        proxy.drop_replies = True
+        await bus.publish("j", numbered(1))
+        proxy.cut()
+        proxy.drop_replies = False
+        await until(lambda: numbers(received) == [1], "the missed event")
 
 
 async def test_forged_live_messages_are_ignored_and_logged_once(
@@ -391,7 +393,7 @@ async def test_follow_waits_for_stopped_broker(broker: Broker) -> None:
             assert not following.done()
         finally:
             os.kill(broker.pid, signal.SIGCONT)
-        await asyncio.wait_for(following, 30.0)
+        await asyncio.wait_for(following, TIMEOUT)
         assert numbers(received) == [1]
 
 

@@ -117,13 +117,13 @@ async def running(
         yield runner
     finally:
         ended.set()
-        await asyncio.wait_for(task, 20.0)
+        await asyncio.wait_for(task, TIMEOUT)
         await bus.close()
 
 
 async def ready(bus: Bus) -> dict[str, Any]:
     while True:
-        reply: dict[str, Any] = json.loads(await bus.request("membership", "ping", timeout=30.0))
+        reply: dict[str, Any] = json.loads(await bus.request("membership", "ping", timeout=TIMEOUT))
         if reply["ready"]:
             return reply
         await asyncio.sleep(0.02)
@@ -193,7 +193,7 @@ async def test_reducer_error_in_one_job_does_not_stop_service(endpoint: Endpoint
             )
     finally:
         service.terminate()
-        _, err = service.communicate(timeout=30)
+        _, err = service.communicate(timeout=TIMEOUT)
     stderr_text = err.decode()
     assert service.returncode == 0
     assert "job=bad" in stderr_text
@@ -468,7 +468,7 @@ async def test_publication_creates_spans_only_when_it_starts_trace(
             assert numbers(received) == [1, 2]
     finally:
         service.terminate()
-        service.communicate(timeout=30)
+        service.communicate(timeout=TIMEOUT)
 
 
 async def test_new_event_log_replaces_the_jobs_and_the_position(endpoint: Endpoint) -> None:

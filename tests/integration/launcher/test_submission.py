@@ -99,7 +99,9 @@ async def test_run_has_no_live_launcher_when_only_a_launcher_of_another_run_repl
             run_state = RunState(
                 JobSubmitted(run=run, script="train.py"), participants={"a": Participation(1)}
             )
-            assert await has_live_launcher(bus, "job", "a", run_state) == is_live
+            async with asyncio.timeout(TIMEOUT):  # A launcher that replies late counts as live.
+                while await has_live_launcher(bus, "job", "a", run_state) != is_live:
+                    assert not is_live
 
 
 async def test_term_is_live_until_its_lease_is_released(endpoint: Endpoint, tmp_path: Path) -> None:

@@ -13,6 +13,7 @@ import tempfile
 from types import TracebackType
 from typing import Any, Self
 
+from harness.waiting import TIMEOUT
 from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus import Bus
 from reknit.config.child_process_env import ENDPOINT, Endpoint, to_env
@@ -59,15 +60,15 @@ class ServiceProcess:
     def kill(self) -> None:
         assert self._process is not None
         self._process.kill()
-        self._process.wait(10)
+        self._process.wait(TIMEOUT)
 
     def terminate(self) -> int:
         assert self._process is not None
         self._process.send_signal(signal.SIGTERM)
-        return self._process.wait(10)
+        return self._process.wait(TIMEOUT)
 
 
-async def ready(bus: Bus, name: str, pid: int, timeout: float = 30.0) -> dict[str, Any]:
+async def ready(bus: Bus, name: str, pid: int, timeout: float = TIMEOUT) -> dict[str, Any]:
     """Wait until the service with the given pid has replayed the event log, and return its reply to
     a ping.
     """

@@ -106,7 +106,7 @@ def test_malformed_and_unauthenticated_packets_are_dropped() -> None:
                         raw.sendto(os.urandom(size), split(node.address))
             target = nodes["n0"]
             await until(lambda: target.dropped >= 6, "the packets are dropped")
-            assert agree(nodes)
+            await until(lambda: agree(nodes), "the nodes know only each other")
             intruder.close()
         finally:
             for node in nodes.values():

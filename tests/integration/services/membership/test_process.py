@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.waiting import TIMEOUT
 from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import Endpoint
 from reknit.events import (
@@ -69,6 +70,11 @@ async def job(endpoint: Endpoint, **spec: float) -> AsyncIterator[EventRecorder]
         values = {"min_nodes": 1, "max_nodes": 3, "max_restarts": 10_000, "last_call": 0.5, **spec}
         await bus.publish("j", JobSubmitted(run="r1", script="t.py", **values))
         yield log
+
+
+def two_node_job(endpoint: Endpoint) -> contextlib.AbstractAsyncContextManager[EventRecorder]:
+    """Submit a job that starts with its second worker, however late that worker registers."""
+    return job(endpoint, max_nodes=2, last_call=TIMEOUT)
 
 
 def assert_consecutive_generations(log: EventRecorder) -> None:
@@ -220,7 +226,7 @@ async def test_scaling_publishes_node_targets_without_membership_change(endpoint
         return [r.event.targets for r in log.received if isinstance(r.event, TargetsSet)]
 
     with ServiceProcess("membership", endpoint), ServiceProcess("membership", endpoint):
-        async with job(endpoint) as log:
+        async with two_node_job(endpoint) as log:
             for node in "ab":
                 await log.bus.publish(
                     "j", AgentJoined(node=node, run="r1", host="h", pid=1, nproc=1)
@@ -265,7 +271,7 @@ async def test_two_services_produce_single_generation_sequence(endpoint: Endpoin
 
 async def test_membership_change_from_other_publisher_is_adopted(endpoint: Endpoint) -> None:
     with ServiceProcess("membership", endpoint):
-        async with job(endpoint) as log:
+        async with two_node_job(endpoint) as log:
             await start_fake_ring(log, "a-0", "b-0")
             other = WorldChanged(
                 generation=2,
@@ -288,7 +294,7 @@ async def test_worker_failure_starts_trace_that_membership_change_continues(
     with ServiceProcess(
         "membership", endpoint, REKNIT_TRACE_DIR=str(tmp_path / "traces")
     ) as service:
-        async with job(endpoint) as log:
+        async with two_node_job(endpoint) as log:
             await ready(log.bus, "membership", service.pid)
             await start_fake_ring(log, "a-0", "b-0")
             event = WorkerExited(worker="b-0", incarnation=1, node="b", pid=1, code=-9)
@@ -314,7 +320,7 @@ async def test_worker_failure_starts_trace_that_membership_change_continues(
 
 async def test_invalid_events_of_one_job_do_not_affect_another(endpoint: Endpoint) -> None:
     with ServiceProcess("membership", endpoint) as service:
-        async with job(endpoint) as log:
+        async with two_node_job(endpoint) as log:
             await log.bus.publish(
                 "other", WorkerExited(worker="x", incarnation=1, node="y", pid=1, code=1)
             )
@@ -329,15 +335,26 @@ async def test_invalid_events_of_one_job_do_not_affect_another(endpoint: Endpoin
 
 
 async def test_job_finishes_once_with_two_services(endpoint: Endpoint) -> None:
-    with ServiceProcess("membership", endpoint), ServiceProcess("membership", endpoint):
-        async with job(endpoint) as log:
+    with (
+        ServiceProcess("membership", endpoint) as one,
+        ServiceProcess("membership", endpoint) as two,
+    ):
+        async with two_node_job(endpoint) as log:
+            for service in (one, two):
+                await ready(log.bus, "membership", service.pid)
             await start_fake_ring(log, "a-0", "b-0")
             for name in ("a-0", "b-0"):
                 await log.bus.publish(
                     "j", WorkerFinished(worker=name, incarnation=1, generation=1, step=10)
                 )
             await until(lambda: log.worlds[-1].status == "finished", "the final membership change")
-            await asyncio.sleep(0.5)
+            await until(
+                lambda: any(isinstance(r.event, JobFinished) for r in log.received), "the job's end"
+            )
+            for service in (one, two):
+                assert await asyncio.to_thread(service.terminate) == 0
+            stored = await log.bus.backlog(job="j")
+            await until(lambda: len(log.received) >= len(stored), "all events")
             assert len([r for r in log.received if isinstance(r.event, JobFinished)]) == 1
             assert_consecutive_generations(log)
             assert len(log.worlds) == 2

@@ -104,7 +104,7 @@ def test_agent_reports_unpublished_events_when_exiting_during_outage(
         node.started()
         broker.kill()
         node.signal(signal.SIGTERM)
-        assert node.wait(20) == 0
+        assert node.wait() == 0
         assert "2 events of this node were not published" in node.output()
 
 

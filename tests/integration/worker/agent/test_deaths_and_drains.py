@@ -227,7 +227,7 @@ def test_agent_exits_when_worker_cannot_be_reaped(make_agent: Make) -> None:
             if tracer.stdout.readline() != b"0\n":
                 pytest.skip("ptrace is not allowed here")
             agent.signal(signal.SIGTERM)
-            assert agent.wait(20) == 0
+            assert agent.wait() == 0
             agent.wait_for_output(f"PID {pid} not reaped")
         finally:
             tracer.kill()

@@ -58,7 +58,7 @@ def test_duplicate_node_name_is_rejected_without_affecting_first_agent(make_agen
     agent = make_agent(FOREVER).submit().start()
     old = agent.started()
     second_agent = make_agent(FOREVER, directory="two", job=agent.job).start()
-    assert second_agent.wait(10) == 2
+    assert second_agent.wait() == 2
     second_agent.wait_for_output(
         f"node 'w0' has already joined job '{agent.job}': agent pid {agent.pid} on "
     )
@@ -78,7 +78,7 @@ def test_new_agent_takes_over_name_of_unresponsive_agent(make_agent: Make) -> No
         assert second_agent.started(2).incarnation > old.incarnation
     finally:
         agent.signal(signal.SIGCONT)
-    assert agent.wait(10) == 1
+    assert agent.wait() == 1
     agent.wait_for_output("has taken the name w0")
     until(lambda: not alive(old.pid), "the worker has exited")
 

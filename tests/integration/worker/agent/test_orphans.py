@@ -95,11 +95,11 @@ def test_no_process_survives_sigkill(make_agent: Make, victim: str) -> None:
         case "forkserver":
             os.kill(forkserver, signal.SIGKILL)
     if victim.startswith("agent"):
-        until(lambda: not any(map(alive, pids)), "all processes are gone", 1.0)
+        until(lambda: not any(map(alive, pids)), "all processes are gone")
         return
     # The agent survives, reports the deaths and restarts the workers. Only the resource tracker
     # remains.
-    until(lambda: sum(map(alive, pids)) == 1, "all processes are gone", 2.0)
+    until(lambda: sum(map(alive, pids)) == 1, "all processes are gone")
     assert {agent.event(WorkerExited, 1).code, agent.event(WorkerExited, 2).code} == {-9}
     agent.wait_for_output("died because the forkserver")
     again = [agent.started(3), agent.started(4)]
@@ -139,7 +139,7 @@ def test_no_process_survives_graceful_exit(make_agent: Make, end: str) -> None:
     if end == "sigterm":
         agent.signal(signal.SIGTERM)
     assert agent.wait() == 0
-    until(lambda: not any(map(alive, pids | children(agent))), "all processes are gone", 1.0)
+    until(lambda: not any(map(alive, pids | children(agent))), "all processes are gone")
 
 
 LOADER = """

@@ -294,7 +294,7 @@ def test_worker_context_is_passed_in_environment(make_agent: Make) -> None:
         incarnation=started.incarnation,
         secret="s",
         slots=4,
-        grace=5.0,
+        grace=agent.context.grace,
         checkpoint_dir="/c",
     )
     assert WORKER == "REKNIT_WORKER"

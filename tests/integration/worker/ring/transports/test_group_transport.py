@@ -13,6 +13,7 @@ import pytest
 import torch
 from torch.distributed import Store
 
+from harness.waiting import TIMEOUT
 from reknit.network.links.ring_links import LinkBroken
 from reknit.worker.ring.gradients.layout import Section, Shape, Sum
 from reknit.worker.ring.transports import group
@@ -93,10 +94,12 @@ def test_group_becomes_unusable_after_repeated_failures_with_healthy_links(
 
     monkeypatch.setattr(GlooGroup, "__init__", fail)
     ring = Ring(stack)
-    for _ in range(group.MAX_FAILURES):  # Failures with a known cause do not count.
-        ring.links[0].abort()
-        assert "closed by the peer" in str(ring.errors()[1])
-        ring.connect()
+    with monkeypatch.context() as patch:
+        patch.setattr(group, "DIAGNOSIS_TIMEOUT", TIMEOUT)
+        for _ in range(group.MAX_FAILURES):  # Failures with a known cause do not count.
+            ring.links[0].abort()
+            assert "closed by the peer" in str(ring.errors()[1])
+            ring.connect()
     for _ in range(group.MAX_FAILURES - 1):
         assert set(map(str, ring.errors())) == {
             "link to the previous worker: process group: no response"
