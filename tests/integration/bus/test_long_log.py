@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.waiting import TIMEOUT
 from reknit import events as ev
 from reknit.bus import backlog
 from reknit.bus.bus import Bus, Received
@@ -75,7 +76,10 @@ async def recording_service(bus: Bus) -> AsyncIterator[Runner[list[ev.Event]]]:
         await task
 
 
-async def test_records_keep_their_place_among_the_events(broker: Broker) -> None:
+async def test_records_keep_their_place_among_the_events(
+    broker: Broker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("reknit.bus.follow._LEDGER_WAIT", TIMEOUT)
     async with joined(broker.endpoint) as bus, joined(broker.endpoint) as other:
         received: list[Received] = []
         await publish(bus, "j", *TRAINING[:5])
