@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from harness.clusters import free_ports
+from harness.waiting import TIMEOUT
 from reknit._utils.errors import Unauthorized
 from reknit.bus.bus import Bus
 from reknit.config.child_process_env import Endpoint
@@ -45,7 +46,7 @@ def endpoint(tmp_path: Path) -> Iterator[Endpoint]:
         )
     finally:
         server.terminate()
-        server.wait(10)
+        server.wait(TIMEOUT)
 
 
 async def test_broker_stores_events_and_reports_disconnects(endpoint: Endpoint) -> None:
@@ -71,4 +72,4 @@ async def test_broker_rejects_a_wrong_password(endpoint: Endpoint) -> None:
         pass
     intruder = Endpoint(url=endpoint.url, user="reknit", password="wrong")
     with pytest.raises(Unauthorized):
-        await Bus.connect(intruder, source="intruder", timeout=5.0)
+        await Bus.connect(intruder, source="intruder", timeout=TIMEOUT)
