@@ -385,7 +385,14 @@ class Stream:
             raise RequestError(f"failed to delete the stream {self.name}: {refused}") from refused
 
     def _validate(self, config: Json) -> None:
-        if missing := set(self._spec.subjects).difference(config.get("subjects", ())):
+        subjects = config.get("subjects", ())
+        if f"{ROOT}.*.shards.>" in subjects:  # Until 0.3.0, the event log contained the ledger.
+            raise UsageError(
+                f"the broker at {self.connection.url} has the event log of an older reknit",
+                hint="once its jobs have stopped, delete the `broker` directories in the state "
+                f"directory, or the stream {config['name']} on your own broker",
+            )
+        if missing := set(self._spec.subjects).difference(subjects):
             problem = f"does not store {', '.join(sorted(missing))}"
         elif config.get("republish", {}).get("dest") != f"{LIVE}.>":
             problem = f"does not republish to {LIVE}.>"
