@@ -104,7 +104,8 @@ class Proxy:
     """
 
     def __init__(self, target: str) -> None:
-        server = socket.create_server(("127.0.0.1", 0))
+        # On 127.0.0.1, a client of another test could connect first, if it retries a closed port.
+        server = socket.create_server(("127.77.0.1", 0))
         self.address = join(*server.getsockname())
         self.passed, self.flip_at, self.cut_at, self.mask = 0, -1, -1, 4
         threading.Thread(target=self._run, args=(server, target), daemon=True).start()
