@@ -31,7 +31,6 @@ theme:
 markdown_extensions:
   - admonition
   - attr_list
-  - def_list
   - footnotes
   - pymdownx.highlight
   - pymdownx.superfences
