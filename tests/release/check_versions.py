@@ -25,16 +25,22 @@ from packaging.version import Version
 
 ROOT = Path(__file__).resolve().parents[2]
 TEST_TOOLS = ("hypothesis", "pytest", "pytest-asyncio", "pytest-timeout")
+ATTACH_TEST = (
+    "tests/e2e/promises/test_attach.py::"
+    "test_trainer_gives_the_weights_of_torchrun_when_a_rank_is_killed"
+)
 TORCH_TESTS = (
     "tests/integration/_compat/test_torch_internals.py",
     "tests/e2e/restart/test_hang_detection.py",
     "tests/e2e/promises",
     # These scripts would take longer than all other tests.
     "--ignore=tests/e2e/promises/test_generated_scripts.py",
+    f"--deselect={ATTACH_TEST}",  # It needs a framework.
 )
 LIGHTNING_TESTS = (
     "tests/integration/worker/integrations/test_lightning_attach.py",
     "tests/e2e/frameworks/test_lightning.py",
+    f"{ATTACH_TEST}[lightning-imported]",
 )
 LIGHTNING_TOOLS = ("fsspec", "packaging", "pytorch-lightning", "torchmetrics")
 TRANSFORMERS = ("transformers", "accelerate")
@@ -42,6 +48,7 @@ TRANSFORMERS_TESTS = (
     "tests/integration/worker/integrations/test_transformers_attach.py",
     "tests/e2e/frameworks/test_transformers.py",
     "tests/e2e/frameworks/test_accelerate.py",
+    f"{ATTACH_TEST}[transformers-preloaded]",
 )
 DATA_TOOLS = ("datasets", "huggingface_hub", "peft", "tokenizers", "torchdata")
 
