@@ -74,11 +74,11 @@ def test_training_continues_when_a_service_is_down(
     )
 
     # The loss of a worker gives the new instance something to decide, for as long as the
-    # replacement is paused.
+    # replacement has not joined.
     victim = workers[victim_index]
     survivors = [worker for worker in workers if worker != victim]
     restarted = job.mark()
-    with job.fault("pause-sync", victim.name):
+    with job.fault("pause-start", "all"):
         kill(victim.pid)
         job.wait_for_event(event, restarted, **fields)
     job.assert_nothing_lost(since, survivors)

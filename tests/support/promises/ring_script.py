@@ -72,6 +72,7 @@ class SyncPoint:
 use_normal_priority()
 data, model, optimizer = build()
 state = reknit.State(model=model, optimizer=optimizer)
+pause_if_active("pause-start", "all")
 with reknit.join(state) as ring:
     state.sync_point = SyncPoint(ring.id)
     for step in ring.steps(
