@@ -311,7 +311,9 @@ RESTORED = checkpoint(INDEX)
 
 def state(data: bytes) -> None:
     description = codec.decode(data, Description)
-    saved = types.SimpleNamespace(description=description, resized=False, read_into=lambda *_: None)
+    saved = types.SimpleNamespace(
+        description=description, resized=False, read_into=lambda *_: None, read_all=list
+    )
     new_replica().load(saved)
 
 
