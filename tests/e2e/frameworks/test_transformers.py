@@ -7,10 +7,12 @@ import json
 import os
 import shutil
 import signal
+from importlib import metadata
 from pathlib import Path
 from typing import Any
 
 import pytest
+from packaging.version import Version
 
 from harness.clusters import free_ports
 from harness.job import reknit_run
@@ -104,6 +106,13 @@ def stop_in_step(sandbox: Sandbox, job: Command, step: int) -> None:
 def test_killed_trainer_has_the_same_weights_logs_and_checkpoints(
     sandbox: Sandbox, references: Path, features: str, kills: str, resumed: list[int]
 ) -> None:
+    if "stateful" in features and Version(metadata.version("accelerate")) < Version("1.13"):
+        job = launch(sandbox, features)
+        assert job.wait() != 0, job.shown
+        assert "a resume would repeat batches" in job.shown
+        assert not samples_by_step(sandbox.directory / "actual")
+        return
+
     expected = result(references / features)
     job = attached(sandbox, features, KILLS=kills)
     assert result(sandbox.directory / "actual") == expected, job.shown

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import inspect
 import itertools
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, MappingView, Sequence, Sized
 from types import GeneratorType
 from typing import Any, Literal, NamedTuple, TypeGuard
@@ -169,6 +170,21 @@ def is_prepared(iterable: object) -> bool:
 def is_dispatched(iterable: object) -> bool:
     """Return whether an iterable is a prepared loader whose batches rank 0 sends to all ranks."""
     return _is_accelerate(iterable, "DataLoaderDispatcher")
+
+
+def check_accelerate_position(iterable: object) -> None:
+    """Raise ``UsageError`` if a prepared loader would save a wrong position."""
+    if not _is_accelerate(iterable, "DataLoaderShard") or not saves_position(iterable):
+        return
+    version = sys.modules["accelerate"].__version__
+    major, minor = version.split(".")[:2]
+    # Earlier releases subtract one batch for each other rank, as if they dispatched the batches.
+    if (int(major), int(minor)) < (1, 13):
+        raise UsageError(
+            f"with use_stateful_dataloader=True, Accelerate {version} saves a wrong position on "
+            "several ranks, so a resume would repeat batches",
+            hint="remove that option, or run `pip install 'accelerate>=1.13'`",
+        )
 
 
 def source_of(iterable: Any) -> Any:

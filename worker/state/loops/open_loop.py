@@ -28,6 +28,7 @@ from .loaders import (
     END,
     Resizable,
     WrappedLoader,
+    check_accelerate_position,
     has_workers,
     index_sampler,
     is_dispatched,
@@ -130,7 +131,8 @@ class OpenLoop:
             self.context.warn(self.iterable, reason)
 
     def check_iterable(self) -> None:
-        """Warn if the iterable would resume inexactly or slowly."""
+        """Reject an iterable with a wrong position, and warn if a resume is inexact or slow."""
+        check_accelerate_position(self.iterable)
         if not self.wrapped or self.wrapped.hides_workers:
             self.warn(resume_warning(source_of(self.iterable), replay=self.replay))
         if not self.replay and is_replayed_stream(self.iterable):
