@@ -181,10 +181,9 @@ $(VENV)/.docs: $(READY)
 docs: $(VENV)/.docs  ## Build the documentation site into build/site
 	$(BIN)/mkdocs build --strict
 
-screenshot: setup  ## Regenerate the screenshots of the dashboard
-	mkdir -p build/screenshots && rm -f build/screenshots/*.png
-	REKNIT_SCREENSHOTS=build/screenshots $(BIN)/pytest -m '' tests/e2e/monitor/test_dashboard.py tests/e2e/monitor/test_dashboard_report.py
-	cp build/screenshots/page.png docs/images/dashboard.png
+screenshot: setup  ## Regenerate the README's screenshot of the dashboard
+	mkdir -p build/screenshots && rm -f build/screenshots/report.png
+	REKNIT_SCREENSHOTS=build/screenshots $(BIN)/pytest -m '' tests/e2e/monitor/test_dashboard_report.py
 	cp build/screenshots/report.png docs/images/report.png
 
 bench: setup  ## Run the benchmarks
