@@ -29,6 +29,7 @@ from reknit.deploy.local_addresses import WILDCARDS, is_loopback
 from reknit.security.dashboard_token import view_token
 
 _STARTUP_TIMEOUT = 1800.0  # Seconds allowed for replaying the event log, which can span months.
+_MONITOR_TIMEOUT = 15.0  # On a busy machine, the first request for the dashboard takes seconds.
 _NOTICE_DELAY = 3.0  # Seconds after which the user is informed that the replay is still running.
 
 
@@ -72,7 +73,7 @@ async def _find_monitor(reader: JobReader) -> tuple[str, Path] | None:
     if not reader.live:
         return None
     try:
-        reply = json.loads(await reader.bus.request("monitor", "ping", timeout=1.0))
+        reply = json.loads(await reader.bus.request("monitor", "ping", timeout=_MONITOR_TIMEOUT))
         address = str(reply["http"])
         token_file = Path(reply["token_file"])
         token = read_token(token_file)
@@ -99,7 +100,7 @@ def _probe(url: str, token: str) -> None:
     # A proxy must not receive the token.
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     opener.addheaders = [("Authorization", f"Bearer {view_token(token)}")]
-    with opener.open(url, timeout=2.0) as response:
+    with opener.open(url, timeout=_MONITOR_TIMEOUT) as response:
         response.read()
 
 
