@@ -173,7 +173,7 @@ def is_dispatched(iterable: object) -> bool:
 
 
 def check_accelerate_position(iterable: object) -> None:
-    """Raise ``UsageError`` if a prepared loader would save a wrong position."""
+    """Raise ``UsageError`` if a prepared loader would save a wrong position on several ranks."""
     if not _is_accelerate(iterable, "DataLoaderShard") or not saves_position(iterable):
         return
     version = sys.modules["accelerate"].__version__
