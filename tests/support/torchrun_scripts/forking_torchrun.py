@@ -1,12 +1,13 @@
 """Runs torchrun so that it forks its ranks, which then inherit the imports of torch."""
-import gc, sys
+import gc, runpy, sys
 
 gc.disable()  # Imports create little garbage, and collecting it repeatedly slows them down.
 import torch._dynamo
 from torch.distributed.elastic.multiprocessing.api import MultiprocessContext
-from torch.distributed.run import main
+from torch.distributed import run
 
 has_all_return_values = MultiprocessContext._is_done
+script_variables = {}
 
 
 def is_done(context):
@@ -17,7 +18,15 @@ def is_done(context):
     return has_all_return_values(context)
 
 
+def run_script_path(*argv):
+    # runpy would free the DDP model immediately. Its destructor joins gloo's threads with the GIL held, which deadlocks
+    # if a thread still needs the GIL to release the last all-reduce.
+    sys.argv = list(argv)
+    script_variables.update(runpy.run_path(argv[0], run_name="__main__"))
+
+
 MultiprocessContext._is_done = is_done
+run.run_script_path = run_script_path
 gc.freeze()
 gc.enable()
-main(["--start-method=fork", "--run-path", *sys.argv[1:]])
+run.main(["--start-method=fork", "--run-path", *sys.argv[1:]])
