@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import importlib.util
 import re
+from pathlib import Path
 
 import pytest
 
@@ -15,36 +17,42 @@ MODULES = {"transformers": "transformers.trainer", "lightning": "lightning"}
 NO_EFFECT = "--attach has had no effect"
 
 
+@pytest.fixture(scope="module")
+def references(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Train with each installed framework under torchrun. The jobs share their imports."""
+    installed = [name for name in MODULES if importlib.util.find_spec(name)]
+    modules = ",".join(MODULES[name] for name in installed)
+    jobs = {name: Reference(SOURCE, ranks=1, args=[name]) for name in installed}
+    return run_references(tmp_path_factory.mktemp("torchrun"), modules, jobs)
+
+
 @pytest.mark.parametrize(
     ("framework", "variant"),
     [
         ("transformers", "preloaded"),
         pytest.param("transformers", "explicit", marks=pytest.mark.slow),
-        ("lightning", "imported"),
+        ("lightning", "preloaded"),
+        pytest.param("lightning", "imported", marks=pytest.mark.slow),
         pytest.param("lightning", "explicit", marks=pytest.mark.slow),
     ],
 )
 def test_trainer_gives_the_weights_of_torchrun_when_a_rank_is_killed(
-    sandbox: Sandbox, tmp_path_factory: pytest.TempPathFactory, framework: str, variant: str
+    sandbox: Sandbox, references: Path, framework: str, variant: str
 ) -> None:
-    modules = MODULES[framework]
-    reference = {"out": Reference(SOURCE, ranks=1, args=[framework])}
-    expected = run_references(tmp_path_factory.mktemp("torchrun"), modules, reference)
-
     source = SOURCE
     if variant == "explicit":
         source = source.replace(
             "# ATTACH", f"from reknit.{framework} import attach; attach(trainer)"
         )
-    variables = WITH_TORCH if variant == "imported" else preloading(modules)
+    variables = WITH_TORCH if variant == "imported" else preloading(MODULES[framework])
     launcher = reknit_run(1, "--attach", "--snapshot-every=3")
     shown = run_source(sandbox, launcher, source, "out", framework, KILL_AT="8", **variables).shown
 
     assert re.findall(r"resuming after step (\d+) from memory", shown) == ["6"], shown
     assert shown.count("reknit: attached the") == (0 if variant == "explicit" else 2), shown
     assert NO_EFFECT not in shown
-    weights = "out/weights-0"
-    assert (sandbox.directory / weights).read_text() == (expected / weights).read_text()
+    expected = (references / framework / "weights-0").read_text()
+    assert (sandbox.directory / "out" / "weights-0").read_text() == expected
 
 
 @pytest.mark.slow
@@ -61,6 +69,7 @@ raise SystemExit(3)
     assert "not known to resume" in shown.splitlines()[-1]
 
 
+@pytest.mark.slow
 def test_script_that_finishes_without_a_trainer_gets_one_warning(sandbox: Sandbox) -> None:
     shown = run_source(sandbox, reknit_run(2, "--attach"), "pass", "out").shown
     assert shown.count(f"{NO_EFFECT}: the script has finished") == 1, shown

@@ -5,6 +5,8 @@ from __future__ import annotations
 import signal
 from pathlib import Path
 
+import pytest
+
 from harness.sandbox import WITHOUT_TORCH, Sandbox
 from support.promises import workload
 from support.promises.ring_job import Json
@@ -16,6 +18,7 @@ def of_kind(rows: list[Json], kind: str) -> list[Json]:
     return [row["event"] for row in rows if row["event"]["kind"] == kind]
 
 
+@pytest.mark.slow
 def test_lease_processes_every_item_when_a_worker_is_killed(sandbox: Sandbox) -> None:
     (sandbox.directory / "done").mkdir()
     sandbox.call(

@@ -13,11 +13,14 @@ from pathlib import Path
 import pytest
 
 from harness.job import reknit_run, torchrun
+from harness.processes import send_signal
 from harness.sandbox import WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT
-from support.launcher_comparison import forking_torchrun
+from support import gpu_jobs
+from support.launcher_comparison import forking_torchrun, start
 from support.promises import workload
 from support.promises.ring_job import Json
+from support.restart_jobs import READY
 
 DDP_SCRIPT = str(Path(workload.__file__).with_name("ddp_script.py"))
 STATE_SCRIPT = str(Path(workload.__file__).with_name("state_script.py"))
@@ -33,6 +36,12 @@ for step in range(1, 41):
     if step == 35 and not Path("crashed").exists():
         Path("crashed").touch()
         os.kill(os.getpid(), signal.SIGKILL)
+"""
+WAITS_FOR_NEW_CODE = """
+import os, time, package
+print("version", package.VERSION, "restarts", os.environ["TORCHELASTIC_RESTART_COUNT"])
+while package.VERSION == 1:
+    time.sleep(0.05)
 """
 
 
@@ -86,6 +95,7 @@ def test_failure_ends_a_script_that_is_not_known_to_resume(sandbox: Sandbox) -> 
     sandbox.assert_no_processes()
 
 
+@pytest.mark.slow
 def test_unchanged_script_restarts_from_its_own_checkpoint_when_a_rank_is_killed(
     sandbox: Sandbox, ddp_under_torchrun: list[Json]
 ) -> None:
@@ -97,30 +107,33 @@ def test_unchanged_script_restarts_from_its_own_checkpoint_when_a_rank_is_killed
     assert actual == [expected | {"restarts": 1, "steps": 20} for expected in ddp_under_torchrun]
 
 
-def test_multi_node_torchrun_command_gives_the_results_of_torchrun(
+def test_unchanged_script_on_two_nodes_gives_the_results_of_torchrun_after_a_kill(
     sandbox: Sandbox, ddp_under_torchrun: list[Json]
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     flags = ("--nnodes=2", "--nproc-per-node=1", "--master-addr=127.0.0.1", f"--master-port={port}")
-    sandbox.env |= WITH_TORCH
+    command = ("run", *flags, "--max-restarts=1")
 
     def start_node(rank: int, secret: str) -> Command:
         env = sandbox.env | {
             "OMP_NUM_THREADS": "1",
+            "KILL_AT": "15",
             "REKNIT_HOME": f"{sandbox.home}-{rank}",
             "REKNIT_SECRET": secret,
         }
-        return sandbox.start("run", *flags, f"--node-rank={rank}", DDP_SCRIPT, env=env)
+        return sandbox.start(*command, f"--node-rank={rank}", DDP_SCRIPT, env=env)
 
     first = start_node(0, "the shared secret")
     intruder = start_node(1, "a different secret")
     assert intruder.wait(TIMEOUT) == 77, intruder.shown
     for node in (start_node(1, "the shared secret"), first):
         assert node.wait(TIMEOUT) == 0, node.shown
-    assert results(sandbox.directory) == ddp_under_torchrun
+    expected = [result | {"restarts": 1, "steps": 20} for result in ddp_under_torchrun]
+    assert results(sandbox.directory) == expected
 
 
+@pytest.mark.slow
 def test_state_gives_bitwise_identical_weights_when_a_rank_is_killed(
     sandbox: Sandbox, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -136,3 +149,43 @@ def test_state_gives_bitwise_identical_weights_when_a_rank_is_killed(
     assert all(rank["steps"] < expected[0]["steps"] for rank in actual), (
         "the ranks did not resume from a snapshot"
     )
+
+
+def test_state_survives_a_flipped_bit_a_nan_a_kill_and_a_preemption(sandbox: Sandbox) -> None:
+    """The script takes 40 steps, and a snapshot after every eighth."""
+    script = "numerical_loop"
+    reference = start(sandbox, forking_torchrun(3), script, "", "plain")
+    assert reference.wait() == 0, reference.shown
+
+    jobs = gpu_jobs.GpuJobs(sandbox, sandbox.directory)
+    faults = "flip=4 nan=12 kill=27 stop=30"
+    flags = f"--max-restarts=1 --on-resume-mismatch=stop --grace={TIMEOUT}"
+    preempted = jobs.start(faults, script=script, ranks=3, flags=flags)
+    preempted.until("waiting for the stop")
+    send_signal(signal.SIGTERM, *sandbox.processes())
+    sandbox.open("continue")
+    assert preempted.wait() == 128 + signal.SIGTERM, preempted.shown
+    assert "model.module.3.weight differed" in preempted.shown
+    assert "resuming after step 24 from memory" in preempted.shown
+    assert "saved step 32" in preempted.shown
+
+    resumed = jobs.run(faults, script=script, ranks=3, flags=flags)
+    assert "resuming after step 32 from checkpoint" in resumed.shown
+    assert gpu_jobs.results(resumed) == gpu_jobs.results(reference)
+    assert len(list(sandbox.directory.glob("fault-*"))) == 4, "a fault was not injected"
+
+
+def test_restart_loads_changed_package_without_state(sandbox: Sandbox) -> None:
+    (sandbox.directory / "site-packages").mkdir()
+    package = sandbox.script("site-packages/package.py", "VERSION = 1")
+    sandbox.script("train.py", WAITS_FOR_NEW_CODE)
+    env = sandbox.env | {"PYTHONPATH": str(package.parent)}
+    run = sandbox.start("run", "--job", "t", "--max-restarts", "0", "train.py", env=env)
+    run.until(READY)
+    assert (
+        "reknit.State" in sandbox.call("restart", "--job", "t", "--skip-steps", "5", code=2).shown
+    )
+    package.write_text("VERSION = 22")
+    sandbox.call("restart", "--job", "t")
+    assert run.wait() == 0, run.shown
+    assert "version 22 restarts 0" in run.shown

@@ -31,6 +31,7 @@ def machine(job: RingJob, name: str) -> dict[str, str]:
     return job.sandbox.env | {"REKNIT_HOME": f"{job.sandbox.home}-{name}"}
 
 
+@pytest.mark.slow
 def test_two_nodes_complete_a_job_with_one_credentials_file(job: RingJob) -> None:
     # Without shared memory, the gradients use the TLS connections, as they do between machines.
     flags = (

@@ -1,4 +1,4 @@
-"""A named ring mode job is scaled, stopped, killed and resumed, always with the same command.
+"""A named ring mode job is stopped, killed and resumed, always with the same command.
 
 The job takes no periodic checkpoints, so each test knows which checkpoint is the latest. The tests
 run in order, and each one leaves the job to the next.
@@ -18,6 +18,8 @@ from harness.checkpoints import flip_data_bit
 from harness.processes import kill
 from support.promises.ring_job import Json, Mark, RingJob, Worker, ring_job
 from support.promises.workload import digest
+
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
@@ -80,17 +82,6 @@ def assert_resumed_from(
     return restored
 
 
-def test_weights_are_bitwise_identical_when_the_job_is_scaled(job: RingJob) -> None:
-    first, _ = ensure_running(job)
-    since = job.mark()
-    for size in (4, 1, 2):
-        job.call("scale", str(size))
-        workers = job.wait_for_ring(size)
-    assert first in workers
-    job.assert_nothing_lost(since, [first])
-    job.assert_bitwise_identical()
-
-
 def test_job_resumes_from_memory_when_all_workers_are_killed(job: RingJob) -> None:
     workers = ensure_running(job)
     since = job.mark()
@@ -115,7 +106,6 @@ def test_stop_saves_the_last_step_and_the_same_command_resumes(job: RingJob) -> 
     job.assert_bitwise_identical(since)
 
 
-@pytest.mark.slow
 def test_job_returns_to_its_checkpoint_when_a_bit_flips_in_one_of_two_workers(job: RingJob) -> None:
     checkpoint = latest_checkpoint(job)
     workers = victim, _ = ensure_running(job)
@@ -128,7 +118,6 @@ def test_job_returns_to_its_checkpoint_when_a_bit_flips_in_one_of_two_workers(jo
     job.assert_bitwise_identical(since, corrupted=victim)
 
 
-@pytest.mark.slow
 def test_same_command_resumes_when_the_launcher_is_killed(job: RingJob) -> None:
     checkpoint = latest_checkpoint(job)
     workers = ensure_running(job)
@@ -160,7 +149,6 @@ def test_load_returns_the_weights_of_the_plain_loop(
     )
 
 
-@pytest.mark.slow
 def test_damaged_checkpoint_is_skipped(job: RingJob) -> None:
     intact = latest_checkpoint(job)
     workers = ensure_running(job)
@@ -178,7 +166,6 @@ def test_damaged_checkpoint_is_skipped(job: RingJob) -> None:
     job.assert_bitwise_identical(since)
 
 
-@pytest.mark.slow
 def test_job_fails_when_the_script_keeps_raising_at_the_same_step(job: RingJob) -> None:
     ensure_running(job)
     since = job.mark()

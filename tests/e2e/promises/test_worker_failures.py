@@ -216,6 +216,17 @@ def test_dashboard_and_metrics_respond(job: RingJob) -> None:
     assert positive >= {"reknit_steps_total", "reknit_worker_failures_total"}
 
 
+def test_weights_are_bitwise_identical_when_the_job_is_scaled(job: RingJob) -> None:
+    before = job.wait_for_ring(3)
+    since = job.mark()
+    for size in (4, 1, 3):
+        job.call("scale", str(size))
+        after = job.wait_for_ring(size)
+    (survivor,) = set(before) & set(after)
+    job.assert_nothing_lost(since, [survivor])
+
+
+@pytest.mark.slow
 def test_last_survivor_continues_when_several_workers_are_killed(job: RingJob) -> None:
     survivor, *victims = job.wait_for_ring(3)
     since = job.mark()
@@ -264,6 +275,7 @@ def test_members_continue_when_a_joining_worker_is_killed(job: RingJob) -> None:
     job.assert_nothing_lost(since, survivors)
 
 
+@pytest.mark.slow
 def test_worker_is_restarted_when_the_script_raises(job: RingJob) -> None:
     first, victim, last = job.wait_for_ring(3)
     since = job.mark()

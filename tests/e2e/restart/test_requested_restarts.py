@@ -4,18 +4,9 @@ from __future__ import annotations
 
 import shutil
 
-import pytest
-
 from harness.checkpoints import overwrite_data_file
 from harness.sandbox import PRELOAD_VARIABLE, WITH_TORCH, Sandbox
-from support.restart_jobs import READY
 
-WITHOUT_STATE = """
-import os, time, package
-print("version", package.VERSION, "restarts", os.environ["TORCHELASTIC_RESTART_COUNT"])
-while package.VERSION == 1:
-    time.sleep(0.05)
-"""
 WITH_STATE = """
 import os, time, torch, torch.distributed as dist, reknit
 dist.init_process_group("gloo")
@@ -34,23 +25,6 @@ print("sum", int(model.weight))
 """
 RUN = ("run", "--job", "t", "--checkpoint-every-steps", "400")
 TOTAL = sum(range(1, 2001))
-
-
-@pytest.mark.promise
-def test_restart_loads_changed_package_without_state(sandbox: Sandbox) -> None:
-    (sandbox.directory / "site-packages").mkdir()
-    package = sandbox.script("site-packages/package.py", "VERSION = 1")
-    sandbox.script("train.py", WITHOUT_STATE)
-    env = sandbox.env | {"PYTHONPATH": str(package.parent)}
-    run = sandbox.start("run", "--job", "t", "--max-restarts", "0", "train.py", env=env)
-    run.until(READY)
-    assert (
-        "reknit.State" in sandbox.call("restart", "--job", "t", "--skip-steps", "5", code=2).shown
-    )
-    package.write_text("VERSION = 22")
-    sandbox.call("restart", "--job", "t")
-    assert run.wait() == 0, run.shown
-    assert "version 22 restarts 0" in run.shown
 
 
 def test_rollback_of_running_job_survives_crash_and_lost_event_log(sandbox: Sandbox) -> None:

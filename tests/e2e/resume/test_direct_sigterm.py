@@ -45,7 +45,6 @@ def assert_no_step_was_repeated(sandbox: Sandbox) -> None:
     ]
 
 
-@pytest.mark.promise
 def test_job_resumes_at_the_same_step_when_every_process_is_signaled(
     sandbox: Sandbox, expected: str
 ) -> None:

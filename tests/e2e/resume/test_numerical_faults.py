@@ -57,7 +57,6 @@ def saved_steps(jobs: GpuJobs) -> dict[int, bool]:
     return {entry.step: entry.finite for entry in listed}
 
 
-@pytest.mark.promise
 def test_transient_faults_are_rolled_back_without_using_restarts(jobs: GpuJobs) -> None:
     """The faults precede the first snapshot, flip a bit, make the script raise an error, and follow
     the last step.

@@ -295,6 +295,7 @@ async def test_no_event_is_lost_while_server_is_stopped(broker: Broker) -> None:
         assert len(await bus.backlog()) == 11
 
 
+@pytest.mark.slow
 async def test_reconnects_do_not_leak_resources(broker: Broker) -> None:
     """Repeated reconnects leak neither file descriptors nor asyncio tasks."""
     port = int(broker.endpoint.url.rpartition(":")[2])

@@ -201,6 +201,7 @@ time.sleep(600)
 
 
 @pytest.mark.parametrize("dies", ["yes", "no"])
+@pytest.mark.slow
 def test_broker_exits_with_parent_only_when_requested(tmp_path: Path, dies: str) -> None:
     parent = subprocess.Popen(
         [sys.executable, "-c", _PARENT, str(tmp_path), dies], stdout=subprocess.PIPE, text=True

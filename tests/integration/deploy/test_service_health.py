@@ -18,6 +18,7 @@ from support.services.monitored import sending_heartbeats, submit_job
 from support.services.service_process import ServiceProcess
 
 
+@pytest.mark.slow
 async def test_frozen_broker_is_not_taken_for_missing_services(broker: Broker) -> None:
     async with joined(broker.endpoint) as bus:
         os.kill(broker.pid, signal.SIGSTOP)

@@ -198,6 +198,7 @@ def test_averaged_model_is_exported_with_original_names(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.slow
 def test_wrapper_prefixes_are_removed(tmp_path: Path) -> None:
     net, _ = trained()
     wrapped: Any = nn.parallel.DistributedDataParallel.__new__(nn.parallel.DistributedDataParallel)

@@ -5,6 +5,7 @@ run.
 from __future__ import annotations
 
 import argparse
+import functools
 import re
 import signal
 from pathlib import Path
@@ -45,9 +46,14 @@ ACTIONS = [
 SETTING_OF = {"local_addr": "host", "shutdown_timeout": "grace"}
 
 
+@functools.cache
+def command_group() -> Any:
+    return typer.main.get_command(application("run"))
+
+
 def parse(*argv: str) -> dict[str, Any]:
     """Return the parameter values that ``reknit run`` parses from the given arguments."""
-    group: Any = typer.main.get_command(application("run"))
+    group = command_group()
     parent = group.make_context("reknit", ["run"])
     return dict(
         group.commands["run"].make_context("run", [*argv, "train.py"], parent=parent).params

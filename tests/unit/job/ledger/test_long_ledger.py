@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
+import pytest
+
 from reknit.bus.bus import Received
 from reknit.events import (
     Event,
@@ -31,6 +33,7 @@ def memory(field: str) -> int:
     return int(line.split()[1]) << 10
 
 
+@pytest.mark.slow
 def test_memory_is_bounded_for_ten_million_steps() -> None:
     """Storing even eight bytes per step would take 76 MiB."""
     each, steps = 500, 10**7

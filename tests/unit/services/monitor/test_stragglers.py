@@ -80,6 +80,7 @@ def test_rank_that_is_30_percent_slower_is_named_within_a_minute(
     assert list(named) == [slow]
 
 
+@pytest.mark.slow
 def test_all_ranks_of_a_slow_node_are_named_among_512() -> None:
     named = simulate(
         lambda rank, _: 0.65 if rank // 8 == 40 else 0.5, 50, ranks=512, all_reduce=0.05

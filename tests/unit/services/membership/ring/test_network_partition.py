@@ -268,6 +268,7 @@ def test_two_services_evict_same_workers() -> None:
     assert [w.generation for w in cluster.worlds] == list(range(1, len(cluster.worlds) + 1))
 
 
+@pytest.mark.slow
 def test_large_partition_is_resolved_in_bounded_attempts() -> None:
     names = [f"n{i}-0" for i in range(24)]
     cluster = ring_of(*names)
@@ -352,6 +353,7 @@ def test_surviving_partition_is_connected_and_has_state(
 
 
 @pytest.mark.parametrize("size", [100, 1000])
+@pytest.mark.slow
 def test_large_rings_are_searched_in_bounded_time(size: int) -> None:
     all_members = tuple(
         Worker(worker=f"w{i}", incarnation=1, node=f"w{i}", pid=1, address=f"w{i}").member("active")

@@ -160,6 +160,7 @@ def test_one_shot_iterator_and_empty_stream_are_rejected() -> None:
             batches_of(stream, micro_batch=1, slots=2, epochs=1, seed=0, collate=None)
 
 
+@pytest.mark.slow
 def test_hugging_face_stream_is_partitioned_and_resumed() -> None:
     datasets = pytest.importorskip("datasets")
     rows = datasets.Dataset.from_dict({"n": list(range(40))}).to_iterable_dataset(num_shards=4)
