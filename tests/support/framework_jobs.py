@@ -97,7 +97,7 @@ def run_references(directory: Path, modules: str, references: Mapping[str, Refer
             jobs.append([arguments, {"OUT": out, **reference.variables}])
 
         runner = script_source("preloaded_torchrun")
-        arguments = [f"{modules},torch._dynamo", json.dumps(jobs)]
+        arguments = [modules, json.dumps(jobs)]
         run_source(sandbox, [sys.executable], runner, "references", *arguments, **_WITHOUT_THREADS)
     return directory
 

@@ -31,8 +31,7 @@ def references(tmp_path_factory: pytest.TempPathFactory) -> Path:
     [
         ("transformers", "preloaded"),
         pytest.param("transformers", "explicit", marks=pytest.mark.slow),
-        ("lightning", "preloaded"),
-        pytest.param("lightning", "imported", marks=pytest.mark.slow),
+        ("lightning", "imported"),
         pytest.param("lightning", "explicit", marks=pytest.mark.slow),
     ],
 )

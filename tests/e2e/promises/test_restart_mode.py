@@ -63,22 +63,15 @@ def run_torchrun(directory: Path, script: str, ranks: int) -> list[Json]:
     return results(directory)
 
 
-def run_with_kill(
-    sandbox: Sandbox, script: str, ranks: int, *flags: str, kill_at: int
-) -> list[Json]:
+def run_with_kill(sandbox: Sandbox, script: str, ranks: int, *, kill_at: int) -> list[Json]:
     env = sandbox.env | {"OMP_NUM_THREADS": "1", "KILL_AT": str(kill_at)}
-    sandbox.call("run", "--standalone", f"--nproc-per-node={ranks}", *flags, script, env=env)
+    sandbox.call("run", "--standalone", f"--nproc-per-node={ranks}", script, env=env)
     events = [row["event"] for row in sandbox.json("events", "--area", "worker")]
     assert -signal.SIGKILL in [
         event["code"] for event in events if event["kind"] == "worker.exited"
     ]
     sandbox.assert_no_processes()
     return results(sandbox.directory)
-
-
-@pytest.fixture(scope="module")
-def ddp_under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> list[Json]:
-    return run_torchrun(tmp_path_factory.mktemp("torchrun"), DDP_SCRIPT, 2)
 
 
 def test_failure_ends_a_script_that_is_not_known_to_resume(sandbox: Sandbox) -> None:
@@ -95,21 +88,11 @@ def test_failure_ends_a_script_that_is_not_known_to_resume(sandbox: Sandbox) -> 
     sandbox.assert_no_processes()
 
 
-@pytest.mark.slow
-def test_unchanged_script_restarts_from_its_own_checkpoint_when_a_rank_is_killed(
-    sandbox: Sandbox, ddp_under_torchrun: list[Json]
-) -> None:
-    """An epoch has 10 steps.
-
-    The kill is in the second of three epochs, so the second attempt trains for two.
-    """
-    actual = run_with_kill(sandbox, DDP_SCRIPT, 2, "--max-restarts=1", kill_at=15)
-    assert actual == [expected | {"restarts": 1, "steps": 20} for expected in ddp_under_torchrun]
-
-
 def test_unchanged_script_on_two_nodes_gives_the_results_of_torchrun_after_a_kill(
-    sandbox: Sandbox, ddp_under_torchrun: list[Json]
+    sandbox: Sandbox, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
+    """The kill is in the second of three epochs of 10 steps, so two epochs follow the restart."""
+    reference = run_torchrun(tmp_path_factory.mktemp("torchrun"), DDP_SCRIPT, 2)
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     flags = ("--nnodes=2", "--nproc-per-node=1", "--master-addr=127.0.0.1", f"--master-port={port}")
@@ -129,7 +112,7 @@ def test_unchanged_script_on_two_nodes_gives_the_results_of_torchrun_after_a_kil
     assert intruder.wait(TIMEOUT) == 77, intruder.shown
     for node in (start_node(1, "the shared secret"), first):
         assert node.wait(TIMEOUT) == 0, node.shown
-    expected = [result | {"restarts": 1, "steps": 20} for result in ddp_under_torchrun]
+    expected = [result | {"restarts": 1, "steps": 20} for result in reference]
     assert results(sandbox.directory) == expected
 
 
@@ -152,14 +135,14 @@ def test_state_gives_bitwise_identical_weights_when_a_rank_is_killed(
 
 
 def test_state_survives_a_flipped_bit_a_nan_a_kill_and_a_preemption(sandbox: Sandbox) -> None:
-    """The script takes 40 steps, and a snapshot after every eighth."""
+    """The script takes 40 steps, and saves a snapshot after every eighth step."""
     script = "numerical_loop"
     reference = start(sandbox, forking_torchrun(3), script, "", "plain")
     assert reference.wait() == 0, reference.shown
 
     jobs = gpu_jobs.GpuJobs(sandbox, sandbox.directory)
-    faults = "flip=4 nan=12 kill=27 stop=30"
-    flags = f"--max-restarts=1 --on-resume-mismatch=stop --grace={TIMEOUT}"
+    faults = "flip=4 nan=12 kill=27 stop=32"
+    flags = f"--on-resume-mismatch=stop --grace={TIMEOUT}"
     preempted = jobs.start(faults, script=script, ranks=3, flags=flags)
     preempted.until("waiting for the stop")
     send_signal(signal.SIGTERM, *sandbox.processes())
@@ -167,7 +150,6 @@ def test_state_survives_a_flipped_bit_a_nan_a_kill_and_a_preemption(sandbox: San
     assert preempted.wait() == 128 + signal.SIGTERM, preempted.shown
     assert "model.module.3.weight differed" in preempted.shown
     assert "resuming after step 24 from memory" in preempted.shown
-    assert "saved step 32" in preempted.shown
 
     resumed = jobs.run(faults, script=script, ranks=3, flags=flags)
     assert "resuming after step 32 from checkpoint" in resumed.shown

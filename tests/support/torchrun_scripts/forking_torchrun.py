@@ -29,4 +29,11 @@ MultiprocessContext._is_done = is_done
 run.run_script_path = run_script_path
 gc.freeze()
 gc.enable()
-run.main(["--start-method=fork", "--run-path", *sys.argv[1:]])
+
+
+def main(arguments):
+    run.main(["--start-method=fork", "--run-path", *arguments])
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])

@@ -4,20 +4,18 @@ The arguments are the modules to import, and a JSON list with torchrun's argumen
 job. The file `$OUT.stdout` receives a job's output.
 """
 import gc, importlib, json, multiprocessing, os, sys
-import torch.distributed.run
 
 def run_job(arguments, variables):
     os.environ.update(variables)
     with open(f"{variables['OUT']}.stdout", "a") as output:
         os.dup2(output.fileno(), sys.stdout.fileno())
-    torch.distributed.run.main(["--standalone", "--start-method=fork", "--run-path", *arguments])
+    forking_torchrun.main(["--standalone", *arguments])
 
 modules, jobs = sys.argv[1:]
 gc.disable()  # Collections would slow down the imports, and copy their pages in each forked process.
 for module in modules.split(","):
     importlib.import_module(module)
-gc.freeze()
-gc.enable()
+import forking_torchrun  # It enables the collector again.
 
 for arguments, variables in json.loads(jobs):
     agent = multiprocessing.get_context("fork").Process(target=run_job, args=(arguments, variables))
