@@ -25,7 +25,8 @@ def worlds(outcome: Outcome) -> list[str]:
     return [line for line in outcome.lines if " world " in line]
 
 
-@pytest.mark.parametrize("how", ["power", pytest.param("killed", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("how", ["power", "killed"])
+@pytest.mark.slow
 def test_crash_of_quarter_of_nodes_causes_one_membership_change(how: str) -> None:
     outcome = run_scenario(f"nodes 40\nat 3 crash 25% {how}")
     assert len(worlds(outcome)) == 2

@@ -84,6 +84,7 @@ def test_training_continues_when_a_service_is_down(
     job.assert_nothing_lost(since, survivors)
 
 
+@pytest.mark.slow
 def test_steps_and_checkpoints_continue_without_the_broker_until_a_worker_dies(
     job: RingJob,
 ) -> None:

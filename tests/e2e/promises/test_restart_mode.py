@@ -97,6 +97,7 @@ def test_unchanged_script_on_two_nodes_gives_the_results_of_torchrun_after_a_kil
         port = probe.getsockname()[1]
     flags = ("--nnodes=2", "--nproc-per-node=1", "--master-addr=127.0.0.1", f"--master-port={port}")
     command = ("run", *flags, "--max-restarts=1")
+    sandbox.env |= WITH_TORCH
 
     def start_node(rank: int, secret: str) -> Command:
         env = sandbox.env | {

@@ -152,6 +152,7 @@ def test_byte_range_is_read_without_downloading_its_chunks(
         stored.read_unverified(4000, target, download=False)
 
 
+@pytest.mark.slow
 def test_corrupt_remote_checkpoint_is_skipped_and_reported(
     server: ObjectServer, tmp_path: Path
 ) -> None:
@@ -176,6 +177,7 @@ def test_intermittent_errors_are_retried(server: ObjectServer, tmp_path: Path) -
     assert (found and found.step, skipped) == (20, ())
 
 
+@pytest.mark.slow
 def test_temporary_outage_is_retried(server: ObjectServer, tmp_path: Path) -> None:
     upload(save(tmp_path, 10), 1)
     server.unavailable = True

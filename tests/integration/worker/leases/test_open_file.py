@@ -114,6 +114,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster
     made.close()
 
 
+@pytest.mark.slow
 def test_files_of_lost_node_are_read_from_peers(cluster: Cluster) -> None:
     nodes = [cluster.add_node(name) for name in "abc"]
     for number in range(FILES):
@@ -173,6 +174,7 @@ def test_corrupted_local_copy_is_not_returned(cluster: Cluster) -> None:
             assert file.read() == cluster.content(number)
 
 
+@pytest.mark.slow
 def test_corrupted_peer_copy_is_fetched_elsewhere(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

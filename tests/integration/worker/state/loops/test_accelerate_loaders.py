@@ -8,7 +8,9 @@ import pytest
 import torch
 from torch.utils.data import Dataset
 
+from reknit.errors import UsageError
 from reknit.worker.state.loops.iterators import AccelerateIterator
+from support.loops import start_training
 
 
 class RandomSamples(Dataset[float]):
@@ -44,6 +46,18 @@ def test_stateful_loader_reproduces_prefetched_batch(consumed: int) -> None:
     resumed.skip(consumed)
 
     assert torch.equal(next(resumed), expected)
+
+
+def test_old_accelerate_is_rejected_only_on_several_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
+    loader = stateful_loader()
+    monkeypatch.setattr("accelerate.__version__", "1.12.0")
+    loops = start_training()
+    loop = loops.enter(loader)
+    loop.check_iterable()
+
+    loops.session.group.size = 2
+    with pytest.raises(UsageError, match="would repeat batches"):
+        loop.check_iterable()
 
 
 def test_release_frees_source_without_garbage_collection() -> None:
