@@ -57,7 +57,7 @@ _MAX_PAUSE = 10.0
 _CHUNKS_PER_SERVER = 32
 # Smaller chunks cost too much CPU time. With a larger minimum, the chunks in flight fill the queues
 # of a slow link.
-_MIN_CHUNK = 16 << 10
+_MIN_CHUNK = 32 << 10
 # The *window* limits the chunks in flight to as many as the server has returned in this time.
 # Without a limit, the connections fill the queues of the network and advance at different speeds.
 _WINDOW_SECONDS = 0.01
