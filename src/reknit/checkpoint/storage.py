@@ -19,7 +19,7 @@ import random
 import secrets
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
@@ -56,6 +56,7 @@ _OUTAGE_ERRORS = frozenset(
         errno.ESHUTDOWN,
     }
 )
+# The permitted URL schemes, each with the extra that installs its library.
 _EXTRAS = {"s3": "s3", "s3a": "s3", "gs": "gcs", "gcs": "gcs"}
 _S3_CONFIG = {"connect_timeout": 10, "read_timeout": 60, "retries": {"max_attempts": 1}}
 _log = log.get("checkpoint")
@@ -86,8 +87,9 @@ class ObjectPath:
         """Create a path from a URL such as `s3://bucket/prefix`, without contacting the store."""
         import fsspec  # noqa: PLC0415 - slow import that only object stores need
 
-        address = address.rstrip("/")
+        check_url(address)
         scheme = address.partition("://")[0]
+        address = address.rstrip("/")
         options = {}
         if scheme in ("s3", "s3a"):
             # An explicit argument replaces the user's configured value, so merge the two.
@@ -97,13 +99,9 @@ class ObjectPath:
         try:
             filesystem, path = fsspec.url_to_fs(address, use_listings_cache=False, **options)
         except ImportError as error:
-            if scheme in _EXTRAS:
-                hint = f"pip install 'reknit[{_EXTRAS[scheme]}]'"
-            else:
-                hint = f"install the package that fsspec requires: {error}"
             raise UsageError(
                 f"storing checkpoints in {address} requires a library that is not installed",
-                hint=hint,
+                hint=f"pip install 'reknit[{_EXTRAS[scheme]}]'",
             ) from error
         except ValueError as error:
             raise UsageError(
@@ -256,6 +254,20 @@ StoragePath: TypeAlias = Path | ObjectPath
 def is_address(text: str) -> bool:
     """Return whether `text` is an object store URL rather than a local path."""
     return "://" in text
+
+
+def check_url(url: str, trusted: Iterable[str] = ()) -> None:
+    """Raise `UsageError` unless fsspec may receive this path or URL from an event or a checkpoint.
+
+    Some of fsspec's file systems run code, such as `reference://` before version 2026.6, and `::`
+    chains them. This permits only local paths, the supported object stores, and the file systems of
+    the `trusted` URLs, which the user's script has chosen.
+    """
+    # With the last separator, the scheme includes all earlier links of a chain.
+    scheme, separator, path = url.rpartition("://")
+    is_trusted = any(other.startswith(f"{scheme}://") for other in trusted)
+    if "::" in path or (separator and scheme not in _EXTRAS and not is_trusted):
+        raise UsageError(f"unsupported checkpoint URL {url}", hint=f"{_URL_HINT} without '::'")
 
 
 def storage_path(text: str, *, timeout: float = RETRY_TIMEOUT) -> StoragePath:

@@ -71,6 +71,7 @@ def job(
     if request.param == "disk":
         yield Job(str(tmp_path))
     else:
+        monkeypatch.setattr("reknit.checkpoint.storage._EXTRAS", {"memory": ""})
         yield Job("memory://run-record-tests")
         fsspec.filesystem("memory").rm("/run-record-tests", recursive=True)
 

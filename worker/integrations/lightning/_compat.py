@@ -165,9 +165,11 @@ def read_attributes(root: Any, paths: Iterable[str]) -> dict[str, Any]:
     return {path: attrgetter(path)(root) for path in paths}
 
 
-def load_attributes(root: Any, saved: Mapping[str, Any]) -> None:
+def load_attributes(trainer: Any, saved: Mapping[str, Any]) -> None:
     for path, value in saved.items():
-        setattr(*locate(root, path), value)
+        # With any other dotted path, a checkpoint could reach a callback and change its URLs.
+        if path in TRAINER_ATTRIBUTES:
+            setattr(*locate(trainer, path), value)
 
 
 # Settings
@@ -338,5 +340,6 @@ def _load_result(trainer: Any, saved: Mapping[str, Any]) -> Any:
     result = module._ResultMetric(meta, is_tensor=not saved["metric"])
     if saved["metric"]:
         result.value = trainer.lightning_module.get_submodule(saved["metric"])
-    load_attributes(result, saved["attributes"])
+    for attribute, value in saved["attributes"].items():
+        setattr(result, attribute, value)
     return result

@@ -15,6 +15,7 @@ import msgspec
 from fsspec.core import url_to_fs
 from fsspec.implementations.local import LocalFileSystem
 
+from reknit.checkpoint.storage import check_url
 from reknit.worker.integrations.trainers import report_later_checkpoint, wrapped
 from reknit.worker.state.group import report
 from reknit.worker.state.loops.trainer_loops import TrainerLoops
@@ -61,6 +62,9 @@ class CheckpointFiles:
 
     def _wrap(self, owner: object, method: str, wrapper: Callable[..., Any]) -> None:
         self._stack.enter_context(wrapped(owner, method, wrapper))
+
+    def _check_url(self, path: str) -> None:
+        check_url(path, trusted=[str(callback.dirpath) for callback in self._callbacks])
 
     # The files that exist at the current step
 
@@ -114,16 +118,22 @@ class CheckpointFiles:
         }
         return {"paths": self._paths, "attributes": attributes}
 
-    def load_state_dict(self, saved: Mapping[str, Any]) -> None:
-        """Restore the state, before the callbacks load their own."""
+    def load_state_dict(self, saved: Mapping[str, Any], callback_states: Mapping[str, Any]) -> None:
+        """Restore the state, and check the paths in the states that the callbacks load next."""
         self._paths = set(saved["paths"])
         for callback in self._callbacks:
             key = callback.state_key
-            for name, value in saved["attributes"].get(key, {}).items():
+            attributes = saved["attributes"].get(key, {})
+            state = callback_states.get(key, {})
+            # Lightning passes these paths to fsspec when it saves or removes a file.
+            paths = [value for name, value in state.items() if name.endswith("_model_path")]
+            for path in (*paths, *state.get("best_k_models", ()), *attributes.values()):
+                self._check_url(str(path))
+            for name in attributes.keys() & _compat.read_checkpoint_callback(callback):
                 # An implicit directory is restored, because a logger chooses a new version in each
                 # process, and the callback would then forget its scores.
                 if name != "dirpath" or key not in self._keys_with_explicit_directory:
-                    setattr(callback, name, value)
+                    setattr(callback, name, attributes[name])
 
     def is_latest(self, path: str) -> bool:
         """Return whether a file is ``last.ckpt`` or the latest in a directory of the Trainer."""
@@ -239,6 +249,8 @@ class CheckpointFiles:
         # A resume from memory must not depend on this storage.
         with suppress(OSError, msgspec.DecodeError):
             saves = msgspec.json.decode(filesystem.cat_file(record), type=dict[str, _Save])
+            for path in saves:
+                self._check_url(path)
             self._saves = {path: save for path, save in saves.items() if _exists(path)}
 
 

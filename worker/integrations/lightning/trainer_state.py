@@ -107,7 +107,7 @@ class TrainerState:
 
     def load_callbacks(self) -> None:
         """Restore the callbacks, which Lightning's own resume does before ``on_fit_start``."""
-        self._files.load_state_dict(self.saved["files"])
+        self._files.load_state_dict(self.saved["files"], self.saved["callbacks"])
         for callback in self._trainer.callbacks:
             if state := self.saved["callbacks"].get(callback.state_key):
                 callback.load_state_dict(state)

@@ -7,6 +7,7 @@ from __future__ import annotations
 import collections
 import dataclasses
 import importlib
+import json
 import os
 from contextlib import ExitStack
 from pathlib import Path
@@ -168,6 +169,36 @@ def test_checkpoint_of_a_slurm_requeue_is_the_latest(package: Any, tmp_path: Pat
         package.Trainer(accelerator="cpu", enable_checkpointing=False), ExitStack()
     )
     assert list(filter(files.is_latest, names)) == ["hpc_ckpt_2.ckpt"]
+
+
+def test_saved_urls_are_limited_to_the_file_system_of_the_script(package: Any) -> None:
+    callback = package.callbacks.ModelCheckpoint("memory://own")
+    trainer = package.Trainer(accelerator="cpu", callbacks=[callback])
+    files = CheckpointFiles(trainer, ExitStack())
+    url = "reference://::file://refs.json"
+
+    def load(attributes: dict[str, Any], state: dict[str, Any]) -> None:
+        key = callback.state_key
+        files.load_state_dict({"paths": [], "attributes": {key: attributes}}, {key: state})
+
+    load({"filename": "other"}, {"best_model_path": "memory://own/best.ckpt"})
+    _compat.load_attributes(trainer, {"checkpoint_callback.dirpath": url})
+    assert (callback.dirpath, callback.filename) == ("memory://own", None)
+    for attributes, state in [
+        ({"dirpath": url}, {}),
+        ({}, {"last_model_path": url}),
+        ({}, {"best_k_models": {url: 0.0}}),
+    ]:
+        with pytest.raises(UsageError, match="unsupported checkpoint URL"):
+            load(attributes, state)
+
+
+def test_url_in_the_record_of_saves_is_checked(package: Any) -> None:
+    Path(".reknit-fit.json").write_text(json.dumps({"reference::refs.json": [1, "run"]}))
+    trainer = package.Trainer(accelerator="cpu", callbacks=[package.callbacks.ModelCheckpoint(".")])
+    loops: Any = SimpleNamespace(is_skipped=False, run="run", training_name="fit")
+    with pytest.raises(UsageError, match="unsupported checkpoint URL"):
+        CheckpointFiles(trainer, ExitStack()).protect_later(loops, resumes=True)
 
 
 def test_packed_batch_keeps_the_types_of_its_containers() -> None:
