@@ -11,10 +11,12 @@ from typing import Any, Self
 class Tasks:
     """A set of running asyncio tasks that can be cancelled together.
 
-    It also keeps them from being garbage collected. Each task handles its own exceptions.
+    It also keeps them from being garbage collected. Each task handles its own exceptions, unless
+    the owner passes a future as `outcome`, which then receives the first one.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, outcome: asyncio.Future[Any] | None = None) -> None:
+        self._outcome = outcome
         self._running: set[asyncio.Task[Any]] = set()
 
     async def __aenter__(self) -> Self:
@@ -27,8 +29,14 @@ class Tasks:
         """Start a coroutine as a task on the running event loop."""
         task = asyncio.create_task(work)
         self._running.add(task)
-        task.add_done_callback(self._running.discard)
+        task.add_done_callback(self._on_done)
         return task
+
+    def _on_done(self, task: asyncio.Task[Any]) -> None:
+        self._running.discard(task)
+        outcome = self._outcome
+        if outcome and not outcome.done() and not task.cancelled() and (error := task.exception()):
+            outcome.set_exception(error)
 
     def cancel(self) -> None:
         """Request cancellation of all running tasks."""
