@@ -36,6 +36,7 @@ _HEALTHY_UPTIME = 10.0  # Seconds after which earlier failures no longer count.
 # this time to kill the workers before the agent restarts.
 _PIPE_CLOSE_TIMEOUT = 30.0
 _KILL_TIMEOUT = 5.0  # SIGKILL does not end a process in uninterruptible sleep.
+_MAX_LOG_BYTES = 16 << 20  # A log is rotated at this size, and one older file is kept.
 _TAIL_BYTES = 4096
 _MAX_LINE_BYTES = 65536
 _STDERR = 2
@@ -105,7 +106,7 @@ class _Child(asyncio.SubprocessProtocol):
         self.log_tail = b""
         self._program = program
         self._on_output = on_output
-        self._log = LogFile(program.log) if program.log else None
+        self._log = LogFile(program.log, _MAX_LOG_BYTES) if program.log else None
         self._partial_lines: dict[int, bytes] = {}
         self._exited = asyncio.Event()
         self._closed = asyncio.Event()

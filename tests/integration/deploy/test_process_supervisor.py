@@ -11,6 +11,7 @@ import psutil
 import pytest
 
 from harness.waiting import TIMEOUT, until
+from reknit._utils import state_files
 from reknit.deploy.process_supervisor import (
     Notice,
     ProcessSupervisor,
@@ -219,3 +220,15 @@ async def test_pause_before_a_restart_doubles_up_to_its_limit(
     await supervisor.start(Program("p", ("/bin/sh", "-c", "exit 3")))
     assert await supervisor.wait("p") == 3
     assert pauses == pytest.approx([0.1, 0.2, 0.4, 0.5, 0.5])
+
+
+async def test_log_has_a_size_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    limit = 1 << 20
+    monkeypatch.setattr("reknit.deploy.process_supervisor._MAX_LOG_BYTES", limit)
+    supervisor = ProcessSupervisor(lambda _notice: None)
+    await supervisor.start(python("p", f"print('x' * {limit}, 'end')", log=tmp_path / "log"))
+    await supervisor.wait("p")  # The program runs three times.
+    state_files.writer.flush(TIMEOUT)
+    older, newer = ((tmp_path / name).read_bytes() for name in ("log.1", "log"))
+    assert max(len(older), len(newer)) <= limit
+    assert (older + newer).endswith(b"end\n")
