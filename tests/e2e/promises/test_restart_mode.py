@@ -6,13 +6,14 @@ The reference is a torchrun job without `State` or failures.
 from __future__ import annotations
 
 import json
+import random
 import signal
 import socket
 from pathlib import Path
 
 import pytest
 
-from harness.job import reknit_run, torchrun
+from harness.job import Job, reknit_run, torchrun
 from harness.processes import send_signal
 from harness.sandbox import WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT
@@ -36,6 +37,23 @@ for step in range(1, 41):
     if step == 35 and not Path("crashed").exists():
         Path("crashed").touch()
         os.kill(os.getpid(), signal.SIGKILL)
+"""
+# Each rank has its own generator, so a resume needs the snapshots of both nodes.
+SUMS_RANDOM_NUMBERS = """
+import os, random, threading, reknit, torch, torch.distributed as dist
+
+dist.init_process_group("gloo")
+random.seed(dist.get_rank())
+state = reknit.State(total=0, snapshot_every=1)
+for step in state.loop(range(10)):
+    number = torch.tensor(random.getrandbits(32))
+    dist.all_reduce(number)
+    state.total += number.item()
+    if step == 6 and "WAIT" in os.environ:
+        print("waiting for the kill", flush=True)
+        threading.Event().wait()
+print("total", state.total)
+dist.destroy_process_group()
 """
 WAITS_FOR_NEW_CODE = """
 import os, time, package
@@ -133,6 +151,26 @@ def test_state_gives_bitwise_identical_weights_when_a_rank_is_killed(
     assert all(rank["steps"] < expected[0]["steps"] for rank in actual), (
         "the ranks did not resume from a snapshot"
     )
+
+
+def test_state_resumes_from_the_replica_when_a_node_is_lost(sandbox: Sandbox) -> None:
+    sandbox.script("train.py", SUMS_RANDOM_NUMBERS)
+    job = Job(sandbox, "replica")
+    # Each node imports torch only once. Without an optimizer, the script needs no `torch._dynamo`.
+    job.variables = {name: text.replace("torch._dynamo,", "") for name, text in WITH_TORCH.items()}
+    job.up()
+    command = "--nnodes=2", "--nproc-per-node=1", "train.py"
+    survivor = job.launch(*command, node="a")
+    job.launch(*command, node="b", variables={"WAIT": "1"}).until("waiting for the kill")
+    job.kill_node("b")
+    replacement = job.launch(*command, node="c")
+
+    generators = random.Random(0), random.Random(1)
+    total = sum(generator.getrandbits(32) for generator in generators for _ in range(10))
+    for node in survivor, replacement:
+        assert job.wait_for_exit(node) == 0, node.shown
+        assert node.out == [f"total {total}"]
+    assert "from memory" in survivor.shown + replacement.shown, job.describe()
 
 
 def test_state_survives_a_flipped_bit_a_nan_a_kill_and_a_preemption(sandbox: Sandbox) -> None:
