@@ -14,7 +14,7 @@ from functools import cache
 
 from reknit import telemetry
 from reknit._utils import log
-from reknit._utils.errors import CheckpointError, StoreUnreachable
+from reknit._utils.errors import CheckpointError, ReknitError
 from reknit.bus.bus import Bus
 from reknit.bus.service import Service, run_process, run_service
 from reknit.checkpoint.commit import Fenced, RunRecords, sync_and_clean
@@ -29,8 +29,8 @@ from reknit.checkpoint.directory import (
 from reknit.checkpoint.lineage import Listed, ancestry, readable_manifests
 from reknit.checkpoint.manifest import PIN, parse_directory, run_of
 from reknit.checkpoint.policy import find_deletable
-from reknit.checkpoint.storage import StoragePath, exists, in_thread, storage_path
-from reknit.events import CheckpointDeleted
+from reknit.checkpoint.storage import StoragePath, children, exists, in_thread, storage_path
+from reknit.events import CheckpointDeleted, CleanupFailed
 
 from .decide import Catalog, CheckpointState, Cleanup, decide
 
@@ -59,12 +59,11 @@ def main() -> None:
 
 async def act(bus: Bus, job: str, action: Cleanup) -> None:
     """Clean up a job's checkpoints, and publish the deletions."""
-    root = _directory(action.directory)
     started = time.time_ns()
     try:
         deleted = await in_thread(
             clean_up_checkpoints,
-            root,
+            _directory(action.directory),
             job,
             action.run,
             keep=action.keep,
@@ -74,7 +73,7 @@ async def act(bus: Bus, job: str, action: Cleanup) -> None:
         )
     except Fenced:
         return  # The files belong to the nodes that have taken over.
-    except (CheckpointError, StoreUnreachable, OSError) as error:
+    except (ReknitError, OSError) as error:
         _log.warning(
             "failed to delete old checkpoints; will retry after the next checkpoint",
             job=job,
@@ -82,6 +81,7 @@ async def act(bus: Bus, job: str, action: Cleanup) -> None:
             reason=str(error),
         )
         _record_span(job, action, started, error=str(error))
+        await bus.publish(job, CleanupFailed(reason=str(error)))
         return
     _record_span(job, action, started, deleted=len(deleted))
     for checkpoint, reason in deleted.items():
@@ -118,10 +118,7 @@ def clean_up_checkpoints(
     Returns:
         The IDs of the committed checkpoints that were deleted or are missing, each with the cause.
     """
-    try:
-        entries: list[StoragePath] = [*(root / job).iterdir()]
-    except FileNotFoundError:
-        return {}
+    entries = children(root / job)
     directories = {name: path for path in entries if (name := parse_directory(path.name))}
     listed = list_manifests(root, job)
     committed = {item.name.checkpoint for item in listed}
@@ -133,6 +130,9 @@ def clean_up_checkpoints(
     # none of its files, and it can still resume from the checkpoints that this cleanup keeps.
     records = RunRecords(root, job)
     term = records.held_term(run, event_log)
+    # Without the nodes' mount, the directory is missing or is another one with the same path.
+    if catalog.kept and not any(run_of(name.checkpoint) == run for name in directories):
+        raise CheckpointError(f"the run's checkpoints are not visible in {root / job}")
     # `run` has no known ancestors until its first commit, and they may still be saving until then.
     ended_runs = ancestry(readable_manifests(listed), run) - {run}
     if term is not None:

@@ -355,6 +355,7 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         chain=_BIG,
         skipped=("c8: no manifest",),
     ),
+    events.CleanupFailed(reason="permission denied"),
     events.CheckpointDeleted(checkpoint="c6", reason="only 5 are kept"),
     events.EvaluationFinished(
         run="r1",

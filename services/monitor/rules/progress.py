@@ -174,6 +174,18 @@ def _overdue_checkpoint(view: View) -> Findings:
     yield Finding(AlertType.CHECKPOINT_OVERDUE, view.job, reason, hint)
 
 
+@rule(AlertType.CLEANUP_FAILED, outlasts_run=True)
+def _failed_cleanup(view: View) -> Findings:
+    if reason := view.status.cleanup_error:
+        yield Finding(
+            AlertType.CLEANUP_FAILED,
+            view.job,
+            f"the checkpoint service failed to delete old checkpoints: {reason}",
+            "give the machine that runs the services access to --checkpoint-dir at the same path; "
+            "until then, --keep has no effect",
+        )
+
+
 @rule(AlertType.REPLICATION_FAILED, heartbeats=0.0)
 def _missing_replicas(view: View) -> Findings:
     # One network fault usually affects many ranks, so they share an alert.

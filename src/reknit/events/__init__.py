@@ -102,6 +102,7 @@ from .state import (
     CheckpointFailed,
     CheckpointRequested,
     CheckpointRestored,
+    CleanupFailed,
     FaultKind,
     FaultOutcome,
     History,

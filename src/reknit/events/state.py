@@ -84,6 +84,12 @@ class CheckpointDeleted(Event, frozen=True, tag="checkpoint.deleted"):
     reason: str = ""
 
 
+class CleanupFailed(Event, frozen=True, tag="checkpoint.cleanup_failed"):
+    """The checkpoint service failed to delete old checkpoints. It retries after the next save."""
+
+    reason: str
+
+
 # --- The start and the end of an attempt ---
 
 

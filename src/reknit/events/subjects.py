@@ -37,6 +37,7 @@ STANDING_KINDS = ("checkpoint.committed", "job.loss_spikes", "shards.planned")
 # curves.
 PERIODIC_KINDS = (
     *STANDING_KINDS,
+    "checkpoint.cleanup_failed",
     "checkpoint.deleted",
     "evaluation.finished",
     "ring.linked",

@@ -49,7 +49,9 @@ def for_agent(mode: Mode) -> list[str]:
     """Return the events that an agent needs."""
     reports = _RING_REPORTS if mode == "ring" else _RESTART_REPORTS
     areas = ("job", "node", "worker", "world", "reduction", "checkpoint")
-    return _without(areas, [*reports, "checkpoint.failed", "checkpoint.deleted"])
+    return _without(
+        areas, [*reports, "checkpoint.failed", "checkpoint.deleted", "checkpoint.cleanup_failed"]
+    )
 
 
 def for_launcher(mode: Mode) -> list[str]:

@@ -245,6 +245,18 @@ class AlertType(enum.Enum):
             "slow."
         ),
     )
+    CLEANUP_FAILED = AlertDefinition(
+        "cleanup-failed",
+        "warning",
+        description=(
+            "The checkpoint service failed to find or delete the run's checkpoints, and has "
+            "deleted none since then."
+        ),
+        action=(
+            "Give the machine that runs the services access to `--checkpoint-dir` at the same "
+            "path, or the storage will fill up."
+        ),
+    )
     REPLICATION_FAILED = AlertDefinition(
         "replication-failed",
         "warning",

@@ -23,9 +23,11 @@ from reknit.events import (
     Alert,
     AnyHeartbeat,
     CheckpointCommitted,
+    CheckpointDeleted,
     CheckpointFailed,
     CheckpointRequested,
     CheckpointRestored,
+    CleanupFailed,
     Event,
     FaultKind,
     GrowthDeferred,
@@ -243,6 +245,7 @@ class Status(Cluster):
     timeline: Timeline = field(default_factory=Timeline, compare=False)
     failures: Failures = field(default_factory=Failures, compare=False)
     saving: SavingStatus = field(default_factory=SavingStatus)
+    cleanup_error: str = ""  # Why old checkpoints remain, until one is deleted.
     hosts: tuple[ListedHost, ...] = ()  # From a discovery script or a host file.
 
     # --- Restart mode ---
@@ -411,6 +414,10 @@ class Status(Cluster):
             case CheckpointCommitted():
                 self._on_checkpoint(event, now)
                 self._advance_reported_step(event.step)
+            case CleanupFailed() if not self.finished:  # The user may move the files afterward.
+                self.cleanup_error = event.reason
+            case CheckpointDeleted():
+                self.cleanup_error = ""
             case CheckpointFailed():
                 saving = self.saving
                 if event.checkpoint in (saving.checkpoint, saving.failed_id):

@@ -15,10 +15,11 @@ from reknit.checkpoint.manifest import MANIFEST, PIN
 from reknit.config.child_process_env import Endpoint
 from reknit.events import (
     CheckpointDeleted,
+    CleanupFailed,
     JobSubmitted,
 )
-from reknit.services.checkpoint.app import clean_up_checkpoints
-from reknit.services.checkpoint.decide import Catalog
+from reknit.services.checkpoint.app import act, clean_up_checkpoints
+from reknit.services.checkpoint.decide import Catalog, Cleanup
 from support.buses import joined, until
 from support.checkpoints import JOB, RUN, Saver, catalog_after, save, write_files
 from support.services.service_process import ServiceProcess
@@ -99,3 +100,23 @@ def test_cleanup_covers_earlier_terms_that_never_committed(tmp_path: Path) -> No
     write_files(tmp_path, 3, "independent-g1n3")
     clean_up_checkpoints(tmp_path, JOB, RUN, keep=1, catalog=Catalog(), event_log="log")
     assert steps_in(tmp_path) == [2, 3]
+
+
+async def test_service_reports_checkpoints_that_it_cannot_see(
+    endpoint: Endpoint, tmp_path: Path
+) -> None:
+    missing, other, shared = (tmp_path / name for name in ("missing", "other", "shared"))
+    save(other, 10, run="old")
+    save(shared, 20)
+    catalog = Catalog(kept=(f"{RUN}-20",))
+    async with joined(endpoint) as bus:
+        # Before the first commit, the directory need not exist.
+        await act(bus, JOB, Cleanup(str(missing), RUN, 1, Catalog(), 0.0))
+        for root in shared, missing, other, "reference://":
+            await act(bus, JOB, Cleanup(str(root), RUN, 1, catalog, 0.0))
+        assert [received.event for received in await bus.backlog(job=JOB)] == [
+            CleanupFailed(f"the run's checkpoints are not visible in {missing / JOB}"),
+            CleanupFailed(f"the run's checkpoints are not visible in {other / JOB}"),
+            CleanupFailed("unsupported checkpoint URL reference://"),
+        ]
+    assert not missing.exists()

@@ -7,6 +7,9 @@ from typing import Any
 from reknit.events import (
     Alert,
     CheckpointCommitted,
+    CheckpointDeleted,
+    CleanupFailed,
+    JobFinished,
     JobSubmitted,
     Member,
     MilestoneReached,
@@ -75,3 +78,24 @@ def test_replication_alert_lasts_until_a_copy_succeeds() -> None:
     assert job.states("replication-failed") == ["raised"]
     job.stay(10, 6)
     assert job.states("replication-failed") == ["raised", "cleared"]
+
+
+def test_cleanup_alert_lasts_until_a_checkpoint_is_deleted() -> None:
+    job = Job()
+    for step in 1, 2:
+        job.publish(CleanupFailed(reason="permission denied"))
+        job.publish(CheckpointCommitted(f"c{step}", step, path="p", bytes=1, seconds=1.0))
+        job.stay(5, step)
+    assert job.states("cleanup-failed") == ["raised"]
+    job.publish(CheckpointDeleted(checkpoint="c1"))
+    job.stay(5, 3)
+    assert job.states("cleanup-failed") == ["raised", "cleared"]
+
+
+def test_cleanup_alert_outlasts_the_run_but_is_not_raised_after_it() -> None:
+    failure, end = CleanupFailed(reason="not visible"), JobFinished(run="r", outcome="completed")
+    for events, expected in ((failure, end), ["raised"]), ((end, failure), []):
+        job = Job()
+        job.publish(*events)
+        job.tick(30.0)
+        assert job.states("cleanup-failed") == expected
