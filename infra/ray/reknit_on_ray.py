@@ -153,8 +153,8 @@ def main() -> int:
         parser.error(
             f"job {args.job} is already running on this machine; stop it or choose a different name"
         )
+    home.job(args.job).make()  # This rejects a name such as "..", so it precedes the deletion.
     home.up.endpoint_file.unlink(missing_ok=True)
-    home.job(args.job).make()
     # Create separate keys for this job, because one credentials file is sent through Ray.
     if Home(home.root.parent.parent).secure.exists():
         authority.create(home.secure)

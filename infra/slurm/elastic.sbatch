@@ -10,7 +10,7 @@
 
 export REKNIT_JOB=$SLURM_JOB_NAME REKNIT_NNODES=${REKNIT_NNODES:-1:${SLURM_ARRAY_TASK_COUNT:-1}}
 export REKNIT_NATS=${REKNIT_NATS:-${REKNIT_HOME:-$HOME/.local/state/reknit}/up/endpoint.json}
-export REKNIT_DATA_DIR=${REKNIT_DATA_DIR:-${TMPDIR:-/tmp}/reknit-data-$UID}
+export REKNIT_DATA_DIR=${REKNIT_DATA_DIR:-${TMPDIR:-/tmp}}
 # The other nodes may be queued for hours, so wait for them without a limit.
 export REKNIT_RDZV_CONF=${REKNIT_RDZV_CONF:-join_timeout=0}
 # With a shared run ID, a job that starts after the run has completed exits immediately.

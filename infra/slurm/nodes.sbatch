@@ -7,7 +7,7 @@
 #SBATCH --signal=B:USR1@120
 
 export REKNIT_JOB=$SLURM_JOB_NAME REKNIT_NNODES=${REKNIT_NNODES:-$SLURM_JOB_NUM_NODES}
-export REKNIT_DATA_DIR=${REKNIT_DATA_DIR:-${TMPDIR:-/tmp}/reknit-data-$UID}
+export REKNIT_DATA_DIR=${REKNIT_DATA_DIR:-${TMPDIR:-/tmp}}
 export ENDPOINT_FILE=${REKNIT_HOME:-$HOME/.local/state/reknit}/jobs/$REKNIT_JOB/endpoint.json
 rm -f "$ENDPOINT_FILE"  # A file from a previous attempt points to a different machine.
 

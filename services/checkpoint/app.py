@@ -29,7 +29,7 @@ from reknit.checkpoint.directory import (
 from reknit.checkpoint.lineage import Listed, ancestry, readable_manifests
 from reknit.checkpoint.manifest import PIN, parse_directory, run_of
 from reknit.checkpoint.policy import find_deletable
-from reknit.checkpoint.storage import StoragePath, exists, in_thread, storage_path
+from reknit.checkpoint.storage import StoragePath, exists, in_thread, is_link, storage_path
 from reknit.events import CheckpointDeleted
 
 from .decide import Catalog, CheckpointState, Cleanup, decide
@@ -122,7 +122,9 @@ def clean_up_checkpoints(
         entries: list[StoragePath] = [*(root / job).iterdir()]
     except FileNotFoundError:
         return {}
-    directories = {name: path for path in entries if (name := parse_directory(path.name))}
+    directories = {
+        name: path for path in entries if (name := parse_directory(path.name)) and not is_link(path)
+    }
     listed = list_manifests(root, job)
     committed = {item.name.checkpoint for item in listed}
     unlisted = {
@@ -175,8 +177,9 @@ def _apply_retention(
             sync_and_clean(item.path, item.manifest)
     deleted = {}
     for path, manifest, reason in expired:
-        # It may have been pinned since the listing, or be a link to the files of another job.
-        if not exists(path / PIN) and manifest.job == path.parent.name:
+        # It may have been pinned since the listing. A link, or a copy from another job, belongs to
+        # the user. The link also keeps the frozen base that an archived checkpoint needs.
+        if not exists(path / PIN) and not is_link(path) and manifest.job == path.parent.name:
             with contextlib.suppress(CheckpointError):  # Another instance was faster.
                 delete(path)
             deleted[manifest.checkpoint] = reason

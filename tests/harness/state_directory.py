@@ -96,7 +96,7 @@ def permission_violations(home: Path) -> list[str]:
 
 def cached_data(home: Path) -> list[bytes]:
     """Return the contents of the files that `reknit.open` has cached."""
-    return [file.read_bytes() for file in home.glob("data/data/*/*")]
+    return [file.read_bytes() for file in home.glob("data/reknit-data-*/data/*/*")]
 
 
 def recorded_traces(home: Path, job: str) -> dict[str, list[dict[str, Any]]]:

@@ -31,6 +31,8 @@ from typing import BinaryIO, NamedTuple
 
 import xxhash
 
+from reknit._utils.atomic_file import own_directory
+
 _KEY_PATTERN = re.compile("[0-9a-f]{32}")
 _DISK_FULL_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 # Seconds to wait for another process that is fetching the same file, and may hang.
@@ -88,7 +90,7 @@ class DiskCache:
     """A content-addressed cache that evicts the least recently used files.
 
     Args:
-        directory: The directory in which the files are stored.
+        directory: A directory for the cache alone, which may delete any file in it.
         max_bytes: The size limit. With 0, the cache leaves 10% of the disk free.
     """
 
@@ -101,6 +103,7 @@ class DiskCache:
     def find(self, key: str) -> CachedFile | None:
         """Open a cached file, or return None if it is missing or corrupted."""
         try:
+            self._check_directory()
             digest = self._link_path(key).readlink().name
             file = self._content_path(digest).open("rb")
         except OSError:
@@ -132,6 +135,7 @@ class DiskCache:
         for key in keys:
             path = self._link_path(key)
             with contextlib.suppress(OSError):
+                self._check_directory()
                 path.parent.mkdir(parents=True, exist_ok=True)
                 _remove(path)  # A concurrent reader at worst fetches the file again.
                 path.symlink_to(f"../../../data/{digest[:2]}/{digest}")
@@ -148,8 +152,9 @@ class DiskCache:
             CacheFullError: If the cache directory is not writable or its disk is full.
         """
         try:
+            self._check_directory()
             staging = self._directory / "new"
-            staging.mkdir(parents=True, exist_ok=True)
+            staging.mkdir(exist_ok=True)
             descriptor, staging_file = tempfile.mkstemp(dir=staging)
         except OSError as error:
             raise CacheFullError(*error.args) from error
@@ -162,6 +167,7 @@ class DiskCache:
                 raise ValueError(f"the file has digest {actual}, expected {digest}")
             # If the directory is being deleted, the open file is still readable.
             with contextlib.suppress(OSError):
+                self._check_directory()
                 destination = self._content_path(actual)
                 destination.parent.mkdir(parents=True, exist_ok=True)
                 path.replace(destination)
@@ -186,10 +192,18 @@ class DiskCache:
         """
         with contextlib.ExitStack() as stack:
             with contextlib.suppress(OSError):
-                self._directory.mkdir(parents=True, exist_ok=True)
+                self._check_directory()
                 file = stack.enter_context((self._directory / "lock").open("ab"))
                 _lock(file, int(key[:15], 16))  # An offset of 15 digits fits into `off_t`.
             yield
+
+    def _check_directory(self) -> None:
+        """Create the directory, and raise `OSError` if another user could change its contents.
+
+        Each operation repeats this check, because a cleanup of /tmp frees the name for other users.
+        """
+        self._directory.parent.mkdir(parents=True, exist_ok=True)
+        own_directory(self._directory)
 
     def _link_path(self, key: str) -> Path:
         run, address = _validate_key(key)[:_RUN_DIGITS], key[_RUN_DIGITS:]

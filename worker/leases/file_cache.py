@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 import msgspec
 
-from reknit._utils import memfd
+from reknit._utils import memfd, output
 from reknit._utils.atomic_file import own_directory
 from reknit._utils.background_writer import BackgroundWriter
 from reknit._utils.errors import ReknitError, UsageError
@@ -118,7 +118,10 @@ class Files:
 
     def __init__(self, context: WorkerContext) -> None:
         self._context = context
-        self._disk = DiskCache(Path(context.data_dir), context.data_size << 30)
+        # `--data-dir` may also hold the user's own files, or be shared with other users.
+        directory = Path(context.data_dir, f"reknit-data-{os.geteuid()}")
+        self._disk = DiskCache(directory, context.data_size << 30)
+        self._has_warned = False
         self._members_file = Path(
             tempfile.gettempdir(),
             f"reknit-members-{os.getuid()}",
@@ -167,7 +170,13 @@ class Files:
                 download = functools.partial(_download, store, path, metadata.get("size"))
                 try:
                     cached = self._disk.add(keys, download)
-                except CacheFullError:
+                except CacheFullError as error:
+                    if not self._has_warned:
+                        self._has_warned = True
+                        output.warn(
+                            f"reknit.open failed to use its cache in {self._context.data_dir}: "
+                            f"{error.strerror}; to cache files, set --data-dir to another directory"
+                        )
                     cached = write_and_hash(memfd.create("reknit-file"), download)
         for peer in filter(None, ranking[:_COPIES]):
             self._exchange(peer, lambda sock: _offer(sock, keys, cached))

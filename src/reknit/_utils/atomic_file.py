@@ -37,14 +37,14 @@ class DurableFile:
 
     Args:
         path: The final path of the file.
-        mode: The permissions of the file.
+        mode: The permissions of the file, before the umask is applied.
         direct: Whether whole pages bypass the page cache (`O_DIRECT`) where possible. This uses
             less CPU time and evicts no cached data, but reading the file soon afterward is slower.
         resume_at: The number of bytes to keep from an earlier attempt.
     """
 
     def __init__(
-        self, path: Path, mode: int = 0o644, *, direct: bool = False, resume_at: int | None = None
+        self, path: Path, mode: int = 0o666, *, direct: bool = False, resume_at: int | None = None
     ) -> None:
         self.path = path  # The final path.
         self.temp = temporary_path(path)
@@ -52,7 +52,9 @@ class DurableFile:
         self._direct = direct
         self._is_resumable = resume_at is not None
         truncate = 0 if self._is_resumable else os.O_TRUNC
-        self._fd = os.open(self.temp, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | truncate, mode)
+        # The name is predictable, so another user of the directory could have made it a link.
+        flags = os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
+        self._fd = os.open(self.temp, flags | truncate, mode)
         if resume_at is not None:
             self._resume(resume_at)
 

@@ -54,6 +54,7 @@ from .storage import (
     StoragePath,
     children,
     exists,
+    is_link,
     is_outage,
     read_if_exists,
     trying_to,
@@ -320,6 +321,8 @@ def _report_path(checkpoint: StoragePath, writer: str) -> StoragePath:
 
 def write_step_record(checkpoint: StoragePath, data: bytes) -> None:
     """Replace the digests with which a resume from a checkpoint is verified, unless it is gone."""
+    if is_link(checkpoint):
+        return  # The job that has saved the checkpoint may still need its own record.
     with contextlib.suppress(FileNotFoundError):
         _replace(checkpoint / STEP_RECORD, _with_checksum(checkpoint, data))
     # A deletion removes the manifest first, so it cannot miss a record that passes this check.
@@ -360,7 +363,13 @@ def _replace(path: StoragePath, data: bytes) -> None:
 
 
 def delete(path: StoragePath) -> None:
-    """Delete a committed checkpoint. Raise `CheckpointError` if another process was faster."""
+    """Delete a committed checkpoint. Raise `CheckpointError` if another process was faster.
+
+    If `path` is a symbolic link, only the link is deleted.
+    """
+    if is_link(path):
+        path.unlink(missing_ok=True)
+        return
     try:
         files = [stored.file for stored in read_manifest(path).files]
     except CheckpointError:
@@ -435,6 +444,8 @@ def condemned_base_files(job_directory: StoragePath) -> list[str]:
 
 def remove_leftover_files(path: StoragePath, keep: Container[str]) -> None:
     """Remove a checkpoint's temporary files, and the data files that are not in `keep`."""
+    if is_link(path):
+        return
     for file in children(path):
         if temporary := _TEMPORARY_FILE.fullmatch(file.name):
             is_leftover = is_checkpoint_file(temporary[1]) or temporary[1] == MANIFEST

@@ -7,6 +7,7 @@ import contextlib
 import dataclasses
 import os
 import shutil
+import tempfile
 import warnings
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -16,7 +17,7 @@ import torch
 from safetensors.torch import save_file
 
 from reknit._compat import torch_internals
-from reknit._utils.atomic_file import make_directory, sync_directory, temporary_path
+from reknit._utils.atomic_file import make_directory, sync_directory
 from reknit._utils.errors import StateError, UsageError, parsing
 from reknit._utils.formatting import format_names
 
@@ -224,7 +225,7 @@ def check_destination(destination: Path, form: Form) -> None:
     is_empty_directory = destination.is_dir() and not any(destination.iterdir())
     # A rename cannot replace `.` or a symbolic link with a directory.
     can_replace = form in ("hf", "dcp") and destination != Path() and not destination.is_symlink()
-    if destination.exists() and not (is_empty_directory and can_replace):
+    if os.path.lexists(destination) and not (is_empty_directory and can_replace):
         raise UsageError(f"{destination} already exists", hint="remove it, or choose another name")
 
 
@@ -288,8 +289,9 @@ def _unwrap_averaged(weights: dict[str, Any]) -> dict[str, Any]:
 def _atomic_output(destination: Path) -> Iterator[Path]:
     """Yield a temporary path, then fsync it and rename it, or remove it after a failure."""
     make_directory(destination.parent)
-    temp = temporary_path(destination)
-    try:
+    # The destination may be in /tmp, where another user could occupy a predictable name.
+    with tempfile.TemporaryDirectory(prefix=".reknit-export-", dir=destination.parent) as private:
+        temp = Path(private, destination.name)
         yield temp
         for path in (*temp.rglob("*"), temp):
             descriptor = os.open(path, os.O_RDONLY)
@@ -297,12 +299,10 @@ def _atomic_output(destination: Path) -> Iterator[Path]:
                 os.fsync(descriptor)
             finally:
                 os.close(descriptor)
+        if destination.is_dir():  # The user may have restricted access to this empty directory.
+            shutil.copymode(destination, temp)
         temp.rename(destination)
         sync_directory(destination.parent)
-    finally:
-        if temp.is_dir():
-            shutil.rmtree(temp)
-        temp.unlink(missing_ok=True)
 
 
 def _write_safetensors(file: Path, state: Mapping[str, Any], *, deduplicate: bool = False) -> None:
@@ -324,9 +324,11 @@ def _write_safetensors(file: Path, state: Mapping[str, Any], *, deduplicate: boo
             tensors[name] = item.clone()
         seen.add(id(item))
 
+    file.touch()
+    mode = file.stat().st_mode  # Reading the umask itself would change it for all threads.
     try:
         save_file(tensors, file, {"format": "pt"})  # transformers requires this metadata.
-        file.chmod(0o644)  # safetensors creates the file readable only by its owner.
+        file.chmod(mode)  # safetensors creates the file readable only by its owner.
     except (KeyError, ValueError) as error:
         raise UsageError(
             f"failed to store the weights as safetensors: {error}",

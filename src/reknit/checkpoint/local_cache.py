@@ -81,7 +81,11 @@ def prune_cache(job_directory: Path, keep: int) -> None:
     """Remove all but the `keep` most recently modified checkpoints of a job from the cache."""
     # Another worker on this node may delete the same directories concurrently.
     with contextlib.suppress(FileNotFoundError):
-        paths = [path for path in job_directory.iterdir() if parse_directory(path.name)]
+        paths = [
+            path
+            for path in job_directory.iterdir()
+            if parse_directory(path.name) and not path.is_symlink()
+        ]
         paths.sort(key=lambda path: (path.stat().st_mtime, path), reverse=True)
         for path in paths[keep:]:
             # Delete the manifest first, so that a partially deleted copy is never loaded.

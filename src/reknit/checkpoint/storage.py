@@ -284,6 +284,11 @@ def children(directory: StoragePath) -> list[StoragePath]:
         return []
 
 
+def is_link(path: StoragePath) -> bool:
+    """Return whether a path is a symbolic link, which may lead to an archive or another job."""
+    return isinstance(path, Path) and path.is_symlink()
+
+
 def read_if_exists(path: StoragePath) -> bytes | None:
     """Return the contents of a file, or None if it is missing."""
     try:

@@ -398,7 +398,8 @@ def rm(
 ) -> None:
     """Delete a checkpoint, even a damaged one.
 
-    Files in the checkpoint's directory that reknit did not write are kept.
+    Files in the checkpoint's directory that reknit did not write are kept. If the checkpoint is a
+    symbolic link, only the link is deleted.
     """
     listed = find_listed(checkpoint, lambda: _locate(settings, strict=True))
     parsed = parse_directory(listed.path.name)

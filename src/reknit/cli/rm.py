@@ -13,11 +13,12 @@ import typer
 from typer import Argument, Option
 
 from reknit._utils import output
-from reknit._utils.errors import StoreUnreachable, UnsupportedFormat, UsageError
+from reknit._utils.errors import CheckpointError, StoreUnreachable, UnsupportedFormat, UsageError
 from reknit._utils.formatting import format_bytes, format_count
 from reknit.checkpoint.directory import (
     CLAIMS_DIRECTORY,
     RUN_RECORDS,
+    checkpoint_directories,
     delete,
     delete_uncommitted,
     delete_unused_base,
@@ -25,8 +26,8 @@ from reknit.checkpoint.directory import (
     remove_directory,
 )
 from reknit.checkpoint.local_cache import list_checkpoints, local_directory
-from reknit.checkpoint.manifest import BASE, parse_directory
-from reknit.checkpoint.storage import StoragePath, call_within, is_address, storage_path
+from reknit.checkpoint.manifest import BASE, MANIFEST, decode_manifest
+from reknit.checkpoint.storage import StoragePath, call_within, children, is_address, storage_path
 from reknit.config.home import Home, JobDirectory
 from reknit.deploy.control_plane import DASHBOARD_PORT_FILE
 from reknit.deploy.job_reader import local_job_directory
@@ -146,31 +147,43 @@ def format_size(size: int | None) -> str:
 
 def _delete_checkpoints(checkpoint_dir: str, job: str) -> None:
     """Delete the checkpoints of all runs of a job, with their records and cached copies."""
+    if is_address(checkpoint_dir):
+        _delete_tree(local_directory(checkpoint_dir) / job)
     directory = storage_path(checkpoint_dir) / job
-    for path in _entries(directory):
-        if parse_directory(path.name) and _is_real_directory(path):
-            if has_manifest(path):
-                with contextlib.suppress(UnsupportedFormat):  # Its file names are unknown.
-                    delete(path)
-            else:
-                delete_uncommitted(path)
+    if not _is_real_directory(directory):
+        return
 
+    for path in filter(_is_real_directory, checkpoint_directories(directory)):
+        with contextlib.suppress(UnsupportedFormat):  # Its file names are unknown.
+            if not has_manifest(path):
+                delete_uncommitted(path)
+            elif not _is_copy(path):
+                delete(path)
     delete_unused_base(directory)
     remove_directory(directory / BASE)
-    if _is_real_directory(directory):
-        records = directory / RUN_RECORDS
+
+    records = directory / RUN_RECORDS
+    if _is_real_directory(records):
         for parent in (records / "leases", records / "marks"):
             for path in _entries(parent):
                 path.unlink(missing_ok=True)
             remove_directory(parent)
-        for parent in (records, directory / CLAIMS_DIRECTORY):
-            for path in _entries(parent):
-                if path.name.partition(".")[0].isdecimal():
-                    path.unlink(missing_ok=True)
-            remove_directory(parent)
-        remove_directory(directory)
-    if is_address(checkpoint_dir):
-        _delete_tree(local_directory(checkpoint_dir) / job)
+    for parent in (records, directory / CLAIMS_DIRECTORY):
+        for path in _entries(parent):
+            if path.name.partition(".")[0].isdecimal():
+                path.unlink(missing_ok=True)
+        remove_directory(parent)
+    remove_directory(directory)
+
+
+def _is_copy(path: StoragePath) -> bool:
+    """Return whether the user has copied a checkpoint from another job, or to another name."""
+    data = (path / MANIFEST).read_bytes()
+    try:
+        manifest = decode_manifest(data)
+    except CheckpointError:
+        return False
+    return manifest.job != path.parent.name or manifest.directory != path.name
 
 
 def _delete_state(job: JobDirectory) -> None:
@@ -195,7 +208,4 @@ def _is_real_directory(path: StoragePath) -> bool:
 
 
 def _entries(directory: StoragePath) -> list[StoragePath]:
-    try:
-        return list(directory.iterdir()) if _is_real_directory(directory) else []
-    except FileNotFoundError:
-        return []
+    return children(directory) if _is_real_directory(directory) else []

@@ -9,6 +9,7 @@ jobs/<job>/    endpoint.json, secret      the broker's address and credentials (
                run.lock                   held during an update of `run.json`
                name.lock                  reserves the job's name for a single-node run
                nodes/<node>.lock          held by the launcher of that node
+               nodes/<id>.started         left by each launcher that has used this directory
                broker/  logs/  traces/  checkpoints/
 ```
 
@@ -26,6 +27,7 @@ import hmac
 import math
 import os
 import secrets
+import shutil
 import struct
 import tempfile
 import time
@@ -171,6 +173,22 @@ class JobDirectory(ControlDirectory):
         self.checkpoints = path / "checkpoints"
         self.records = path / "records"  # The run records of a job that cannot save checkpoints.
         self.run_file = path / "run.json"
+        self._start_marker = path / "nodes" / f"{secrets.token_hex(8)}.started"
+
+    def register_launcher(self) -> None:
+        """Keep other launchers from discarding this directory, also after this one has exited."""
+        with contextlib.suppress(OSError):  # A full disk must not prevent the start.
+            self._start_marker.parent.mkdir(mode=0o700, exist_ok=True)
+            self._start_marker.touch(0o600)
+
+    def discard_unless_shared(self) -> None:
+        """Delete a new job's directory after a failed start, unless another node has used it.
+
+        Locks alone would miss a node that is still connecting, or that has already finished.
+        """
+        others = set(self.path.glob("nodes/*.started")) - {self._start_marker}
+        if not (others or self.run_file.exists() or self.is_broker_locked):
+            shutil.rmtree(self.path, ignore_errors=True)
 
     def secret(self) -> str:
         """Return the job's shared secret, generating it on first use."""

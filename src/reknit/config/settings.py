@@ -381,8 +381,8 @@ class NodeSettings:
     )
     data_dir: str = _setting(
         "",
-        "Local directory in which `reknit.open` caches files. Default: a subdirectory of the "
-        "state directory.",
+        "Local directory in which `reknit.open` caches files, under `reknit-data-UID`. Default: a "
+        "subdirectory of the state directory.",
         metavar="DIR",
     )
     data_size: NonNegativeInt = _setting(

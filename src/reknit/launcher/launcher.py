@@ -14,7 +14,6 @@ import asyncio
 import contextlib
 import math
 import os
-import shutil
 import signal
 import time
 import uuid
@@ -143,12 +142,8 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
     finally:
         console.close()
         # If no run started, `reknit status` must not find a job, unless another node uses it.
-        if (
-            is_new_job
-            and not (launcher and launcher.has_entered_run)
-            and not directory.is_broker_locked
-        ):
-            shutil.rmtree(directory.path, ignore_errors=True)
+        if is_new_job and not (launcher and launcher.has_entered_run):
+            directory.discard_unless_shared()
         namer.name_lock.close()
 
 

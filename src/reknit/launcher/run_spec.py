@@ -87,6 +87,7 @@ def build_launch_spec(
     if key:
         os.umask(0o077)  # Make checkpoints, cached data and logs private, also in child processes.
     directory.make()
+    directory.register_launcher()
 
     if node.host:
         check_node_address(node.host)

@@ -126,7 +126,7 @@ def check_data_dir(directory: str) -> None:
     """Raise `UsageError` unless the data cache can use this local directory."""
     fault: str | None = "it is a URL, not a local path"
     if not is_address(directory):
-        fault = probe_directory(Path(directory).expanduser().absolute(), "data")
+        fault = probe_directory(Path(directory).expanduser().absolute(), ".")
     if fault:
         raise UsageError(
             f"cannot cache data in {directory}: {fault}",

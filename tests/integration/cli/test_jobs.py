@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -113,6 +114,44 @@ def test_rm_keeps_files_of_user_and_linked_checkpoints(home: Home) -> None:
     assert "kept" in call("rm job --yes")
     assert all(file.exists() for file in (*files, linked / MANIFEST))
     assert not (checkpoint / MANIFEST).exists()
+
+
+def test_rm_keeps_renamed_copy_and_deletes_damaged_checkpoint(home: Home) -> None:
+    checkpoint = save(home.root / "saved", 1)
+    backup = shutil.copytree(checkpoint, f"{checkpoint}-best")
+    (checkpoint / MANIFEST).write_text("damaged")
+    call("rm job --yes")
+    assert Path(backup, MANIFEST).exists()
+    assert not checkpoint.exists()
+
+
+def test_rm_keeps_copy_and_linked_records_of_another_job(home: Home) -> None:
+    root = home.root / "saved"
+    checkpoint = save(root, 1)
+    RunRecords(root, "job").mark("r")
+    copy = shutil.copytree(checkpoint, root / "branch" / checkpoint.name)
+    (root / "branch" / "run-records").symlink_to(root / "job" / "run-records")
+    start(home, "branch")
+    home.job("branch").remove_node("n")
+    call("rm branch --yes")
+    assert (copy / MANIFEST).exists()
+    assert list(root.glob("job/run-records/marks/*"))
+
+
+def test_rm_deletes_checkpoints_when_checkpoint_dir_is_a_link(home: Home) -> None:
+    checkpoint = save(home.root / "scratch", 1)
+    (home.root / "saved").symlink_to("scratch")
+    call("rm job --yes")
+    assert not checkpoint.exists()
+
+
+def test_checkpoints_rm_deletes_only_the_link(home: Home) -> None:
+    archived = save(home.root / "archive", 1)
+    link = save(home.root / "saved", 2).with_name(archived.name)
+    link.symlink_to(archived)
+    call(f"checkpoints rm --last {link}/")
+    assert not link.is_symlink()
+    assert (archived / MANIFEST).exists()
 
 
 def test_rm_refuses_running_job_and_pinned_checkpoint(home: Home) -> None:

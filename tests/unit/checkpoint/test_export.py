@@ -6,6 +6,7 @@ import collections
 import copy
 import datetime
 import enum
+import os
 import pathlib
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel
 
 import reknit
+from reknit._utils.atomic_file import temporary_path
 from reknit._utils.errors import CheckpointError, UsageError
 from reknit.checkpoint.export import Exported, check_destination, export, infer_format, read
 from reknit.worker.ring.tracked import Tracked
@@ -301,3 +303,32 @@ def test_submodule_named_like_a_wrapper_keeps_its_name(tmp_path: Path) -> None:
     model = nn.ModuleDict({"module": nn.Linear(2, 2)})
     write(save(tmp_path, 1, tracked=Tracked(model=model)), tmp_path / "model.safetensors")
     assert same(load_file(tmp_path / "model.safetensors"), model.state_dict())
+
+
+@pytest.mark.parametrize(("umask", "mode"), [(0o077, 0o600), (0o002, 0o664)])
+def test_checkpoints_and_exports_follow_the_umask(tmp_path: Path, umask: int, mode: int) -> None:
+    previous = os.umask(umask)
+    try:
+        path = save(tmp_path, 1)
+        write(path, tmp_path / "model.safetensors")
+        write(path, tmp_path / "model.pt")
+    finally:
+        os.umask(previous)
+    assert {file.stat().st_mode & 0o777 for file in tmp_path.rglob("*") if file.is_file()} == {mode}
+
+
+def test_export_keeps_the_mode_of_an_empty_directory(tmp_path: Path) -> None:
+    private = tmp_path / "private"
+    private.mkdir(0o700)
+    write(save(tmp_path, 1), private, "dcp")
+    assert private.stat().st_mode & 0o777 == 0o700
+
+
+def test_export_neither_follows_nor_replaces_a_link(tmp_path: Path) -> None:
+    path, target = save(tmp_path, 1), tmp_path / "target"
+    temporary_path(tmp_path / "model.pt").symlink_to(target)
+    write(path, tmp_path / "model.pt")
+    assert not target.exists()
+    (tmp_path / "link.pt").symlink_to(target)
+    with pytest.raises(UsageError, match="already exists"):
+        write(path, tmp_path / "link.pt")

@@ -83,3 +83,15 @@ def test_unusable_checkpoint_directory_fails_only_commands_that_need_it(tmp_path
     prepare(tmp_path, ring=True)  # The script may only lease shards.
     with pytest.raises(UsageError, match="is not a directory"):
         prepare(tmp_path, checkpoint_dir=str(job.checkpoints))
+
+
+def test_failed_launcher_discards_only_a_directory_without_other_nodes(tmp_path: Path) -> None:
+    failed = Home(tmp_path / "home").job("job")
+    failed.make()
+    failed.register_launcher()
+    failed.discard_unless_shared()
+    assert not failed.path.exists()
+
+    prepare(tmp_path)  # This node holds no lock, because it has not reached the broker yet.
+    failed.discard_unless_shared()
+    assert failed.path.exists()

@@ -58,7 +58,8 @@ class CheckpointFiles:
         """Remove what safetensors was writing at a kill, which a repeated save does not replace."""
         with suppress(OSError):
             for path in self._directory.glob("checkpoint-*/.tmp??????"):
-                path.unlink(missing_ok=True)
+                if not path.parent.is_symlink():  # Another training may be writing there.
+                    path.unlink(missing_ok=True)
 
     def protect_later(self) -> None:
         """Exempt the checkpoints that are ahead of the Trainer from ``save_total_limit``.

@@ -163,3 +163,16 @@ def test_eval_on_start_is_restored_if_a_resume_fails_before_its_first_epoch(
     with pytest.raises(OSError, match="the callback has failed"):
         trainer.train()
     assert trainer.args.eval_on_start
+
+
+def test_temporary_files_are_not_removed_through_a_link(tmp_path: Path) -> None:
+    from reknit.worker.integrations.transformers.checkpoint_files import CheckpointFiles
+
+    own, linked = (tmp_path / name / ".tmpAb12Cd" for name in ("checkpoint-1", "other"))
+    for file in (own, linked):
+        file.parent.mkdir()
+        file.touch()
+    (tmp_path / "checkpoint-2").symlink_to("other")
+    CheckpointFiles(create_trainer(tmp_path), print).remove_temporary_files()
+    assert linked.exists()
+    assert not own.exists()

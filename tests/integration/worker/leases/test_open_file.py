@@ -36,7 +36,7 @@ class Node:
     """A node with its own cache directory, file server and client."""
 
     def __init__(self, directory: Path, name: str, run: str = "r1") -> None:
-        self.directory = directory / name
+        self.directory = directory / name / f"reknit-data-{os.geteuid()}"
         self.context = WorkerContext(
             endpoint=Endpoint(url="nats://nobody"),
             job="j",
@@ -45,7 +45,7 @@ class Node:
             worker=f"{name}-0",
             incarnation=1,
             secret="s",
-            data_dir=str(self.directory),
+            data_dir=str(self.directory.parent),
         )
         self.listener = Listener(self.context)
         self.server = FileServer(self.context, self.listener)
@@ -216,6 +216,33 @@ def test_unwritable_cache_falls_back_to_source(cluster: Cluster) -> None:
     (cluster.directory / "a").write_text("not a directory")
     cluster.read_all(cluster.add_node("a"))
     assert cluster.source.total == FILES
+
+
+def test_cache_keeps_files_of_user_in_data_directory(cluster: Cluster) -> None:
+    file = cluster.directory / "a" / "new" / "results.csv"
+    file.parent.mkdir(parents=True)
+    file.touch()
+    os.utime(file, (0, 0))
+    cluster.read_all(cluster.add_node("a"))
+    assert file.exists()
+
+
+def test_cache_is_bypassed_when_other_users_can_write_to_it(
+    cluster: Cluster, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Another user can create the directory during a run, after a cleanup of /tmp."""
+    node = cluster.add_node("a")
+    cluster.read_all(node)
+    thesis = cluster.directory / "thesis.tex"
+    thesis.write_text("precious")
+    (size,) = node.directory.parent.rglob("size")
+    size.parent.chmod(0o777)
+    size.unlink()
+    size.symlink_to(thesis)
+    cluster.read_all(node)
+    assert cluster.source.total == 2 * FILES
+    assert thesis.read_text() == "precious"
+    assert capsys.readouterr().err.count("--data-dir") == 1
 
 
 def test_processes_on_one_node_fetch_each_file_once(cluster: Cluster) -> None:
