@@ -29,7 +29,14 @@ from reknit.checkpoint.directory import (
 from reknit.checkpoint.lineage import Listed, ancestry, readable_manifests
 from reknit.checkpoint.manifest import PIN, parse_directory, run_of
 from reknit.checkpoint.policy import find_deletable
-from reknit.checkpoint.storage import StoragePath, children, exists, in_thread, storage_path
+from reknit.checkpoint.storage import (
+    StoragePath,
+    children,
+    exists,
+    in_thread,
+    is_link,
+    storage_path,
+)
 from reknit.events import CheckpointDeleted, CleanupFailed
 
 from .decide import Catalog, CheckpointState, Cleanup, decide
@@ -118,8 +125,8 @@ def clean_up_checkpoints(
     Returns:
         The IDs of the committed checkpoints that were deleted or are missing, each with the cause.
     """
-    entries = children(root / job)
-    directories = {name: path for path in entries if (name := parse_directory(path.name))}
+    entries = {name: path for path in children(root / job) if (name := parse_directory(path.name))}
+    directories = {name: path for name, path in entries.items() if not is_link(path)}
     listed = list_manifests(root, job)
     committed = {item.name.checkpoint for item in listed}
     unlisted = {
@@ -131,7 +138,7 @@ def clean_up_checkpoints(
     records = RunRecords(root, job)
     term = records.held_term(run, event_log)
     # Without the nodes' mount, the directory is missing or is another one with the same path.
-    if catalog.kept and not any(run_of(name.checkpoint) == run for name in directories):
+    if catalog.kept and not any(run_of(name.checkpoint) == run for name in entries):
         raise CheckpointError(f"the run's checkpoints are not visible in {root / job}")
     # `run` has no known ancestors until its first commit, and they may still be saving until then.
     ended_runs = ancestry(readable_manifests(listed), run) - {run}
@@ -175,8 +182,9 @@ def _apply_retention(
             sync_and_clean(item.path, item.manifest)
     deleted = {}
     for path, manifest, reason in expired:
-        # It may have been pinned since the listing, or be a link to the files of another job.
-        if not exists(path / PIN) and manifest.job == path.parent.name:
+        # It may have been pinned since the listing. A link, or a copy from another job, belongs to
+        # the user. The link also keeps the frozen base that an archived checkpoint needs.
+        if not exists(path / PIN) and not is_link(path) and manifest.job == path.parent.name:
             with contextlib.suppress(CheckpointError):  # Another instance was faster.
                 delete(path)
             deleted[manifest.checkpoint] = reason
