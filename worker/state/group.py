@@ -19,6 +19,7 @@ from reknit._compat.torch_features import GROUP_TIMEOUT
 from reknit._compat.torch_internals import default_group_timeout
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import CheckpointError, UsageError
+from reknit.worker.process.gloo_interface import gloo_interface
 from reknit.worker.process.script_misuse import warn_once
 
 # Digests are reduced below this limit, so that the all-reduced float64 values hold them exactly.
@@ -40,11 +41,15 @@ class Group:
     Values are sent as msgpack, not pickle. ``kind`` is the type to decode, such as ``list[int]``.
     With a single rank, the methods that take ``kind`` return the caller's object without a copy.
 
+    Args:
+        host: The address at which other nodes reach this node. By default, gloo chooses one.
+
     Raises:
         UsageError: If there are several ranks and the script has not initialized a process group.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, host: str | None = None) -> None:
+        self._host = host
         self.rank, self.size = _rank_and_size()
         self._group: Any = None
         # The latest collective. If a gloo thread held the last reference to it, that thread could
@@ -76,7 +81,8 @@ class Group:
         if timeout is None:
             self.report(f"warning: {GROUP_TIMEOUT.name} failed, so {GROUP_TIMEOUT.without_it}")
             timeout = _MIN_TIMEOUT
-        self._group = dist.new_group(backend="gloo", timeout=max(timeout, _MIN_TIMEOUT))
+        with gloo_interface(self._host):
+            self._group = dist.new_group(backend="gloo", timeout=max(timeout, _MIN_TIMEOUT))
 
     def maximum(self, values: Sequence[float]) -> list[float]:
         """Return the elementwise maximum over all ranks."""

@@ -32,6 +32,7 @@ import torch.distributed as dist
 from reknit._utils.errors import CheckpointError
 from reknit.config.hosts import split
 from reknit.events import History
+from reknit.worker.process.gloo_interface import gloo_interface
 
 from .checkpoints.claim import claim_save
 from .checkpoints.rank_checkpoints import Checkpoints
@@ -54,8 +55,9 @@ def save_with_group(request: GroupSave, agent: socket.socket) -> None:
     This needs a dedicated process, because it changes the environment and never destroys its
     process group. It raises ``CheckpointError`` if a needed checkpoint cannot be written.
     """
-    _init_process_group(request)
-    group = Group()
+    with gloo_interface(request.context.host):
+        _init_process_group(request)
+        group = Group()
     with claim_save(request.context, request.claim) as is_needed:
         if is_needed:
             _save_snapshot(request, group, agent)

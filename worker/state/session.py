@@ -77,7 +77,7 @@ class Session:
 
     def __init__(self, agent: socket.socket, *, is_trainer: bool) -> None:
         self.context = context = from_env(WORKER, WorkerContext)
-        self.group = group = Group()
+        self.group = group = Group(context.host)
         self._socket = agent
         self._steps = Steps(self._on_device_completed)
         self._saving = self._steps.counter.saving  # Counts a block's time as saving.

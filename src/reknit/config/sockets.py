@@ -44,6 +44,12 @@ def family_of(host: str) -> socket.AddressFamily:
     return family
 
 
+def resolve(host: str) -> str:
+    """Return the first IP address of a host name. An address is returned in its canonical form."""
+    *_, address = socket.getaddrinfo(host, 0)[0]
+    return str(address[0])
+
+
 def make_socket_directory() -> str:
     """Create a private directory for Unix sockets, preferably in TMPDIR, and return its path."""
     tried: list[str] = []

@@ -59,11 +59,13 @@ def is_local(host: str) -> bool:
 
 
 def external_address() -> str:
-    """Return this machine's address on its default route, or else an external IPv4 address."""
+    """Return this machine's address on its default route, or else any external address."""
     # These addresses are reserved for documentation, and nothing is sent to them.
     default_route = route_to("nats://192.0.2.1,nats://[2001:db8::1]")
-    ipv4 = [address for address in _assigned_addresses() if ":" not in address]
-    return min([default_route, *ipv4], key=is_loopback)
+    # A link-local address ends with the name of an interface, which is meaningless elsewhere.
+    assigned = [address for address in _assigned_addresses() if "%" not in address]
+    assigned.sort(key=lambda address: ":" in address)  # IPv4 comes first.
+    return min([default_route, *assigned], key=is_loopback)
 
 
 def _assigned_addresses() -> list[str]:

@@ -32,12 +32,19 @@ from reknit._utils import output
 from reknit._utils.errors import RendezvousTimeout, Unauthorized, UsageError
 from reknit.bus.bus import Bus
 from reknit.config.home import Home, stored_secret
-from reknit.config.sockets import loopback
+from reknit.config.sockets import loopback, resolve
 from reknit.config.torchrun_flags import Rendezvous
 
 from .control_plane import ControlPlane
 from .embedded_broker import BrokerCredentials, PortInUseError
-from .local_addresses import external_address, is_local, is_loopback, node_name, route_to
+from .local_addresses import (
+    check_host,
+    external_address,
+    is_local,
+    is_loopback,
+    node_name,
+    route_to,
+)
 
 _RETRY_INTERVAL = 0.2
 _GREETING_TIMEOUT = 3.0
@@ -47,7 +54,7 @@ _MAX_HOST_NAME_LENGTH = 44
 
 # Matches the name that `derive_credentials` builds. The groups are the fields of `_Greeting`.
 _SERVER_NAME = re.compile(
-    rb'"server_name":"(rendezvous-[0-9a-f]+-([0-9a-f]+)-([01])-([A-Za-z0-9_-]+))"'
+    rb'"server_name":"(rendezvous-[0-9a-f]+-([0-9a-f]+)-([0-9a-f]*)-([01])-([A-Za-z0-9_-]+))"'
 )
 
 
@@ -72,6 +79,7 @@ class _Greeting(NamedTuple):
 
     server_name: str
     id_hash: str
+    address: str  # The address that the hosting node advertises.
     resumes: bool
     job: str
 
@@ -127,7 +135,7 @@ def locate(
         job = greeting.job
         resumes = greeting.resumes
 
-    address = local_address or _own_address(rendezvous)
+    address = _own_address(rendezvous, local_address)
     # Launchers with different state directories or network namespaces can share a host name, so a
     # tag keeps their node names distinct.
     tag = hashlib.sha256(os.fsencode(f"{address} {home.root}")).hexdigest()[:4]
@@ -149,12 +157,15 @@ def derive(secret: str, job: str, purpose: str) -> str:
 
 
 def derive_credentials(
-    secret: str, job: str, job_id: str = "", *, resumes: bool = False
+    secret: str, job: str, job_id: str = "", *, resumes: bool = False, address: str = ""
 ) -> BrokerCredentials:
     """Derive the broker's credentials from the shared secret."""
     return BrokerCredentials(
         # The random part distinguishes the brokers of launchers that start at the same time.
-        server_name=f"rendezvous-{secrets.token_hex(6)}-{_hash_id(job_id)}-{resumes:d}-{job}",
+        server_name=(
+            f"rendezvous-{secrets.token_hex(6)}-{_hash_id(job_id)}-{address.encode().hex()}-"
+            f"{resumes:d}-{job}"
+        ),
         password=derive(secret, job, "broker"),
         system_password=derive(secret, job, "system"),
     )
@@ -163,7 +174,9 @@ def derive_credentials(
 async def connect(role: RendezvousRole, plane: ControlPlane, source: str) -> Bus:
     """Start the broker if this node hosts the rendezvous, and connect to it."""
     rendezvous = role.rendezvous
-    credentials = derive_credentials(role.secret, role.job, role.job_id, resumes=role.resumes)
+    credentials = derive_credentials(
+        role.secret, role.job, role.job_id, resumes=role.resumes, address=role.address
+    )
     plane.endpoint = credentials.endpoint(f"nats://{rendezvous}")
     if role.may_host:
         await _start_broker(role, plane, credentials)
@@ -222,10 +235,18 @@ async def _wait_for_broker(rendezvous: Rendezvous, job_id: str) -> _Greeting:
         greeting = await _read_greeting(rendezvous)
         if greeting is None:
             state = "it is not running yet"
-        elif job_id in ("", greeting.job) or _hash_id(job_id) == greeting.id_hash:
+        elif job_id not in ("", greeting.job) and _hash_id(job_id) != greeting.id_hash:
+            state = f"it serves job {greeting.job!r}, not {job_id!r}"
+        elif is_loopback(rendezvous.host) or await _read_greeting(
+            Rendezvous(greeting.address, rendezvous.port)
+        ):
             return greeting
         else:
-            state = f"it serves job {greeting.job!r}, not {job_id!r}"
+            # The broker listens on all interfaces, but the ranks would wait for this address.
+            state = (
+                f"its node advertises {greeting.address}, which this node cannot reach; set "
+                f"--local-addr on {rendezvous.host}"
+            )
 
         if time.monotonic() > deadline:
             raise RendezvousTimeout(
@@ -255,11 +276,18 @@ async def _read_greeting(rendezvous: Rendezvous) -> _Greeting | None:
         return None
     if match is None:
         return None
-    server_name, id_hash, resumes, job = (group.decode() for group in match.groups())
-    return _Greeting(server_name, id_hash, resumes=resumes == "1", job=job)
+    server_name, id_hash, encoded, resumes, job = (group.decode() for group in match.groups())
+    address = bytes.fromhex(encoded).decode()
+    return _Greeting(server_name, id_hash, address, resumes=resumes == "1", job=job)
 
 
-def _own_address(rendezvous: Rendezvous) -> str:
+def _own_address(rendezvous: Rendezvous, requested: str) -> str:
+    if requested:
+        check_host(requested)
+        # torchrun accepts `--local-addr $(hostname)`, because it listens on all interfaces. This
+        # node listens only on its address, so it cannot use a name that resolves to 127.0.1.1.
+        if is_loopback(requested) or not is_loopback(resolve(requested)):
+            return requested
     address = route_to(f"nats://{rendezvous}")
     if is_loopback(address) and not is_loopback(rendezvous.host):
         address = external_address()

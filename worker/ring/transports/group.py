@@ -30,10 +30,12 @@ from torch.distributed import Store  # type: ignore[attr-defined]  # It is publi
 
 from reknit._compat import torch_features, torch_internals
 from reknit._utils.errors import ReknitError, UnsupportedInRingMode, UsageError
+from reknit.config.hosts import split
 from reknit.network.links.ring_links import LinkBroken, RingLinks
 from reknit.network.reduction.block_sum import Target
 from reknit.worker.process import accelerator
 from reknit.worker.process.accelerator import check_backend
+from reknit.worker.process.gloo_interface import gloo_interface
 from reknit.worker.ring.gradients.layout import Section, Sum
 from reknit.worker.state.tensors.tensor_bytes import row_sums
 
@@ -204,7 +206,9 @@ class GroupTransport:
         """Assign `work.total.on_device`, sum the trailer over the links, and return the chain."""
         try:
             if links is not self._links:
-                self._create_group(links)
+                host, _ = split(links.world.members[links.rank].address)
+                with gloo_interface(host):
+                    self._create_group(links)
             checksum = self._sum(links, work)
         except (ReknitError, torch.OutOfMemoryError):  # The process group is not the cause.
             self._abort_group()
