@@ -176,7 +176,9 @@ def _overdue_checkpoint(view: View) -> Findings:
 
 @rule(AlertType.CLEANUP_FAILED, outlasts_run=True)
 def _failed_cleanup(view: View) -> Findings:
-    if reason := view.status.cleanup_error:
+    # A cleanup follows each save, so a second save shows that one has ended without an error.
+    reason = view.status.cleanup_error
+    if reason and view.status.saves_since_cleanup_error < 2:
         yield Finding(
             AlertType.CLEANUP_FAILED,
             view.job,

@@ -32,6 +32,7 @@ from reknit._utils import log, state_files
 if TYPE_CHECKING:
     from .exporters import Exporters
 
+_MAX_FILE_BYTES = 16 << 20
 TRACE_DIR = "REKNIT_TRACE_DIR"
 
 Value = str | int | float | bool
@@ -53,7 +54,8 @@ class _Recorder:
         self._has_warned = False
         self._file = None
         if directory := os.environ.get(TRACE_DIR):
-            self._file = state_files.LogFile(Path(directory, f"{name}.jsonl"), on_error=self._warn)
+            path = Path(directory, f"{name}.jsonl")
+            self._file = state_files.LogFile(path, _MAX_FILE_BYTES, self._warn)
         self.exporters: Exporters | None = None
         if names := exporter_names(os.environ):
             from .exporters import Exporters  # noqa: PLC0415 - imports the SDK

@@ -63,9 +63,6 @@ class CheckpointFiles:
     def _wrap(self, owner: object, method: str, wrapper: Callable[..., Any]) -> None:
         self._stack.enter_context(wrapped(owner, method, wrapper))
 
-    def _check_url(self, path: str) -> None:
-        check_url(path, trusted=[str(callback.dirpath) for callback in self._callbacks])
-
     # The files that exist at the current step
 
     def track(self, *, resumes: bool) -> None:
@@ -128,7 +125,7 @@ class CheckpointFiles:
             # Lightning passes these paths to fsspec when it saves or removes a file.
             paths = [value for name, value in state.items() if name.endswith("_model_path")]
             for path in (*paths, *state.get("best_k_models", ()), *attributes.values()):
-                self._check_url(str(path))
+                check_url(str(path), trusted=[str(each.dirpath) for each in self._callbacks])
             for name in attributes.keys() & _compat.read_checkpoint_callback(callback):
                 # An implicit directory is restored, because a logger chooses a new version in each
                 # process, and the callback would then forget its scores.
@@ -249,9 +246,12 @@ class CheckpointFiles:
         # A resume from memory must not depend on this storage.
         with suppress(OSError, msgspec.DecodeError):
             saves = msgspec.json.decode(filesystem.cat_file(record), type=dict[str, _Save])
-            for path in saves:
-                self._check_url(path)
-            self._saves = {path: save for path, save in saves.items() if _exists(path)}
+            # Anyone who can write the record could otherwise name any file or URL to replace.
+            own = tuple(posixpath.join(callback.dirpath, "") for callback in self._callbacks)
+            for path, save in saves.items():
+                can_escape = "/../" in path or "::" in path
+                if path.startswith(own) and not can_escape and _exists(path):
+                    self._saves[path] = save
 
 
 def allow_existing_config_file(trainer: Any, *, has_saved_state: bool) -> None:

@@ -248,10 +248,7 @@ class AlertType(enum.Enum):
     CLEANUP_FAILED = AlertDefinition(
         "cleanup-failed",
         "warning",
-        description=(
-            "The checkpoint service failed to find or delete the run's checkpoints, and has "
-            "deleted none since then."
-        ),
+        description="The checkpoint service fails to find or delete the run's checkpoints.",
         action=(
             "Give the machine that runs the services access to `--checkpoint-dir` at the same "
             "path, or the storage will fill up."

@@ -23,7 +23,6 @@ from reknit.events import (
     Alert,
     AnyHeartbeat,
     CheckpointCommitted,
-    CheckpointDeleted,
     CheckpointFailed,
     CheckpointRequested,
     CheckpointRestored,
@@ -245,7 +244,8 @@ class Status(Cluster):
     timeline: Timeline = field(default_factory=Timeline, compare=False)
     failures: Failures = field(default_factory=Failures, compare=False)
     saving: SavingStatus = field(default_factory=SavingStatus)
-    cleanup_error: str = ""  # Why old checkpoints remain, until one is deleted.
+    cleanup_error: str = ""  # Why the checkpoint service has last failed to delete checkpoints.
+    saves_since_cleanup_error: int = 0
     hosts: tuple[ListedHost, ...] = ()  # From a discovery script or a host file.
 
     # --- Restart mode ---
@@ -414,10 +414,10 @@ class Status(Cluster):
             case CheckpointCommitted():
                 self._on_checkpoint(event, now)
                 self._advance_reported_step(event.step)
+                self.saves_since_cleanup_error += 1
             case CleanupFailed() if not self.finished:  # The user may move the files afterward.
                 self.cleanup_error = event.reason
-            case CheckpointDeleted():
-                self.cleanup_error = ""
+                self.saves_since_cleanup_error = 0
             case CheckpointFailed():
                 saving = self.saving
                 if event.checkpoint in (saving.checkpoint, saving.failed_id):

@@ -193,12 +193,21 @@ def test_saved_urls_are_limited_to_the_file_system_of_the_script(package: Any) -
             load(attributes, state)
 
 
-def test_url_in_the_record_of_saves_is_checked(package: Any) -> None:
-    Path(".reknit-fit.json").write_text(json.dumps({"reference::refs.json": [1, "run"]}))
-    trainer = package.Trainer(accelerator="cpu", callbacks=[package.callbacks.ModelCheckpoint(".")])
-    loops: Any = SimpleNamespace(is_skipped=False, run="run", training_name="fit")
-    with pytest.raises(UsageError, match="unsupported checkpoint URL"):
-        CheckpointFiles(trainer, ExitStack()).protect_later(loops, resumes=True)
+def test_record_of_saves_cannot_name_a_foreign_file(package: Any, tmp_path: Path) -> None:
+    directory = tmp_path / "own"
+    directory.mkdir()
+    paths = [f"{directory}/a.ckpt", f"{tmp_path}/b.ckpt", f"{directory}/../c.ckpt"]
+    for path in paths:
+        Path(path).touch()
+    record = dict.fromkeys([*paths, "reference::refs.json"], (0, "run"))
+    (directory / ".reknit-fit.json").write_text(json.dumps(record))
+    callback = package.callbacks.ModelCheckpoint(directory)
+    files = CheckpointFiles(package.Trainer(accelerator="cpu", callbacks=[callback]), ExitStack())
+    loops: Any = SimpleNamespace(
+        is_skipped=False, follows_rollback=False, run="run", training_name="fit"
+    )
+    files.protect_later(loops, resumes=True)
+    assert list(files.inherited) == paths[:1]
 
 
 def test_packed_batch_keeps_the_types_of_its_containers() -> None:

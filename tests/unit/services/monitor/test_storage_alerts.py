@@ -7,7 +7,6 @@ from typing import Any
 from reknit.events import (
     Alert,
     CheckpointCommitted,
-    CheckpointDeleted,
     CleanupFailed,
     JobFinished,
     JobSubmitted,
@@ -80,14 +79,14 @@ def test_replication_alert_lasts_until_a_copy_succeeds() -> None:
     assert job.states("replication-failed") == ["raised", "cleared"]
 
 
-def test_cleanup_alert_lasts_until_a_checkpoint_is_deleted() -> None:
+def test_cleanup_alert_lasts_until_a_cleanup_succeeds() -> None:
     job = Job()
     for step in 1, 2:
         job.publish(CleanupFailed(reason="permission denied"))
         job.publish(CheckpointCommitted(f"c{step}", step, path="p", bytes=1, seconds=1.0))
         job.stay(5, step)
     assert job.states("cleanup-failed") == ["raised"]
-    job.publish(CheckpointDeleted(checkpoint="c1"))
+    job.publish(CheckpointCommitted("c3", 3, path="p", bytes=1, seconds=1.0))
     job.stay(5, 3)
     assert job.states("cleanup-failed") == ["raised", "cleared"]
 
