@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from collections.abc import Set as AbstractSet
 
 from msgspec import Struct
@@ -13,7 +12,10 @@ from reknit.events import (
     JobFinished,
     Layout,
     Member,
+    NodeFault,
+    NodeJudged,
     NodeReady,
+    NodeUnhealthy,
     NumericalChecks,
     NumericalFaultReported,
     SizeLimited,
@@ -50,6 +52,10 @@ class Attempt(Struct):
     is_stopped_by_node: bool = False  # For example, because the node is being preempted.
     stopping: bool = False  # Whether the pause has been published.
     failure: WorkerFailed | None = None  # The published root cause.
+    has_hang_expired: bool = False  # Whether that is an expiry of `--stuck-after`.
+    # The script is not known to resume, but cannot have trained, so a bad node may be left.
+    has_failed_to_start: bool = False
+    checked_nodes: set[str] = set()  # Those that run a check if they are blamed.
 
     fault_report: NumericalFaultReported | None = None  # The fault that ends this attempt.
     has_unhealthy_node: bool = False
@@ -161,11 +167,10 @@ class FailureSeries(Struct):
     started_at: float
     count: int = 0
     total_pause: float = 0.0
-    nodes: frozenset[str] = frozenset()  # Where the script has failed.
 
-    def with_failure(self, nodes: Iterable[str] = ()) -> FailureSeries:
+    def with_failure(self) -> FailureSeries:
         """Return a copy with one more failed attempt."""
-        return replace(self, count=self.count + 1, nodes=self.nodes.union(nodes))
+        return replace(self, count=self.count + 1)
 
     def is_exhausted(self, now: float, worked: float, *, repeated: bool) -> bool:
         """Return whether to give up. `repeated` means that the last two failures are the same."""
@@ -210,12 +215,20 @@ class Attempts(Struct):
     spare_announcements: tuple[int, ...] = ()
     dead_agents: frozenset[str] = frozenset()  # Their ports have refused a connection.
     blamed: dict[str, int] = {}  # The latest generation whose failure each node may have caused.
-    unhealthy: set[str] = set()  # Their latest health check has failed.
+    unhealthy: dict[str, NodeUnhealthy] = {}  # The nodes that cannot start ranks.
+
+    # See `restart.bad_nodes`.
+    node_faults: tuple[NodeFault, ...] = ()
+    device_faults: dict[str, str] = {}  # From each node's latest `node.ready`.
+    storage_alerts: set[str] = set()  # The active incidents.
+    judgments: dict[str, NodeJudged] = {}  # The latest one about each node.
 
     last_steps: StepRange | None = None  # At the latest failure for which they are known.
     last_signature: str | None = None
     restarts_without_progress: int = 0
     series: FailureSeries | None = None
+    hang_expiries: int = 0  # Of `--stuck-after`, since the last progress.
+    stuck_factor: int = 1  # It outlasts progress, because the next evaluation takes as long.
 
     numerical_checks: NumericalChecks = NumericalChecks()  # For the ranks of the next attempt.
     rollback_step: int = 0  # The step to which the latest rollback has returned.
@@ -244,10 +257,17 @@ class Attempts(Struct):
         ):
             del self.ready[exit_.node]
 
+    def forget_node(self, node: str) -> None:
+        """Discard the evidence against a name whose new agent may run on another machine."""
+        self.dead_agents -= {node}
+        for by_node in (self.unhealthy, self.device_faults, self.blamed):
+            by_node.pop(node, None)
+        self.node_faults = tuple(fault for fault in self.node_faults if fault.node != node)
+
     def forgive_failures(self) -> None:
         """Stop counting the earlier failures against the job."""
         self.last_signature = self.series = None
-        self.restarts_without_progress = 0
+        self.restarts_without_progress = self.hang_expiries = 0
 
     def reset_rollbacks(self, checks: NumericalChecks) -> None:
         """Continue with these checks, and stop counting the earlier rollbacks."""

@@ -27,6 +27,7 @@ from reknit.events import (
     GrowthDeferred,
     JobFinished,
     JobScaled,
+    NodeJudged,
     ResizePlanned,
     SizeLimited,
     TargetsSet,
@@ -97,6 +98,8 @@ def publication(state: MembershipState, event: Event, **options: Any) -> Publica
             name = f"foreseen/{job}/{event.alert}"
         case WorkerFailed():
             name = f"failed/{job}/{event.worker}/{event.incarnation}"
+        case NodeJudged():
+            name = f"judged/{event.run}/{event.node}/{event.number}"
         case ResizePlanned() if attempt:
             name = f"planned/{job}/{event.generation}/{attempt.layout_announcements}"
         case SizeLimited() if attempt:

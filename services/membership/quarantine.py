@@ -2,7 +2,7 @@
 
 Each rejoin requires a membership change and a state transfer, and each failure interrupts a step.
 New workers on an unreliable node are therefore not admitted for an exponentially growing period.
-Running workers are not affected.
+Running workers are not affected. In restart mode, `restart.bad_nodes` judges the failures instead.
 """
 
 from __future__ import annotations

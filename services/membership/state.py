@@ -307,6 +307,11 @@ class LogState(Struct):
             return self.requested_workers
         return self.spec.max_nodes * self.spec.nproc_per_node
 
+    @property
+    def stuck_after(self) -> float:
+        """The current limit for hangs in restart mode; 0 if there is none."""
+        return self.spec.stuck_after * self.attempts.stuck_factor
+
     def last_seq(self, kind: type) -> int:
         """Return the stream sequence that a compare-and-set of this event type must match."""
         return self.last_seqs.get(kind, 0)
@@ -326,7 +331,7 @@ class LogState(Struct):
     @property
     def healthy_nodes(self) -> list[str]:
         """The staying nodes, except those with a dead agent or a failed health check."""
-        faulty = self.attempts.unhealthy | self.attempts.dead_agents
+        faulty = self.attempts.unhealthy.keys() | self.attempts.dead_agents
         return [name for name in self.staying_nodes if name not in faulty]
 
     def quarantined_nodes(self, at: float) -> dict[str, NodeQuarantined]:

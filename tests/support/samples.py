@@ -400,6 +400,7 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
     events.ImportsRecorded(run="r1", imports=b"\x80"),
     events.NodeReady(node="n1", run="r1", members=_MEMBERS, node_rank=2),
     events.NodeUnhealthy(node="n1", run="r1", error="exited with code 1", output="GPU 3 is lost"),
+    events.NodeJudged("n1", "r1", "left", "1 device error", is_faulty=True, until=12.5, number=1),
     events.NodeResizing(node="n1", run="r1", generation=3, ranks=0),
     events.GrowthDeferred(
         run="r1", generation=3, nodes=("n2",), reason="more nodes may arrive", until=12.5

@@ -34,12 +34,14 @@ from reknit.bus.reducer_types import Decision, Disconnected, Publication
 from reknit.events import (
     AgentJoined,
     AgentLeft,
+    Alert,
     Event,
     Evidence,
     GrowthDeferred,
     HistoryChanged,
     JobFinished,
     JobRestartRequested,
+    NodeJudged,
     NodeReady,
     NodeUnhealthy,
     NumericalFaultReported,
@@ -66,11 +68,12 @@ from reknit.services.membership.quarantine import CLOCK_TOLERANCE
 from reknit.services.membership.state import MembershipState
 from reknit.services.membership.targets import propose_targets
 
-from . import growth, resizing, retries, world_sizes
+from . import bad_nodes, growth, resizing, retries, world_sizes
 from .nodes import Nodes
 from .root_cause import detect_hang, root_cause
 
 _ANNOUNCE_AFTER = 1.0  # Seconds from a membership change to the announcement of missing nodes.
+_STORAGE_ALERTS = ("checkpoint-failed", "checkpoint-overdue", "state-directory-failing")
 
 
 class RestartTick:
@@ -104,6 +107,13 @@ class RestartTick:
             )
         else:
             event = self._after_ranks_exited(attempt)
+        # Between two attempts, it is not known yet whether the job can leave a node.
+        if isinstance(event, JobFinished) or (attempt and attempt.keeps_all_ranks):
+            used = attempt.nodes if attempt else set(log_state.nodes)
+            if isinstance(event, JobFinished):
+                used.difference_update(event.bad_nodes)
+            judgments = bad_nodes.announcements(log_state, self._local.broker_time, used)
+            publications += [publication(state, judgment) for judgment in judgments]
         # Only the latest deferral is recorded, so two different ones would alternate without end.
         if event and not (deferred and isinstance(event, GrowthDeferred)):
             publications.append(self._with_span(event))
@@ -121,23 +131,27 @@ class RestartTick:
             return None
         if attempt.planned_stop_reason:
             return self._world("paused", attempt.planned_stop_reason, planned=True)
-        if attempt.must_stop:
+        if attempt.must_stop or attempt.has_unhealthy_node:
             return self._world("paused", "a rank failed, so all ranks are being stopped")
 
         # The ranks of an unresponsive node could not save for a resize.
         if log_state.stop_request or nodes.is_in_outage:
             return None
-        if hang := detect_hang(attempt, self._local, log_state.spec.stuck_after):
+        if hang := detect_hang(attempt, self._local, log_state.stuck_after):
             return hang
         # Once a rank has finished, a restart would repeat the end of the script.
         if attempt.exits or not log_state.spec.may_resize:
             return None
+        if slow := resizing.slow_node(self._state, nodes, attempt):
+            return self._world("paused", f"a spare replaces the slow node {slow}", planned=True)
         step = resizing.next_step(self._state, nodes, attempt)
         return self._world("paused", step, planned=True) if isinstance(step, str) else step
 
     def _after_ranks_exited(self, attempt: Attempt | None) -> Event | None:  # noqa: PLR0911 - One per rule.
         log_state, nodes, ready = self._log_state, self._nodes, self._attempts.ready
         if end := retries.failure_of_run(log_state, nodes.live):
+            if attempt and attempt.has_failed_to_start and not log_state.stop_request:
+                end = self._exit_for_replacement(retries.faulty_suspects(log_state)) or end
             return None if nodes.delays_end(end) else end
         if stop := log_state.stop_request:
             return JobFinished(log_state.run, "stopped", stop.reason or "a stop was requested")
@@ -162,10 +176,12 @@ class RestartTick:
                 return self._world("paused", planned, planned=True)
         return self._wait_or_start(attempt)
 
-    def _wait_or_start(self, previous: Attempt | None) -> WorldChanged | None:  # noqa: PLR0911 - One per rule.
+    def _wait_or_start(self, previous: Attempt | None) -> Event | None:  # noqa: PLR0911 - One per rule.
         nodes, local = self._nodes, self._local
         if previous and nodes.awaits_snapshot_reports(previous):
             return None
+        if end := self._exit_for_replacement(nodes.to_replace()):
+            return None if nodes.awaits_alternatives() or nodes.delays_end(end) else end
         if nodes.has_timed_out:
             return self._time_out()
         if nodes.is_waiting:
@@ -209,17 +225,29 @@ class RestartTick:
             members=members,
             added=tuple(member.worker for member in members if member.worker not in before),
             spare_announcements=self._attempts.spare_announcements,
+            node_faults=self._attempts.node_faults,
         )
         if not previous:
             return world
         cause = previous.failure.error if previous.failure else previous.planned_stop_reason
+        reason = f"restarted {size}, because {cause}"
+        if previous.has_hang_expired and self._attempts.hang_expiries > 1:
+            limit = self._log_state.stuck_after
+            reason += f"; the script may need more time there, so --stuck-after is now {limit:g} s"
         return replace(
             world,
-            reason=f"restarted {size}, because {cause}",
+            reason=reason,
             removed=tuple(member.worker for member in previous.suspects),
             planned=not previous.failure,
             snapshot_spares=nodes.snapshot_spares(previous, selected),
         )
+
+    def _exit_for_replacement(self, nodes: Collection[str]) -> JobFinished | None:
+        bad = {node: verdict for node, verdict in self._nodes.bad.items() if node in nodes}
+        if not (bad and self._log_state.spec.exit_on_bad_node):
+            return None
+        reason = "; ".join(f"node {node} must be replaced ({bad[node].evidence})" for node in bad)
+        return JobFinished(self._log_state.run, "failed", reason, bad_nodes=tuple(bad))
 
     def _time_out(self, lost: tuple[Evidence, ...] = ()) -> WorldChanged:
         reason = runs.describe_join_timeout(self._log_state.spec.join_timeout, self._nodes.shortage)
@@ -242,6 +270,7 @@ class RestartTick:
             restarts_without_progress=attempts.restarts_without_progress,
             numerical_checks=attempts.numerical_checks,
             size_limits=attempts.size_limits,
+            stuck_factor=attempts.stuck_factor,
             **fields,
         )
 
@@ -321,13 +350,14 @@ def apply(state: MembershipState, event: Event, seq: int, at: float) -> bool:
         growth.record_end(log_state.growth, attempt, at)
         if attempt.failure:  # A hang, whose root cause has preceded the exits.
             retries.handle_failure(log_state, attempt, attempt.failure)
+    retries.reconsider_failed_start(log_state, attempt)
     growth.apply(log_state, attempt, event, at)
     if attempts.dead_agents != dead_agents:
         growth.record_departures(log_state.growth, attempts.dead_agents)
     return is_relevant
 
 
-def _record(state: MembershipState, event: Event, seq: int) -> bool:  # noqa: C901, PLR0912 - One case per event.
+def _record(state: MembershipState, event: Event, seq: int) -> bool:  # noqa: C901, PLR0912, PLR0915 - One case per event.
     log_state = state.log_state
     attempts = log_state.attempts
     attempt = attempts.latest
@@ -344,11 +374,15 @@ def _record(state: MembershipState, event: Event, seq: int) -> bool:  # noqa: C9
         case WorkerFailed(is_root_cause=True) if attempt and not attempt.failure:
             if (event.worker, event.incarnation) in attempt.ranks:
                 attempt.failure = event
+                attempt.has_hang_expired = bool(attempt.running)
                 attempts.blamed |= {member.node: attempt.generation for member in attempt.suspects}
                 if not attempt.running:
                     retries.handle_failure(log_state, attempt, event)
         case NodeReady(run=log_state.run, node=node):
-            attempts.unhealthy.discard(node)
+            attempts.unhealthy.pop(node, None)
+            attempts.device_faults.pop(node, None)
+            if event.device_fault:
+                attempts.device_faults[node] = event.device_fault
             if not runs.has_missed_start(log_state, event):
                 attempts.end_processes(node, "its agent restarted the ranks")
                 attempts.dead_agents -= {node}
@@ -356,9 +390,7 @@ def _record(state: MembershipState, event: Event, seq: int) -> bool:  # noqa: C9
 
         case AgentJoined(run=log_state.run, node=node, is_reregistration=False):
             attempts.end_processes(node, "its agent was restarted")
-            attempts.dead_agents -= {node}
-            attempts.unhealthy.discard(node)
-            attempts.blamed.pop(node, None)  # A new agent checks its node in any case.
+            attempts.forget_node(node)
         case AgentLeft(node=node) if log_state.has_left(node):
             attempts.end_processes(node, event.reason or "its agent exited")
         case WorkerUnreachable(refused=True):
@@ -369,9 +401,18 @@ def _record(state: MembershipState, event: Event, seq: int) -> bool:  # noqa: C9
                     attempts.dead_agents |= {node}
         case NodeUnhealthy(run=log_state.run, node=node):
             attempts.ready.pop(node, None)
-            attempts.unhealthy.add(node)
+            attempts.unhealthy[node] = event
             if attempt and node in attempt.by_node:
                 attempt.has_unhealthy_node = True
+        case NodeJudged(run=log_state.run, node=node):
+            attempts.judgments[node] = event
+        case Alert(state="raised") if event.alert in _STORAGE_ALERTS:
+            attempts.storage_alerts.add(event.incident)
+        case Alert(state="cleared"):
+            attempts.storage_alerts.discard(event.incident)
+        case Alert(remedy="replace", target=node) if attempt and node in attempt.running:
+            if log_state.spec.predict_failures == "act":
+                bad_nodes.record_slowness(log_state, attempt, node, event.reason)
 
         case JobRestartRequested(run=log_state.run) if attempt:
             retries.record_requested_restart(attempts, attempt, event.reason)
@@ -398,6 +439,8 @@ def _record_membership(state: MembershipState, world: WorldChanged) -> None:
         log_state.restarts = max(log_state.restarts, world.restarts)
         attempts.worked_seconds = world.worked_seconds
         attempts.restarts_without_progress = world.restarts_without_progress
+        attempts.node_faults = world.node_faults
+        attempts.stuck_factor = world.stuck_factor
         attempts.reset_rollbacks(world.numerical_checks)
 
     if world.status == "running":
@@ -424,6 +467,8 @@ def _use_idle_processes(attempts: Attempts, attempt: Attempt) -> None:
         report = attempts.ready.get(node)
         if report and set(ranks).issuperset(report.members):
             del attempts.ready[node]
+            if report.checked_generation is not None:
+                attempt.checked_nodes.add(node)
         else:  # They changed while the start was being published, so the agent does not start them.
             reason = f"the processes on {node} have changed"
             attempt.lose(node, reason)

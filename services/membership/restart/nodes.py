@@ -27,6 +27,7 @@ from reknit.services.membership.evidence import make_evidence
 from reknit.services.membership.observations import LocalObservations, node_key
 from reknit.services.membership.state import LogState, natural_sort_key
 
+from .bad_nodes import judge
 from .growth import withheld_nodes
 from .world_sizes import (
     can_run,
@@ -44,6 +45,7 @@ SUSPECT_AFTER = 2.0  # Without heartbeats, until a node is unresponsive.
 # for the killed children of its ranks to release their devices.
 RETURN_TIMEOUT = 150.0
 _RECONNECT_SECONDS = 10.0  # For a node to reconnect after all heartbeats were interrupted.
+_SPARE_TIMEOUT = 30.0  # For a spare of which a new job does not know whether it exists.
 MAX_NAMES = 8  # The most nodes that a message lists.
 
 
@@ -72,8 +74,13 @@ class Nodes:
 
         # These may run ranks, although their heartbeats may be late.
         self.live = {name for name in log_state.staying_nodes if log_state.targets.get(name) != 0}
-        self.live -= attempts.unhealthy | self._gone
+        self.live -= attempts.unhealthy.keys() | self._gone
+        self.bad = judge(log_state, local.broker_time)
         self._quarantined = set(log_state.quarantined_nodes(local.broker_time))
+        for node, verdict in self.bad.items():
+            # A script that is not known to resume has no restart left for a retry on the node.
+            if verdict.justifies_shrinking(local.broker_time) or not log_state.spec.known_to_resume:
+                self._quarantined.add(node)
         self._being_checked = {
             node
             for node, report in attempts.ready.items()
@@ -128,8 +135,8 @@ class Nodes:
             details = f"{len(usable)} of {needed} present"
             if usable:
                 details += f": {_names(usable)}"
-            if unhealthy := self._attempts.unhealthy & self._joined:
-                details += f"; failed the health check: {_names(unhealthy)}"
+            if unhealthy := self._attempts.unhealthy.keys() & self._joined:
+                details += f"; unhealthy: {_names(unhealthy)}"
             return f"{format_count(needed - len(usable), 'more node')} ({details})"
         if self._are_too_few:
             counts, limits = rank_counts(log_state, sorted(usable)), self._attempts.size_limits
@@ -145,6 +152,10 @@ class Nodes:
     def evidence_of_losses(self, attempt: Attempt) -> tuple[Evidence, ...]:
         """Return the evidence against each node with running ranks that is no longer awaited."""
         local = self._local
+        for node, report in self._attempts.unhealthy.items():
+            is_replaceable = node in self.bad and self.spares(attempt)
+            if node in attempt.running and (report.cause == "unkillable" or is_replaceable):
+                return (make_evidence("frozen", node, node, report.description),)
         # If the job could not restart without the unresponsive nodes, its ranks keep running.
         if local.is_cut_off or (self.is_waiting and not attempt.stopping):
             return ()
@@ -166,18 +177,49 @@ class Nodes:
     def delays_end(self, end: JobFinished) -> bool:
         """Return whether a failed run still awaits health checks or parts of its snapshot."""
         log_state, local, attempt = self._log_state, self._local, self._attempts.latest
-        if end.numerical_fault and attempt and not log_state.stop_request:
-            # A failed check could still explain the fault. The agents enforce its timeout, and only
-            # a node's next `node.ready` shows whether it has a check.
-            nodes = attempt.nodes & self.live
-            may_return = not local.has_elapsed(local.idle_since, RETURN_TIMEOUT)
-            if nodes & self._being_checked or (
-                may_return and nodes.difference(self._attempts.ready)
-            ):
+        if attempt and not log_state.stop_request:
+            # A failed check could still explain the end.
+            may_be_hardware = end.numerical_fault or attempt.has_failed_to_start
+            if may_be_hardware and self._awaits_reports(attempt.checked_nodes):
                 return True
         # No restart follows, so this wait is shorter than `join_timeout`.
         is_in_time = local.is_recent(local.missing_since, log_state.spec.unresponsive_timeout)
         return is_in_time and bool(self._unresponsive_holders())
+
+    def _awaits_reports(self, nodes: Collection[str]) -> bool:
+        """Return whether one of these nodes will soon be ready, or fail its check."""
+        live = self.live.intersection(nodes)
+        if live & self._being_checked:
+            return True  # The agents enforce the timeout of the check.
+        may_return = not self._local.has_elapsed(self._local.idle_since, RETURN_TIMEOUT)
+        return may_return and bool(live.difference(self._attempts.ready))
+
+    # ------------------------------------------------------------------------------------ Bad nodes
+
+    def spares(self, attempt: Attempt) -> set[str]:
+        """Return the good nodes that are not part of an attempt, even if they are not ready yet."""
+        return self.usable - attempt.nodes - self.bad.keys() - self._quarantined
+
+    def awaits_alternatives(self) -> bool:
+        """Return whether the job may soon learn that it does not need its bad nodes."""
+        log_state, local = self._log_state, self._local
+        if self._awaits_reports(self.usable):
+            return True
+        if allocated := log_state.spec.allocated_nodes:
+            is_incomplete = len(log_state.nodes) < allocated
+            return is_incomplete and local.is_recent(local.idle_since, RETURN_TIMEOUT)
+        # The ranks can fail before a spare that was started along with them has joined.
+        is_last_restart = self._attempts.latest and not log_state.spec.known_to_resume
+        return bool(is_last_restart) and local.is_recent(local.idle_since, _SPARE_TIMEOUT)
+
+    def to_replace(self) -> set[str]:
+        """Return the nodes that the job needs although it has conclusive evidence against them."""
+        faulty = {node for node, verdict in self.bad.items() if verdict.is_conclusive}
+        # A node that is missing or slow to exit may return, and `join_timeout` limits that wait.
+        others = self._joined.intersection(self._log_state.staying_nodes) - faulty
+        if faulty and not can_run(self._log_state, others, last_resort(self.limits)):
+            return faulty & self._joined
+        return set()
 
     # ----------------------------------------------------------------------------- The next attempt
 
@@ -222,11 +264,15 @@ class Nodes:
         if not previous:
             return len(ready) < maximum and (is_last_call or bool(self._being_checked & self.live))
 
+        if self.bad.keys() & selected and self.awaits_alternatives():
+            return True
         # A spare is ready sooner than a node that must first stop its ranks. If the attempt started
         # with only the spares, the two groups would alternate forever.
         reliable = self.live - self._quarantined
         survivors = previous.nodes.difference(previous.lost, withheld_nodes(log_state))
         returning = reliable & (survivors | self._holders(selected))
+        if len(selected) >= len(previous.nodes):
+            returning -= self.bad.keys()  # Spares have replaced them.
         if returning & self._being_checked:
             return True  # The agents enforce the timeout of the check.
         # A node that only supplies a snapshot must have reported its address in a heartbeat.

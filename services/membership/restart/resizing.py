@@ -109,6 +109,17 @@ def _explain_size(
     return SizeLimited(log_state.run, attempt.generation, reason, is_deferred)
 
 
+def slow_node(state: MembershipState, nodes: Nodes, attempt: Attempt) -> str | None:
+    """Return a node that the monitor proposes to replace, if a spare is ready for that."""
+    if state.log_state.growth.has_stepped and nodes.spares(attempt).intersection(nodes.available):
+        for request in due_remediations(state):
+            match request:
+                case DrainRequested(replace=True, target=node) if node in attempt.by_node:
+                    if node in nodes.bad:  # Otherwise, the slowness has followed its rank.
+                        return node
+    return None
+
+
 def remediate(
     state: MembershipState, nodes: Nodes, attempt: Attempt
 ) -> JobScaled | DrainRequested | None:

@@ -1,4 +1,4 @@
-"""Decides whether a failed attempt is retried, quarantines a node, or ends the run.
+"""Decides whether a failed attempt is retried or ends the run.
 
 A failure ends the run of a script that is not known to resume. Otherwise, there are two policies:
 
@@ -9,8 +9,8 @@ A failure ends the run of a script that is not known to resume. Otherwise, there
 Suppose that under the second policy, three attempts raise the same exception without progress:
 
 1. A rank on node a fails. The ranks restart immediately.
-2. A rank on node a fails again. If the job can run without the node, it is quarantined. The ranks
-   restart after a pause.
+2. A rank on node a fails again. The ranks restart after a pause, and without that node if the job
+   can leave it. See `bad_nodes`.
 3. A rank on node b fails, so the script is at fault. The run ends if its retry period has expired.
 
 A numerical fault causes a *rollback* instead, which is a planned restart from an earlier step. See
@@ -22,7 +22,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from reknit._utils.formatting import format_count
-from reknit.events import JobFinished, NumericalFaultReported, WorkerFailed
+from reknit.events import JobFinished, NodeFault, NumericalFaultReported, WorkerFailed
+from reknit.events.worker import FailureCause
 from reknit.job.run.history import (
     checks_after,
     describe_failure,
@@ -32,9 +33,10 @@ from reknit.job.run.history import (
 from reknit.job.run.retries import NOT_KNOWN_TO_RESUME
 from reknit.job.run.sizes import in_effect, without_failures
 from reknit.services.membership.attempts import Attempt, Attempts, FailureSeries, StepRange
-from reknit.services.membership.quarantine import record_failure
 from reknit.services.membership.state import LogState
 
+from . import bad_nodes
+from .root_cause import DEVICE_ERRORS, signature_of
 from .world_sizes import blame_size, can_run, could_ever_run, last_resort
 
 # The duration that counts as progress if the steps are inconclusive. A deadlock lasts until a
@@ -43,6 +45,8 @@ PROGRESS_SECONDS = 3600.0
 # Suppose that a run returns from a NaN at step 105 to step 100, and a new fault occurs at step 108,
 # before a later state is saved. Each fault appears transient, so this could repeat forever.
 MAX_ROLLBACKS_WITHOUT_PROGRESS = 4
+# The factor of `--stuck-after` after each of its expiries at one step. The next one ends the run.
+_STUCK_FACTORS = {1: 1, 2: 2, 3: 4}
 _RESTART_IS_USELESS = "a restart would not help"
 
 
@@ -50,24 +54,37 @@ def handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
     """Count an ended attempt's failure against its new world size, or else against the job."""
     spec, attempts, now = log_state.spec, log_state.attempts, log_state.clock
     node = attempt.members[failure.rank].node
+    if attempt.has_hang_expired:
+        attempts.hang_expiries += 1
+        factor = _STUCK_FACTORS.get(attempts.hang_expiries, 1)
+        attempts.stuck_factor = max(attempts.stuck_factor, factor)
+        attempts.series = None  # The wait must not use up the retry period.
+    exits = attempt.exits.values()
+    alike = {exit_.node for exit_ in exits if signature_of(exit_) == failure.signature}
+    _blame(log_state, attempt, failure, {node, *alike})
+
     has_left = node in attempt.lost or log_state.has_left(node)
     may_shrink = spec.may_resize and has_left and not failure.is_script_failure
     if not (spec.known_to_resume or may_shrink):
+        exit_ = attempt.exits.get(failure.worker)
+        if exit_ and spec.max_restarts and not failure.fatal:
+            attempt.has_failed_to_start = exit_.before_first_collective
         _give_up(log_state, failure, _RESTART_IS_USELESS if failure.fatal else NOT_KNOWN_TO_RESUME)
         return
 
-    # An external failure, such as the loss of a node, causes neither a pause nor a quarantine.
-    series = _series_with(log_state, attempt, failure) if failure.is_script_failure else None
-    is_repeated = failure.signature == attempts.last_signature
-    limits = last_resort(in_effect(attempts.size_limits, now))
-    is_needed = not can_run(log_state, log_state.present_nodes.keys() - {node}, limits)
-    may_be_node = series and series.nodes == {node} and not (failure.unattributed or is_needed)
-    reason = _reason_to_give_up(
-        log_state, failure, series, blames_script=is_repeated and not may_be_node
-    )
+    # An external failure, such as the loss of a node, causes no pause.
+    series = None
+    if failure.is_script_failure and not attempt.has_hang_expired:
+        series = (attempts.series or FailureSeries(now)).with_failure()
+    # A job that can leave the node deserves another attempt, even after its retry period.
+    may_be_node = not failure.unattributed and _can_leave(log_state, node)
+    reason = _reason_to_give_up(log_state, failure, None if may_be_node else series)
 
     # A job that runs out of memory after a resize returns to its size without using up a restart.
-    if blame_size(log_state, attempt, failure, would_end_run=bool(reason)):
+    is_device_error = failure.signature in DEVICE_ERRORS
+    if not is_device_error and blame_size(log_state, attempt, failure, would_end_run=bool(reason)):
+        if node in attempts.fallback_nodes:  # It has worked at the previous size.
+            _blame(log_state, attempt, failure, nodes=set())
         return
     attempts.series = series or attempts.series
     attempts.last_signature = failure.signature
@@ -83,27 +100,55 @@ def handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
     is_last = not spec.stop_on_repeat and log_state.restarts == spec.max_restarts
     attempt.retry_pause = series.next_pause(now, attempts.worked_seconds, is_last_restart=is_last)
     series.total_pause += attempt.retry_pause
-    if is_repeated and may_be_node:
-        history = log_state.node_histories[node]
-        history.total_failures += 1
-        history.quarantine(now, f"the same failure occurred twice: {failure.error}")
-    elif not (is_repeated or failure.unattributed):
-        record_failure(log_state.node_histories, node, now, failure.error, alone=is_needed)
 
 
-def _series_with(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> FailureSeries:
-    nodes = {
-        exit_.node
-        for exit_ in attempt.exits.values()
-        if exit_.error and exit_.error.origin == failure.signature
-    }
-    if not failure.unattributed:
-        nodes.add(attempt.members[failure.rank].node)
-    return (log_state.attempts.series or FailureSeries(log_state.clock)).with_failure(nodes)
+def _blame(log_state: LogState, attempt: Attempt, failure: WorkerFailed, nodes: set[str]) -> None:
+    attempts, signature = log_state.attempts, failure.signature
+    # A long evaluation on one rank looks like a hang of its node, so a longer limit comes first.
+    tries_longer_limit = attempt.has_hang_expired and attempts.hang_expiries == 2
+    if not failure.is_script_failure or failure.unattributed or tries_longer_limit:
+        return
+    fault = NodeFault(
+        "device" if signature in DEVICE_ERRORS else "failure",
+        log_state.clock,
+        failure.error,
+        failure.rank,
+        "hang" if failure.cause is FailureCause.HANG else signature,  # The stack may vary.
+        series=log_state.restarts - attempts.restarts_without_progress,
+    )
+    bad_nodes.record_fault(log_state, fault, nodes)
+
+
+def _can_leave(log_state: LogState, node: str) -> bool:
+    verdicts = bad_nodes.judge(log_state, log_state.clock)
+    if node not in verdicts:
+        return False
+    if log_state.spec.exit_on_bad_node and verdicts[node].is_conclusive:
+        return True
+    limits = last_resort(in_effect(log_state.attempts.size_limits, log_state.clock))
+    return can_run(log_state, log_state.healthy_nodes - verdicts.keys(), limits)
+
+
+def reconsider_failed_start(log_state: LogState, attempt: Attempt) -> None:
+    """Give a script that is not known to resume its one restart, if hardware has failed it.
+
+    The evidence may be the result of a check, which arrives after the root cause.
+    """
+    if attempt.has_failed_to_start and not log_state.restarts and faulty_suspects(log_state):
+        log_state.attempts.end = None
+        log_state.restarts += 1
+
+
+def faulty_suspects(log_state: LogState) -> set[str]:
+    """Return the nodes that may have failed the latest attempt, and have hardware evidence."""
+    attempt, verdicts = log_state.attempts.latest, bad_nodes.judge(log_state, log_state.clock)
+    assert attempt
+    faulty = {node for node, verdict in verdicts.items() if verdict.is_hardware}
+    return faulty.intersection(member.node for member in attempt.suspects)
 
 
 def _reason_to_give_up(
-    log_state: LogState, failure: WorkerFailed, series: FailureSeries | None, *, blames_script: bool
+    log_state: LogState, failure: WorkerFailed, series: FailureSeries | None
 ) -> str | None:
     if failure.fatal:
         return _RESTART_IS_USELESS
@@ -113,9 +158,16 @@ def _reason_to_give_up(
         is_reached = log_state.restarts >= limit
         return f"the limit of {restarts} was reached (--max-restarts)" if is_reached else None
 
+    if attempts.hang_expiries > len(_STUCK_FACTORS):
+        return (
+            f"--stuck-after has expired {attempts.hang_expiries} times without progress, most "
+            f"recently after {log_state.stuck_after:g} s; if the script needs more time, for "
+            "example for an evaluation, raise --stuck-after or set it to 0"
+        )
+    is_repeated = failure.signature == attempts.last_signature
     if attempts.restarts_without_progress >= limit:
         reason = f"the job made no progress in {restarts}"
-    elif series and series.is_exhausted(now, attempts.worked_seconds, repeated=blames_script):
+    elif series and series.is_exhausted(now, attempts.worked_seconds, repeated=is_repeated):
         seconds = now - series.started_at
         reason = f"the script failed {series.count} times in {seconds:.0f} s without progress"
     else:
@@ -143,7 +195,10 @@ def failure_of_run(log_state: LogState, live_nodes: set[str]) -> JobFinished | N
 
     if report := attempt.fault_report:
         has_lost_node = attempt.nodes - live_nodes and not log_state.stop_request
-        is_explained = has_lost_node or attempt.has_unhealthy_node
+        can_leave_device = any(
+            _can_leave(log_state, node) for node in attempt.nodes & attempts.device_faults.keys()
+        )
+        is_explained = has_lost_node or attempt.has_unhealthy_node or can_leave_device
         if _is_looping(attempts) or (report.is_recurring_non_finite and not is_explained):
             reason = describe_failure(report.fault)
             return JobFinished(log_state.run, "failed", reason, numerical_fault=report.fault)
@@ -176,7 +231,7 @@ def record_end(log_state: LogState, attempt: Attempt) -> None:
     attempts = log_state.attempts
     attempts.worked_seconds += attempt.worked_seconds
     # The time for which the ranks may have hung is not progress.
-    ran_long = log_state.clock - attempt.started_at - log_state.spec.stuck_after >= PROGRESS_SECONDS
+    ran_long = log_state.clock - attempt.started_at - log_state.stuck_after >= PROGRESS_SECONDS
     reached, previous = _steps_reached(attempt), attempts.last_steps
     if not reached:
         # If a script that reports its steps exits without one, it has failed in its setup.

@@ -33,9 +33,25 @@ _WATCHDOG_TIMEOUT = re.compile(r"collective operation timeout|WorkNCCL::checkTim
 _COMMUNICATION_ERROR = re.compile(r"gloo/transport/|torch\.distributed\.Dist\w*Error")
 _UNOBSERVED_WAIT = Stall(seconds=0.0, collective="an unknown operation", open_ended=True)
 
+# CUDA reports errors asynchronously, so their message identifies them better than their location.
+_CUDA_ERROR = re.compile(r"CUDA error: .*")
+# The errors that a script cannot cause. An illegal memory access, a launch failure, "unknown error"
+# and "busy or unavailable" are absent, because a bug or a wrong setting raises them too.
+DEVICE_ERRORS = (
+    "uncorrectable ECC error",  # cudaErrorECCUncorrectable, as in pytorch/pytorch#113128.
+    "uncorrectable NVLink error",  # cudaErrorNvlinkUncorrectable.
+    "system not yet initialized",  # cudaErrorSystemNotReady: the NVSwitch fabric is down.
+    "GPU is lost",  # NVML_ERROR_GPU_IS_LOST, as in rossumai/nvgpu#6.
+    "GPU has fallen off the bus",  # The driver's message for the same fault.
+    "GPU requires reset",  # NVML_ERROR_RESET_REQUIRED.
+)
+
 
 def root_cause(attempt: Attempt) -> WorkerFailed | None:
     """Return the failure that has ended an attempt, or ``None`` if all ranks succeeded."""
+    for exit_ in attempt.exits.values():
+        if signature_of(exit_) in DEVICE_ERRORS:  # It explains any other failure.
+            return _exit_failure(attempt, exit_)
     failed = [exit_ for exit_ in attempt.exits.values() if exit_.error or not exit_.expected]
     timed_out = list(filter(_has_timed_out, failed))
     primary = [
@@ -80,10 +96,30 @@ def detect_hang(attempt: Attempt, local: LocalObservations, timeout: float) -> W
     return _hang_failure(attempt, hang.rank, hang.description, hang.stack) if hang else None
 
 
+def signature_of(exit_: WorkerExited) -> str | None:
+    """Return the signature of a rank's error. An exit status alone gives ``None``."""
+    if exit_.error:
+        # The indented lines quote source code. NCCL names the CUDA error below its first line.
+        lines = [line for line in exit_.error.traceback.splitlines() if not line.startswith(" ")]
+        output = "\n".join([exit_.error.summary, *lines])
+    elif is_external(exit_) or exit_.out_of_memory:
+        return None
+    else:
+        output = exit_.stderr_tail  # NCCL's watchdog aborts the process without an exception.
+    for message in DEVICE_ERRORS:
+        if message in output:
+            return message
+    if match := _CUDA_ERROR.search(output):
+        return match[0]
+    return exit_.error.origin if exit_.error else None
+
+
 def _may_be_secondary(exit_: WorkerExited, *, after_timeout: bool) -> bool:
     was_waiting = after_timeout and _was_in_collective(exit_)
     error = exit_.error
     if not error:
+        if signature_of(exit_) and not _has_timed_out(exit_):
+            return False  # The watchdog has found a CUDA error of this rank.
         # A script may catch the error of a collective and exit with any code.
         return exit_.code == -SIGABRT or (was_waiting and exit_.code != -SIGKILL)
     if error.fatal:
@@ -113,10 +149,13 @@ def _was_in_collective(exit_: WorkerExited) -> bool:
 def _exit_failure(attempt: Attempt, exit_: WorkerExited) -> WorkerFailed:
     rank = attempt.ranks[exit_.worker, exit_.incarnation]
     subject = f"rank {rank} on {exit_.node}"
+    signature = signature_of(exit_) or ""
     if error := exit_.error:
         text = f"{subject} failed: {error.summary}"
+        if signature in DEVICE_ERRORS and signature not in text:
+            text += f" ({signature})"
         return _failure(
-            attempt, rank, text, error.traceback, signature=error.origin, fatal=error.fatal
+            attempt, rank, text, error.traceback, signature=signature, fatal=error.fatal
         )
 
     status = describe_exit_code(exit_.code, out_of_memory=exit_.out_of_memory)
@@ -125,7 +164,9 @@ def _exit_failure(attempt: Attempt, exit_: WorkerExited) -> WorkerFailed:
     if is_external(exit_):
         return _failure(attempt, rank, text)
     output = "" if exit_.out_of_memory else exit_.stderr_tail
-    return _failure(attempt, rank, text, output, signature=status)
+    if signature:
+        text += f" ({signature})"
+    return _failure(attempt, rank, text, output, signature=signature or status)
 
 
 def _timeout_failure(attempt: Attempt, timed_out: Sequence[WorkerExited]) -> WorkerFailed:

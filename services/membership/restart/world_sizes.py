@@ -29,6 +29,8 @@ from reknit.job.run.sizes import is_usable, reason_against, without_failures, wi
 from reknit.services.membership.attempts import Attempt, Attempts
 from reknit.services.membership.state import LogState, natural_sort_key
 
+from .bad_nodes import judge
+
 # Seconds for which the job avoids a failed size. The minimum exceeds the default `join_timeout`,
 # so that a wait for nodes can time out before a retry of the failed size interrupts it.
 MIN_BACKOFF = 900.0
@@ -141,15 +143,19 @@ def _possible_counts(log_state: LogState, nodes: Collection[str]) -> list[int]:
 def _preferred(
     log_state: LogState, counts: RankCounts, number: int | None = None
 ) -> dict[str, int]:
-    """Return the first `number` nodes, preferring those that hold snapshots and standbys."""
+    """Return the first `number` nodes, preferring good ones that hold snapshots and standbys."""
     attempts = log_state.attempts
     nodes = list(counts)
     if attempt := attempts.latest:
         # The nodes that were added for a failed size may be faulty, and do not hold the snapshot.
         proven = attempts.fallback_nodes if attempt.has_failed_size else ()
         failed = {entry.node for entry in attempts.size_limits.failed}
-        nodes.sort(key=lambda node: node in failed)
+        # A node whose verdict has expired may still be broken, so other spares come first.
+        nodes.sort(key=lambda node: node in failed or node in attempts.judgments)
         nodes = [*proven, *attempt.by_node, *dict(attempt.layout), *nodes]
+    if verdicts := judge(log_state, log_state.clock):
+        severity = {node: 1 + verdict.is_conclusive for node, verdict in verdicts.items()}
+        nodes.sort(key=lambda node: severity.get(node, 0))
     ordered = {node: counts[node] for node in nodes if node in counts}
     return dict(itertools.islice(ordered.items(), number))
 

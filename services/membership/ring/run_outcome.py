@@ -65,7 +65,7 @@ def count_against_attempt(log_state: LogState, failure: Failure) -> None:
         return
     else:
         series, step = attempt.series, attempt.step
-    series = series.with_failure()  # Ring mode counts nodes' failures in `quarantine`.
+    series = series.with_failure()
     is_last = log_state.restarts + 1 == log_state.spec.max_restarts
     pause = series.next_pause(now, log_state.worked_seconds, is_last_restart=is_last)
     log_state.ring_attempt = RingAttempt(series, step, now, pause, key, {name: incarnation})

@@ -64,6 +64,7 @@ from .job import (
 from .node import (
     AgentJoined,
     AgentLeft,
+    NodeJudged,
     NodePrepared,
     NodeQuarantined,
     NodeReady,
@@ -143,6 +144,7 @@ from .world import (
     EvidenceSource,
     FailedSize,
     GrowthDeferred,
+    NodeFault,
     ResizePlanned,
     SizeLimited,
     SizeLimits,

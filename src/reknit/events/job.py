@@ -117,6 +117,10 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     allow_dataset_change: bool = False
     # Restart mode: fail the run if the ranks cannot detect hangs.
     require_hang_detection: bool = False
+    # Restart mode: a scheduler replaces a bad node if the run ends for that purpose.
+    exit_on_bad_node: bool = False
+    # The number of nodes that the scheduler has started, including spares. 0 means unknown.
+    allocated_nodes: int = 0
 
     # Seconds to wait for more nodes and their workers once `min_nodes` nodes are ready.
     last_call: float = 3.0
@@ -325,6 +329,8 @@ class JobFinished(Event, frozen=True, tag="job.finished"):
     left_loop_early: bool = False
     # Restart mode: the recurring fault that has failed the run.
     numerical_fault: NumericalFault | None = None
+    # Restart mode: the run has ended so that a scheduler can replace these nodes.
+    bad_nodes: tuple[str, ...] = ()
 
 
 class Alert(Event, frozen=True, tag="monitor.alert"):

@@ -52,8 +52,10 @@ class NodeReady(Event, frozen=True, tag="node.ready"):
     # Whether a resize needs new standbys, because a package may read the rank.
     depends_on_rank: bool = False
     # The generation of the latest attempt that preceded the node's last successful health check,
-    # where 0 precedes all attempts. None without `--health-check`. Use `awaits_health_check`.
+    # where 0 precedes all attempts. None if the node has no check. Use `awaits_health_check`.
     checked_generation: int | None = field(default=None, name="checked")
+    # The fault that the latest check of the devices has found. The node can still start its ranks.
+    device_fault: str | None = None
 
     def awaits_health_check(self, generation: int) -> bool:
         """Return whether the node has yet to pass a health check after the given attempt."""
@@ -61,15 +63,42 @@ class NodeReady(Event, frozen=True, tag="node.ready"):
 
 
 class NodeUnhealthy(Event, frozen=True, tag="node.unhealthy"):
-    """Reports that a node has failed its health check.
-
-    The node is quarantined until its next `node.ready`.
-    """
+    """A node cannot start ranks until its next `node.ready`, in restart mode."""
 
     node: str
     run: str
-    error: str  # How the command ended, such as "exited with code 1".
+    # How `--health-check` ended, such as "exited with code 1", or which process has not exited.
+    error: str
     output: str = ""  # The end of the command's stdout and stderr.
+    # A killed rank is `slow-exit` after some seconds, and `unkillable` once the release of its
+    # device no longer explains the delay.
+    cause: Literal["health-check", "slow-exit", "unkillable"] = "health-check"
+
+    @property
+    def description(self) -> str:
+        """A clause about the node, with the last line of the command's output."""
+        if self.cause != "health-check":
+            return self.error
+        return ": ".join([f"its health check {self.error}", *self.output.splitlines()[-1:]])
+
+
+class NodeJudged(Event, frozen=True, tag="node.judged"):
+    """The membership service considers a node bad in restart mode, or no longer does."""
+
+    node: str
+    run: str
+    # The job has `left` a bad node, unless the node is `needed`. A verdict ends when it has
+    # `expired`, or when new evidence has `cleared` the node.
+    state: Literal["left", "needed", "cleared", "expired"]
+    evidence: str = ""
+    is_faulty: bool = False  # The evidence is strong enough for a scheduler to avoid the machine.
+    until: float | None = None  # The expiry on the broker's clock, or None until a check passes.
+    number: int = 0  # Counts these events for each node.
+
+    @property
+    def is_bad(self) -> bool:
+        """Whether the verdict is in effect."""
+        return self.state in ("left", "needed")
 
 
 class NodeResizing(Event, frozen=True, tag="node.resizing"):
@@ -131,7 +160,7 @@ class NodeQuarantined(Event, frozen=True, tag="node.quarantined"):
     node: str
     run: str
     # `flapping` if the node repeatedly leaves and rejoins, or `failing` if its workers fail
-    # repeatedly.
+    # repeatedly in ring mode.
     cause: Literal["flapping", "failing"]
     # End of the quarantine, as Unix time on the broker's clock.
     until: float

@@ -41,7 +41,7 @@ ATTEMPT_KINDS = (
 )
 # Those of them that also describe the idle processes which wait for the next attempt.
 _IDLE_PROCESS_KINDS = ("node.ready", "worker.exited", "worker.started")
-# Seconds of training after which no quarantine or backoff from an earlier failure remains.
+# Seconds of training after which no backoff from an earlier failure remains.
 SETTLED_AFTER = 7200.0
 
 

@@ -109,6 +109,8 @@ class WorkerExited(Event, frozen=True, tag="worker.exited"):
     stall: Stall | None = None
     # Restart mode: the last outermost loop of `reknit.State` did not run to its end.
     left_loop_early: bool = False
+    # Restart mode: the rank is known to have exited in its setup, before its first collective.
+    before_first_collective: bool = False
 
 
 class FailureCause(enum.Enum):

@@ -114,6 +114,18 @@ class Evidence(Record, frozen=True):
     certain: bool = False  # Whether the observation is conclusive without further evidence.
 
 
+class NodeFault(Record, frozen=True):
+    """An incident in restart mode that may show that a node is bad."""
+
+    kind: Literal["device", "failure", "slow"]  # A script cannot cause a `device` error.
+    at: float  # On the broker's clock.
+    error: str
+    rank: int
+    signature: str = ""  # Equal for repetitions.
+    series: int = 0  # Equal for the failures between which the job has made no progress.
+    node: str | None = None  # None if the script, its data or the whole cluster is the cause.
+
+
 class WorldChanged(Event, frozen=True, tag="world.changed"):
     """Announces a change in the set of workers that take part in a job.
 
@@ -185,6 +197,10 @@ class WorldChanged(Event, frozen=True, tag="world.changed"):
     # Restart mode: the sequence numbers of the `node.ready` events of the nodes that were spares
     # when the previous attempt started. A replay that skips old events must still read them.
     spare_announcements: tuple[int, ...] = ()
+    # Restart mode, if `running`: the faults of about the last day.
+    node_faults: tuple[NodeFault, ...] = ()
+    # Restart mode: the factor by which repeated expiries have extended `--stuck-after`.
+    stuck_factor: int = 1
 
 
 class ResizePlanned(Event, frozen=True, tag="world.planned"):
