@@ -32,9 +32,6 @@ from reknit.services.membership.state import LogState
 
 HOUR = 3600.0
 DAY = 24 * HOUR
-# The failures that make a node suspect, by the period in which no other node has had them. With the
-# shorter period, an earlier failure of another node does not protect a node that fails frequently.
-_REPETITIONS = {DAY: 2, HOUR: 3}
 _FAILURES_FOR_REPLACEMENT = 5
 # A job that has shrunk learns only from another attempt whether the node was at fault. It makes
 # that attempt after these seconds, which each further failure multiplies by the factor.
@@ -103,19 +100,24 @@ def _judge_node(node: str, faults: tuple[NodeFault, ...]) -> Verdict | None:
     own = [fault for fault in faults if fault.node == node]
     latest = own[-1]
     until = latest.at + DAY
-    local = {period: _local_failures(node, faults, latest.at - period) for period in _REPETITIONS}
-    is_frequent = len({fault.series for fault in local[HOUR]}) >= _FAILURES_FOR_REPLACEMENT
+    series_start = next(fault.at for fault in own if fault.series == latest.series)
+    in_day, in_hour, in_series = (
+        _local_failures(node, faults, since)
+        for since in (latest.at - DAY, latest.at - HOUR, series_start)
+    )
+    is_frequent = len({fault.series for fault in in_hour}) >= _FAILURES_FOR_REPLACEMENT
 
     if device_errors := [fault for fault in own if fault.kind == "device"]:
         # A broken device may fail differently in the next attempt, for example as unavailable.
-        has_recurred = len(device_errors) > 1 or len(local[HOUR]) > 1
+        has_recurred = len(device_errors) > 1 or len(in_hour) > 1
         count = format_count(len(device_errors), "device error")
         evidence = f"{count}, most recently: {device_errors[-1].error}"
         return Verdict(evidence, has_recurred, is_hardware=True, until=until)
-    for period, failures in local.items():
-        if len(failures) >= _REPETITIONS[period]:
+    # With the shorter periods, an old failure elsewhere does not protect a node that keeps failing.
+    for failures, needed in (in_day, 2), (in_hour, 3), (in_series, 3):
+        if len(failures) >= needed:
             evidence = f"{len(failures)} failures only there, most recently: {failures[-1].error}"
-            probation = _FIRST_PROBATION * _PROBATION_FACTOR ** (len(own) - _REPETITIONS[DAY])
+            probation = _FIRST_PROBATION * _PROBATION_FACTOR ** (len(own) - 2)
             return Verdict(evidence, is_frequent, until=until, probation_end=latest.at + probation)
     if latest.kind == "slow":
         return Verdict(latest.error, is_conclusive=False, until=until)
@@ -124,12 +126,11 @@ def _judge_node(node: str, faults: tuple[NodeFault, ...]) -> Verdict | None:
 
 def _local_failures(node: str, faults: tuple[NodeFault, ...], since: float) -> list[NodeFault]:
     """Return a node's failures that have occurred elsewhere neither alike nor at the same step."""
-    failures = [fault for fault in faults if fault.kind == "failure" and fault.at >= since]
-    signatures = {fault.signature for fault in failures if fault.node != node}
+    failures = [fault for fault in faults if fault.kind == "failure"]
     series = {fault.series for fault in failures if fault.node != node}
-    return [
-        each for each in failures if not (each.signature in signatures or each.series in series)
-    ]
+    recent = [fault for fault in failures if fault.at >= since]
+    signatures = {fault.signature for fault in recent if fault.node != node}
+    return [each for each in recent if not (each.signature in signatures or each.series in series)]
 
 
 def record_fault(log_state: LogState, fault: NodeFault, nodes: Collection[str]) -> None:

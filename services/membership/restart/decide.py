@@ -24,7 +24,7 @@ the user has set a positive `--max-restarts`.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from typing import Any, Literal
 
 from msgspec.structs import replace
@@ -107,18 +107,24 @@ class RestartTick:
             )
         else:
             event = self._after_ranks_exited(attempt)
-        # Between two attempts, it is not known yet whether the job can leave a node.
-        if isinstance(event, JobFinished) or (attempt and attempt.keeps_all_ranks):
-            used = attempt.nodes if attempt else set(log_state.nodes)
-            if isinstance(event, JobFinished):
-                used.difference_update(event.bad_nodes)
-            judgments = bad_nodes.announcements(log_state, self._local.broker_time, used)
-            publications += [publication(state, judgment) for judgment in judgments]
+        publications += [publication(state, judgment) for judgment in self._judgments(event)]
         # Only the latest deferral is recorded, so two different ones would alternate without end.
         if event and not (deferred and isinstance(event, GrowthDeferred)):
             publications.append(self._with_span(event))
         probes = _probe_agents(state, self._nodes.unresponsive)
         return decide_to_publish(state, publications, _log_line(event), probes)
+
+    def _judgments(self, event: Event | None) -> Iterable[NodeJudged]:
+        """Return the changed verdicts, once it is known which nodes the job uses after `event`."""
+        attempt = self._attempts.latest
+        used = attempt.nodes if attempt else set(self._log_state.nodes)
+        if isinstance(event, WorldChanged) and event.status == "running":
+            used = {member.node for member in event.members}
+        elif isinstance(event, JobFinished):
+            used.difference_update(event.bad_nodes)
+        elif event or not (attempt and attempt.keeps_all_ranks):
+            return ()
+        return bad_nodes.announcements(self._log_state, self._local.broker_time, used)
 
     def _while_ranks_run(self, attempt: Attempt) -> Event | None:  # noqa: PLR0911 - One per rule.
         log_state, nodes = self._log_state, self._nodes
