@@ -32,6 +32,7 @@ from reknit._utils import output
 from reknit._utils.errors import RendezvousTimeout, Unauthorized, UsageError
 from reknit.bus.bus import Bus
 from reknit.config.home import Home, stored_secret
+from reknit.config.hosts import join, split
 from reknit.config.sockets import loopback, resolve
 from reknit.config.torchrun_flags import Rendezvous
 
@@ -79,7 +80,7 @@ class _Greeting(NamedTuple):
 
     server_name: str
     id_hash: str
-    address: str  # The address that the hosting node advertises.
+    address: str  # The hosting node's own `host:port`. The endpoint may be forwarded to it.
     resumes: bool
     job: str
 
@@ -174,8 +175,9 @@ def derive_credentials(
 async def connect(role: RendezvousRole, plane: ControlPlane, source: str) -> Bus:
     """Start the broker if this node hosts the rendezvous, and connect to it."""
     rendezvous = role.rendezvous
+    address = join(role.address, rendezvous.port)
     credentials = derive_credentials(
-        role.secret, role.job, role.job_id, resumes=role.resumes, address=role.address
+        role.secret, role.job, role.job_id, resumes=role.resumes, address=address
     )
     plane.endpoint = credentials.endpoint(f"nats://{rendezvous}")
     if role.may_host:
@@ -238,13 +240,14 @@ async def _wait_for_broker(rendezvous: Rendezvous, job_id: str) -> _Greeting:
         elif job_id not in ("", greeting.job) and _hash_id(job_id) != greeting.id_hash:
             state = f"it serves job {greeting.job!r}, not {job_id!r}"
         elif is_loopback(rendezvous.host) or await _read_greeting(
-            Rendezvous(greeting.address, rendezvous.port)
+            Rendezvous(*split(greeting.address))
         ):
             return greeting
         else:
             # The broker listens on all interfaces, but the ranks would wait for this address.
+            host, _ = split(greeting.address)
             state = (
-                f"its node advertises {greeting.address}, which this node cannot reach; set "
+                f"its node advertises {host}, which this node cannot reach; set "
                 f"--local-addr on {rendezvous.host}"
             )
 
