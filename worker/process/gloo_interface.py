@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
+import socket
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import psutil
 
@@ -39,5 +40,9 @@ def _find_interface(host: str) -> str | None:
     for name, entries in psutil.net_if_addrs().items():
         # Routed networks assign a node's address to `lo`, of which gloo would use 127.0.0.1.
         if name != "lo" and any(entry.address == address for entry in entries):
+            # Given a name, gloo uses the interface's first address, which may be another one.
+            with suppress(OSError):
+                if entries[0].address != address and resolve(socket.gethostname()) == address:
+                    return None
             return name
     return None
