@@ -236,7 +236,7 @@ async def _wait_for_broker(rendezvous: Rendezvous, job_id: str) -> _Greeting:
     while True:
         greeting = await _read_greeting(rendezvous)
         if greeting is None:
-            state = "it is not running yet"
+            state = "it is not running yet, or its own command gives the address as localhost"
         elif job_id not in ("", greeting.job) and _hash_id(job_id) != greeting.id_hash:
             state = f"it serves job {greeting.job!r}, not {job_id!r}"
         elif is_loopback(rendezvous.host) or await _read_greeting(
