@@ -54,6 +54,16 @@ def with_replacement(view: View, finding: Finding) -> Finding:
     return replace(finding, suggestion=suggestion, remedy="replace", target=worker)
 
 
+def with_spare(view: View, finding: Finding) -> Finding:
+    """Propose that a spare replaces the slow node that a finding concerns."""
+    automatic = (
+        f"once a spare node is ready, it replaces {finding.subject} automatically, unless this "
+        "rank was also slow on another node; in that case, check the rank's code and data"
+    )
+    suggestion = _suggestion(view, finding.suggestion, automatic)
+    return replace(finding, suggestion=suggestion, remedy="replace", target=finding.subject)
+
+
 def with_drain(view: View, node: str, finding: Finding) -> Finding:
     """Propose draining a node. If the job needs the node, the finding's suggestion remains."""
     manual = finding.suggestion

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 
 from reknit._utils.formatting import format_names
-from reknit.events import NodeHeartbeat
+from reknit.events import NodeHeartbeat, NodeJudged
 from reknit.job.status.alerts import AlertType
 from reknit.job.status.text import (
     describe_missing_service,
@@ -191,7 +191,14 @@ def _link_errors(view: View) -> Findings:
         yield with_drain(view, worst, finding) if count > next_count else finding
 
 
-@rule(AlertType.NODE_QUARANTINED, AlertType.NODE_FLAPPING, AlertType.NODE_UNHEALTHY)
+@rule(
+    AlertType.NODE_QUARANTINED,
+    AlertType.NODE_FLAPPING,
+    AlertType.NODE_UNHEALTHY,
+    AlertType.NODE_SUSPECTED,
+    AlertType.NODE_FAULTY,
+    AlertType.NODE_LEFT,
+)
 def _quarantined_nodes(view: View) -> Findings:
     for name, node in view.status.nodes.items():
         if not node.up:
@@ -215,15 +222,29 @@ def _quarantined_nodes(view: View) -> Findings:
                     release=60.0,  # The node may flap again after its quarantine.
                 )
                 yield with_drain(view, name, finding)
-        if node.unhealthy:
+        if node.unhealthy and node.unhealthy.cause != "slow-exit":  # That is often harmless.
             yield Finding(
                 AlertType.NODE_UNHEALTHY,
                 name,
-                f"{name} is quarantined, because its health check {node.unhealthy.error}",
-                "repair or replace the machine; it is admitted again as soon as it passes the "
-                "check",
+                f"{name} is quarantined, because {node.unhealthy.description}",
+                "repair or replace the machine; it is admitted again as soon as it recovers",
                 details=node.unhealthy.output,
             )
+        elif (judgment := view.status.judgments.get(name)) and judgment.is_bad:
+            yield _bad_node(judgment)
+
+
+def _bad_node(judgment: NodeJudged) -> Finding:
+    name = judgment.node
+    verdict = "is faulty" if judgment.is_faulty else "may be bad"
+    if judgment.state == "left":
+        alert, effect = AlertType.NODE_LEFT, "so the job continues without it"
+        hint = "have the machine checked; `reknit report` lists its host and the evidence"
+    else:
+        alert = AlertType.NODE_FAULTY if judgment.is_faulty else AlertType.NODE_SUSPECTED
+        effect = "but the job still uses it"
+        hint = "check the machine; if the job has a spare node, it takes over at the next restart"
+    return Finding(alert, name, f"{name} {verdict}, {effect}: {judgment.evidence}", hint)
 
 
 def _horizon(trend: Trend, maximum: float) -> float:

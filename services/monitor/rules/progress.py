@@ -43,7 +43,7 @@ def _hung_rank(view: View) -> Findings:
     by_rank = [stalls.get((member.worker, member.incarnation)) for member in members]
     if hang := find_hang(by_rank, [member.node for member in members], spec.hang_alert_after):
         remedy = "to end hangs automatically, set --stuck-after"
-        if limit := spec.stuck_after:
+        if limit := spec.stuck_after * world.stuck_factor:
             remedy = f"the ranks are stopped when they have waited for {limit:g} s (--stuck-after)"
         yield Finding(
             AlertType.RANK_HUNG,

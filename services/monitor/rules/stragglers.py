@@ -9,6 +9,7 @@ from __future__ import annotations
 import bisect
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from statistics import fmean
 from typing import NamedTuple
 
@@ -25,7 +26,7 @@ from reknit.services.monitor.state import (
     View,
 )
 
-from . import Findings, rule, with_drain, with_replacement
+from . import Findings, rule, with_drain, with_replacement, with_spare
 
 
 class Threshold(NamedTuple):
@@ -45,6 +46,10 @@ IDLE_TIME = Threshold(0.25, 0.125)  # The share of a step's compute time in whic
 
 HOLD = 10.0
 SLOW_RANK_RELEASE = 2 * WAIT_WINDOW_SECONDS
+# A node that is twice as slow costs its peers half of their time. The margin allows for the
+# sampling error, and for the time of the collectives themselves.
+SLOW_NODE_LOST_TIME = 0.4
+SLOW_NODE_HOLD = 120.0
 NOISE_SECONDS = 0.002  # Smaller differences in the time per micro-batch are ignored.
 MIN_IDLE_SECONDS = 0.02
 DRAIN_THRESHOLD = 0.8  # A drain is suggested if it cuts the compute time to this fraction.
@@ -92,7 +97,7 @@ def find_delays(waits: Mapping[int, Waits]) -> dict[int, Delay]:
     return delays
 
 
-@rule(AlertType.SLOW_RANK, heartbeats=0.0)
+@rule(AlertType.SLOW_RANK, AlertType.SLOW_NODE, heartbeats=0.0)
 def _slow_ranks(view: View) -> Findings:
     members = view.status.world.members if view.status.world else ()
     reports = {(rank.worker, rank.incarnation): rank.waits for rank in view.heartbeats}
@@ -118,16 +123,20 @@ def _slow_ranks(view: View) -> Findings:
         )
         if others := [f"rank {other}" for other in ranks if other != rank]:
             reason += f"; also slow on this node: {format_names(others, 8)}"
-        yield Finding(
+        finding = Finding(
             AlertType.SLOW_RANK,
             node,
             reason,
             f"the stack shows where rank {rank} was most often found outside collectives; check "
             f"its data loading, its device and what else runs on {node}, or remove the node with "
-            f"`reknit drain {node}`",
+            f"`reknit drain {node}` if the job has a spare or may shrink",
             release=SLOW_RANK_RELEASE,
             details=waits[rank].stack,
         )
+        yield finding
+        # A restart clears this alert, so a node that stays slow is measured and proposed again.
+        if any(delays[rank].exceeds(SLOW_NODE_LOST_TIME) for rank in ranks):
+            yield with_spare(view, replace(finding, alert=AlertType.SLOW_NODE, hold=SLOW_NODE_HOLD))
 
 
 def _declared_speeds(view: View) -> dict[str, float]:

@@ -7,6 +7,7 @@ The exit codes are:
 * 0: success.
 * 1: the run failed.
 * 2: invalid usage or input.
+* 68 (`EX_NOHOST`): a node is bad, so the job should be requeued without it.
 * 69 (`EX_UNAVAILABLE`): nodes were missing for `join_timeout` seconds, so the job should be
   requeued.
 * 75 (`EX_TEMPFAIL`): a retry may help, because the control plane or the object store is
@@ -25,6 +26,9 @@ MALFORMED = (ValueError, TypeError, LookupError, AttributeError, ArithmeticError
 """The exceptions that parsing code can raise on untrusted data that is malformed or nested too
 deeply.
 """
+
+BAD_NODE_EXIT_CODE = 68
+"""The exit code for `JobFinished.bad_nodes`."""
 
 MISSING_NODES_EXIT_CODE = 69
 """The exit code for `JobFinished.missing_nodes`.

@@ -11,7 +11,7 @@ from reknit._utils.errors import UsageError
 from reknit._utils.formatting import format_count, format_duration
 from reknit.config.settings import Settings
 from reknit.deploy.job_reader import JobReader, read_job, read_timeline, with_heartbeats
-from reknit.job.status.goodput import explain_goodput, summarize
+from reknit.job.status.goodput import describe_bad_node, explain_goodput, summarize
 from reknit.job.status.json_report import displayed_state
 
 from .app import (
@@ -82,6 +82,8 @@ def _show(summary: dict[str, Any]) -> None:
     output.data(f"goodput  {explain_goodput(summary)}")
     for finding in summary["resume_findings"]:
         output.data(_wrap(finding, "resume   "))
+    for node in summary["bad_nodes"]:
+        output.data(_wrap(describe_bad_node(node), "nodes    "))
 
     at_least = "at least " if summary["goodput_is_upper_bound"] else ""
     if summary["goodput"] is not None:

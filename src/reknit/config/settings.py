@@ -198,7 +198,15 @@ class JobSettings:
     stuck_after: NonNegativeFloat = _setting(
         0.0,
         "Seconds that the other workers wait for an unresponsive worker before it is treated as "
-        "failed. With 0, ring mode uses 120 seconds and restart mode has no limit.",
+        "failed. With 0, ring mode uses 120 seconds and restart mode has no limit. In restart "
+        "mode, each further expiry at the same step doubles the limit, at most twice, and the next "
+        "expiry ends the job.",
+    )
+    exit_on_bad_node: bool = _setting(
+        False,
+        "Save and exit with code 68 if a node is faulty, and the job has no spare and cannot "
+        "shrink. Set it if a scheduler will replace the node.",
+        modes=RESTART,
     )
     unresponsive_timeout: PositiveFloat = _setting(
         60.0,

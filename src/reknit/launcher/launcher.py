@@ -60,7 +60,14 @@ from . import summary
 from .console import Console
 from .host_list_watcher import HostListWatcher, read
 from .job_name import JobNamer
-from .outcome import FINISH_TIMEOUT, determine_outcome, responding_peers, wait_for_peers, wait_until
+from .outcome import (
+    FINISH_TIMEOUT,
+    determine_outcome,
+    responding_peers,
+    serve_remaining_nodes,
+    wait_for_peers,
+    wait_until,
+)
 from .participation import Participation, StopCauses
 from .preemption import PreemptionWatcher
 from .preflight import apply_accelerate_config, check_transport, find, oversubscription_warning
@@ -192,11 +199,21 @@ class Launcher:
             await self._shut_down()
 
         has_timed_out, is_dismissed = self._stop.has_lost_broker, False
+        has_bad_nodes = False
         if run := self.run:
-            has_timed_out |= bool(run.status.finished and run.status.finished.missing_nodes)
+            if finished := run.status.finished:
+                has_timed_out |= finished.missing_nodes
+                has_bad_nodes = bool(finished.bad_nodes)
             is_dismissed = run.was_removed or bool(run.agent_left and run.agent_left.done)
         return exit_code(
-            NodeEnd(outcome, self._agent_code or 0, self._stop.signal, has_timed_out, is_dismissed)
+            NodeEnd(
+                outcome,
+                self._agent_code or 0,
+                self._stop.signal,
+                has_timed_out,
+                is_dismissed,
+                has_bad_nodes,
+            )
         )
 
     async def _participate(self) -> NodeOutcome:
@@ -224,6 +241,10 @@ class Launcher:
             launch.spec = replace(launch.spec, run=new_run_id())
 
         outcome, reason = await determine_outcome(run, self._agent_code)
+        if run.hosts_broker and await serve_remaining_nodes(run, console):
+            if run.status.finished and run.agent_left and run.agent_left.gave_up:
+                self._agent_code = 0  # The other nodes have taken over its work.
+            outcome, reason = await determine_outcome(run, self._agent_code)
         if outcome == "completed":
             await run.record_completion()
         await summary.update_status_from_storage(run, console)

@@ -16,11 +16,13 @@ from reknit._utils.background_tasks import wait_for_event
 from reknit._utils.errors import MISSING_NODES_EXIT_CODE, ControlPlaneUnreachable, RunFailed
 from reknit.deploy.service_health import responding_nodes, run_service
 from reknit.events import AgentLeft
+from reknit.events.job import JOIN_TIMEOUT
 from reknit.job.run.lifecycle import describe_nan_weights
 from reknit.job.run.stopping import NodeOutcome
 from reknit.job.status.cluster import GONE
 from reknit.job.status.model import Status
 
+from .console import Console
 from .participation import Participation, StopCauses
 
 FINISH_TIMEOUT = 5.0  # Seconds to wait for `job.finished` after the agent has exited.
@@ -28,6 +30,8 @@ _FINISH_TIMEOUT_WITH_PEERS = 1.0  # The run may continue on those nodes without 
 _FINISH_TIMEOUT_AFTER_SIGNAL = 0.3  # A user or a scheduler is waiting for the exit.
 _LINGER_SECONDS = 10.0
 _POLL_INTERVAL = 0.25
+_PING_INTERVAL = 60.0  # While this node runs only the control plane.
+_PATIENT_PING_TIMEOUT = 5.0  # For the pings on which the life of the broker depends.
 
 
 async def determine_outcome(run: Participation, code: int | None) -> tuple[NodeOutcome, str]:
@@ -108,9 +112,36 @@ def _has_finished_work(status: Status, node: str) -> bool:
     return 0 < status.steps <= status.committed and not status.failures.unsaved_result
 
 
+async def serve_remaining_nodes(run: Participation, console: Console) -> bool:
+    """Keep the broker up while the run continues on other nodes. Return whether it continued."""
+
+    def is_over() -> bool:
+        has_peers = any(node.up for name, node in run.status.nodes.items() if name != run.node)
+        return run.is_leaving or not has_peers
+
+    if (
+        is_over()
+        or run.status.stop_reason
+        or not await responding_peers(run, _PATIENT_PING_TIMEOUT)
+    ):
+        return False
+    console.status("")
+    console.note(
+        "this node has left the job, but runs its broker, so this command stays until the run ends"
+    )
+    # Nodes that vanish together publish no event, but a network outage looks the same.
+    replied_at = time.monotonic()
+    while not await wait_until(is_over, _PING_INTERVAL, _POLL_INTERVAL):
+        if await responding_peers(run, _PATIENT_PING_TIMEOUT):
+            replied_at = time.monotonic()
+        elif time.monotonic() - replied_at > (run.spec.join_timeout or JOIN_TIMEOUT):
+            break
+    return True
+
+
 async def wait_for_peers(run: Participation, outcome: NodeOutcome, grace: float) -> None:
     """Wait while other nodes are exiting, because they need this node's broker."""
-    may_be_saving = outcome in ("drained", "stopped")
+    may_be_saving = outcome != "completed"
     deadline = time.monotonic() + max(_LINGER_SECONDS, grace if may_be_saving else 0)
     while time.monotonic() < deadline and (peers := await responding_peers(run)):
         if outcome == "drained" and not _are_workers_leaving(run.status, peers):
@@ -118,7 +149,7 @@ async def wait_for_peers(run: Participation, outcome: NodeOutcome, grace: float)
         await asyncio.sleep(_POLL_INTERVAL)
 
 
-async def responding_peers(run: Participation) -> set[str]:
+async def responding_peers(run: Participation, timeout: float = 0.4) -> set[str]:
     """Return the other nodes whose launchers reply to a ping."""
     # Only `worker.started` shows that a lost node has returned, so a launcher that does not
     # receive that event must ping the lost nodes too.
@@ -126,7 +157,7 @@ async def responding_peers(run: Participation) -> set[str]:
     names = {
         name for name, node in run.status.nodes.items() if node.up or (pings_lost and node.lost)
     }
-    return await responding_nodes(run.bus, run.job, sorted(names - {run.node}))
+    return await responding_nodes(run.bus, run.job, sorted(names - {run.node}), timeout=timeout)
 
 
 async def _are_all_stopping(run: Participation, peers: set[str]) -> bool:
@@ -149,11 +180,13 @@ def _are_workers_leaving(status: Status, nodes: set[str]) -> bool:
     return bool(states) and states <= {"leaving", "finished", *GONE}
 
 
-async def wait_until(condition: Callable[[], object], seconds: float) -> bool:
+async def wait_until(
+    condition: Callable[[], object], seconds: float, interval: float = 0.02
+) -> bool:
     """Return whether a condition becomes true in time."""
     deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > deadline:
             return False
-        await asyncio.sleep(0.02)
+        await asyncio.sleep(interval)
     return True

@@ -121,7 +121,8 @@ class Participation:
         return self._memory.spec
 
     @property
-    def _is_leaving(self) -> bool:
+    def is_leaving(self) -> bool:
+        """Whether the launcher must stop, or the run has finished."""
         return self.stop.requested.is_set() or self.finished.is_set()
 
     async def start(self, lease: TermLease) -> None:
@@ -247,7 +248,7 @@ class Participation:
             self._renewal_due.clear()
             event_log, run = self._event_log, self.spec.run
             state: LeaseState = "running" if self._is_connected() else "disconnected"
-            if self._is_leaving or self.status.stop_reason:
+            if self.is_leaving or self.status.stop_reason:
                 state = "stopping"
             try:
                 is_held = await in_thread(lease.renew, self.spec, event_log, state)
@@ -319,7 +320,7 @@ class Participation:
             await wait_for_event(self._log_has_run, spec.join_timeout or JOIN_TIMEOUT)
 
         # A leaving node does not register, so that a resubmitted command can open a new run.
-        if self._is_leaving or self.bus.event_log_id != event_log:
+        if self.is_leaving or self.bus.event_log_id != event_log:
             return
         if decision != "completed":
             self.bus.post(self.job, memory)

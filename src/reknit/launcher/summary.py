@@ -24,7 +24,12 @@ from reknit.deploy.job_reader import read_timeline
 from reknit.events import HistoryRequest, JobFinished, StepRanges
 from reknit.job.leases.progress import progress_of, summary_lines
 from reknit.job.status.failures import WorkerFailure
-from reknit.job.status.goodput import describe_goodput, summarize, upper_bound_caveat
+from reknit.job.status.goodput import (
+    describe_bad_node,
+    describe_goodput,
+    summarize,
+    upper_bound_caveat,
+)
 from reknit.job.status.json_report import decisive_test, summarize_checks
 from reknit.job.status.model import Status
 from reknit.job.status.text import advise_rollback, describe_spike, most_important
@@ -166,6 +171,8 @@ class RunSummary:
         if self.outcome != "failed":
             for line in status.numerical_faults.summarize():
                 yield f"  {line}", "yellow"
+        for node in status.timeline.bad_nodes.values():
+            yield f"  {describe_bad_node(node)}", "yellow"
         if warning := status.saving.non_finite_warning:
             yield f"  {warning}", "red"
 

@@ -7,7 +7,12 @@ from typing import Literal
 
 from msgspec import Struct
 
-from reknit._utils.errors import MISSING_NODES_EXIT_CODE, ControlPlaneUnreachable, RunFailed
+from reknit._utils.errors import (
+    BAD_NODE_EXIT_CODE,
+    MISSING_NODES_EXIT_CODE,
+    ControlPlaneUnreachable,
+    RunFailed,
+)
 from reknit.events import AnyHeartbeat, NodeHeartbeat, WorkerHeartbeat
 
 STORAGE_TIMEOUT = 300.0  # Seconds without a sign of training after which the job gives up.
@@ -117,6 +122,7 @@ class NodeEnd(Struct, frozen=True):
     stop_signal: int | None = None  # The first one that the launcher has received.
     has_timed_out: bool = False  # The wait for nodes or for the broker has expired.
     is_dismissed: bool = False  # An operator has removed the node, or its scripts have finished.
+    has_bad_nodes: bool = False  # The run has ended so that a scheduler can replace them.
 
 
 def exit_code(end: NodeEnd) -> int:
@@ -126,6 +132,8 @@ def exit_code(end: NodeEnd) -> int:
         return RunFailed.exit_code if end.agent_code == RunFailed.exit_code else 0
     if end.stop_signal is not None:
         return _SIGNAL_OFFSET + end.stop_signal
+    if end.has_bad_nodes:
+        return BAD_NODE_EXIT_CODE
     if end.has_timed_out or end.agent_code == MISSING_NODES_EXIT_CODE:
         return MISSING_NODES_EXIT_CODE
     if end.outcome == "drained":

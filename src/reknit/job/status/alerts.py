@@ -111,12 +111,33 @@ class AlertType(enum.Enum):
         "critical",
         variant="health-check",
         description=(
-            "The command of --health-check failed or timed out on a node. The alert includes its "
-            "output."
+            "The command of --health-check failed or timed out on a node, or a rank cannot be "
+            "killed. The alert includes the command's output."
         ),
         action=(
             "Repair or replace the machine. It is admitted again as soon as it passes the check."
         ),
+    )
+    NODE_SUSPECTED = AlertDefinition(
+        "bad-node",
+        "warning",
+        variant="suspected",
+        description="A node may be bad, but the job still uses it.",
+        action="Check the machine and the script. A spare node can show which one is the cause.",
+    )
+    NODE_FAULTY = AlertDefinition(
+        "bad-node",
+        "critical",
+        variant="needed",
+        description="A node is faulty, but the job still uses it.",
+        action="Add a spare node, which takes over at the next restart, and repair the machine.",
+    )
+    NODE_LEFT = AlertDefinition(
+        "bad-node",
+        "warning",
+        variant="left",
+        description="The job continues without a node that is or may be bad.",
+        action="Give the evidence in `reknit report` to the administrator of the machine.",
     )
 
     # Connectivity
@@ -449,6 +470,16 @@ class AlertType(enum.Enum):
             "Read the rank's stack in the alert, and check its data loading and its device, or "
             "drain the node."
         ),
+    )
+    SLOW_NODE = AlertDefinition(
+        "straggler",
+        "warning",
+        variant="node",
+        description=(
+            "In restart mode, a node has roughly halved the job's speed for two minutes: the other "
+            "ranks have spent at least 40% of their time waiting for it."
+        ),
+        action="Add a spare node, and drain the slow node unless `--predict-failures act` is set.",
     )
     LOAD_IMBALANCE = AlertDefinition(
         "straggler",

@@ -480,7 +480,11 @@ def describe_nodes(
 
 def _condition_while_up(status: Status, node: NodeStatus, wall: float | None) -> tuple[str, str]:
     if node.unhealthy is not None:
-        return "quarantined", f"its health check {node.unhealthy.error}"
+        return "quarantined", node.unhealthy.description
+    if (judgment := status.judgments.get(node.node)) and judgment.is_bad:
+        if judgment.state == "left":
+            return "quarantined", judgment.evidence
+        return "up", f"still needed despite this evidence: {judgment.evidence}"
     if node.quarantines and wall is not None:
         longest = max(node.quarantines.values(), key=lambda quarantine: quarantine.until)
         if longest.until > wall:

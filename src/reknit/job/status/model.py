@@ -45,6 +45,7 @@ from reknit.events import (
     LossSpikesChanged,
     MilestoneReached,
     NodeHeartbeat,
+    NodeJudged,
     NodeProgress,
     NodeQuarantined,
     NodeReady,
@@ -253,6 +254,7 @@ class Status(Cluster):
     # The lowest rank of this attempt that has reported each metric, or the step (None).
     _reporters: dict[str | None, int] = field(default_factory=dict)
     restart: RestartStatus = field(default_factory=RestartStatus)
+    judgments: dict[str, NodeJudged] = field(default_factory=dict)  # The latest one, by node.
     size_limits: SizeLimits = field(default_factory=SizeLimits)
     history: History = field(default_factory=History)  # The rollbacks and the skipped steps.
     resumes: ResumeVerdicts = field(default_factory=ResumeVerdicts)
@@ -308,7 +310,7 @@ class Status(Cluster):
 
         if node := self.nodes.get(getattr(event, "node", "")):
             is_reported_loss = isinstance(event, AgentLeft) and event.is_third_party_report
-            if not is_reported_loss and not isinstance(event, NodeQuarantined):
+            if not is_reported_loss and not isinstance(event, NodeQuarantined | NodeJudged):
                 node.last_event_at = max(node.last_event_at, wall)
         self.failures.apply(event, self)
         self.timeline.apply(event, self, stored)
@@ -451,6 +453,8 @@ class Status(Cluster):
                 self._on_node_ready(event, now)
             case NodeUnhealthy() if event.node in self.nodes:
                 self.nodes[event.node].unhealthy = event
+            case NodeJudged():
+                self.judgments[event.node] = event
             case GrowthDeferred():
                 restart.deferred_growth = event
             case SizeLimited(generation=self.size_limits.generation):

@@ -19,7 +19,9 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from typing import TypedDict
 
+from reknit.config.hosts import HOSTNAME
 from reknit.events import (
     AgentJoined,
     AgentLeft,
@@ -33,6 +35,7 @@ from reknit.events import (
     JobSubmitted,
     LastStepReported,
     MilestoneReached,
+    NodeJudged,
     NodeReady,
     NodeUnhealthy,
     NumericalFaultReported,
@@ -84,6 +87,17 @@ _FROM_NODES = (
 )
 
 
+class BadNode(TypedDict):
+    """A node that the job has left, or has kept although it is faulty."""
+
+    node: str
+    host: str
+    time: float
+    evidence: str
+    was_left: bool
+    is_cleared: bool
+
+
 @dataclass(slots=True)
 class _Attempt:
     generation: int
@@ -124,6 +138,9 @@ class Timeline:
 
         self._unanswered_since: float | None = None  # The membership service has yet to react.
         self._outages: list[tuple[float, float]] = []  # The periods in which it reacted too late.
+
+        # By node and host, because another machine may take over the name of a node.
+        self.bad_nodes: dict[tuple[str, str], BadNode] = {}
 
     @property
     def incident(self) -> Incident:
@@ -175,6 +192,9 @@ class Timeline:
         """Apply an event of the current run, which `cluster` already includes."""
         if isinstance(event, JobSubmitted):
             self._on_submitted(event, at)
+        elif isinstance(event, NodeJudged):
+            self._on_node_judged(event, cluster, at)
+            return
         elif not self.incidents or self.ended is not None:
             return
         elif isinstance(event, JobFinished):
@@ -202,6 +222,24 @@ class Timeline:
         trace_name = f"recovery/{self.runs[-1]}/incident-{number}"
         self.incidents.append(Incident(number, "unexplained", at, at, trace_name))
         return self.incident
+
+    def _on_node_judged(self, event: NodeJudged, cluster: Cluster, at: float) -> None:
+        node = cluster.nodes.get(event.node)
+        host = node.labels.get(HOSTNAME, node.host) if node else "unknown"
+        entry = self.bad_nodes.get((event.node, host))
+        is_left = event.state == "left"
+        if entry and not entry["is_cleared"] and (entry["was_left"] or not is_left):
+            entry["evidence"] = event.evidence
+            entry["is_cleared"] = event.state == "cleared"
+        elif is_left or (event.is_bad and event.is_faulty):
+            self.bad_nodes[event.node, host] = BadNode(
+                node=event.node,
+                host=host,
+                time=at,
+                evidence=event.evidence,
+                was_left=is_left,
+                is_cleared=False,
+            )
 
     def _watch_nodes(self, event: Event, at: float) -> None:
         match event:
