@@ -134,7 +134,13 @@ def _slow_ranks(view: View) -> Findings:
             details=waits[rank].stack,
         )
         yield finding
-        # A restart clears this alert, so a node that stays slow is measured and proposed again.
+        # A proposal ends with a restart or with its verdict. Both clear the alert, so that a node
+        # that stays slow is proposed again.
+        judgment = view.status.judgments.get(node)
+        raised_at = view.status.raised_at.get(("straggler", node), view.broker_time)
+        if judgment and judgment.until and raised_at < judgment.until < view.broker_time:
+            if view.status.alerts["straggler", node].remedy:
+                continue
         if any(delays[rank].exceeds(SLOW_NODE_LOST_TIME) for rank in ranks):
             yield with_spare(view, replace(finding, alert=AlertType.SLOW_NODE, hold=SLOW_NODE_HOLD))
 

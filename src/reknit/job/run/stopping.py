@@ -125,7 +125,7 @@ class NodeEnd(Struct, frozen=True):
     has_bad_nodes: bool = False  # The run has ended so that a scheduler can replace them.
 
 
-def exit_code(end: NodeEnd) -> int:
+def exit_code(end: NodeEnd) -> int:  # noqa: PLR0911 - One per rule.
     """Return the launcher's exit code. After 0, a scheduler neither requeues nor replaces it."""
     if end.outcome == "completed":
         # The script can still fail after training, for example in a final save or evaluation.
