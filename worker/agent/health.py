@@ -16,7 +16,7 @@ from reknit.config.child_process_env import usable_cores
 from reknit.config.hosts import join
 from reknit.job.status.text import describe_exit_code
 
-from . import procfs
+from . import device_check, procfs
 from .decision.inputs import HealthChecked
 from .decision.supervisor import Supervisor
 
@@ -61,6 +61,20 @@ class HealthCheck:
         if code < 0:
             return f"was {describe_exit_code(code)}"
         return describe_exit_code(code) if code else None
+
+
+class DeviceCheck(HealthCheck):
+    """Runs `device_check`, whose timeout or crash is not a fault."""
+
+    def __init__(self, devices: device_check.Devices) -> None:
+        super().__init__("", device_check.TIMEOUT)
+        self._devices = devices
+
+    async def find_fault(self, rank_count: int, *, ports: bool) -> str | None:
+        """Return the evidence against a device, if there is any."""
+        self._command = f"exec {self._devices.command(rank_count, ports=ports)}"
+        checked = await self.run()
+        return checked.output.partition(device_check.FAULT_PREFIX)[2] or None
 
 
 async def serve_probes(host: str, port: int, supervisor: Supervisor) -> None:

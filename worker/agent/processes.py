@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import multiprocessing
 import os
 import signal
@@ -41,6 +42,7 @@ from reknit.worker.ring import process as ring_process
 from . import procfs
 from .decision.actions import Fork
 from .decision.inputs import Dying, Exited, ProcessSample
+from .decision.supervisor import REAP_SECONDS
 from .forkserver import Forkserver, Modules
 from .orphans import Orphans
 from .output import Console, OutputPipe, WorkerLogs
@@ -122,7 +124,7 @@ class Processes:
         self._loop = asyncio.get_running_loop()
         self._fork_thread = ThreadPoolExecutor(1)
         self._tasks = Tasks()
-        self._orphans = Orphans()
+        self.orphans = Orphans(REAP_SECONDS if context.mode == "ring" else math.inf)
         self._sweeps: dict[str, asyncio.Task[set[int]]] = {}  # The latest one of each worker.
         self._is_ring = self._uses_locks = context.mode == "ring"
         if self._is_ring and (problem := liveness_lock.unsupported_reason()):
@@ -271,7 +273,7 @@ class Processes:
         """Kill a dead process's orphans after `delay` seconds, and close its connections."""
         worker = process.worker
         self._sweeps[worker] = self._tasks.start(
-            self._orphans.kill(worker, process.pid, self._pids(), self.forkserver.guard_pid, delay)
+            self.orphans.kill(worker, process.pid, self._pids(), self.forkserver.guard_pid, delay)
         )
         if survivors := await self._sweeps[worker]:
             self._console.report(
@@ -367,7 +369,7 @@ class Processes:
 
     def record_descendants(self) -> None:
         """Record the subprocesses of the workers, so that `clean_up` can find them later."""
-        self._orphans.scan(self._pids(), self.forkserver.guard_pid)
+        self.orphans.scan(self._pids(), self.forkserver.guard_pid)
 
     def available_memory(self) -> int:
         """Return the bytes that the workers can still use. It is never 0, which means unknown."""

@@ -14,7 +14,7 @@ import msgspec
 
 from reknit.events import LoggedValue, NodeProgress, RankError, Stall, Waits, WorkerHeartbeat
 from reknit.worker.process import agent_channel, step_counter
-from reknit.worker.process.agent_channel import Looping, Progress
+from reknit.worker.process.agent_channel import ASSUMED_SETUP, Looping, Progress
 from reknit.worker.process.step_counter import UNKNOWN, CounterReading
 
 from . import procfs
@@ -25,8 +25,6 @@ from .processes import Process
 OUTSIDE_LOOP = Looping(looping=False)
 _NO_REPORT = Progress(stack="")
 _RATE_WINDOW = 10.0
-# Seconds after which a program that shows neither steps nor collectives counts as working.
-_ASSUMED_SETUP = 60.0
 # Both limits are seconds since a stall was last reported. Ranks report at least once per second.
 # New collectives within the first few reports may belong to the failure. Later ones show progress.
 _CONTINUED_AFTER = 3.0
@@ -116,7 +114,7 @@ class RankProgress:
         meter = self.steps if uses_state else self.collectives
         if meter.first_at is not None:
             return meter.changed_at - meter.first_at
-        return 0.0 if uses_state else max(0.0, lifetime - _ASSUMED_SETUP)
+        return 0.0 if uses_state else max(0.0, lifetime - ASSUMED_SETUP)
 
     def for_node(self, metrics: dict[str, LoggedValue]) -> NodeProgress:
         """Return the progress of the node whose first rank this is."""
@@ -203,6 +201,7 @@ class Rank:
     error: RankError | None = None  # The exception that the script has raised before any stop.
     replication_error: str | None = None
     final_save_error: str | None = None
+    is_in_setup: bool = False
     is_saving: bool = False  # It is writing a final checkpoint.
 
     # The stop. `agent_channel` shows the messages of a graceful one.
@@ -292,9 +291,12 @@ class Rank:
         self.progress.observe_counter(counter)
         stall = self.final_stall.freeze(now)
         waited_seconds = self.final_stall.waited_seconds(now)
+        lifetime = now - (self.started_at or now)
         return msgspec.structs.replace(
             exited,
-            worked_seconds=self.progress.worked_seconds(now - (self.started_at or now)),
+            worked_seconds=self.progress.worked_seconds(lifetime),
+            # A script that executes another program never reports the end of its setup.
+            before_first_collective=self.is_in_setup and lifetime < ASSUMED_SETUP,
             error=self.error,
             unsaved_result=self.final_save_error,
             left_loop_early=self.is_training_unfinished,

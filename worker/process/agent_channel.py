@@ -96,6 +96,17 @@ class Progress(msgspec.Struct, frozen=True, tag=True):
     waits: Waits | None = None
     # A stall that may still be too short to be reported as `stall`.
     short_stall: Stall | None = None
+    uses_gpu: bool = False
+
+
+# Seconds after which a program that shows neither steps nor collectives counts as working.
+ASSUMED_SETUP = 60.0
+
+
+class SetupChanged(msgspec.Struct, frozen=True, tag=True):
+    """To the agent: the script is starting, or may have started its first collective."""
+
+    is_in_setup: bool
 
 
 class FeatureDisabled(msgspec.Struct, frozen=True, tag=True):
@@ -397,6 +408,7 @@ ToAgent = (
     | Progress
     | FeatureDisabled
     | Raised
+    | SetupChanged
     | Attach
     | HoldFile
     | ReleaseFile

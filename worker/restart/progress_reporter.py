@@ -14,11 +14,12 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from types import FrameType
 from typing import Any
 
 from reknit._compat import stdlib_internals
-from reknit._compat.flight_recorder import running_collectives
+from reknit._compat.flight_recorder import collective_counters, running_collectives
 from reknit._utils.background_tasks import until_next_period
 from reknit.worker.process import agent_channel, metrics
 from reknit.worker.process.preloading import recorder as import_recorder
@@ -42,6 +43,11 @@ def process_group_exists() -> bool:
     return is_initialized is not None and bool(is_initialized())
 
 
+def _uses_gpu() -> bool:
+    is_initialized = getattr(sys.modules.get("torch.cuda"), "is_initialized", None)
+    return bool(is_initialized and is_initialized())
+
+
 def _distributed(name: str) -> Any:
     """Return a function of ``torch.distributed``, if the script has imported that module."""
     return getattr(sys.modules.get("torch.distributed"), name, None)
@@ -63,9 +69,11 @@ class ProgressReporter:
         self._main_thread = threading.get_ident()
         self._observation_lock = threading.Lock()
         self._stopped = False
+        self._started_at = time.monotonic()
         self._stack = ""
         self._has_collectives = False
         # What the agent has received.
+        self._is_in_setup = True
         self._has_reported_connecting = False
         self._has_reported_stall = False
         self._next_report_at = 0.0
@@ -79,6 +87,7 @@ class ProgressReporter:
 
         It receives no signals and is not in ``threading.enumerate()``.
         """
+        agent_channel.send(self._agent, agent_channel.SetupChanged(is_in_setup=True))
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         _thread.start_new_thread(self._run, ())
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
@@ -90,6 +99,17 @@ class ProgressReporter:
         """
         with self._observation_lock:
             self._stopped = True
+        # The script may have run collectives since the last sample, and destroyed its group.
+        if self._is_in_setup and _distributed("is_initialized"):
+            with suppress(Exception):  # Without a readable recorder, the setup counts as ended.
+                if not collective_counters():
+                    return
+            with suppress(OSError):
+                self._end_setup()
+
+    def _end_setup(self) -> None:
+        self._is_in_setup = False
+        agent_channel.send(self._agent, agent_channel.SetupChanged(is_in_setup=False))
 
     def _run(self) -> None:
         # The script may patch the `time` module.
@@ -102,7 +122,8 @@ class ProgressReporter:
             # report, the next one is at least half an interval away.
             now = monotonic()
             report_at = now + until_next_period(now, OBSERVATION_INTERVAL)
-            while self._has_collectives and sample_at < report_at:
+            # A rank that aborts cannot report, so its first collective must be noticed promptly.
+            while (self._has_collectives or self._is_in_setup) and sample_at < report_at:
                 sleep(max(sample_at - monotonic(), 0.0))
                 if not self._observe(self._sample, monotonic()):
                     return
@@ -128,7 +149,11 @@ class ProgressReporter:
 
     def _sample(self, now: float) -> None:
         counters = self._recorder.counters() if process_group_exists() else []
-        self._sampler.add(now, counters, running_collectives(counters))
+        if self._has_collectives:
+            self._sampler.add(now, counters, running_collectives(counters))
+        is_late = now - self._started_at >= agent_channel.ASSUMED_SETUP
+        if self._is_in_setup and (counters or is_late or not self._recorder.sees_all_collectives):
+            self._end_setup()
 
     def _report(self, now: float) -> None:
         """Observe the stack and the collectives, and send a report if one is due."""
@@ -174,6 +199,7 @@ class ProgressReporter:
                 metrics=metrics.recorder.latest(),
                 waits=self._sampler.waits if counters else None,
                 short_stall=self._stalls.short_stall(now, counters),
+                uses_gpu=_uses_gpu(),
             )
             agent_channel.send(self._agent, report)
             self._has_reported_stall = stall is not None

@@ -38,12 +38,12 @@ _CUDA_ERROR = re.compile(r"CUDA error: .*")
 # The errors that a script cannot cause. An illegal memory access, a launch failure, "unknown error"
 # and "busy or unavailable" are absent, because a bug or a wrong setting raises them too.
 DEVICE_ERRORS = (
-    "uncorrectable ECC error",  # cudaErrorECCUncorrectable, as in pytorch/pytorch#113128.
-    "uncorrectable NVLink error",  # cudaErrorNvlinkUncorrectable.
-    "system not yet initialized",  # cudaErrorSystemNotReady: the NVSwitch fabric is down.
-    "GPU is lost",  # NVML_ERROR_GPU_IS_LOST, as in rossumai/nvgpu#6.
-    "GPU has fallen off the bus",  # The driver's message for the same fault.
-    "GPU requires reset",  # NVML_ERROR_RESET_REQUIRED.
+    "uncorrectable ECC error",  # As in sgl-project/sglang#9151.
+    "uncorrectable NVLink error",  # As in MIC-DKFZ/nnUNet#1519.
+    "system not yet initialized",  # The NVSwitch fabric is down, as in pytorch/pytorch#35710.
+    "GPU is lost",  # From NVML, as in rossumai/nvgpu#6.
+    "GPU has fallen off the bus",  # The driver's words for that, as in NVIDIA/NVSentinel#155.
+    "GPU requires reset",  # From NVML, as in leptonai/gpud#1133.
 )
 
 

@@ -417,6 +417,12 @@ class NodeSettings:
         modes=RESTART,
         metavar="FILE|default|none",
     )
+    device_check: bool = _setting(
+        True,
+        "After a failure and during a hang, query the drivers for a lost GPU or an InfiniBand port "
+        "that has gone down, so that the job can leave this node.",
+        modes=RESTART,
+    )
     health_check: str = _setting(
         "",
         "Shell command that checks this node when it starts, and after it may have caused a "

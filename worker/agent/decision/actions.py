@@ -32,7 +32,11 @@ class PrepareStandbys(Struct, frozen=True):
 
 
 class CheckHealth(Struct, frozen=True):
-    """Run the command of `--health-check`. A `HealthChecked` input follows."""
+    """Check the node. A `HealthChecked` input follows."""
+
+    command: bool = True  # That of `--health-check`.
+    devices: bool = False
+    ports: bool = False  # Whether the devices include the InfiniBand ports.
 
 
 class SaveSnapshot(Struct, frozen=True):

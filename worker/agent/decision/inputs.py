@@ -96,6 +96,7 @@ class Exited(Struct, frozen=True):
     stall: Stall | None = None
     unsaved_result: str | None = None  # Why the final checkpoint of `reknit.State` is not durable.
     left_loop_early: bool = False
+    before_first_collective: bool = False
 
 
 class RankConnecting(Struct, frozen=True):
@@ -112,12 +113,19 @@ class Blocked(Struct, frozen=True):
     now: float
 
 
+class Hanging(Struct, frozen=True):
+    """A rank that uses a GPU has been stalled for `--hang-alert-after`. This input repeats."""
+
+    now: float
+
+
 class HealthChecked(Struct, frozen=True):
-    """The command of `--health-check` has ended."""
+    """A `CheckHealth` action has ended."""
 
     now: float
     error: str | None = None  # How the command failed.
     output: str = ""
+    device_fault: str | None = None
 
 
 class RestartRequested(Struct, frozen=True):
@@ -168,6 +176,7 @@ class Ticked(Struct, frozen=True):
     samples: Mapping[str, ProcessSample]  # For each running worker.
     connected: bool = True  # The broker is reachable.
     ring_step: int | None = None  # The number of steps that the local ring workers have committed.
+    orphans: Mapping[int, float] = {}  # When each remaining child of a dead worker was killed.
 
 
 class Signaled(Struct, frozen=True):
@@ -190,6 +199,7 @@ Input = (
     | Signaled
     | RankConnecting
     | Blocked
+    | Hanging
     | HealthChecked
     | Preloaded
     | StandbysChecked

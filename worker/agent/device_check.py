@@ -1,0 +1,82 @@
+"""A passive check of the job's GPUs and the node's InfiniBand ports.
+
+Only an explicit report of a fault fails it. The queries run in a subprocess, because a faulty
+driver can block or crash its caller. That process runs this file, and does not import reknit.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import shlex
+import sys
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+TIMEOUT = 30.0
+FAULT_PREFIX = "reknit device fault: "  # The output may also have a warning or a traceback.
+_PORT_RECOVERY_SECONDS = 15  # A link that flaps needs some seconds to return.
+
+
+class Devices:
+    """The devices that a node has when its agent starts."""
+
+    def __init__(self, sysfs: Path = Path("/sys/class/infiniband")) -> None:
+        self._ports = [str(port) for port in sysfs.glob("*/ports/*") if "ACTIVE" in _state(port)]
+        self._gpus: list[str] = []
+        with suppress(OSError):
+            ctypes.CDLL("libnvidia-ml.so.1")  # Loading the library does not call the driver.
+            all_indexes = ",".join(map(str, range(64)))
+            self._gpus = (
+                os.environ.get("CUDA_VISIBLE_DEVICES", all_indexes).replace(",", " ").split()
+            )
+        self.exist = bool(self._gpus or self._ports)
+
+    def command(self, rank_count: int, *, ports: bool) -> str:
+        """Return the shell command of a check. Further visible GPUs may belong to another job."""
+        gpus = " ".join(self._gpus[:rank_count])
+        return shlex.join([sys.executable, "-P", __file__, gpus, *(self._ports if ports else ())])
+
+
+def _state(port: Path) -> str:
+    try:
+        return (port / "state").read_text()
+    except OSError:
+        return ""
+
+
+def _gpu_fault(gpus: Iterable[str]) -> str | None:
+    import pynvml  # noqa: PLC0415 - It would delay the start of each agent.
+
+    for gpu in gpus:
+        name = f"GPU {gpu}"
+        try:
+            pynvml.nvmlInit()
+            if gpu.isdigit():
+                handle = pynvml.nvmlDeviceGetHandleByIndex(int(gpu))
+                # A container or a cgroup changes the index, so an administrator needs the UUID.
+                name += f" ({pynvml.nvmlDeviceGetUUID(handle)})"
+            else:
+                handle = pynvml.nvmlDeviceGetHandleByUUID(gpu)
+            pynvml.nvmlDeviceGetMemoryInfo(handle)  # NVML may have cached the previous answers.
+        except pynvml.NVMLError as error:
+            if error.value in (pynvml.NVML_ERROR_GPU_IS_LOST, pynvml.NVML_ERROR_RESET_REQUIRED):
+                return f"{name}: {error}"
+    return None
+
+
+def _port_fault(ports: Iterable[str]) -> str | None:
+    for _ in range(_PORT_RECOVERY_SECONDS):
+        ports = [port for port in ports if "DOWN" in _state(Path(port))]
+        if not ports:
+            return None
+        time.sleep(1)
+    return f"an InfiniBand port is down: {', '.join(ports)}"
+
+
+if __name__ == "__main__" and (
+    fault := _gpu_fault(sys.argv[1].split()) or _port_fault(sys.argv[2:])
+):
+    sys.exit(FAULT_PREFIX + fault)
