@@ -458,6 +458,21 @@ int cuGetErrorString(int, const char** text) {
 }
 int nvmlInit() { return 0; }
 int nvmlInit_v2() { return 0; }
+int nvmlInitWithFlags(unsigned) { return 0; }
+int nvmlDeviceGetHandleByIndex_v2(unsigned index, size_t* handle) {
+  *handle = index;
+  return 0;
+}
+int nvmlDeviceGetUUID(size_t handle, char* text, unsigned size) {
+  snprintf(text, size, "GPU-emulated-%zu", handle);
+  return 0;
+}
+// A fault of a GPU outlasts its processes, so a file holds the error code.
+int nvmlDeviceGetMemoryInfo(size_t handle, void*) {
+  int error = 0;
+  std::ifstream("nvml-error-" + std::to_string(handle)) >> error;
+  return error;
+}
 int nvmlDeviceGetCount_v2(int* count) {
   *count = installed();
   return 0;

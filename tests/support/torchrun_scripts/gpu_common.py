@@ -59,14 +59,30 @@ def fail_link():
     EMULATOR.disconnect()
 
 
+def fail_in_watchdog():
+    """Let NCCL's watchdog find an ECC error before the script does."""
+    busy(1000)
+    dist.all_reduce(torch.zeros(1, device="cuda"), async_op=True)
+    EMULATOR.fail()
+    time.sleep(1000)
+
+
+def lose_gpu():
+    Path(f"nvml-error-{os.environ['CUDA_VISIBLE_DEVICES']}").write_text("15")  # NVML_ERROR_GPU_IS_LOST
+    busy(1000)
+
+
 FAULTS = {
     "kill": lambda: os.kill(os.getpid(), signal.SIGKILL),
     "hang": lambda: time.sleep(float(option("seconds", 1000))),
     "gpu_hang": lambda: busy(float(option("seconds", 1000))),
     "cuda_error": fail_kernel,
     "oom": lambda: torch.empty(1 << 40, device="cuda"),
-    # A test that uses the following fault must be marked `emulated`.
+    # A test that uses the following faults must be marked `emulated`.
     "link": fail_link,
+    "ecc": lambda: EMULATOR.fail(),
+    "ecc_abort": fail_in_watchdog,
+    "lost": lose_gpu,
 }
 _injected = {marker.name for marker in Path().glob("fault-*")}
 if option("error_handling"):

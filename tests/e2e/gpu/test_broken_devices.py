@@ -1,0 +1,65 @@
+"""A spare replaces a node whose GPU stays broken. The device check uses the real nvidia-ml-py."""
+
+from __future__ import annotations
+
+import sysconfig
+
+import pytest
+
+from harness.events import job_events
+from support.gpu_jobs import JOB, GpuJobs, results
+from support.restart_jobs import wait_for_worker_process
+
+pytestmark = [pytest.mark.gpu(3), pytest.mark.emulated]
+DRIVER = f"{sysconfig.get_path('purelib')}/cuda_emulator"
+
+
+def run_with_spare(jobs: GpuJobs, broken: str, fault: str) -> tuple[list[str], list[dict]]:
+    """Check the job's weights, and return the nodes of each attempt and the verdicts."""
+    launchers = []
+    for gpu, node in enumerate("abc"):
+        launcher = jobs.start(
+            fault if node == broken else "",
+            ranks=1,
+            flags=f"--nnodes=2 --node={node} --hang-alert-after=2",
+            CUDA_VISIBLE_DEVICES=str(gpu),
+            LD_LIBRARY_PATH=DRIVER,
+        )
+        launchers.append(launcher)
+        wait_for_worker_process(jobs.sandbox, JOB, f"{node}-0")
+    events = job_events(jobs.sandbox, JOB, follow=True)
+    events.wait_for("job.finished")
+    for launcher in launchers:
+        assert launcher.wait() == 0, launcher.shown
+    assert results(*launchers) == results(jobs.reference())
+    worlds = events.of("world.changed", status="running")
+    layouts = ["".join(sorted(member["node"] for member in world["members"])) for world in worlds]
+    return layouts, events.of("node.judged")
+
+
+@pytest.mark.parametrize(
+    ("node", "fault", "remaining", "evidence"),
+    [
+        ("a", "ecc=5,10,15,20 victim=0", "bc", "uncorrectable ECC error"),
+        ("b", "ecc_abort=5,10,15,20", "ac", "SIGABRT (uncorrectable ECC error)"),
+        ("b", "lost=5", "ac", "GPU 1 (GPU-emulated-1): GPU is lost"),
+    ],
+)
+def test_broken_gpu_costs_one_restart(
+    gpu_jobs: GpuJobs, node: str, fault: str, remaining: str, evidence: str
+) -> None:
+    layouts, verdicts = run_with_spare(gpu_jobs, node, fault)
+    assert layouts == ["ab", remaining]
+    assert {verdict["node"] for verdict in verdicts} == {node}
+    assert evidence in verdicts[-1]["evidence"]
+
+
+def test_long_step_survives_an_unsupported_query_and_the_lost_gpu_of_another_job(
+    gpu_jobs: GpuJobs,
+) -> None:
+    not_supported, lost = "3", "15"
+    gpu_jobs.sandbox.script("nvml-error-0", not_supported)
+    gpu_jobs.sandbox.script("nvml-error-2", lost)
+    flags = "--hang-alert-after=2 --max-restarts=0"
+    job = gpu_jobs.run("hang=5 seconds=6", flags=flags, LD_LIBRARY_PATH=DRIVER)
+    assert results(job) == results(gpu_jobs.reference())
