@@ -38,7 +38,7 @@ _CUDA_ERROR = re.compile(r"CUDA error: .*")
 # The errors that a script cannot cause. An illegal memory access, a launch failure, "unknown error"
 # and "busy or unavailable" are absent, because a bug or a wrong setting raises them too.
 DEVICE_ERRORS = (
-    "uncorrectable ECC error",  # As in sgl-project/sglang#9151.
+    "uncorrectable ECC error",  # As in pytorch/pytorch#113128.
     "uncorrectable NVLink error",  # As in MIC-DKFZ/nnUNet#1519.
     "system not yet initialized",  # The NVSwitch fabric is down, as in pytorch/pytorch#35710.
     "GPU is lost",  # From NVML, as in rossumai/nvgpu#6.

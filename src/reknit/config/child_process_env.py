@@ -226,8 +226,8 @@ class AgentContext(RunContext, frozen=True, kw_only=True):
     join_timeout: float = 0.0
     # Replaces `grace` when the ranks stop because of a failure.
     failure_grace: float = 5.0
-    # A shell command. Empty disables the check.
     device_check: bool = True
+    # A shell command. Empty disables the check.
     health_check: str = ""
     health_check_timeout: float = 120.0
     # Intra-op threads per worker. 0 selects the default that `--threads` describes.
