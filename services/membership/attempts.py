@@ -219,7 +219,7 @@ class Attempts(Struct):
 
     # See `restart.bad_nodes`.
     node_faults: tuple[NodeFault, ...] = ()
-    device_faults: dict[str, str] = {}  # From each node's latest `node.ready`.
+    failed_device_checks: dict[str, str] = {}  # From each node's latest `node.ready`.
     storage_alerts: set[str] = set()  # The active incidents.
     judgments: dict[str, NodeJudged] = {}  # The latest one about each node.
 
@@ -260,7 +260,7 @@ class Attempts(Struct):
     def forget_node(self, node: str) -> None:
         """Discard the evidence against a name whose new agent may run on another machine."""
         self.dead_agents -= {node}
-        for by_node in (self.unhealthy, self.device_faults, self.blamed):
+        for by_node in (self.unhealthy, self.failed_device_checks, self.blamed):
             by_node.pop(node, None)
         self.node_faults = tuple(fault for fault in self.node_faults if fault.node != node)
 

@@ -67,7 +67,7 @@ def judge(log_state: LogState, now: float) -> dict[str, Verdict]:
 def _judge_reports(log_state: LogState) -> Iterator[tuple[str, Verdict]]:
     """Yield the verdicts from the problems that the agents currently report."""
     attempts = log_state.attempts
-    failed_checks = dict(attempts.device_faults)
+    failed_checks = dict(attempts.failed_device_checks)
     blocked = []
     for node, report in attempts.unhealthy.items():
         if report.cause == "health-check":
@@ -80,10 +80,13 @@ def _judge_reports(log_state: LogState) -> Iterator[tuple[str, Verdict]]:
     if not _affects_all(failed_checks, peers):
         for node, evidence in failed_checks.items():
             yield node, Verdict(evidence, is_conclusive=True, is_hardware=True)
-    # A file system that hangs also makes processes unkillable.
-    if len(blocked) == 1 and not attempts.storage_alerts:
-        is_final = blocked[0].cause == "unkillable"
-        yield blocked[0].node, Verdict(blocked[0].description, is_final, is_hardware=is_final)
+    # A file system that hangs also makes processes unkillable, but on all nodes that run ranks.
+    may_be_storage = attempts.storage_alerts or sum(each.node in peers for each in blocked) > 1
+    for report in blocked:
+        was_left = report.node not in peers and report.node in attempts.judgments
+        if was_left or (report.node in peers and not may_be_storage):
+            is_final = report.cause == "unkillable"
+            yield report.node, Verdict(report.description, is_final, is_hardware=is_final)
 
 
 def _affects_all(affected: Collection[str | None], nodes: Collection[str]) -> bool:

@@ -157,7 +157,7 @@ class RestartTick:
         log_state, nodes, ready = self._log_state, self._nodes, self._attempts.ready
         if end := retries.failure_of_run(log_state, nodes.live):
             if attempt and attempt.has_failed_to_start and not log_state.stop_request:
-                end = self._exit_for_replacement(retries.faulty_suspects(log_state)) or end
+                end = self._exit_for_replacement(retries.hardware_suspects(log_state)) or end
             return None if nodes.delays_end(end) else end
         if stop := log_state.stop_request:
             return JobFinished(log_state.run, "stopped", stop.reason or "a stop was requested")
@@ -386,9 +386,9 @@ def _record(state: MembershipState, event: Event, seq: int) -> bool:  # noqa: C9
                     retries.handle_failure(log_state, attempt, event)
         case NodeReady(run=log_state.run, node=node):
             attempts.unhealthy.pop(node, None)
-            attempts.device_faults.pop(node, None)
+            attempts.failed_device_checks.pop(node, None)
             if event.device_fault:
-                attempts.device_faults[node] = event.device_fault
+                attempts.failed_device_checks[node] = event.device_fault
             if not runs.has_missed_start(log_state, event):
                 attempts.end_processes(node, "its agent restarted the ranks")
                 attempts.dead_agents -= {node}

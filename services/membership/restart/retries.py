@@ -83,7 +83,7 @@ def handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
     # A job that runs out of memory after a resize returns to its size without using up a restart.
     is_device_error = failure.signature in DEVICE_ERRORS
     if not is_device_error and blame_size(log_state, attempt, failure, would_end_run=bool(reason)):
-        if node in attempts.fallback_nodes:  # It has worked at the previous size.
+        if node in attempts.fallback_nodes:  # It has worked at the previous size, which clears it.
             _blame(log_state, attempt, failure, nodes=set())
         return
     attempts.series = series or attempts.series
@@ -114,6 +114,7 @@ def _blame(log_state: LogState, attempt: Attempt, failure: WorkerFailed, nodes: 
         failure.error,
         failure.rank,
         "hang" if failure.cause is FailureCause.HANG else signature,  # The stack may vary.
+        # Each restart increments both counts, and progress resets the second.
         series=log_state.restarts - attempts.restarts_without_progress,
     )
     bad_nodes.record_fault(log_state, fault, nodes)
@@ -134,12 +135,12 @@ def reconsider_failed_start(log_state: LogState, attempt: Attempt) -> None:
 
     The evidence may be the result of a check, which arrives after the root cause.
     """
-    if attempt.has_failed_to_start and not log_state.restarts and faulty_suspects(log_state):
+    if attempt.has_failed_to_start and not log_state.restarts and hardware_suspects(log_state):
         log_state.attempts.end = None
         log_state.restarts += 1
 
 
-def faulty_suspects(log_state: LogState) -> set[str]:
+def hardware_suspects(log_state: LogState) -> set[str]:
     """Return the nodes that may have failed the latest attempt, and have hardware evidence."""
     attempt, verdicts = log_state.attempts.latest, bad_nodes.judge(log_state, log_state.clock)
     assert attempt
@@ -196,7 +197,8 @@ def failure_of_run(log_state: LogState, live_nodes: set[str]) -> JobFinished | N
     if report := attempt.fault_report:
         has_lost_node = attempt.nodes - live_nodes and not log_state.stop_request
         can_leave_device = any(
-            _can_leave(log_state, node) for node in attempt.nodes & attempts.device_faults.keys()
+            _can_leave(log_state, node)
+            for node in attempt.nodes & attempts.failed_device_checks.keys()
         )
         is_explained = has_lost_node or attempt.has_unhealthy_node or can_leave_device
         if _is_looping(attempts) or (report.is_recurring_non_finite and not is_explained):

@@ -200,7 +200,7 @@ class JobSettings:
         "Seconds that the other workers wait for an unresponsive worker before it is treated as "
         "failed. With 0, ring mode uses 120 seconds and restart mode has no limit. In restart "
         "mode, each further expiry at the same step doubles the limit, at most twice, and the next "
-        "expiry ends the job.",
+        "expiry ends a job without --max-restarts.",
     )
     exit_on_bad_node: bool = _setting(
         False,

@@ -263,6 +263,15 @@ def test_spare_does_not_wait_for_a_killed_rank() -> None:
     assert job.judgments == ["b left", "b cleared"]
 
 
+def test_earlier_unkillable_rank_does_not_excuse_the_next_one() -> None:
+    job = training("ab", "cd")
+    for node in "bc":
+        block_exits(job, node, "unkillable")
+        job.stop({}, but=node)
+        job.ready("a")
+    assert job.judgments == ["b left", "c left"]
+
+
 @pytest.mark.parametrize(
     ("blocked", "alert", "bad_nodes"),
     [("b", "straggler", ("b",)), ("bc", "straggler", None), ("b", "checkpoint-overdue", None)],
