@@ -36,6 +36,7 @@ COMMON_OPTIONS: dict[str, tuple[str, ...]] = {
         "rdzv_endpoint",
         "rdzv_id",
         "standalone",
+        "slurm",
         "module",
         "job",
     ),

@@ -126,6 +126,11 @@ class JobSettings:
         flags="--job -j",
         metavar="NAME",
     )
+    slurm: bool = _setting(
+        False,
+        "Take the nodes and the rendezvous from Slurm, and save and requeue the job before its "
+        "time limit, at a preemption, and to replace a lost or bad node.",
+    )
     run_id: str = _setting(
         "",
         "Scheduler-assigned ID of this run, the same on all nodes and across restarts. A node "

@@ -155,7 +155,8 @@ def interpret(settings: Settings, *, unique_id: str) -> TorchrunConfig:
     rendezvous = None
     master_port = 0
     generates_id = flags.standalone
-    if settings.job.nnodes.maximum > 1:
+    # Under Slurm, a job that trains on one node can have spares.
+    if settings.job.nnodes.maximum > 1 or (settings.job.slurm and not is_static):
         if port and not settings.control.nats:
             # Only an explicit rank selects the host. The default would make every node the host.
             is_host = conf.get("is_host") if node_rank == _NO_NODE_RANK else node_rank == 0

@@ -97,6 +97,7 @@ def locate(
     secret: str,
     home: Home,
     local_address: str,
+    is_quiet: bool = False,
 ) -> RendezvousRole:
     """Determine whether this node hosts the rendezvous.
 
@@ -132,7 +133,7 @@ def locate(
         job, resumes = choose_name()
     else:
         signal.signal(signal.SIGTERM, lambda number, _frame: sys.exit(128 + number))
-        greeting = asyncio.run(_wait_for_broker(rendezvous, job_id))
+        greeting = asyncio.run(_wait_for_broker(rendezvous, job_id, is_quiet))
         job = greeting.job
         resumes = greeting.resumes
 
@@ -229,7 +230,7 @@ async def _is_served(role: RendezvousRole) -> bool:
     return greeting is not None and greeting.job == role.job
 
 
-async def _wait_for_broker(rendezvous: Rendezvous, job_id: str) -> _Greeting:
+async def _wait_for_broker(rendezvous: Rendezvous, job_id: str, is_quiet: bool) -> _Greeting:
     """Wait for the broker of ``job_id``, or of any job if ``job_id`` is empty."""
     deadline = time.monotonic() + rendezvous.timeout
     reported = None
@@ -260,7 +261,7 @@ async def _wait_for_broker(rendezvous: Rendezvous, job_id: str) -> _Greeting:
                     "recognize the address as its own, add --rdzv-conf is_host=1 there"
                 ),
             )
-        if state != reported:
+        if state != reported and (greeting or not is_quiet):
             output.note(f"waiting for the broker at {rendezvous}: {state}")
             reported = state
         await asyncio.sleep(_RETRY_INTERVAL)

@@ -121,6 +121,10 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     exit_on_bad_node: bool = False
     # The number of nodes that the scheduler has started, including spares. 0 means unknown.
     allocated_nodes: int = 0
+    # Unless it is 0, this replaces `stuck_after` once the script is known to resume.
+    resumable_stuck_after: float = 0.0
+    # Unless it is 0, this replaces `join_timeout` once the script is known to resume.
+    resumable_join_timeout: float = 0.0
 
     # Seconds to wait for more nodes and their workers once `min_nodes` nodes are ready.
     last_call: float = 3.0

@@ -59,8 +59,9 @@ _REDUNDANT_ALERTS = {
 class Console(Screen):
     """Displays the model of a job. Its own state only records what it has already printed."""
 
-    def __init__(self, grace: float) -> None:
+    def __init__(self, grace: float, *, is_quiet: bool = False) -> None:
         super().__init__()
+        self.is_quiet = is_quiet  # Another node prints the messages about the job.
         self.is_leaving = False  # This node waits for no other node.
         self.printed_tracebacks = printed_tracebacks.create()
         self._grace = grace
@@ -89,6 +90,8 @@ class Console(Screen):
 
     def on_event(self, event: Event, spec: JobSubmitted, before: Status, status: Status) -> None:  # noqa: C901, PLR0912 - one case per event
         """Print a new event unless it is routine. `before` is a shallow copy of the old status."""
+        if self.is_quiet:
+            return
         if not self._has_shown_mode and status.run == spec.run:
             self._has_shown_mode = True
             self.note(mode_line(spec))
@@ -211,6 +214,8 @@ class Console(Screen):
         hosts_broker: bool,
     ) -> None:
         """Print what a stop signal means for this node and for the other nodes that respond."""
+        if self.is_quiet:
+            return
         if spec.mode != "ring":
             text = (
                 f"{reason}: stopping the ranks on this node (they have {self._grace:g} s to save "
@@ -240,6 +245,8 @@ class Console(Screen):
 
     def refresh(self, status: Status, plane: ControlPlane, now: float) -> None:
         """Show a ring's progress, and the dashboard's address whenever it changes."""
+        if self.is_quiet:
+            return
         if now >= self._next_dashboard_check and (message := plane.poll_dashboard_message()):
             self._next_dashboard_check = now + _DASHBOARD_CHECK_INTERVAL
             if message.text != self._dashboard:

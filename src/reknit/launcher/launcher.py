@@ -29,6 +29,7 @@ from reknit._utils.errors import (
     MISSING_NODES_EXIT_CODE,
     ControlPlaneUnreachable,
     ReknitError,
+    RendezvousTimeout,
     RunFailed,
     Unauthorized,
     UsageError,
@@ -53,6 +54,7 @@ from reknit.deploy.process_supervisor import (
 )
 from reknit.deploy.service_health import ACTIVE_RUN, run_service
 from reknit.events import AnyHeartbeat, DrainRequested, HostsListed, JobSubmitted
+from reknit.job.run.retries import as_resumable
 from reknit.job.run.stopping import STORAGE_TIMEOUT, NodeEnd, NodeOutcome, StorageWait, exit_code
 from reknit.telemetry import configuration_warning
 
@@ -81,6 +83,7 @@ from .run_spec import (
     new_run_id,
     take_secret,
 )
+from .slurm import Allocation
 from .storage_checks import usable_home
 from .submission import JoinedRun, Submission
 from .term_lease import TermLease, broker_key
@@ -98,17 +101,47 @@ _STORAGE_CHECK_INTERVAL = 5.0
 def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int:
     """Run this node's part of a job, and return the exit code of `reknit run`."""
     settings, warnings = restrict_to_mode(settings)
-    for warning in warnings:
-        output.warn(warning)
-    settings = apply_accelerate_config(settings)
-    flags = interpret(settings, unique_id=str(uuid.uuid4()))
-    for note in flags.notes:
-        output.note(note)
-    script = find(script_name, args, module=flags.module, no_python=flags.ranks.no_python)
-    check_socket_directory()
     home = usable_home(Home.at(settings.control.home))
     if home.is_fallback:
         os.environ["REKNIT_HOME"] = str(home.root)  # Child processes must use it too.
+    slurm = Allocation(settings, (script_name, *args), home) if settings.job.slurm else None
+    if not slurm or slurm.is_first:
+        for warning in warnings:
+            output.warn(warning)
+    if not slurm:
+        code, _ = _launch(settings, script_name, args, home)
+        return code
+
+    if slurm.has_completed:
+        if slurm.is_first:
+            output.note(f"job {settings.job.job} completed before the requeue, so it is skipped")
+        return 0
+    try:
+        code, run = _launch(slurm.configure(), script_name, args, home, slurm)
+    except RendezvousTimeout as error:
+        output.warn(str(error))
+        return slurm.finish_without_rendezvous()
+    except ReknitError:
+        if slurm.is_first:  # The other nodes must not mistake this exit for the node's death.
+            slurm.record_final("ended")
+        raise
+    return slurm.finish(run, code) if run else code
+
+
+def _launch(
+    settings: Settings,
+    script_name: str,
+    args: tuple[str, ...],
+    home: Home,
+    slurm: Allocation | None = None,
+) -> tuple[int, Participation | None]:
+    is_quiet = bool(slurm and not slurm.is_first)  # Slurm writes all nodes' output to one file.
+    settings = apply_accelerate_config(settings)
+    flags = interpret(settings, unique_id=str(uuid.uuid4()))
+    for note in () if is_quiet else flags.notes:
+        output.note(note)
+    script = find(script_name, args, module=flags.module, no_python=flags.ranks.no_python)
+    check_socket_directory()
     secret = take_secret(settings)
 
     namer = JobNamer(settings, flags, script, home)
@@ -121,13 +154,14 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
             secret=secret,
             home=home,
             local_address=settings.node.host,
+            is_quiet=is_quiet,
         )
     job, resumes = (role.job, role.resumes) if role else namer.reserve()
     directory = home.job(job)
     is_new_job = not directory.path.exists() or namer.created_directory == directory
 
     launcher = None
-    console = Console(settings.node.grace)
+    console = Console(settings.node.grace, is_quiet=is_quiet)
     try:
         launch = build_launch_spec(
             settings,
@@ -139,13 +173,16 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
             resumes=resumes,
             has_slurm_claim=bool(namer.slurm_claim),
         )
+        if slurm:
+            launch.spec = slurm.describe_run(launch.spec)
+            slurm.announce(launch.spec.checkpoint_dir, job)
         launcher = Launcher(launch, console)
         namer.record_start(directory)
         code = asyncio.run(launcher.main())
         namer.record_exit(
             directory, code, left_loop_early=bool(launcher.run and launcher.run.left_loop_early)
         )
-        return code
+        return code, launcher.run
     finally:
         console.close()
         # If no run started, `reknit status` must not find a job, unless another node uses it.
@@ -255,7 +292,8 @@ class Launcher:
         if run.hosts_broker:
             await wait_for_peers(run, outcome, self._node_settings.grace)
         result.seconds = time.monotonic() - self._started_at
-        await summary.print_summary(run, result, launch.script, console)
+        if not console.is_quiet or self._stop.fatal_error:
+            await summary.print_summary(run, result, launch.script, console)
         return outcome
 
     async def _spawn_agent(self) -> AgentCommand:
@@ -370,7 +408,6 @@ class Launcher:
         is_ring = run.spec.mode == "ring"
         # An external broker may be restarted, and a ring can train without a broker.
         needs_broker = not (self._launch.external_broker or is_ring)
-        broker_timeout = self._launch.spec.join_timeout or math.inf
         connected_at = now = time.monotonic()
         kill_at = None
         while not agent_exit.done():
@@ -382,6 +419,10 @@ class Launcher:
             now = time.monotonic()
             self._console.refresh(run.status, self._plane, now)
 
+            own = self._launch.spec
+            if run.spec.known_to_resume:
+                own = as_resumable(own)
+            broker_timeout = own.join_timeout or math.inf
             if run.bus.connected:
                 connected_at = now
             elif (needs_broker or run.is_superseded) and now > connected_at + broker_timeout:

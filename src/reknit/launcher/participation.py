@@ -208,7 +208,7 @@ class Participation:
             await asyncio.sleep(1.0)
 
     async def _sample_ranks(self) -> None:
-        """Receive this node's heartbeats only while a progress line is due, to save wakeups."""
+        """Receive one node's heartbeats only while a progress line is due, to save wakeups."""
         sampled = asyncio.Event()
 
         def show(_job: str, heartbeat: AnyHeartbeat) -> None:
@@ -221,10 +221,14 @@ class Participation:
 
         while True:
             await asyncio.sleep(_PROGRESS_INTERVAL)
-            if self.bus.connected:
+            if self.bus.connected and not self._console.is_quiet:
+                # This node may be a spare.
+                members = self.status.world.members if self.status.world else ()
+                nodes = [member.node for member in members]
+                node = nodes[0] if nodes and self.node not in nodes else self.node
                 sampled.clear()
-                listener = await self.bus.subscribe_heartbeats(show, job=self.job, member=self.node)
-                await sampled.wait()
+                listener = await self.bus.subscribe_heartbeats(show, job=self.job, member=node)
+                await wait_for_event(sampled, _PROGRESS_INTERVAL)
                 await listener.stop()
 
     # --- The term ---

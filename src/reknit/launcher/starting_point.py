@@ -47,6 +47,7 @@ from reknit.job.run.history import (
     without_repeated_rollback,
 )
 from reknit.job.run.join_policy import is_requeue_of, run_to_resume
+from reknit.job.run.retries import as_resumable
 from reknit.job.run.terms import RunRecord
 from reknit.job.sampling.sample_order import schedule_of
 from reknit.job.status.text import format_worker_counts
@@ -166,12 +167,11 @@ def _with_lineage(spec: JobSubmitted, lineage: Lineage, last: RunRecord | None) 
     else:
         first_run = min(lineage.runs)  # A generated run ID starts with its time of submission.
     return replace(
-        spec,
+        as_resumable(spec),  # Only a script with `State` has a lineage of checkpoints.
         resume=True,
         resume_run=lineage.run,
         resume_size=lineage.latest.workers or None,
         first_run=first_run,
-        known_to_resume=True,  # Only a script with `State` has a lineage of checkpoints.
     )
 
 

@@ -117,7 +117,7 @@ async def update_status_from_storage(run: Participation, console: Console) -> No
             latest.step, latest.checkpoint, str(usable[0].path), None, finite=latest.finite
         )
         status.committed = max(status.committed, latest.step)
-    if status.finished and status.finished.outcome == "completed":
+    if status.finished and status.finished.outcome == "completed" and not console.is_quiet:
         console.note(describe_stored(listed))
 
 

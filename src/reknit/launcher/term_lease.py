@@ -48,10 +48,13 @@ class TermLease:
         self._holder = secrets.token_hex(8)
         self._renewals = 0  # Changes the file, so that its readers need no synchronized clock.
         process = ProcessId.of(os.getpid())
+        slurm_job, slurm_restarts = _slurm_allocation()
         self._content = functools.partial(
             LauncherLease,
             node=node,
             broker=broker,
+            slurm_job=slurm_job,
+            slurm_restarts=slurm_restarts,
             machine=_machine(),
             pid=process.pid,
             started=process.started,
@@ -149,7 +152,7 @@ def has_live_term(checkpoint_dir: str, job: str, notify: Callable[[str], None]) 
 
 
 def _read_leases(checkpoint_dir: str, job: str) -> tuple[int, dict[str, LauncherLease | None]]:
-    """Return the latest term and its leases, except those of local launchers that have died."""
+    """Return the latest term and its leases, except those of launchers that have died."""
     records = RunRecords.at(checkpoint_dir, job)
     # A launcher writes its lease before it claims a term. Reading the term first therefore
     # guarantees that the lease of a newly claimed term is found.
@@ -159,10 +162,19 @@ def _read_leases(checkpoint_dir: str, job: str) -> tuple[int, dict[str, Launcher
 
 
 def _has_died(lease: LauncherLease | None) -> bool:
-    """Return whether a lease's launcher has exited, which is known only on the same machine."""
+    """Return whether a lease's launcher is known to have exited."""
+    job, restarts = _slurm_allocation()
+    if lease and job and lease.slurm_job == job and lease.slurm_restarts < restarts:
+        return True  # If its node was only cut off, the next term fences its writes.
     if lease is None or lease.machine is None or lease.machine != _machine():
         return False
     return not ProcessId(pid=lease.pid, started=lease.started).alive
+
+
+def _slurm_allocation() -> tuple[str | None, int]:
+    job = os.getenv("SLURM_JOB_ID")
+    restarts = int(os.getenv("SLURM_RESTART_COUNT") or 0)
+    return job and f"{os.getenv('SLURM_CLUSTER_NAME')}/{job}", restarts
 
 
 @functools.cache

@@ -50,8 +50,18 @@ def shows_resume(event: Event, run: str) -> bool:
 def spec_after(spec: JobSubmitted, event: Event) -> JobSubmitted:
     """Update `known_to_resume`. Return the same object if the event has no effect."""
     if not spec.known_to_resume and shows_resume(event, spec.run):
-        return replace(spec, known_to_resume=True)
+        return as_resumable(spec)
     return spec
+
+
+def as_resumable(spec: JobSubmitted) -> JobSubmitted:
+    """Return the run of a script that is known to resume, and thus tolerates shorter limits."""
+    return replace(
+        spec,
+        known_to_resume=True,
+        stuck_after=spec.resumable_stuck_after or spec.stuck_after,
+        join_timeout=spec.resumable_join_timeout or spec.join_timeout,
+    )
 
 
 def retry_period(worked: float) -> float:

@@ -172,6 +172,9 @@ class LauncherLease(msgspec.Struct, frozen=True, kw_only=True):
     state: LeaseState
     # A hash of the address at which the launcher expects its broker.
     broker: str
+    # A requeue of this Slurm job proves that the launcher's allocation has ended.
+    slurm_job: str | None = None
+    slurm_restarts: int = 0
     # The remaining fields let a process on the same machine prove that the launcher has died.
     machine: str | None = None
     pid: int = 0

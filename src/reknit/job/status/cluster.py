@@ -174,6 +174,7 @@ class Cluster:
     mode: Mode = "ring"
     terms: RunConfiguration | None = None  # Ring mode: from the first worker that has registered.
     stop_reason: str = ""  # Set if a stop was requested.
+    is_stopped_by_user: bool = False  # A ring also stops itself if nodes are missing.
     finished: JobFinished | None = None
 
     nodes: dict[str, NodeStatus] = field(default_factory=dict)

@@ -406,6 +406,7 @@ class Status(Cluster):
                 self._forget_losses()  # They do not count against the new target.
             case JobStopRequested():
                 self.stop_reason = event.reason or "stop requested"
+                self.is_stopped_by_user |= not event.missing_nodes
             case JobFinished():
                 self.finished = event
                 self._forget_losses()

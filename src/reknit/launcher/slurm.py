@@ -1,0 +1,462 @@
+"""Implements `reknit run --slurm`, which takes its settings from Slurm and requeues the job.
+
+Each node calls `Allocation.configure` before its run, and `Allocation.finish` after it. The batch
+script dies with the first node, so any node must be able to requeue. They agree through a *record*
+of each allocation next to the checkpoints. The first node to write it acts, and the records of the
+earlier allocations limit the requeues and the exclusions. See docs/how-to/slurm.md.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import signal
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from reknit._utils import output
+from reknit._utils.errors import MISSING_NODES_EXIT_CODE, ReknitError, UsageError
+from reknit.checkpoint.storage import (
+    StoragePath,
+    call_with_retries,
+    read_if_exists,
+    storage_path,
+    write_record,
+)
+from reknit.config.home import Home
+from reknit.config.hosts import join
+from reknit.config.settings import Settings, modes_of
+from reknit.config.torchrun_flags import name_from
+from reknit.config.value_types import NodeSpan
+from reknit.events import JobSubmitted
+from reknit.events.job import JOIN_TIMEOUT as USUAL_JOIN_TIMEOUT
+from reknit.job.run.lifecycle import hash_command
+from reknit.job.run.retries import NOT_KNOWN_TO_RESUME, as_resumable
+from reknit.job.status.model import Status
+
+from .participation import Participation
+from .preflight import count_workers
+from .term_lease import has_live_term
+
+JOIN_TIMEOUT = 180.0  # No node can join an allocation, so a long wait for one is useless.
+STUCK_AFTER = 1800.0
+MAX_REQUEUES_WITHOUT_PROGRESS = 3
+MAX_EXCLUSIONS = 8
+_REQUEUE_SECONDS = 10  # The part of the notice that remains after the grace period.
+_DEFAULT_NOTICE = 60  # Of `--signal` without a time.
+# Slurm may signal a minute early, and does not reveal a `--signal` on the command line of sbatch.
+_NOTICE_TOLERANCE = 600
+_ASSUMED_PROGRESS = 600.0  # Seconds after which a script that counts no steps has made progress.
+_COMMAND_TIMEOUT = 60.0
+_CONTROLLER_PAUSES = (5.0, 15.0, 60.0, 120.0, 240.0)  # The controller may be restarting.
+_PORTS = range(20000, 29000)  # They precede those of torchrun and the ephemeral ones.
+_PORTS_PER_JOB = 7  # The steps of a job may run at the same time.
+
+# Why an allocation ends. The first two causes are final, and the others may justify a requeue.
+Cause = Literal[
+    "completed",
+    "ended",
+    "time limit",
+    "preemption",
+    "lost node",
+    "bad node",
+    "communication failure",
+]
+
+
+class Record(msgspec.Struct, frozen=True):
+    """How an allocation has ended."""
+
+    cause: Cause
+    writer: str
+    step: int = 0  # Of the latest checkpoint.
+    requeues_without_progress: int = 0  # Including this one.
+    bad_nodes: tuple[str, ...] = ()  # Of all allocations so far, oldest first.
+
+
+def cause_of_end(status: Status, code: int) -> Cause | None:
+    """Return why the run has ended, or ``None`` if it is open and this node has only left it."""
+    end = status.finished
+    if end and end.outcome == "completed":
+        return "ended" if code or end.left_loop_early else "completed"
+    if status.is_stopped_by_user:
+        return "ended"
+    if end and end.bad_nodes:
+        return "bad node"
+    if end and end.unattributed and status.spec and status.spec.stop_on_repeat:
+        return "communication failure"
+    if code == MISSING_NODES_EXIT_CODE:
+        return "lost node"
+    return "ended" if end else None
+
+
+def cause_of_signal(job: Mapping[str, str], notice: int, now: float) -> Cause | None:
+    """Return why Slurm has signaled a running job, or ``None`` if a person has done so."""
+    if job.get("PreemptTime", "").isdecimal():
+        return "preemption"
+    end = job.get("EndTime", "")
+    is_near_limit = end.isdecimal() and int(end) - now <= notice + _NOTICE_TOLERANCE
+    return "time limit" if is_near_limit else None
+
+
+def reason_against_requeue(record: Record, status: Status) -> str | None:
+    """Return why a requeue would be in vain, if it would."""
+    # The membership service requests a replacement only if the script resumes or has not trained.
+    may_have_trained = status.size_limits.generation and record.cause != "bad node"
+    if may_have_trained and status.spec and not status.spec.known_to_resume:
+        return NOT_KNOWN_TO_RESUME
+    if record.cause == "communication failure" and record.requeues_without_progress:
+        return "this allocation has made no progress"
+    if record.requeues_without_progress > MAX_REQUEUES_WITHOUT_PROGRESS:
+        return f"the job has made no progress in {MAX_REQUEUES_WITHOUT_PROGRESS} requeues"
+    return None
+
+
+class Allocation:
+    """One node's view of the Slurm job, from the start of its step until a requeue."""
+
+    def __init__(self, settings: Settings, command: Sequence[str], home: Home) -> None:
+        env = os.environ
+        size = env.get("SLURM_STEP_NUM_NODES")
+        if not size or env.get("SLURM_STEP_NUM_TASKS") != size:
+            raise UsageError(
+                "--slurm needs a job step with one task on each node",
+                hint="start the command with `srun --ntasks-per-node=1` in a batch script",
+            )
+        self.is_first = env["SLURM_NODEID"] == "0"
+        self._size = int(size)
+        self._node = env["SLURMD_NODENAME"]
+        self._restarts = int(env.get("SLURM_RESTART_COUNT") or 0)
+        self._id = env["SLURM_JOB_ID"]
+        if task := env.get("SLURM_ARRAY_TASK_ID"):  # The plain ID can refer to the whole array.
+            self._id = f"{env['SLURM_ARRAY_JOB_ID']}_{task}"
+        self._settings = settings
+        self._started_at = time.monotonic()
+
+        self._job = _show("job", self._id)
+        self._spans_job = self._job.get("NumNodes", size) == size
+        script = _run("scontrol", "write", "batch_script", self._id, "-") or ""
+        self._options = " ".join(re.findall(r"^#SBATCH([^#\n]*)", script, re.MULTILINE))
+        self._notice = parse_notice(self._options, env.get("SBATCH_SIGNAL"))
+
+        # A batch script may run several trainings.
+        identity = [env.get("SLURM_CLUSTER_NAME"), env["SLURM_STEP_ID"], settings.job.job, *command]
+        digest = hash_command(json.dumps(identity).encode(), self._id.encode())[:10]
+        root = storage_path(settings.checkpoint.checkpoint_dir or str(home.root / "requeues"))
+        self._directory = root / f".slurm-{self._id}-{digest}"
+        earlier = map(self._read, reversed(range(self._restarts)))  # Slurm's requeues have none.
+        self._previous = next(filter(None, earlier), Record("ended", ""))
+
+    # --- The start ---
+
+    @property
+    def has_completed(self) -> bool:
+        """Whether this training had completed before a later command requeued the job."""
+        return self._previous.cause == "completed" and bool(self._settings.job.job)
+
+    def configure(self) -> Settings:
+        """Return the user's settings with Slurm's defaults, and warn about what will not work."""
+        settings = self._settings
+        defaults: dict[str, Any] = {
+            "nnodes": NodeSpan(self._size, self._size),
+            "node": name_from(self._node),
+            "exit_on_bad_node": self._can_replace_node(),
+        }
+        if self._notice:
+            defaults["grace"] = float(max(self._notice - _REQUEUE_SECONDS, self._notice / 2))
+        if settings.mode == "ring":
+            defaults["data_dir"] = tempfile.gettempdir()  # The state directory is usually shared.
+            if 1 < (nodes := settings.job.nnodes.maximum) < self._size:
+                defaults["spares"] = (self._size - nodes) * count_workers(
+                    settings.job.nproc_per_node
+                )
+
+        conf = []
+        has_address = any(map(settings.given, ("nats", "rdzv_endpoint", "master_addr")))
+        if self._size > 1 and not has_address:
+            defaults |= {"rdzv_backend": "c10d", "rdzv_endpoint": self._endpoint()}
+            conf.append(f"is_host={self.is_first:d}")
+        elif not has_address:
+            defaults["standalone"] = True
+        if not self._has_join_timeout:
+            conf.append(f"join_timeout={JOIN_TIMEOUT:g}")
+        conf.append(settings.torchrun.rdzv_conf)  # A later key takes precedence.
+        settings = settings.with_value("rdzv_conf", ",".join(filter(None, conf)), "--slurm")
+        for name, value in defaults.items():
+            if not settings.given(name) and settings.mode in modes_of(name):
+                settings = settings.with_value(name, value, "--slurm")
+
+        if self.is_first:
+            for warning in self._warnings(settings):
+                output.warn(warning)
+            with contextlib.suppress(ReknitError, OSError):  # Slurm may have reused the job's ID.
+                self._path(self._restarts).unlink(missing_ok=True)
+        return settings
+
+    def describe_run(self, spec: JobSubmitted) -> JobSubmitted:
+        """Add the limits that would interrupt a script, and that apply only once it resumes."""
+        spec = replace(spec, allocated_nodes=self._size)
+        if spec.mode == "restart" and not self._settings.given("stuck_after"):
+            spec = replace(spec, resumable_stuck_after=STUCK_AFTER)
+        if not self._has_join_timeout:
+            spec = replace(
+                spec, join_timeout=USUAL_JOIN_TIMEOUT, resumable_join_timeout=JOIN_TIMEOUT
+            )
+        return as_resumable(spec) if spec.known_to_resume else spec
+
+    @property
+    def _has_join_timeout(self) -> bool:
+        return bool(re.search(r"\b(join_)?timeout\b", self._settings.torchrun.rdzv_conf))
+
+    def _endpoint(self) -> str:
+        first = first_host(os.environ["SLURM_STEP_NODELIST"])
+        number = int(os.environ["SLURM_JOB_ID"]) * _PORTS_PER_JOB + int(os.environ["SLURM_STEP_ID"])
+        port = _PORTS[number % len(_PORTS)]
+        if self._settings.given("master_port"):
+            port = self._settings.torchrun.master_port
+        return join(_show("node", first).get("NodeAddr", first), port)
+
+    def _warnings(self, settings: Settings) -> Iterator[str]:
+        if obstacle := self._obstacle():
+            yield f"reknit cannot requeue this job, because {obstacle}"
+        if self._job.get("BatchFlag", "0") == "0":
+            return
+        unless = "unless you have passed that option to sbatch"
+        if not self._notice and self._job.get("TimeLimit") != "UNLIMITED":
+            yield (
+                "this job will not be requeued at its time limit; add `#SBATCH --signal=TERM@120`, "
+                + unless
+            )
+        survives = re.search(r" (--no-kill|-k)\b", self._options) or os.getenv("SBATCH_NO_KILL")
+        if settings.job.nnodes.minimum < self._size and not survives:
+            yield (
+                "Slurm will end this job when a node dies, although the job can run without it; "
+                f"add `#SBATCH --no-kill` and `srun --no-kill`, {unless}"
+            )
+
+    def _obstacle(self) -> str | None:
+        """Return why this job cannot be requeued at all, with the remedy."""
+        if not self._job:
+            return (
+                "scontrol is missing or has failed; in a container, mount Slurm's commands, "
+                "libraries, configuration and munge socket, or else remove `--no-kill`"
+            )
+        if self._job["BatchFlag"] == "0":
+            return "it is interactive; submit it with sbatch"
+        if self._job["Requeue"] == "0":
+            return "Slurm does not permit that; add `#SBATCH --requeue`"
+        if not self._spans_job:
+            return "its other nodes may run other work; let this srun use all nodes"
+        return None
+
+    # --- The end ---
+
+    def record_final(self, cause: Cause) -> None:
+        """Keep the nodes that do not know how the run has ended from requeueing the job."""
+        self._claim(replace(self._previous, cause=cause, writer=self._node))
+
+    def finish_without_rendezvous(self) -> int:
+        """Like `finish`, for a node that has never reached the first node."""
+        return self._requeue("lost node", Status(""), MISSING_NODES_EXIT_CODE)
+
+    def finish(self, run: Participation, code: int) -> int:
+        """Requeue the job if that helps, and return the exit code of this node's task."""
+        cause = cause_of_end(run.status, code)
+        if cause in ("completed", "ended"):
+            self.record_final(cause)
+            return code
+        if not cause and run.stop.signal:
+            job = _show("job", self._id)
+            if job.get("JobState") != "RUNNING":  # Slurm is canceling or requeueing the job.
+                return code
+            cause = cause_of_signal(job, self._notice, time.time())
+        if not cause:
+            # Slurm records the highest exit code, so a node that has left must not fail the job.
+            return code if self.is_first else 0
+        # The broker's host has already waited for the nodes that it can reach.
+        have_peers_exited = run.hosts_broker and cause != "lost node"
+        return self._requeue(cause, run.status, code, have_peers_exited=have_peers_exited)
+
+    def _requeue(
+        self, cause: Cause, status: Status, code: int, *, have_peers_exited: bool = False
+    ) -> int:
+        if not have_peers_exited:
+            self._wait_for_peers(status)
+        record = self._describe_end(cause, status)
+        if self._read(self._restarts) or not self._is_running() or not self._claim(record):
+            decided = self._read(self._restarts)
+            return 0 if decided and decided.cause in ("completed", "ended") else code
+
+        # Slurm signals this process as soon as it accepts one of the following commands.
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        refusal = self._obstacle() or reason_against_requeue(record, status)
+        if not refusal:
+            excluded = ",".join(self._exclusions(record.bad_nodes))
+            without = f" without {excluded}" if excluded else ""
+            output.warn(f"requeueing Slurm job {self._id}{without} (cause: {cause})")
+            if _run("scontrol", "requeue", self._id, reports_error=True) is not None:
+                if record.bad_nodes:  # Slurm accepts this only for a job that is no longer running.
+                    update = f"JobId={self._id}", f"ExcNodeList={excluded}"
+                    _run("scontrol", "update", *update, reports_error=True)
+                return code
+            refusal = "scontrol has failed"
+
+        output.warn(f"Slurm job {self._id} is not requeued (cause: {cause}), because {refusal}")
+        # With `--no-kill`, the allocation would stay idle after the death of its batch script.
+        has_lost_first = cause == "lost node" and not (self.is_first or status.finished)
+        if has_lost_first and self._job.get("BatchFlag") != "0" and self._spans_job:
+            _run("scancel", self._id, reports_error=True)
+        return code
+
+    def _wait_for_peers(self, status: Status) -> None:
+        """Wait while other nodes save, or train because only this node has lost its connection."""
+        if status.spec:
+            location = [status.spec.checkpoint_dir, status.job]
+        elif announced := read_if_exists(self._directory / f"{self._restarts}.run"):
+            location = json.loads(announced)
+        else:
+            return
+        while not self._read(self._restarts):
+            with contextlib.suppress(ReknitError, OSError):  # An outage proves nothing.
+                if not has_live_term(location[0], location[1], notify=lambda _text: None):
+                    break
+            time.sleep(1.0)
+        if not self.is_first:
+            time.sleep(_REQUEUE_SECONDS / 2)  # A node writes the record after releasing its lease.
+
+    def announce(self, checkpoint_dir: str, job: str) -> None:
+        """Record where the leases are, for a node that never reaches the rendezvous."""
+        if self.is_first:
+            with contextlib.suppress(ReknitError, OSError):
+                path = self._directory / f"{self._restarts}.run"
+                write_record(path, json.dumps([checkpoint_dir, job]).encode(), overwrite=True)
+
+    def _describe_end(self, cause: Cause, status: Status) -> Record:
+        previous = self._previous
+        step = status.saving.step or previous.step
+        has_progressed = step != previous.step
+        if not step and status.reported.step is None and status.size_limits.generation:
+            has_progressed = time.monotonic() - self._started_at >= _ASSUMED_PROGRESS
+        count = previous.requeues_without_progress + (cause != "preemption")  # It is no failure.
+
+        bad = []
+        if status.spec and status.mode == "restart":
+            nodes = {name_from(node): node for node in _expand(os.environ["SLURM_STEP_NODELIST"])}
+            for name, judgment in status.judgments.items():
+                if judgment.is_faulty and judgment.state != "cleared" and name in nodes:
+                    bad.append(nodes[name])
+            absent = nodes.keys() - status.nodes.keys()
+            if cause == "lost node" and len(absent) == 1:  # It has prevented the start.
+                bad.append(nodes[absent.pop()])
+        bad_nodes = (*previous.bad_nodes, *bad)
+        return Record(cause, self._node, step, 0 if has_progressed else count, bad_nodes)
+
+    def _is_running(self) -> bool:
+        """Return whether this allocation still runs, unlike after `scancel` or a requeue."""
+        pauses = iter(_CONTROLLER_PAUSES if self._job else ())
+        while not (job := _show("job", self._id)) and (pause := next(pauses, None)):
+            time.sleep(pause)
+        self._job = job
+        return job.get("JobState") == "RUNNING" and job["Restarts"] == str(self._restarts)
+
+    # --- Exclusions ---
+
+    def _can_replace_node(self) -> bool:
+        bad_nodes = self._previous.bad_nodes
+        if self._obstacle() or len(bad_nodes) >= MAX_EXCLUSIONS or self._settings.given("node"):
+            return False
+        is_free_to_choose = not _expand(self._job["ReqNodeList"])
+        return is_free_to_choose and len(self._candidates().difference(bad_nodes)) > self._size
+
+    def _exclusions(self, bad_nodes: Sequence[str]) -> list[str]:
+        """Return the user's exclusions, and the latest bad nodes that the job can do without."""
+        excluded, remaining = self._excluded_by_user(), self._candidates()
+        required = _expand(self._job["ReqNodeList"])
+        for node in reversed(bad_nodes[-MAX_EXCLUSIONS:]):
+            if node not in required and len(remaining - {node}) >= self._size:
+                remaining.discard(node)
+                excluded.add(node)
+        return sorted(excluded)
+
+    def _excluded_by_user(self) -> set[str]:
+        return _expand(self._job["ExcNodeList"]).difference(self._previous.bad_nodes)
+
+    def _candidates(self) -> set[str]:
+        """Return the working nodes that are equipped like one of this allocation."""
+        job = self._job
+        columns = "%N %c %m %G" if job.get("Features") in (None, "(null)") else "%N %c %m %G %f"
+        query = "sinfo", "--noheader", "--Node", f"--partition={job['Partition']}", "-o", columns
+        equipment = dict(line.split(" ", 1) for line in (_run(*query) or "").splitlines())
+        suitable = {equipment.get(node) for node in _expand(os.environ["SLURM_STEP_NODELIST"])}
+        nodes = {node for node in equipment if equipment[node] in suitable}
+        if reservation := job.get("Reservation"):
+            nodes &= _expand(_show("reservation", reservation).get("Nodes", ""))
+        broken = _run(*query[:-1], "%N", "--states=down,drain,fail,no_respond") or ""
+        return nodes.difference(broken.split(), self._excluded_by_user())
+
+    # --- The records ---
+
+    def _path(self, restarts: int) -> StoragePath:
+        return self._directory / f"{restarts}.json"
+
+    def _read(self, restarts: int) -> Record | None:
+        with contextlib.suppress(ReknitError, OSError, msgspec.DecodeError):
+            data = call_with_retries(self._path(restarts).read_bytes, self._directory)
+            return msgspec.json.decode(data, type=Record)
+        return None
+
+    def _claim(self, record: Record) -> bool:
+        """Write this allocation's record, and return whether no other node was faster."""
+        path, data = self._path(self._restarts), msgspec.json.encode(record)
+        try:
+            call_with_retries(lambda: write_record(path, data, overwrite=False), self._directory)
+        except (ReknitError, OSError) as error:
+            output.warn(f"failed to record the end of the allocation, as a requeue needs: {error}")
+        return self._read(self._restarts) == record
+
+
+def parse_notice(options: str, variable: str | None) -> int:
+    """Return the seconds before the time limit at which the tasks get SIGTERM; 0 if they do not."""
+    *_, value = "", *re.findall(r"--signal[= ]+['\"]?([\w:@]+)", options)
+    match = re.fullmatch(r"(?:R:)?(?:SIGTERM|TERM|15)(?:@(\d+))?", variable or value)
+    return int(match[1] or _DEFAULT_NOTICE) if match else 0
+
+
+def first_host(hosts: str) -> str:
+    """Return `gpu-07` for `gpu-[07-09,12],cpu1`. A container may lack scontrol for this."""
+    return re.sub(r"\[(\d+)[^]]*\]", r"\1", hosts).partition(",")[0]
+
+
+def _expand(hosts: str) -> set[str]:
+    if hosts in ("", "(null)"):
+        return set()
+    return set((_run("scontrol", "show", "hostnames", hosts) or hosts).split())
+
+
+def _show(entity: str, name: str) -> dict[str, str]:
+    """Return the fields of a job, node or reservation; empty if Slurm does not reply."""
+    fields = re.findall(r"(?<!\S)(\w+)=(\S*)", _run("scontrol", "show", entity, name) or "")
+    return dict(reversed(fields))  # The job's command comes late, and may contain any text.
+
+
+def _run(*command: str, reports_error: bool = False) -> str | None:
+    """Return the output of one of Slurm's commands, or ``None`` if it fails."""
+    try:
+        return subprocess.check_output(
+            command,
+            stdin=subprocess.DEVNULL,
+            stderr=None if reports_error else subprocess.DEVNULL,
+            env=os.environ | {"SLURM_TIME_FORMAT": "%s"},
+            timeout=_COMMAND_TIMEOUT,
+            errors="replace",
+        )
+    except (OSError, subprocess.SubprocessError):
+        return None
