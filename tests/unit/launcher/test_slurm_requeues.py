@@ -1,0 +1,194 @@
+"""Tests when `--slurm` requeues a job. `tests/e2e/infra` has the tests with a real cluster."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from reknit._utils.errors import UsageError
+from reknit.config.home import Home
+from reknit.config.resolve import resolve
+from reknit.config.torchrun_flags import interpret
+from reknit.events import (
+    Event,
+    JobFinished,
+    JobStopRequested,
+    JobSubmitted,
+    Member,
+    MilestoneReached,
+    WorldChanged,
+)
+from reknit.job.run.retries import spec_after
+from reknit.job.status.model import Status
+from reknit.launcher import slurm
+from reknit.launcher.term_lease import TermLease, has_live_term
+
+SPEC = JobSubmitted("r", "train.py", mode="restart", known_to_resume=False, stuck_after=0)
+STARTED = WorldChanged(1, "r", "running", (Member("a-0", 1, "a", 2, "a:1"),), mode="restart")
+RESUMES = MilestoneReached("r", 1, "restore", 0)
+
+
+def status_after(*events: Event) -> Status:
+    status = Status("j")
+    for event in SPEC, *events:
+        status.apply(event, 0.0)
+    return status
+
+
+@pytest.mark.parametrize(
+    ("events", "code", "cause"),
+    [
+        ([JobFinished("r", "completed")], 0, "completed"),
+        ([JobFinished("r", "failed", root_worker="a-0")], 1, "ended"),
+        ([JobStopRequested(), JobFinished("r", "stopped")], 143, "ended"),
+        ([JobStopRequested()], 69, "ended"),  # The first node has died during `reknit stop`.
+        ([JobStopRequested(missing_nodes=True)], 69, "lost node"),
+        ([JobFinished("r", "failed", missing_nodes=True)], 69, "lost node"),
+        ([JobFinished("r", "failed", bad_nodes=("a",))], 68, "bad node"),
+        ([JobFinished("r", "failed", unattributed=True)], 1, "communication failure"),
+        ([], 75, None),
+    ],
+)
+def test_only_faults_of_the_cluster_justify_a_requeue(
+    events: list[Event], code: int, cause: str | None
+) -> None:
+    assert slurm.cause_of_end(status_after(STARTED, RESUMES, *events), code) == cause
+
+
+@pytest.mark.parametrize(
+    ("job", "cause"),
+    [
+        ({"EndTime": "1170", "PreemptTime": "None"}, "time limit"),
+        ({"EndTime": "1030", "PreemptTime": "1000"}, "preemption"),
+        ({"EndTime": "9000"}, None),
+        ({"EndTime": "Unknown"}, None),
+    ],
+)
+def test_signal_from_a_person_causes_no_requeue(job: dict[str, str], cause: str | None) -> None:
+    assert slurm.cause_of_signal(job, notice=120, now=1000.0) == cause
+
+
+@pytest.mark.parametrize(
+    ("cause", "events", "without_progress", "is_requeued"),
+    [
+        ("time limit", [STARTED], 0, False),
+        ("preemption", [STARTED], 0, False),
+        ("lost node", [STARTED], 0, False),
+        ("lost node", [], 1, True),
+        ("bad node", [STARTED], 1, True),
+        ("time limit", [STARTED, RESUMES], 3, True),
+        ("time limit", [STARTED, RESUMES], 4, False),
+        ("bad node", [STARTED, RESUMES], 4, False),
+        ("communication failure", [STARTED, RESUMES], 0, True),
+        ("communication failure", [STARTED, RESUMES], 1, False),
+    ],
+)
+def test_requeue_needs_progress_and_a_script_that_resumes_or_has_not_trained(
+    cause: Any, events: list[Event], without_progress: int, is_requeued: bool
+) -> None:
+    record = slurm.Record(cause, "a", requeues_without_progress=without_progress)
+    assert (slurm.reason_against_requeue(record, status_after(*events)) is None) == is_requeued
+
+
+@pytest.mark.parametrize(
+    ("options", "variable", "seconds"),
+    [
+        (" --requeue --signal=TERM@120", None, 120),
+        (" --signal SIGTERM", None, 60),
+        (" --signal=TERM@120", "R:15@300", 300),
+        (" --signal=B:TERM@120", None, 0),
+        (" --signal=USR1@90", None, 0),
+    ],
+)
+def test_notice_is_a_sigterm_for_the_tasks(
+    options: str, variable: str | None, seconds: int
+) -> None:
+    assert slurm.parse_notice(options, variable) == seconds
+
+
+@pytest.mark.parametrize(
+    ("hosts", "first"), [("a,b[1-2]", "a"), ("g-[07,09-12],c", "g-07"), ("r[1-2]n[3,5]", "r1n3")]
+)
+def test_first_host(hosts: str, first: str) -> None:
+    assert slurm.first_host(hosts) == first
+
+
+@pytest.fixture
+def container(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
+    """Return a function that creates the first of three tasks, which lacks Slurm's commands."""
+    step = {"NUM_NODES": "3", "NUM_TASKS": "3", "ID": "0", "NODELIST": "n[1-3]"}
+    variables = {f"SLURM_STEP_{name}": value for name, value in step.items()}
+    variables |= {"SLURM_JOB_ID": "7", "SLURM_NODEID": "0", "SLURMD_NODENAME": "n1"}
+    for name, value in {**variables, "PATH": str(tmp_path)}.items():
+        monkeypatch.setenv(name, value)
+
+    def allocation(**flags: Any) -> slurm.Allocation:
+        settings = resolve({"slurm": True, "job": "j", **flags}, {}, tmp_path)
+        return slurm.Allocation(settings, ["train.py"], Home(tmp_path))
+
+    return allocation
+
+
+def test_job_without_scontrol_warns_and_keeps_its_nodes(container: Any, capsys: Any) -> None:
+    settings = container().configure()
+    rendezvous = interpret(settings, unique_id="").rendezvous
+    assert (rendezvous.host, rendezvous.is_host, settings.job.nnodes.minimum) == ("n1", True, 3)
+    assert (settings.job.exit_on_bad_node, settings.job.predict_failures) == (False, "suggest")
+    assert "scontrol is missing" in capsys.readouterr().err
+
+
+def test_shorter_limits_apply_only_once_the_script_is_known_to_resume(container: Any) -> None:
+    spec = container().describe_run(SPEC)
+    assert (spec.stuck_after, spec.join_timeout, spec.require_hang_detection) == (0, 600, False)
+    spec = spec_after(spec, RESUMES)
+    assert (spec.stuck_after, spec.join_timeout) == (1800, 180)
+
+
+def test_explicit_options_win(container: Any) -> None:
+    allocation = container(
+        nnodes="2", stuck_after="0", rdzv_conf="timeout=600", rdzv_endpoint="x:1"
+    )
+    settings = allocation.configure()
+    flags = interpret(settings, unique_id="")
+    assert (settings.job.nnodes.maximum, str(flags.rendezvous), flags.join_timeout) == (
+        2,
+        "x:1",
+        600,
+    )
+    spec = spec_after(allocation.describe_run(SPEC), RESUMES)
+    assert (spec.stuck_after, spec.join_timeout) == (0, 600)
+
+
+def test_several_tasks_per_node_are_rejected(container: Any, monkeypatch: Any) -> None:
+    monkeypatch.setenv("SLURM_STEP_NUM_TASKS", "24")
+    with pytest.raises(UsageError, match="one task on each node"):
+        container()
+
+
+def test_requeue_skips_only_the_training_that_has_completed(
+    container: Any, monkeypatch: Any
+) -> None:
+    container().record_final("completed")
+    assert not container().has_completed
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "2")
+    assert container().has_completed
+    assert not container(job="next").has_completed
+
+
+@pytest.mark.usefixtures("container")
+def test_requeue_does_not_wait_for_the_leases_of_its_own_job(
+    tmp_path: Path, monkeypatch: Any
+) -> None:
+    spec = JobSubmitted("r", "train.py", checkpoint_dir=str(tmp_path), term=1)
+    assert TermLease("j", "n2", "broker", is_submitter=True).renew(spec, "log", "running")
+
+    def fail(notice: str) -> None:
+        raise TimeoutError(notice)
+
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    assert not has_live_term(str(tmp_path), "j", fail)
+    monkeypatch.setenv("SLURM_JOB_ID", "8")
+    with pytest.raises(TimeoutError, match="still running"):
+        has_live_term(str(tmp_path), "j", fail)
