@@ -1,8 +1,8 @@
 """Runs the published benchmarks (`make bench`), and prints their tables.
 
-The disturbances and the soak test only run if `--only` names them. `--store` writes each result to
-bench/results, even if it misses a target, and updates docs/benchmarks.md. Store results only on an
-idle machine. The exit status is 1 if a benchmark fails or misses a target.
+The disturbances, the soak test and Slurm only run if `--only` names them. `--store` writes each
+result to bench/results, even if it misses a target, and updates the documentation. Store results
+only on an idle machine. The exit status is 1 if a benchmark fails or misses a target.
 
 `--compare COMMIT` instead measures the headline ratios of this checkout and of another commit in
 alternation. Each side runs its own benchmark scripts, with the same dependencies. The exit status
@@ -96,7 +96,7 @@ def run_published(names: list[str], *, store: bool) -> int:
     for name, problem in problems.items():
         print(f"{name} {problem}", file=sys.stderr)
     if store:
-        published.PAGE.write_text(published.page())
+        published.write_pages()
     return 1 if problems else 0
 
 
@@ -127,7 +127,7 @@ def main() -> int:
     )
     options = parser.parse_args()
     if options.page:
-        published.PAGE.write_text(published.page())
+        published.write_pages()
         return 0
     if options.compare is None:
         return run_published(options.only, store=options.store)

@@ -255,6 +255,24 @@ def soak(report: Report) -> Rows:
     }
 
 
+def slurm(report: list[Report]) -> Rows:
+    def cell(job: Report | None) -> str:
+        if not job:
+            return ""
+        if job["problems"]:
+            return "**failed**"
+        if "canceled_after_s" in job:
+            return f"no recovery in {job['canceled_after_s']} s"
+        if "steps" not in job:
+            return f"no restart, {job['state']}"
+        return f"{job['steps']} / {job['seconds']} s" + (", requeued" if job["requeues"] else "")
+
+    columns = {"torchrun": "torchrun", "reknit": "reknit", "spare": "reknit with a spare"}
+    for result in report:
+        cells = {heading: cell(result["jobs"].get(name)) for name, heading in columns.items()}
+        yield {"Fault": result["title"], **cells}
+
+
 def markdown(rows: Iterable[dict[str, str]]) -> str:
     """Format rows as a Markdown table."""
     rows = list(rows)

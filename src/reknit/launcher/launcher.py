@@ -29,7 +29,6 @@ from reknit._utils.errors import (
     MISSING_NODES_EXIT_CODE,
     ControlPlaneUnreachable,
     ReknitError,
-    RendezvousTimeout,
     RunFailed,
     Unauthorized,
     UsageError,
@@ -118,13 +117,12 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
         return 0
     try:
         code, run = _launch(slurm.configure(), script_name, args, home, slurm)
-    except RendezvousTimeout as error:
-        output.warn(str(error))
-        return slurm.finish_without_rendezvous()
-    except ReknitError:
+    except ReknitError as error:
         if slurm.is_first:  # The other nodes must not mistake this exit for the node's death.
             slurm.record_final("ended")
-        raise
+            raise
+        output.fail(error)
+        return slurm.finish_without_rendezvous()
     return slurm.finish(run, code) if run else code
 
 

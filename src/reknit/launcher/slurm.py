@@ -134,6 +134,7 @@ class Allocation:
         self.is_first = env["SLURM_NODEID"] == "0"
         self._size = int(size)
         self._node = env["SLURMD_NODENAME"]
+        self._hosts = env["SLURM_STEP_NODELIST"]
         self._restarts = int(env.get("SLURM_RESTART_COUNT") or 0)
         self._id = env["SLURM_JOB_ID"]
         if task := env.get("SLURM_ARRAY_TASK_ID"):  # The plain ID can refer to the whole array.
@@ -142,6 +143,7 @@ class Allocation:
         self._started_at = time.monotonic()
 
         self._job = _show("job", self._id)
+        self._is_batch = self._job.get("BatchFlag", "0") != "0"
         self._spans_job = self._job.get("NumNodes", size) == size
         script = _run("scontrol", "write", "batch_script", self._id, "-") or ""
         self._options = " ".join(re.findall(r"^#SBATCH([^#\n]*)", script, re.MULTILINE))
@@ -195,6 +197,9 @@ class Allocation:
                 settings = settings.with_value(name, value, "--slurm")
 
         if self.is_first:
+            # The log has no other trace of the first node's death, because srun dies with it.
+            if self._restarts and (last := self._read(self._restarts - 1)):
+                output.note(f"Slurm job {self._id} has been requeued (cause: {last.cause})")
             for warning in self._warnings(settings):
                 output.warn(warning)
             with contextlib.suppress(ReknitError, OSError):  # Slurm may have reused the job's ID.
@@ -217,7 +222,7 @@ class Allocation:
         return bool(re.search(r"\b(join_)?timeout\b", self._settings.torchrun.rdzv_conf))
 
     def _endpoint(self) -> str:
-        first = first_host(os.environ["SLURM_STEP_NODELIST"])
+        first = first_host(self._hosts)
         number = int(os.environ["SLURM_JOB_ID"]) * _PORTS_PER_JOB + int(os.environ["SLURM_STEP_ID"])
         port = _PORTS[number % len(_PORTS)]
         if self._settings.given("master_port"):
@@ -227,7 +232,7 @@ class Allocation:
     def _warnings(self, settings: Settings) -> Iterator[str]:
         if obstacle := self._obstacle():
             yield f"reknit cannot requeue this job, because {obstacle}"
-        if self._job.get("BatchFlag", "0") == "0":
+        if not self._is_batch:
             return
         unless = "unless you have passed that option to sbatch"
         if not self._notice and self._job.get("TimeLimit") != "UNLIMITED":
@@ -249,7 +254,7 @@ class Allocation:
                 "scontrol is missing or has failed; in a container, mount Slurm's commands, "
                 "libraries, configuration and munge socket, or else remove `--no-kill`"
             )
-        if self._job["BatchFlag"] == "0":
+        if not self._is_batch:
             return "it is interactive; submit it with sbatch"
         if self._job["Requeue"] == "0":
             return "Slurm does not permit that; add `#SBATCH --requeue`"
@@ -259,19 +264,26 @@ class Allocation:
 
     # --- The end ---
 
-    def record_final(self, cause: Cause) -> None:
-        """Keep the nodes that do not know how the run has ended from requeueing the job."""
-        self._claim(replace(self._previous, cause=cause, writer=self._node))
+    def record_final(self, cause: Cause) -> bool:
+        """Keep the other nodes from requeueing the job. Return whether this node was the first."""
+        return self._claim(replace(self._previous, cause=cause, writer=self._node))
 
     def finish_without_rendezvous(self) -> int:
-        """Like `finish`, for a node that has never reached the first node."""
+        """Like `finish`, for a node that has failed to join the first node's run."""
+        # If the first node is alive, it needs time to fail in the same way, or to take its lease.
+        while time.monotonic() < self._started_at + JOIN_TIMEOUT and not self._read(self._restarts):
+            time.sleep(1.0)
         return self._requeue("lost node", Status(""), MISSING_NODES_EXIT_CODE)
 
     def finish(self, run: Participation, code: int) -> int:
         """Requeue the job if that helps, and return the exit code of this node's task."""
         cause = cause_of_end(run.status, code)
         if cause in ("completed", "ended"):
-            self.record_final(cause)
+            if self.record_final(cause) and self._is_orphaned():
+                # The next allocation skips this training, and runs the rest of the batch script.
+                can_skip = cause == "completed" and self._settings.job.job
+                if not can_skip or _run("scontrol", "requeue", self._id) is None:
+                    _run("scancel", self._id)
             return code
         if not cause and run.stop.signal:
             job = _show("job", self._id)
@@ -310,11 +322,18 @@ class Allocation:
             refusal = "scontrol has failed"
 
         output.warn(f"Slurm job {self._id} is not requeued (cause: {cause}), because {refusal}")
-        # With `--no-kill`, the allocation would stay idle after the death of its batch script.
-        has_lost_first = cause == "lost node" and not (self.is_first or status.finished)
-        if has_lost_first and self._job.get("BatchFlag") != "0" and self._spans_job:
+        # Slurm takes longer than the join timeout to notice the first node's death.
+        if self._is_orphaned(has_lost_broker=cause == "lost node" and not status.finished):
             _run("scancel", self._id, reports_error=True)
         return code
+
+    def _is_orphaned(self, *, has_lost_broker: bool = False) -> bool:
+        """Return whether the batch script has died, after which `--no-kill` leaves the job idle."""
+        if self.is_first or not self._spans_job or not self._is_batch:
+            return False
+        return self._is_running() and (
+            has_lost_broker or first_host(self._job["NodeList"]) != first_host(self._hosts)
+        )
 
     def _wait_for_peers(self, status: Status) -> None:
         """Wait while other nodes save, or train because only this node has lost its connection."""
@@ -349,7 +368,7 @@ class Allocation:
 
         bad = []
         if status.spec and status.mode == "restart":
-            nodes = {name_from(node): node for node in _expand(os.environ["SLURM_STEP_NODELIST"])}
+            nodes = {name_from(node): node for node in _expand(self._hosts)}
             for name, judgment in status.judgments.items():
                 if judgment.is_faulty and judgment.state != "cleared" and name in nodes:
                     bad.append(nodes[name])
@@ -395,7 +414,7 @@ class Allocation:
         columns = "%N %c %m %G" if job.get("Features") in (None, "(null)") else "%N %c %m %G %f"
         query = "sinfo", "--noheader", "--Node", f"--partition={job['Partition']}", "-o", columns
         equipment = dict(line.split(" ", 1) for line in (_run(*query) or "").splitlines())
-        suitable = {equipment.get(node) for node in _expand(os.environ["SLURM_STEP_NODELIST"])}
+        suitable = {equipment.get(node) for node in _expand(self._hosts)}
         nodes = {node for node in equipment if equipment[node] in suitable}
         if reservation := job.get("Reservation"):
             nodes &= _expand(_show("reservation", reservation).get("Nodes", ""))

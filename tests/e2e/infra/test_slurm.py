@@ -1,34 +1,38 @@
-"""Runs infra/slurm and the Slurm provider under a real Slurm."""
+"""Runs `--slurm`, infra/slurm and the Slurm provider under a real Slurm."""
 
 from __future__ import annotations
 
 import json
 import os
-import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from harness import background
 from harness.checkpoints import readable_checkpoints
 from harness.providers import node_request_command
 from harness.sandbox import WITH_TORCH
 from harness.step_log import StepLog
 from harness.waiting import until
+from support.runs import slurm_faults
+from support.runs.slurm_job import CHECKPOINT_STEPS, Job, Recipe, batch_script
 from support.runs.state_steps import STATE_SCRIPT, assert_resumed_exactly, wait_for_restart
 from support.runs.step_notes import SCRIPT, assert_matches_baseline, wait_until_training_together
-from support.servers.slurm import ADDRESS, Slurm, cluster
+from support.servers.slurm import ADDRESS, REQUIREMENTS, Slurm, cluster, is_available
 
-pytestmark = pytest.mark.scheduler
+pytestmark = [pytest.mark.scheduler, pytest.mark.skipif(not is_available(), reason=REQUIREMENTS)]
 
 FILES = Path(__file__).parents[3] / "infra" / "slurm"
-ELASTIC_RING = ("--array=1-3", FILES / "elastic.sbatch", "--last-call=120")
+ARRAY = ("--array=1-3", "--exclusive", FILES / "elastic.sbatch")
+ELASTIC_RING = (*ARRAY, "--last-call=120")
 
 
 @pytest.fixture
 def slurm() -> Iterator[Slurm]:
-    with cluster() as made:
+    with cluster() as made, background.tracking(made.outcome):
         (made.directory / "train.py").write_text(SCRIPT)
         yield made
 
@@ -87,47 +91,17 @@ def test_nodes_leave_gracefully_at_a_time_limit_a_preemption_and_a_cancellation(
     assert_matches_baseline(notes, tmp_path)
 
 
-def test_multi_node_job_resumes_when_it_is_requeued(slurm: Slurm, tmp_path: Path) -> None:
-    # This leaves Slurm two minutes to interrupt the run.
-    notes, train = script(slurm, 20, pace=0.25)
-    job = slurm(
-        "sbatch", "--parsable", "-Jt", "-N2", FILES / "nodes.sbatch", "--last-call=120", *train
-    ).strip()
-    wait_until_training_together(notes, 2)
-    slurm("scontrol", "requeue", job)
-    until(lambda: slurm.states("t") == ["PENDING"], "the job is requeued", 120, 0.5)
-    at, last = time.time(), max(s.step for s in notes.read())
-    (slurm.directory / "steps" / "go").touch()
-    until(lambda: not slurm("squeue", "-h"), "the job has finished", 240, 0.5)
-    assert slurm.states("t") == ["COMPLETED"]
-    assert min(s.step for s in notes.read() if s.time > at) == last + 1
-    slurm("reknit", "ledger", "verify", "--job=t")
-    assert_matches_baseline(notes, tmp_path)
-
-
-@pytest.mark.parametrize(
-    "submission",
-    [("-N3", FILES / "nodes.sbatch"), ("--array=1-3", FILES / "elastic.sbatch", "--nnodes=3")],
-    ids=["all-nodes", "one-node"],
-)
-def test_state_resumes_exactly_when_nodes_are_preempted(
-    slurm: Slurm, submission: tuple[object, ...]
-) -> None:
-    """A multi-node job is preempted as a whole, and needs a checkpoint.
-
-    A job array keeps snapshots on two nodes.
-    """
+def test_job_array_resumes_exactly_when_a_node_is_preempted(slurm: Slurm) -> None:
     steps = slurm.directory / "steps"
-    steps.mkdir()
-    if "--array=1-3" in submission:
-        slurm("reknit", "up", "--host", ADDRESS)
+    slurm("mkdir", steps)
+    slurm("reknit", "up", "--host", ADDRESS)
     checkpoints = slurm.directory / "checkpoints"
     flags = (f"--checkpoint-dir={checkpoints}", "--checkpoint-every-seconds=5")
-    slurm("sbatch", "-Jt", *submission, *flags, STATE_SCRIPT, steps, **WITH_TORCH)
+    slurm("sbatch", "-Jt", *ARRAY, "--nnodes=3", *flags, STATE_SCRIPT, steps, **WITH_TORCH)
     notes = StepLog(steps)
     ranks = wait_until_training_together(notes, 3)
     until(lambda: readable_checkpoints(checkpoints, "t"), "a checkpoint", 120, 0.5)
-    slurm("sbatch", "-Jurgent", "-phigh", "-o/dev/null", "--wrap=true")
+    slurm("sbatch", "-Jurgent", "-phigh", "-wn1", "-o/dev/null", "--wrap=true")
     wait_for_restart(notes, ranks)
     (steps / "go").touch()
     until(lambda: not slurm("squeue", "-h"), "the job has finished", 240, 0.5)
@@ -147,7 +121,7 @@ srun reknit run --nnodes=$SLURM_NNODES --rdzv-backend=c10d --rdzv-id=$RANDOM \\
 @pytest.mark.parametrize("resume", ["auto", "never"])
 def test_unnamed_job_resumes_when_it_is_requeued(slurm: Slurm, resume: str) -> None:
     steps = slurm.directory / "steps"
-    steps.mkdir()
+    slurm("mkdir", steps)
     notes = StepLog(steps)
     (slurm.directory / "unnamed.sbatch").write_text(UNNAMED)
     job = slurm(
@@ -157,7 +131,7 @@ def test_unnamed_job_resumes_when_it_is_requeued(slurm: Slurm, resume: str) -> N
         "-Jt",
         "-N2",
         "unnamed.sbatch",
-        ADDRESS,
+        "n1",
         f"--resume={resume}",
         STATE_SCRIPT,
         steps,
@@ -176,15 +150,9 @@ def test_jobs_of_two_users_are_independent_when_they_share_name_and_nodes(slurm:
     notes = {}
     for user in ("daemon", "bin"):
         notes[user], train = script(slurm, 100_000, user)
-        sbatch = ["sbatch", "-Jt", "-pshared", "-N2", "-wn[1-2]", FILES / "nodes.sbatch", *train]
-        slurm(
-            "setpriv",
-            f"--reuid={user}",
-            f"--regid={user}",
-            "--clear-groups",
-            *sbatch,
-            HOME=f"{slurm.directory}/{user}",
-        )
+        path = slurm.directory / f"{user}.sbatch"
+        path.write_text(batch_script(" ".join(map(str, train)), "t"))
+        slurm("sbatch", "-Jt", "-N2", "-wn[1-2]", path, user=user, HOME=f"{slurm.directory}/{user}")
     for own in notes.values():
         wait_until_training_together(own, 2)
     slurm("scancel", "--user=daemon")
@@ -227,10 +195,119 @@ def test_autoscaler_requests_a_node_from_slurm(slurm: Slurm) -> None:
     until(lambda: slurm.states("t") == ["COMPLETED", "RUNNING"], "the node is released", 120, 0.5)
 
 
-def test_job_is_requeued_a_bounded_number_of_times_when_a_node_is_missing(slurm: Slurm) -> None:
-    flags = ("--nnodes=3", "--rdzv-conf=join_timeout=10", "--no-python", "true")
-    job = slurm(
-        "sbatch", "--parsable", "-Jt", "-N1", FILES / "nodes.sbatch", *flags, MAX_REQUEUES="1"
-    ).strip()
-    until(lambda: slurm.states("t") == ["FAILED"], "the job has given up", 240, 0.5)
-    assert {"Restarts=1", "ExitCode=69:0"} <= set(slurm("scontrol", "show", "job", job).split())
+@pytest.mark.parametrize("name", slurm_faults.SCENARIOS)
+def test_batch_script_of_the_readme_survives_a_fault(name: str) -> None:
+    results = slurm_faults.run(slurm_faults.SCENARIOS[name])
+    assert not any(result["problems"] for result in results.values()), results
+
+
+def test_job_ends_when_a_requeue_would_be_in_vain(slurm: Slurm) -> None:
+    recipes = Recipe("canceled"), Recipe("stopped"), Recipe("unknown", loop="own")
+    canceled, stopped, unknown = (Job(slurm, recipe, "go") for recipe in recipes)
+    faulty = Job(slurm, Recipe("faulty"), "go", "n1.bug", "n2.bug")
+    for job in canceled, stopped, unknown:
+        job.wait_for_step(2)
+    slurm("scancel", canceled.id)
+    unknown.approach_time_limit()
+    slurm("reknit", "stop", "--job=stopped")
+    assert canceled.wait_for_end() == ("CANCELLED", 0)
+    assert "before stopping" in canceled.log()
+    for job in stopped, unknown, faulty:
+        assert job.wait_for_end() == ("FAILED", 0), job.name
+    assert unknown.log().count("is not requeued (cause: time limit)") == 1
+
+
+@pytest.mark.parametrize("reaches_controller", [True, False])
+def test_disconnected_spare_leaves_the_job_alone(slurm: Slurm, reaches_controller: bool) -> None:
+    job = Job(slurm, Recipe(nodes=1, has_spare=True))
+    job.wait_until_ready()
+    job.touch("go")
+    job.wait_for_step(2)
+    if reaches_controller:
+        slurm.separate("n1", "n2")
+    else:
+        slurm.cut("n2")
+    job.touch("n1.slow")
+    job.wait_for(
+        lambda: slurm("pgrep", "-cf", "[-]m reknit.worker.agent") == "1\n",
+        "the exit of the spare's agent",
+    )
+    job.wait_for_step(job.notes("step")[-1].value + 15)
+    job.touch("hurry")
+    assert job.wait_for_end() == ("COMPLETED", 0)
+    assert job.has_exact_weights()
+    assert len(job.notes("start")) == 1
+
+
+def test_bad_node_is_kept_when_the_partition_has_no_other(slurm: Slurm) -> None:
+    job = Job(slurm, Recipe(options="--exclude=n4"), "go")
+    job.wait_for_step(2)
+    slurm("scontrol", "update", "node=n3", "state=drain", "reason=repair", user="root")
+    job.touch("n2.ecc")
+    job.wait_for(lambda: job.show()["Restarts"] == "1", "the requeue")
+    (job.directory / "n2.ecc").unlink()
+    job.touch("hurry")
+    assert job.wait_for_end() == ("COMPLETED", 1)
+    assert job.show()["ExcNodeList"] == "n4"
+
+
+def test_job_warns_once_about_missing_options_and_runs_anyway(slurm: Slurm) -> None:
+    edits = {
+        "complete": [],
+        "bare": [("--requeue --no-kill --signal=TERM@120", "--no-requeue")],
+        "container": [("reknit run", "env PATH=${PATH%%:*} reknit run")],
+    }
+    for name, changes in edits.items():
+        path = slurm.directory / f"{name}.sbatch"
+        path.write_text(batch_script("--nnodes=2 --no-python /bin/true", name, *changes))
+        slurm("sbatch", "-Jt", "-N3", "-t60", f"-o{name}.out", path)
+    until(slurm.outcome, "the end of the jobs", every=1.0)
+    assert slurm.states("t") == ["COMPLETED"] * 3
+    complete, bare, container = ((slurm.directory / f"{name}.out").read_text() for name in edits)
+    for option in "--requeue", "--signal=TERM@120", "--no-kill":
+        assert bare.count(f"add `#SBATCH {option}`") == 1
+    assert container.count("scontrol is missing") == 1
+    assert "#SBATCH" not in complete
+    assert len(complete.splitlines()) == len(set(complete.splitlines()))
+
+
+def secure(slurm: Slurm) -> Recipe:
+    slurm("reknit", "secure", "init")
+    slurm("reknit", "up", "--host", ADDRESS)
+    slurm("reknit", "secure", "node", "lab")
+    flags = "--nats ~/.local/state/reknit/secure/keys/lab.json --trust-network"
+    return Recipe(flags=flags, edits=(("export REKNIT_SECRET", "#"),))
+
+
+def test_allocation_is_released_when_training_outlives_the_batch_script(slurm: Slurm) -> None:
+    """With the broker on the login node, a spare can replace even the first node."""
+    job = Job(slurm, replace(secure(slurm), nodes=1, has_spare=True))
+    job.wait_until_ready()
+    job.touch("go")
+    job.wait_for_step(CHECKPOINT_STEPS + 5)
+    slurm.power_off("n1")
+    job.wait_for(lambda: job.show()["NodeList"] == "n2", "the removal of the node")
+    job.touch("hurry")
+    assert job.wait_for_end() == ("COMPLETED", 1)
+    assert job.has_exact_weights()
+    assert len(job.notes("start")) == 2
+
+
+def test_node_is_excluded_when_its_launcher_fails_at_the_start(slurm: Slurm) -> None:
+    on_n2 = """sh -c '[ $(hostname) = n2 ] && export REKNIT_NATS=/missing.json; exec "$@"' -"""
+    job = Job(slurm, Recipe(edits=(("reknit run", f"{on_n2} reknit run"),)), "go", "hurry")
+    assert job.wait_for_end() == ("COMPLETED", 1)
+    assert job.show()["ExcNodeList"] == "n2"
+    assert job.log().count("has been requeued (cause: lost node)") == 1
+
+
+def test_secured_job_is_requeued_at_a_preemption_and_without_a_bad_node(slurm: Slurm) -> None:
+    job = Job(slurm, secure(slurm), "go")
+    job.wait_for_step(5)
+    slurm_faults.preempt(slurm, [job])
+    job.wait_for(lambda: len(job.notes("ready")) > 2, "the next allocation")
+    job.touch("n2.ecc", "hurry")
+    assert job.wait_for_end() == ("COMPLETED", 2)
+    assert job.show()["ExcNodeList"] == "n2"
+    assert job.has_exact_weights()
+    assert [note.value for note in job.notes("step")].count(0) == 2  # Once for each rank.

@@ -14,7 +14,7 @@ REQUEST_BYTES = 1 << 20
 
 die_with_parent(os.getppid())
 device = os.open("/dev/fuse", os.O_RDWR)
-options = f"fd={device},rootmode=40777,user_id=0,group_id=0".encode()
+options = f"fd={device},rootmode=40777,user_id=0,group_id=0,allow_other".encode()
 assert ctypes.CDLL(None).mount(b"unresponsive", sys.argv[1].encode(), b"fuse", 0, options) == 0
 request_id = os.read(device, REQUEST_BYTES)[8:16]
 # The reply to FUSE_INIT, in version 7.22 of the protocol.

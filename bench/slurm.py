@@ -1,0 +1,49 @@
+"""Measures the steps and seconds that each fault costs under Slurm: `python bench/slurm.py --json`.
+
+The README's batch script runs beside torchrun, which has its own checkpoints and a wrapper that
+always requeues. The exit status is 1 unless each job of reknit ends with torchrun's fault-free
+weights, and with the expected state, requeues and exclusions. The jobs' logs go to stderr.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+from benchlib import tables
+from support.runs.slurm_faults import SCENARIOS, run
+from support.servers.slurm import REQUIREMENTS, is_available
+
+
+def measure(name: str) -> dict[str, Any]:
+    scenario = SCENARIOS[name]
+    try:
+        jobs = run(scenario, with_torchrun=True)
+    except AssertionError as error:
+        jobs = {"reknit": {"problems": [str(error)]}}
+    load = round(os.getloadavg()[1], 1)
+    result = {"scenario": name, "title": scenario.title, "jobs": jobs, "load_5m": load}
+    print(json.dumps(result), file=sys.stderr, flush=True)
+    return result
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--only", nargs="+", choices=SCENARIOS, default=list(SCENARIOS))
+    parser.add_argument("--clusters", type=int, default=4, help="scenarios that run at once")
+    parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
+    args = parser.parse_args()
+    if not is_available():
+        parser.error(f"this benchmark {REQUIREMENTS}")
+    with ThreadPoolExecutor(args.clusters) as pool:
+        report = list(pool.map(measure, args.only))
+    print(json.dumps(report, indent=2) if args.json else tables.markdown(tables.slurm(report)))
+    return int(any(job["problems"] for result in report for job in result["jobs"].values()))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
