@@ -163,7 +163,9 @@ class Submission:
                 bus, job, launch.node, run
             )
             alive = await responding_nodes(bus, job, run.nodes)
-        alive |= launch.directory.claimed()
+        # After a requeue with a new secret, the names belong to peers that also replace the run.
+        if not run.spec or run.spec.secret_check in ("", spec.secret_check):
+            alive |= launch.directory.claimed()
         node = JoiningNode(
             spec,
             launch.node,

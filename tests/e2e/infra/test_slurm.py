@@ -211,7 +211,8 @@ def test_job_ends_when_a_requeue_would_be_in_vain(slurm: Slurm) -> None:
     unknown.approach_time_limit()
     slurm("reknit", "stop", "--job=stopped")
     assert canceled.wait_for_end() == ("CANCELLED", 0)
-    assert "before stopping" in canceled.log()
+    saved = readable_checkpoints(slurm.directory / "checkpoints", "canceled")
+    assert max(each.step for each in saved) == canceled.notes("step")[-1].value + 1
     for job in stopped, unknown, faulty:
         assert job.wait_for_end() == ("FAILED", 0), job.name
     assert unknown.log().count("is not requeued (cause: time limit)") == 1
@@ -222,7 +223,7 @@ def test_disconnected_spare_leaves_the_job_alone(slurm: Slurm, reaches_controlle
     job = Job(slurm, Recipe(nodes=1, has_spare=True))
     job.wait_until_ready()
     job.touch("go")
-    job.wait_for_step(2)
+    job.wait_for_step(CHECKPOINT_STEPS)
     if reaches_controller:
         slurm.separate("n1", "n2")
     else:

@@ -5,6 +5,7 @@ Each scenario has its own cluster, in which several jobs meet the same fault sid
 
 from __future__ import annotations
 
+import bisect
 import itertools
 import statistics
 import time
@@ -13,7 +14,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from harness.waiting import until
-from support.runs.slurm_job import CHECKPOINT_STEPS, Job, Recipe
+from support.runs.slurm_job import CHECKPOINT_STEPS, STEPS, Job, Recipe
 from support.servers.slurm import FINAL_STATES, Slurm, cluster
 
 FAULT_STEP = CHECKPOINT_STEPS * 3 // 2
@@ -40,6 +41,7 @@ class Scenario:
     faults: list[Fault]  # Each follows the recovery from the previous one.
     jobs: dict[Recipe, Expected]
     initial_files: tuple[str, ...] = ()
+    steps: int = 100  # A fault that takes effect slowly needs more.
     is_comparable: bool = True  # torchrun can meet the same faults.
 
 
@@ -136,27 +138,32 @@ SCENARIOS = {
         "The first node is three times slower",
         [create("n1.slow")],
         {replace(SPARE, flags="--predict-failures=act"): IN_PLACE},
+        steps=STEPS,
     ),
     "drain": Scenario(
         "`reknit drain` of the first node",
         [drain],
         {SPARE: IN_PLACE, Recipe("one-node", nodes=1, has_spare=True): IN_PLACE},
+        steps=STEPS,
         is_comparable=False,
     ),
     "time-limit": Scenario(
         "The time limit",
         [reach_time_limit],
         {PLAIN: REQUEUED, Recipe("one-node", nodes=1): REQUEUED, RING: REQUEUED},
+        steps=STEPS,
     ),
     "preemption": Scenario(
         "A preemption",
         [preempt],
         {PLAIN: REQUEUED, Recipe("attach", "--attach", loop="lightning"): REQUEUED},
+        steps=STEPS,
     ),
     "sequence": Scenario(
         "ECC errors, a preemption and a dead first node in sequence",
         [create("n2.ecc"), preempt, power_off("n1")],
         {PLAIN: Expected(3, "n2")},
+        steps=STEPS,
         is_comparable=False,
     ),
 }
@@ -168,7 +175,9 @@ def run(scenario: Scenario, *, with_torchrun: bool = False) -> dict[str, dict[st
     if with_torchrun and scenario.is_comparable:
         recipes.append(TORCHRUN)
     with cluster() as slurm:
-        jobs = [Job(slurm, recipe, *scenario.initial_files) for recipe in recipes]
+        jobs = [
+            Job(slurm, recipe, *scenario.initial_files, steps=scenario.steps) for recipe in recipes
+        ]
         if scenario.faults:
             for job in jobs:
                 job.wait_until_ready()
@@ -228,9 +237,10 @@ def _has_recovered(job: Job, fault_at: float) -> bool:
 
 def _losses(job: Job, fault_at: float) -> dict[str, int]:
     """Return the repeated steps, and the delay compared with a job that has kept its pace."""
-    notes = job.notes("step")
-    # All ranks note each step.
-    steps = [next(same) for _, same in itertools.groupby(notes, lambda note: note.value)]
+    starts = sorted(note.time for note in job.notes("start"))
+    # All ranks note each step, which counts once for each attempt.
+    unique = {(bisect.bisect(starts, note.time), note.value): note for note in job.notes("step")}
+    steps = list(unique.values())
     pace = statistics.median(b.time - a.time for a, b in itertools.pairwise(steps[:FAULT_STEP]))
     before = [note for note in steps if note.time < fault_at]
     since, first = (before[-1].time, before[-1].value) if before else (fault_at, -1)

@@ -20,6 +20,7 @@ from support.servers.slurm import FINAL_STATES, ROOT, Slurm
 
 SCRIPT = ROOT / "tests/support/torchrun_scripts/slurm_training.py"
 JOIN_TIMEOUT = 60
+STEPS = 240
 CHECKPOINT_STEPS = 20
 # All nodes share the CPUs of one machine, so both systems import torch only once on each node, and
 # fork their ranks.
@@ -29,7 +30,6 @@ ENVIRONMENT = {
     "CHECKPOINT_STEPS": str(CHECKPOINT_STEPS),
     "COLLECTIVE_TIMEOUT": "70",
     "OMP_NUM_THREADS": "1",
-    "STEPS": "240",
 }
 FLAGS = (
     f"--no-preload --rdzv-conf=join_timeout={JOIN_TIMEOUT} "
@@ -92,27 +92,29 @@ def read_notes(directory: Path, kind: str) -> list[Note]:
 
 
 @functools.cache
-def fault_free_weights() -> str:
+def fault_free_weights(steps: int) -> str:
     """Return the digest of the weights that torchrun computes without Slurm and without a fault."""
     with tempfile.TemporaryDirectory() as at:
         Path(at, "go").touch()
         Path(at, "hurry").touch()
         torchrun = Path(sys.executable).with_name("torchrun")
         command = [torchrun, "--standalone", "--nproc-per-node=2", *FORK.split(), SCRIPT, at, "own"]
-        subprocess.run(command, env=os.environ | ENVIRONMENT, check=True, capture_output=True)
+        env = os.environ | ENVIRONMENT | {"STEPS": str(steps)}
+        subprocess.run(command, env=env, check=True, capture_output=True)
         return read_notes(Path(at), "weights")[0].value
 
 
 class Job:
     """A submitted job, whose directory initially has the given files."""
 
-    def __init__(self, slurm: Slurm, recipe: Recipe, *files: str) -> None:
+    def __init__(self, slurm: Slurm, recipe: Recipe, *files: str, steps: int = STEPS) -> None:
+        self._steps = steps
         self.slurm, self.recipe, self.name = slurm, recipe, recipe.name
         self.directory = slurm.directory / self.name
         slurm("mkdir", self.name)
         self.touch(*files)
         nodes = recipe.nodes + recipe.has_spare
-        env = dict(ENVIRONMENT)
+        env = ENVIRONMENT | {"STEPS": str(steps)}
         flags = f"{FLAGS} {'--ring' if recipe.loop == 'ring' else RESTART_FLAGS} {recipe.flags}"
         if recipe.has_spare:
             flags += f" --nnodes={recipe.nodes}"
@@ -146,21 +148,17 @@ class Job:
     def has_ended(self) -> bool:
         return self.show()["JobState"] in FINAL_STATES
 
-    def wait_for(self, condition: Callable[[], object], what: str, every: float = 1.0) -> None:
+    def wait_for(self, condition: Callable[[], object], what: str) -> None:
         """Wait for a condition, and fail if the job ends without it."""
-        until(lambda: condition() or self.has_ended(), f"{self.name}: {what}", every=every)
+        until(lambda: condition() or self.has_ended(), f"{self.name}: {what}", every=1.0)
         assert condition(), f"{self.name} has ended before {what}"
 
     def wait_until_ready(self) -> None:
         """Wait until the script only needs the file `go`, and the spare has joined."""
-
-        def has_spare_joined() -> bool:
-            rows = json.loads(self.slurm("reknit", "events", f"--job={self.name}", "--json"))
-            return sum(row["event"]["kind"] == "node.joined" for row in rows) > self.recipe.nodes
-
         self.wait_for(lambda: len(self.notes("ready")) >= self.recipe.nodes, "its start")
         if self.recipe.has_spare:
-            self.wait_for(has_spare_joined, "the start of the spare", every=5.0)
+            line = f"node n{self.recipe.nodes + 1} is joining"
+            self.wait_for(lambda: line in self.log(), "the start of the spare")
 
     def wait_for_step(self, step: int) -> None:
         self.wait_for(lambda: any(n.value >= step for n in self.notes("step")), f"step {step}")
@@ -172,7 +170,7 @@ class Job:
         return job["JobState"], int(job["Restarts"])
 
     def has_exact_weights(self) -> bool:
-        return {note.value for note in self.notes("weights")} == {fault_free_weights()}
+        return {note.value for note in self.notes("weights")} == {fault_free_weights(self._steps)}
 
     def approach_time_limit(self) -> None:
         """Make Slurm send the signal that precedes the time limit, at its next periodic check."""

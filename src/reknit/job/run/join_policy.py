@@ -176,7 +176,7 @@ def _admit(job: str, spec: JobSubmitted, joining: JoiningNode, live_nodes: Colle
     limit = spec.max_nodes
     if spec.max_nodes > 1:  # A single-node job runs its spares on that node.
         limit += math.ceil(spec.spares / max(1, spec.nproc_per_node))
-    can_wait_as_spare = spec.mode == "restart" and spec.max_nodes > 1
+    can_wait_as_spare = spec.mode == "restart" and max(spec.max_nodes, spec.allocated_nodes) > 1
     if len(live_nodes) >= limit and not like_torchrun and not can_wait_as_spare:
         raise UsageError(
             f"job {job!r} is full: {len(live_nodes)} of {limit} nodes have joined ({listed})",
