@@ -18,7 +18,7 @@ from reknit.config.home import Home
 from reknit.config.resolve import resolve
 from reknit.config.torchrun_flags import interpret
 from reknit.deploy.service_health import ACTIVE_RUN, run_service
-from reknit.events import AgentJoined, AgentLeft, JobSubmitted
+from reknit.events import AgentJoined, AgentLeft, JobSubmitted, RunRequested
 from reknit.job.run.lifecycle import Participation, RunState
 from reknit.launcher import participation, submission, term_lease
 from reknit.launcher.preflight import Script
@@ -83,6 +83,25 @@ async def test_unnamed_command_is_refused_when_a_disconnected_run_renews_its_lea
             )
             with pytest.raises(UsageError, match="already running on a"):
                 await asyncio.wait_for(second.enter(), TIMEOUT)
+
+
+async def test_requeued_ring_is_replaced_when_a_peer_has_already_reserved_its_name(
+    endpoint: Endpoint, tmp_path: Path
+) -> None:
+    launch = command(tmp_path, ring=True)
+    events = []
+    async with joined(endpoint) as bus:
+        await bus.publish("job", msgspec.structs.replace(launch.spec, run="old", secret_check="x"))
+        await bus.publish("job", AgentJoined(node="a", run="old", host="a", pid=1, nproc=1))
+        await bus.follow(lambda received: events.append(type(received.event)), job="job")
+        with launch.directory.lock_node_name("a"), contextlib.ExitStack() as claims:
+            second = submission.Submission(
+                bus, launch, RecordingConsole().notify, claims, broker="ours", hosts_broker=False
+            )
+            async with asyncio.TaskGroup() as tasks:
+                entering = tasks.create_task(second.enter())
+                await until(lambda: RunRequested in events)
+                entering.cancel()
 
 
 async def test_run_has_no_live_launcher_when_only_a_launcher_of_another_run_replies(

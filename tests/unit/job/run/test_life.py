@@ -273,6 +273,14 @@ def test_node_limit_includes_spares(spares: int, nproc: int, most: int) -> None:
         decision(live, alive=names)
 
 
+def test_single_node_job_admits_a_spare_only_if_the_scheduler_has_allocated_one() -> None:
+    alone = spec("r1", mode="restart", max_nodes=1)
+    with pytest.raises(UsageError, match="is full"):
+        decision(alone, alive="a", mine=alone)
+    with_spare = spec("r1", mode="restart", max_nodes=1, allocated_nodes=2)
+    assert isinstance(decision(with_spare, alive="a", mine=with_spare), JoinDecision)
+
+
 def test_requeue_with_a_new_secret_replaces_an_interrupted_run() -> None:
     requeued = spec("r9", secret_check="other")
     assert decision(*INTERRUPTED, mine=requeued) == StartDecision(requeued, 1, canceled_run="r1")
