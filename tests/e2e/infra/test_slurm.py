@@ -224,16 +224,14 @@ def test_disconnected_spare_leaves_the_job_alone(slurm: Slurm, reaches_controlle
     job.wait_until_ready()
     job.touch("go")
     job.wait_for_step(CHECKPOINT_STEPS)
-    if reaches_controller:
-        slurm.separate("n1", "n2")
-    else:
+    if not reaches_controller:
         slurm.cut("n2")
     job.touch("n1.slow")
-    job.wait_for(
-        lambda: slurm("pgrep", "-cf", "[-]m reknit.worker.agent") == "1\n",
-        "the exit of the spare's agent",
-    )
-    job.wait_for_step(job.notes("step")[-1].value + 15)
+    # The separation must end, because srun waits for each node that Slurm considers alive.
+    with slurm.separating("n1", "n2"):
+        count_agents = "pgrep", "-cf", "[-]m reknit.worker.agent"
+        job.wait_for(lambda: slurm(*count_agents) == "1\n", "the exit of the spare's agent")
+        job.wait_for_step(job.notes("step")[-1].value + 15)
     job.touch("hurry")
     assert job.wait_for_end() == ("COMPLETED", 0)
     assert job.has_exact_weights()

@@ -82,13 +82,13 @@ boot_node() {
 export -f make_private boot_node
 
 hostname login
-mkdir stage unresponsive
+mkdir -p stage mounts/unresponsive
 mount --bind hosts /etc/hosts
 mount -t tmpfs none /run
 make_private /root  # An ordinary user needs a Python that is installed there.
 make_private /tmp
 cd $PWD
-read -r _ < <(exec python $FILE_SYSTEM unresponsive > >(tee -p /dev/null))
+read -r _ < <(exec python $FILE_SYSTEM mounts/unresponsive > >(tee -p /dev/null))
 ip link set lo up
 ip link add switch address 02:00:00:00:00:09 up type bridge
 ip address add $ADDRESS/24 dev switch
@@ -141,10 +141,14 @@ class Slurm:
         """Disconnect a node from the network. It still reaches the shared directory."""
         self("ip", "link", "set", node, "down", user="root")
 
-    def separate(self, *nodes: str) -> None:
+    @contextlib.contextmanager
+    def separating(self, *nodes: str) -> Iterator[None]:
         """Drop the packets between some nodes, which still reach Slurm's controller."""
         for node in nodes:
             self("bridge", "link", "set", "dev", node, "isolated", "on", user="root")
+        yield
+        for node in nodes:
+            self("bridge", "link", "set", "dev", node, "isolated", "off", user="root")
 
     def power_off(self, node: str) -> None:
         self.cut(node)

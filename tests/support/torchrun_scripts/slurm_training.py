@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 
 DIRECTORY, LOOP, HOST = Path(sys.argv[1]), sys.argv[2], socket.gethostname()
-STEPS, PACE, SHARDS = int(os.getenv("STEPS", 400)), 0.5, 2
+STEPS, PACE, SHARDS = int(os.environ["STEPS"]), 0.5, 2
 RATE = 2**-4  # A product with it is exact, so all loops round alike.
 ECC = "CUDA error: uncorrectable ECC error encountered"
 steps_since_start = itertools.count()
@@ -36,7 +36,7 @@ def begin_step():
     if has("bug"):
         raise ZeroDivisionError("a bug in the script")
     if has("unkillable"):
-        os.statvfs("unresponsive")
+        os.statvfs("mounts/unresponsive")
     if not (DIRECTORY / "hurry").exists():
         time.sleep(PACE * (3 if has("slow") else 1))
 
