@@ -220,6 +220,7 @@ def _follow_to_end(jobs: list[Job], first_fault_at: float, fault_at: float) -> d
                 is_late = running == [job] and waited > TORCHRUN_SECONDS
                 if is_late or int(fields["Restarts"]) >= TORCHRUN_REQUEUES:
                     result["canceled_after_s"] = waited
+                    job.touch("canceled")
                     job.slurm("scancel", job.id)
                     running.remove(job)
         return not running

@@ -41,7 +41,7 @@ TORCHRUN = f"""#!/bin/bash
 trap : USR1 TERM
 srun --kill-on-bad-exit=1 torchrun --nnodes=$SLURM_NNODES --max-restarts=1 --rdzv-backend=c10d \\
     --rdzv-endpoint=$(hostname):29400 {FORK} train.py &
-wait $! || scontrol requeue $SLURM_JOB_ID
+wait $! || [ -e torchrun/canceled ] || scontrol requeue $SLURM_JOB_ID
 """
 # The last node to join becomes the spare, and a fault must hit the same role in each run.
 DELAY_SPARE = """#!/bin/sh

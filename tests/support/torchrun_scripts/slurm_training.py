@@ -3,7 +3,7 @@
 The arguments are a directory and the loop: `own` (with its own checkpoints), `state`, `ring` or `lightning`.
 In that directory, the file `go` starts the training, `hurry` ends the sleep in each step, and `HOST.FAULT` breaks a node.
 """
-import datetime, hashlib, itertools, json, os, socket, sys, time
+import datetime, hashlib, itertools, json, os, signal, socket, sys, time
 from pathlib import Path
 import torch
 import torch.distributed as dist
@@ -119,6 +119,8 @@ def train_with_lightning():
     trainer.fit(module, torch.utils.data.DataLoader(data, sampler=sampler))
 
 
+if LOOP == "own":  # A forked rank inherits torchrun's handler, which cannot interrupt a collective.
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
 note("start")
 if has("ecc-at-start"):
     raise RuntimeError(ECC)
