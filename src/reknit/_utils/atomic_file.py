@@ -23,6 +23,7 @@ from types import TracebackType
 TEMP_SUFFIX = ".tmp"
 PAGE = 4096  # Alignment in bytes that direct I/O requires.
 _MAX_WRITE = 8 * 1024 * 1024
+_TAG = os.urandom(4).hex()  # Processes on nodes that share a directory can have the same PID.
 
 
 class DurableFile:
@@ -141,7 +142,7 @@ class DurableFile:
 
 def temporary_path(path: Path) -> Path:
     """Return the name under which this process writes a `DurableFile`."""
-    return path.with_name(f".{path.name}.{os.getpid()}{TEMP_SUFFIX}")
+    return path.with_name(f".{path.name}.{os.getpid()}-{_TAG}{TEMP_SUFFIX}")
 
 
 def sync_directory(directory: Path) -> None:

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from harness.waiting import until
+from reknit._utils.atomic_file import DurableFile
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
 from reknit.config.home import Home, NodeRun, ProcessId, read_secret, secret_check
@@ -44,6 +45,20 @@ def test_job_files_are_private_to_owner(home: Home) -> None:
     job.record_node(NodeRun(node="n", run="r", launcher=ProcessId.of(os.getpid())))
     assert {mode(job.path / name) for name in ("endpoint.json", "secret", "run.json")} == {0o600}
     assert {mode(path) for path in (job.path, job.logs, job.traces)} == {0o700}
+
+
+def test_nodes_with_the_same_pid_can_write_the_same_file(tmp_path: Path) -> None:
+    other_node = f"""
+import os, pathlib
+os.getpid = lambda: {os.getpid()}
+from reknit._utils.atomic_file import DurableFile
+with DurableFile(pathlib.Path("file")) as file:
+    file.write(b"theirs")
+"""
+    with DurableFile(tmp_path / "file") as file:
+        file.write(b"ours")
+        subprocess.run([sys.executable, "-c", other_node], cwd=tmp_path, check=True)
+    assert (tmp_path / "file").read_bytes() == b"ours"
 
 
 def test_secret_is_created_once_under_concurrency(home: Home) -> None:
