@@ -132,7 +132,7 @@ SCENARIOS = {
             replace(SPARE, flags=STUCK): Expected(states=("COMPLETED", "FAILED")),
         },
     ),
-    "hung-rank": Scenario("One rank hangs", [hang("n2")], {PLAIN: IN_PLACE}),
+    "hung-rank": Scenario("One rank hangs", [hang("n2")], {Recipe(flags=STUCK): IN_PLACE}),
     "hung-job": Scenario("All ranks hang", [hang("n1", "n2")], {Recipe(flags=STUCK): IN_PLACE}),
     "slow-node": Scenario(
         "The first node is three times slower",
