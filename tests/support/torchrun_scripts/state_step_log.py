@@ -31,7 +31,7 @@ optimizer = torch.optim.Adam(model.parameters(), lr=1e-3)
 torch.manual_seed(1 + rank)
 
 state = reknit.State(model=model, optimizer=optimizer)
-with (directory / f"{os.getpid()}.jsonl").open("a", buffering=1) as log:
+with (directory / f"{os.uname().nodename}-{os.getpid()}.jsonl").open("a", buffering=1) as log:
     for step in state.loop(range(STEPS)):
         if not (directory / "go").exists():
             time.sleep(0.5)
@@ -45,7 +45,7 @@ with (directory / f"{os.getpid()}.jsonl").open("a", buffering=1) as log:
             "generation": int(os.environ["TORCHELASTIC_RESTART_COUNT"]),
             "time": time.time(),
             "pid": os.getpid(),
-            "worker": f"process-{os.getpid()}",  # The ranks of each attempt have new names.
+            "worker": f"{os.uname().nodename}-process-{os.getpid()}",  # The ranks of each attempt have new names.
             "slots": len(micro_batches),
             "digest": hashlib.sha256(weights).hexdigest(),
         }
