@@ -136,13 +136,17 @@ def _slow_ranks(view: View) -> Findings:
         yield finding
         # A proposal ends with a restart or with its verdict. Both clear the alert, so that a node
         # that stays slow is proposed again.
-        judgment = view.status.judgments.get(node)
-        raised_at = view.status.raised_at.get(("straggler", node), view.broker_time)
-        if judgment and judgment.until and raised_at < judgment.until < view.broker_time:
-            if view.status.alerts["straggler", node].remedy:
-                continue
-        if any(delays[rank].exceeds(SLOW_NODE_LOST_TIME) for rank in ranks):
+        is_severe = any(delays[rank].exceeds(SLOW_NODE_LOST_TIME) for rank in ranks)
+        if is_severe and not _has_proposal_expired(view, node):
             yield with_spare(view, replace(finding, alert=AlertType.SLOW_NODE, hold=SLOW_NODE_HOLD))
+
+
+def _has_proposal_expired(view: View, node: str) -> bool:
+    key = ("straggler", node)
+    alert, judgment = view.status.alerts.get(key), view.status.judgments.get(node)
+    if not (alert and alert.remedy and judgment and judgment.until):
+        return False
+    return view.status.raised_at[key] < judgment.until < view.broker_time
 
 
 def _declared_speeds(view: View) -> dict[str, float]:

@@ -3,6 +3,7 @@
 If KILL_AT is set, rank 1 dies once in that step as soon as the file `kill` exists, and the script ends only when the
 file `finish` exists. Each rank prints what its process had loaded before the script began.
 If NAN_AT is set, the loss of that step is NaN, and the rank creates the file that NAN_MARKER names.
+If ECC_AFTER is set, the device fails that many steps after each start, as soon as the file `break` exists.
 """
 import hashlib, os, signal, sys, time
 from pathlib import Path
@@ -35,7 +36,11 @@ steps = range(20)
 if "WITHOUT_STATE" not in os.environ:
     import reknit
     steps = reknit.State(model=model, optimizer=optimizer, snapshot_every=2).loop(steps)
-for step in steps:
+for steps_since_start, step in enumerate(steps):
+    if str(steps_since_start) == os.environ.get("ECC_AFTER"):
+        while not Path("break").exists():
+            time.sleep(0.02)
+        raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
     optimizer.zero_grad()
     loss = model(torch.randn(8, 64, device=device)).square().mean()
     if str(step) == os.environ.get("NAN_AT"):

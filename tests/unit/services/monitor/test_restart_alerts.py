@@ -26,6 +26,7 @@ from reknit.events import (
     Member,
     MilestoneReached,
     NodeHeartbeat,
+    NodeJudged,
     NodeProgress,
     NodeQuarantined,
     NodeReady,
@@ -154,15 +155,16 @@ def test_restart_budget_applies_only_to_an_explicit_limit(*, explicit: bool, ale
 
 
 @pytest.mark.parametrize(
-    ("stuck_after", "advice"), [(0, "set --stuck-after"), (90, "waited for 90 s")]
+    ("stuck_after", "advice"), [(0, "set --stuck-after"), (45, "waited for 90 s")]
 )
 def test_hang_alert_advises_stuck_after_only_when_it_is_not_set(
     stuck_after: float, advice: str
 ) -> None:
     job = Job(stuck_after=stuck_after)
+    job.start(stuck_factor=2)
     stalls = (Stall(seconds=40, collective="all_reduce"), Stall(seconds=40))
     ranks = tuple(
-        WorkerHeartbeat(f"a-{i}", 1, 0, 0, 0, stall=stall) for i, stall in enumerate(stalls)
+        WorkerHeartbeat(f"a-{i}", 2, 0, 0, 0, stall=stall) for i, stall in enumerate(stalls)
     )
     for _ in range(4):
         job.heartbeat(NodeHeartbeat(node="a", ranks=ranks))
@@ -269,6 +271,51 @@ def test_failed_health_check_raises_an_alert_with_the_output_until_the_node_is_r
         "cleared",
     ]
     assert describe_nodes(job.state.status)[-1]["state"] == "up"
+
+
+def judged_job(states: str, *, is_faulty: bool) -> Job:
+    job = Job()
+    job.publish(
+        AgentJoined(node="b", run="r", host="::1", pid=1, nproc=2, labels={"hostname": "gpu7"})
+    )
+    state: Any
+    for state in states.split():
+        job.publish(NodeJudged("b", "r", state, "the evidence", is_faulty))
+        job.tick(1.0)
+    return job
+
+
+@pytest.mark.parametrize(
+    ("states", "is_faulty", "alert", "summary"),
+    [
+        ("needed", False, "b may be bad, but the job still uses it", None),
+        ("needed cleared", False, None, None),
+        ("needed", True, "b is faulty, but the job still uses it", "could not be replaced"),
+        ("needed left", True, "b is faulty, so the job continues without it", "was left"),
+        ("left needed", False, "still uses it", "was left"),
+        ("left expired", True, None, "UTC: the evidence"),
+        ("left cleared", False, None, "cleared afterward"),
+        ("left cleared left", False, "continues without it", "UTC: the evidence"),
+    ],
+)
+def test_alert_status_and_summary_describe_a_judged_node(
+    states: str, is_faulty: bool, alert: str | None, summary: str | None
+) -> None:
+    status = judged_job(states, is_faulty=is_faulty).state.status
+    active = status.alerts.get(("bad-node", "b"))
+    assert (active and alert in active.reason) if alert else not active
+    assert ("the evidence" in describe_nodes(status)[-1]["reason"]) == bool(alert)
+    text = "".join(line for line, _ in RunSummary(status, "completed", "").lines())
+    assert ("node b (host gpu7)" in text) == bool(summary)
+    assert not summary or summary in text
+
+
+def test_unhealthy_node_has_only_one_alert() -> None:
+    job = judged_job("left", is_faulty=True)
+    job.publish(NodeUnhealthy("b", "r", "a rank cannot be killed", cause="unkillable"))
+    job.tick(1.0)
+    (alert,) = job.state.status.alerts.values()
+    assert alert.reason == "b is quarantined, because a rank cannot be killed"
 
 
 def test_unresponsive_node_raises_one_alert_and_its_time_counts_from_its_arrival() -> None:

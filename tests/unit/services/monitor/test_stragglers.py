@@ -13,6 +13,7 @@ from reknit.events import (
     JobSubmitted,
     Member,
     NodeHeartbeat,
+    NodeJudged,
     Waits,
     WaitWindow,
     WorkerHeartbeat,
@@ -20,7 +21,12 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.services.monitor.decide import decide
-from reknit.services.monitor.rules.stragglers import LOST_TIME, SLOW_RANK_RELEASE, find_delays
+from reknit.services.monitor.rules.stragglers import (
+    LOST_TIME,
+    SLOW_NODE_LOST_TIME,
+    SLOW_RANK_RELEASE,
+    find_delays,
+)
 from reknit.services.monitor.state import View
 from reknit.worker.restart.wait_sampler import SAMPLE_INTERVAL, WaitSampler
 from support.services.reducer_harness import ReducerHarness
@@ -33,7 +39,12 @@ all-reduce.
 
 
 def simulate(
-    work: Work, seconds: int, *, ranks: int = 4, all_reduce: float = 0.01
+    work: Work,
+    seconds: int,
+    *,
+    ranks: int = 4,
+    all_reduce: float = 0.01,
+    limit: float = LOST_TIME.raise_at,
 ) -> dict[int, list[int]]:
     """Return the seconds at which each rank is named as a straggler.
 
@@ -59,7 +70,7 @@ def simulate(
     named: dict[int, list[int]] = {}
     for second, waits in enumerate(reports):
         for rank, delay in find_delays(waits).items():
-            if delay.exceeds(LOST_TIME.raise_at):
+            if delay.exceeds(limit):
                 named.setdefault(rank, []).append(second)
     return named
 
@@ -185,3 +196,51 @@ def test_slow_ranks_of_a_node_share_one_alert_until_they_recover() -> None:
     )
     assert run(2 * SLOW_RANK_RELEASE, {"b-1": 0.3}) == [alert]
     assert [alert.state for alert in run(2 * SLOW_RANK_RELEASE, {})] == ["raised", "cleared"]
+
+
+@pytest.mark.parametrize("step_seconds", [0.1, 1.0, 3.0])
+@pytest.mark.parametrize(("factor", "qualifies"), [(2.0, True), (1.4, False)])
+def test_node_that_is_twice_as_slow_qualifies_without_interruption(
+    step_seconds: float, factor: float, qualifies: bool
+) -> None:
+    def work(rank: int, _step: int) -> float:
+        return step_seconds * (factor if rank else 1.0)
+
+    named = simulate(work, 200, ranks=2, all_reduce=step_seconds / 10, limit=SLOW_NODE_LOST_TIME)
+    assert set(named[1]) >= set(range(60, 200)) if qualifies else not named
+
+
+@pytest.mark.parametrize("interruption", ["restart", "expiry"])
+def test_slow_node_is_proposed_after_two_minutes_and_again_when_the_proposal_ends(
+    interruption: str,
+) -> None:
+    job = ReducerHarness[View](decide, fresh())
+    job.publish(JobSubmitted(run="r", script="train.py", mode="restart", predict_failures="act"))
+
+    def start(attempt: int) -> None:
+        members = tuple(
+            Member(worker=f"{n}-0", incarnation=attempt, node=n, pid=1, address="") for n in "ab"
+        )
+        job.publish(*(WorkerStarted(m.worker, attempt, m.node, 1) for m in members))
+        job.publish(WorldChanged(attempt, "r", "running", mode="restart", members=members))
+
+    def proposals_after(seconds: int, lost: float) -> list[str]:
+        for _ in range(seconds):
+            for m, waiting in zip(job.state.status.members, (lost, 0.0), strict=True):
+                rank = WorkerHeartbeat(
+                    m.worker, m.incarnation, 0, 0, 0, waits=Waits((WaitWindow(waiting),) * 4)
+                )
+                job.heartbeat(NodeHeartbeat(node=m.node, ranks=(rank,)))
+            job.tick(1.0)
+        return [a.target for a in job.events(Alert) if (a.state, a.remedy) == ("raised", "replace")]
+
+    start(1)
+    assert proposals_after(130, 0.3) == []
+    assert proposals_after(115, 0.5) == []
+    assert proposals_after(10, 0.5) == ["b"]
+    if interruption == "restart":
+        start(2)
+        proposals_after(2, 0.0)
+    else:
+        job.publish(NodeJudged("b", "r", "expired", until=job.state.broker_time))
+    assert proposals_after(150, 0.5) == ["b", "b"]

@@ -72,3 +72,16 @@ def test_autoscaler_keeps_whole_nodes_and_a_usable_size() -> None:
     propose(job, "scale", "1")
     job.run(3)
     assert job.service.events(TargetsSet)[-1].targets == {"a": 1, "b": 1, "c": 0, "d": 0}
+
+
+def test_late_spare_replaces_a_slow_node_that_is_proposed_again_after_a_restart() -> None:
+    job = ElasticJob("ab", predict_failures="act", min_nodes=2, max_nodes=2)
+    job.run(20)
+    propose(job, "replace", "b")
+    job.service.publish(JobRestartRequested(run="r", reason="an unrelated reason"))
+    job.run(160)
+    propose(job, "replace", "b")
+    job.run(20)
+    job.join("c")
+    job.run(20)
+    assert job.layouts == [["a", "b"], ["a", "b"], ["a", "c"]]
