@@ -11,8 +11,9 @@ from reknit._utils.errors import UsageError
 from reknit._utils.formatting import format_count, format_duration
 from reknit.config.settings import Settings
 from reknit.deploy.job_reader import JobReader, read_job, read_timeline, with_heartbeats
-from reknit.job.status.goodput import describe_bad_node, explain_goodput, summarize
+from reknit.job.status.goodput import explain_goodput, summarize
 from reknit.job.status.json_report import displayed_state
+from reknit.launcher.summary import describe_bad_node
 
 from .app import (
     JOB,

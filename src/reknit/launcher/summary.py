@@ -8,6 +8,7 @@ import dataclasses
 import functools
 import shlex
 import sys
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
@@ -25,7 +26,6 @@ from reknit.events import HistoryRequest, JobFinished, StepRanges
 from reknit.job.leases.progress import progress_of, summary_lines
 from reknit.job.status.failures import WorkerFailure
 from reknit.job.status.goodput import (
-    describe_bad_node,
     describe_goodput,
     summarize,
     upper_bound_caveat,
@@ -33,6 +33,7 @@ from reknit.job.status.goodput import (
 from reknit.job.status.json_report import decisive_test, summarize_checks
 from reknit.job.status.model import Status
 from reknit.job.status.text import advise_rollback, describe_spike, most_important
+from reknit.job.status.timeline import BadNode
 
 if TYPE_CHECKING:
     from reknit.job.ledger.exactly_once import Proof
@@ -353,6 +354,14 @@ def checkpoint_warning(status: Status, outcome: str) -> str | None:
             effect = f"the {format_count(unsaved, 'step')} of this run cannot be resumed"
         return f"no checkpoint was written: {effect}"
     return None
+
+
+def describe_bad_node(node: BadNode) -> str:
+    """Describe an entry of `bad_nodes` for the administrator of its machine."""
+    verb = "was left" if node["was_left"] else "was found faulty but could not be replaced"
+    at = time.strftime("%F %T UTC", time.gmtime(node["time"]))
+    cleared = ", and was cleared afterward" if node["is_cleared"] else ""
+    return f"node {node['node']} (host {node['host']}) {verb} at {at}{cleared}: {node['evidence']}"
 
 
 def goodput_line(status: Status) -> str | None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-import time
 from collections.abc import Iterator
 from typing import Any, get_args
 
@@ -13,7 +12,6 @@ from reknit._utils.formatting import format_count, format_duration
 
 from .incidents import FAILURES, Costs, Kind, Period, Phase
 from .model import Status
-from .timeline import BadNode
 
 MAX_LISTED_INCIDENTS = 500
 # The share of the wall time that a cause must have cost to be worth a suggestion.
@@ -94,14 +92,6 @@ def summarize(status: Status, now: float | None = None) -> dict[str, Any]:
         "bad_nodes": list(timeline.bad_nodes.values()),
         "advice": list(_advise(status, costs, wall)),
     }
-
-
-def describe_bad_node(node: BadNode) -> str:
-    """Describe an entry of `bad_nodes` for the administrator of its machine."""
-    verb = "was left" if node["was_left"] else "was found faulty but could not be replaced"
-    at = time.strftime("%F %T UTC", time.gmtime(node["time"]))
-    cleared = ", and was cleared afterward" if node["is_cleared"] else ""
-    return f"node {node['node']} (host {node['host']}) {verb} at {at}{cleared}: {node['evidence']}"
 
 
 def _label(phase: str) -> str:
