@@ -7,8 +7,9 @@ import sysconfig
 import pytest
 
 from harness.events import job_events
-from support.gpu_jobs import JOB, GpuJobs, results
-from support.restart_jobs import wait_for_worker_process
+from harness.sandbox import REKNIT
+from support.gpu_jobs import JOB, LOOP, GpuJobs, results
+from support.launcher_comparison import start
 
 pytestmark = [pytest.mark.gpu(3), pytest.mark.emulated]
 DRIVER = f"{sysconfig.get_path('purelib')}/cuda_emulator"
@@ -18,16 +19,26 @@ def run_with_spare(jobs: GpuJobs, broken: str, fault: str) -> tuple[list[str], l
     """Check the job's weights, and return the nodes of each attempt and the verdicts."""
     launchers = []
     for gpu, node in enumerate("abc"):
-        launcher = jobs.start(
-            fault if node == broken else "",
-            ranks=1,
-            flags=f"--nnodes=2 --node={node} --hang-alert-after=2",
+        flags = [f"--job={JOB}", "--nnodes=2", f"--node={node}", "--hang-alert-after=2"]
+        launcher = start(
+            jobs.sandbox,
+            [*REKNIT, "run", "--checkpoint-dir=checkpoints", *flags],
+            LOOP,
+            "out",
+            "fault_after=spare-joined",
+            fault,
+            IS_BROKEN=str(node == broken),
             CUDA_VISIBLE_DEVICES=str(gpu),
             LD_LIBRARY_PATH=DRIVER,
         )
         launchers.append(launcher)
-        wait_for_worker_process(jobs.sandbox, JOB, f"{node}-0")
-    events = job_events(jobs.sandbox, JOB, follow=True)
+        if node == "a":
+            jobs.wait_for(lambda: any(jobs.sandbox.home.glob("jobs/*/monitor.port")), "the job")
+            events = job_events(jobs.sandbox, JOB, follow=True)
+        elif node == "b":
+            events.wait_for("world.changed", status="running")
+    events.wait_for("node.ready", node="c")
+    jobs.sandbox.open("spare-joined")
     events.wait_for("job.finished")
     for launcher in launchers:
         assert launcher.wait() == 0, launcher.shown
@@ -40,9 +51,9 @@ def run_with_spare(jobs: GpuJobs, broken: str, fault: str) -> tuple[list[str], l
 @pytest.mark.parametrize(
     ("node", "fault", "remaining", "evidence"),
     [
-        ("a", "ecc=5,10,15,20 victim=0", "bc", "uncorrectable ECC error"),
-        ("b", "ecc_abort=5,10,15,20", "ac", "SIGABRT (uncorrectable ECC error)"),
         ("b", "lost=5", "ac", "GPU 1 (GPU-emulated-1): GPU is lost"),
+        ("a", "ecc=5,10,15,20", "bc", "uncorrectable ECC error"),
+        ("b", "ecc_abort=5,10,15,20", "ac", "SIGABRT (uncorrectable ECC error)"),
     ],
 )
 def test_broken_gpu_costs_one_restart(

@@ -6,6 +6,7 @@ which count from 0. For example, `kill=5,9` kills rank 1 once in step 5 and once
     plain            Omit the lines that use reknit.
     victim=RANK      Inject the faults into this rank instead of rank 1.
     seconds=S        End `hang` and `gpu_hang` after this time.
+    fault_after=FILE Wait for this file before a fault.
     fault_timeout=S  Shorten the process group's timeout in the step of a fault, so that a slow start cannot exceed it.
     error_handling=A,B
                      Set TORCH_NCCL_ASYNC_ERROR_HANDLING to A until the first fault, to B until the second, and so on.
@@ -31,6 +32,8 @@ option = OPTIONS.get
 RANK = int(os.environ.get("RANK", 0))
 LOCAL_RANK = int(os.environ.get("LOCAL_RANK", 0))
 IS_VICTIM = RANK == int(option("victim", 1))
+if "IS_BROKEN" in os.environ:  # The faults belong to a node instead of a rank.
+    IS_VICTIM = os.environ["IS_BROKEN"] == "True"
 WITH_REKNIT = "plain" not in OPTIONS
 EMULATOR = sys.modules.get("cuda_emulator")
 CYCLES_PER_SECOND = 1.7e9  # This is a typical clock rate of a GPU.
@@ -100,6 +103,8 @@ def fault(step):
         if option("fault_timeout"):
             dist.group.WORLD.set_timeout(datetime.timedelta(seconds=float(option("fault_timeout"))))
         if IS_VICTIM:
+            while not Path(option("fault_after", ".")).exists():
+                time.sleep(0.05)
             Path(marker).touch()
             report("FAULT", f"{name}-{step}")
             inject()
