@@ -473,6 +473,12 @@ int nvmlDeviceGetMemoryInfo(size_t handle, void*) {
   std::ifstream("nvml-error-" + std::to_string(handle)) >> error;
   return error;
 }
+// The only field is the recovery action. Its status and value are words 7 and 8 of the structure.
+int nvmlDeviceGetFieldValues(size_t handle, int, unsigned* field) {
+  const unsigned not_supported = 3;
+  field[7] = std::ifstream("nvml-action-" + std::to_string(handle)) >> field[8] ? 0 : not_supported;
+  return 0;
+}
 int nvmlDeviceGetCount_v2(int* count) {
   *count = installed();
   return 0;

@@ -61,6 +61,14 @@ def _gpu_fault(gpus: Iterable[str]) -> str | None:
             else:
                 handle = pynvml.nvmlDeviceGetHandleByUUID(gpu)
             pynvml.nvmlDeviceGetMemoryInfo(handle)  # NVML may have cached the previous answers.
+            query = [pynvml.NVML_FI_DEV_GET_GPU_RECOVERY_ACTION]
+            (action,) = pynvml.nvmlDeviceGetFieldValues(handle, query)
+            # The actions that only drain a GPU leave it usable.
+            if action.nvmlReturn == pynvml.NVML_SUCCESS and action.value.uiVal in (
+                pynvml.NVML_GPU_RECOVERY_ACTION_GPU_RESET,
+                pynvml.NVML_GPU_RECOVERY_ACTION_NODE_REBOOT,
+            ):
+                return f"{name}: the driver requests a reset or a reboot"
         except pynvml.NVMLError as error:
             if error.value in (pynvml.NVML_ERROR_GPU_IS_LOST, pynvml.NVML_ERROR_RESET_REQUIRED):
                 return f"{name}: {error}"

@@ -44,6 +44,7 @@ DEVICE_ERRORS = (
     "GPU is lost",  # From NVML, as in rossumai/nvgpu#6.
     "GPU has fallen off the bus",  # The driver's words for that, as in NVIDIA/NVSentinel#155.
     "GPU requires reset",  # From NVML, as in leptonai/gpud#1133.
+    "GPU requires restart",  # The words of nvidia-ml-py for the same error.
 )
 
 

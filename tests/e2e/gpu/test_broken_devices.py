@@ -65,6 +65,15 @@ def test_broken_gpu_costs_one_restart(
     assert evidence in verdicts[-1]["evidence"]
 
 
+@pytest.mark.parametrize(("action", "code"), [("1", 68), ("4", 1)], ids=["reset", "drain"])
+def test_recovery_action_explains_a_failed_start(gpu_jobs: GpuJobs, action: str, code: int) -> None:
+    gpu_jobs.sandbox.script("nvml-action-0", action)
+    script = gpu_jobs.sandbox.script("fails.py", "raise RuntimeError('CUDA unknown error')")
+    command = [*REKNIT, "run", "--exit-on-bad-node"]
+    launcher = start(gpu_jobs.sandbox, command, script, "out", LD_LIBRARY_PATH=DRIVER)
+    assert launcher.wait() == code, launcher.shown
+
+
 def test_long_step_survives_an_unsupported_query_and_the_lost_gpu_of_another_job(
     gpu_jobs: GpuJobs,
 ) -> None:

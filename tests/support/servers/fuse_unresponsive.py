@@ -5,14 +5,14 @@ It prints a line when it is mounted, and one for each request. Run it under `uns
 
 import ctypes
 import os
+import signal
 import struct
 import sys
 
-from reknit._utils.processes import die_with_parent
-
+PR_SET_PDEATHSIG = 1
 REQUEST_BYTES = 1 << 20
 
-die_with_parent(os.getppid())
+ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 device = os.open("/dev/fuse", os.O_RDWR)
 options = f"fd={device},rootmode=40777,user_id=0,group_id=0".encode()
 assert ctypes.CDLL(None).mount(b"unresponsive", sys.argv[1].encode(), b"fuse", 0, options) == 0
