@@ -19,6 +19,7 @@ When rank 3 fails on c too, all three faults are attributed to the script, and b
 from __future__ import annotations
 
 import functools
+import itertools
 import math
 from collections.abc import Collection, Iterator
 from typing import Literal, NamedTuple
@@ -112,7 +113,8 @@ def _judge_node(node: str, faults: tuple[NodeFault, ...]) -> Verdict | None:
 
     if device_errors := [fault for fault in own if fault.kind == "device"]:
         # A broken device may fail differently in the next attempt, for example as unavailable.
-        has_recurred = len(device_errors) > 1 or len(in_hour) > 1
+        is_recent = latest.at - device_errors[-1].at < HOUR
+        has_recurred = len(device_errors) > 1 or is_frequent or (is_recent and len(in_hour) > 1)
         count = format_count(len(device_errors), "device error")
         evidence = f"{count}, most recently: {device_errors[-1].error}"
         return Verdict(evidence, has_recurred, is_hardware=True, until=until)
@@ -130,7 +132,12 @@ def _judge_node(node: str, faults: tuple[NodeFault, ...]) -> Verdict | None:
 def _local_failures(node: str, faults: tuple[NodeFault, ...], since: float) -> list[NodeFault]:
     """Return a node's failures that have occurred elsewhere neither alike nor at the same step."""
     failures = [fault for fault in faults if fault.kind == "failure"]
-    series = {fault.series for fault in failures if fault.node != node}
+    # The first failure at a step excuses no other node, because its restart may expose a fault.
+    series = {fault.series for fault in failures if not fault.node} | {
+        fault.series
+        for previous, fault in itertools.pairwise(failures)
+        if fault.node != node and fault.series == previous.series
+    }
     recent = [fault for fault in failures if fault.at >= since]
     signatures = {fault.signature for fault in recent if fault.node != node}
     return [each for each in recent if not (each.signature in signatures or each.series in series)]
@@ -146,8 +153,13 @@ def record_fault(log_state: LogState, fault: NodeFault, nodes: Collection[str]) 
     # A spare can have a broken device too, so a device error cannot follow its rank.
     if fault.kind == "device":
         related = [each for each in alike if each.series == fault.series]
-        affected = {*nodes, *(each.node for each in related)}
-        is_general = None in affected or _affects_all(affected, attempts.latest.nodes)
+        earlier = {each.node for each in related}
+        affected = earlier.union(nodes)
+        # The first error stops the other ranks, so a common one may show on one node at a time.
+        keeps_moving = len(earlier) > 1 and earlier.isdisjoint(nodes)
+        is_general = (
+            keeps_moving or None in earlier or _affects_all(affected, attempts.latest.nodes)
+        )
     else:
         related = [each for each in alike if each.rank == fault.rank]
         has_followed_rank = any(each.node not in nodes for each in related)

@@ -36,7 +36,7 @@ from reknit.services.membership.attempts import Attempt, Attempts, FailureSeries
 from reknit.services.membership.state import LogState
 
 from . import bad_nodes
-from .root_cause import DEVICE_ERRORS, signature_of
+from .root_cause import DEVICE_ERRORS, nodes_failing_alike
 from .world_sizes import blame_size, can_run, could_ever_run, last_resort
 
 # The duration that counts as progress if the steps are inconclusive. A deadlock lasts until a
@@ -59,9 +59,7 @@ def handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
         factor = _STUCK_FACTORS.get(attempts.hang_expiries, 1)
         attempts.stuck_factor = max(attempts.stuck_factor, factor)
         attempts.series = None  # The wait must not use up the retry period.
-    exits = attempt.exits.values()
-    alike = {exit_.node for exit_ in exits if signature_of(exit_) == failure.signature}
-    _blame(log_state, attempt, failure, {node, *alike})
+    _blame(log_state, attempt, failure, {node, *nodes_failing_alike(attempt, failure)})
 
     has_left = node in attempt.lost or log_state.has_left(node)
     may_shrink = spec.may_resize and has_left and not failure.is_script_failure

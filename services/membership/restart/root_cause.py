@@ -11,7 +11,7 @@ A failure's *signature* is equal for its repetitions. A failure with an external
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from signal import SIGABRT, SIGKILL
 from typing import Any
 
@@ -112,6 +112,17 @@ def signature_of(exit_: WorkerExited) -> str | None:
     if match := _CUDA_ERROR.search(output):
         return match[0]
     return exit_.error.origin if exit_.error else None
+
+
+def nodes_failing_alike(attempt: Attempt, failure: WorkerFailed) -> Iterator[str]:
+    """Yield the node of each rank that has had the same failure by itself."""
+    for exit_ in attempt.exits.values():
+        signature = signature_of(exit_)
+        # A program may handle the loss of a peer with an exit code, but not with a signal.
+        is_own = (signature or exit_.code < 0) and not _may_be_secondary(exit_, after_timeout=False)
+        is_alike = _exit_failure(attempt, exit_).signature == failure.signature
+        if is_alike and (is_own or signature in DEVICE_ERRORS):
+            yield exit_.node
 
 
 def _may_be_secondary(exit_: WorkerExited, *, after_timeout: bool) -> bool:

@@ -18,6 +18,7 @@ from reknit.events import (
     WorkerExited,
 )
 from reknit.services.membership.restart.bad_nodes import DAY, HOUR
+from support.restart_cluster import PEER_LOST
 from support.simulation.faulty_job import (
     ECC,
     ILLEGAL_ACCESS,
@@ -150,6 +151,20 @@ def test_earlier_failure_elsewhere_costs_one_more_restart(earlier: float, interv
     assert job.nodes == "ac"
 
 
+def test_node_that_cannot_start_after_a_failure_elsewhere_is_left() -> None:
+    job = training("ab", "c")
+    job.restart(a=SEGFAULT)
+    fail_repeatedly(job, 2, 0, b=raised("RuntimeError: CUDA unknown error"))
+    assert job.nodes == "ac"
+
+
+def test_peers_that_lose_their_connection_in_the_same_line_do_not_excuse_a_node() -> None:
+    job = training("ab", "c")
+    error = RankError("RuntimeError: cuDNN error", "", PEER_LOST.origin)  # As in `backward()`.
+    fail_repeatedly(job, 2, 5, b={"code": 1, "error": error})
+    assert job.nodes == "ac"
+
+
 def test_job_that_has_shrunk_without_hardware_evidence_tries_the_node_again() -> None:
     job = training("abc", min_nodes=2)
     fail_repeatedly(job, 2, HOUR, b=SEGFAULT)
@@ -196,11 +211,26 @@ def test_outage_with_changing_errors_displaces_one_node() -> None:
     assert job.judgments == ["a left", "a cleared"]
 
 
-@pytest.mark.parametrize("error", [ECC, ILLEGAL_ACCESS])
+@pytest.mark.parametrize("error", [ECC, ILLEGAL_ACCESS, SEGFAULT, SCRIPT_ERRORS["host memory"]])
 def test_same_error_on_all_nodes_blames_none(error: Symptom) -> None:
     job = training("ab", "c")
     fail_repeatedly(job, 6, 5, a=error, b=error)
     assert (job.nodes, job.judgments) == ("ab", [])
+
+
+def test_device_error_that_a_different_node_reports_first_each_time_blames_none() -> None:
+    job = training("abcdef")
+    for node in "beaab":
+        job.restart(**{node: raised("RuntimeError: Error 802: system not yet initialized")})
+    assert (job.end, job.judgments[-2:]) == (None, ["b cleared", "e cleared"])
+
+
+def test_bad_sample_does_not_confirm_an_old_device_error() -> None:
+    job = training("ab")
+    job.restart(b=ECC)
+    job.train(5 * HOUR)
+    fail_repeatedly(job, 3, 0, b=SCRIPT_ERRORS["bad sample"])
+    assert job.end is None
 
 
 def test_two_broken_devices_are_both_left() -> None:
