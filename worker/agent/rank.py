@@ -195,6 +195,7 @@ class Rank:
     # What the rank has reported.
     counter_fd: int | None = None  # The step counter of an attached rank.
     report: Progress = _NO_REPORT
+    reported_at: float = 0.0
     loop: Looping = OUTSIDE_LOOP
     progress: RankProgress = field(default_factory=RankProgress)
     final_stall: FinalStall = field(default_factory=FinalStall)
@@ -292,11 +293,12 @@ class Rank:
         stall = self.final_stall.freeze(now)
         waited_seconds = self.final_stall.waited_seconds(now)
         lifetime = now - (self.started_at or now)
+        silence = min(lifetime, now - self.reported_at)
         return msgspec.structs.replace(
             exited,
             worked_seconds=self.progress.worked_seconds(lifetime),
             # A script that executes another program never reports the end of its setup.
-            before_first_collective=self.is_in_setup and lifetime < ASSUMED_SETUP,
+            before_first_collective=self.is_in_setup and silence < ASSUMED_SETUP,
             error=self.error,
             unsaved_result=self.final_save_error,
             left_loop_early=self.is_training_unfinished,

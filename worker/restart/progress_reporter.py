@@ -69,7 +69,7 @@ class ProgressReporter:
         self._main_thread = threading.get_ident()
         self._observation_lock = threading.Lock()
         self._stopped = False
-        self._started_at = time.monotonic()
+        self._has_peers = start.environment.get("WORLD_SIZE") != "1"
         self._stack = ""
         self._has_collectives = False
         # What the agent has received.
@@ -151,8 +151,7 @@ class ProgressReporter:
         counters = self._recorder.counters() if process_group_exists() else []
         if self._has_collectives:
             self._sampler.add(now, counters, running_collectives(counters))
-        is_late = now - self._started_at >= agent_channel.ASSUMED_SETUP
-        if self._is_in_setup and (counters or is_late or not self._recorder.sees_all_collectives):
+        if self._is_in_setup and (counters or not self._recorder.sees_all_collectives):
             self._end_setup()
 
     def _report(self, now: float) -> None:
@@ -217,6 +216,14 @@ class ProgressReporter:
         is_training = self._active_observations >= _STARTUP_ACTIVE_OBSERVATIONS
         if is_training or now - self._imported_at >= _STARTUP_IDLE_SECONDS:
             import_recorder.finish()
+        # A rank that connects to no peer can train without any collective.
+        is_alone = not (self._has_peers and self._has_reported_connecting)
+        if (
+            self._is_in_setup
+            and is_alone
+            and now - self._imported_at >= agent_channel.ASSUMED_SETUP
+        ):
+            self._end_setup()
 
 
 def _script_frames(frames: list[tuple[FrameType, int]]) -> list[tuple[FrameType, int]]:
