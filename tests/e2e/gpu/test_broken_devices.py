@@ -69,8 +69,8 @@ def test_broken_gpu_costs_one_restart(
 def test_recovery_action_explains_a_failed_start(gpu_jobs: GpuJobs, action: str, code: int) -> None:
     gpu_jobs.sandbox.script("nvml-action-0", action)
     script = gpu_jobs.sandbox.script("fails.py", "raise RuntimeError('CUDA unknown error')")
-    command = [*REKNIT, "run", "--exit-on-bad-node"]
-    launcher = start(gpu_jobs.sandbox, command, script, "out", LD_LIBRARY_PATH=DRIVER)
+    env = gpu_jobs.sandbox.env | {"LD_LIBRARY_PATH": DRIVER}
+    launcher = gpu_jobs.sandbox.spawn([*REKNIT, "run", "--exit-on-bad-node", script], env=env)
     assert launcher.wait() == code, launcher.shown
 
 
