@@ -165,7 +165,7 @@ def _exit_failure(attempt: Attempt, exit_: WorkerExited) -> WorkerFailed:
     if error := exit_.error:
         text = f"{subject} failed: {error.summary}"
         if signature in DEVICE_ERRORS and signature not in text:
-            text += f" ({signature})"
+            text += f": {signature}"
         return _failure(
             attempt, rank, text, error.traceback, signature=signature, fatal=error.fatal
         )
@@ -177,7 +177,7 @@ def _exit_failure(attempt: Attempt, exit_: WorkerExited) -> WorkerFailed:
         return _failure(attempt, rank, text)
     output = "" if exit_.out_of_memory else exit_.stderr_tail
     if signature:
-        text += f" ({signature})"
+        text += f": {signature}"
     return _failure(attempt, rank, text, output, signature=signature or status)
 
 

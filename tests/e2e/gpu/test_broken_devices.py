@@ -53,7 +53,7 @@ def run_with_spare(jobs: GpuJobs, broken: str, fault: str) -> tuple[list[str], l
     [
         ("b", "lost=5", "ac", "GPU 1 (GPU-emulated-1): GPU is lost"),
         ("a", "ecc=5,10,15,20", "bc", "uncorrectable ECC error"),
-        ("b", "ecc_abort=5,10,15,20", "ac", "SIGABRT (uncorrectable ECC error)"),
+        ("b", "ecc_abort=5,10,15,20", "ac", "(SIGABRT): uncorrectable ECC error"),
     ],
 )
 def test_broken_gpu_costs_one_restart(
