@@ -94,6 +94,7 @@ def probe_response(supervisor: Supervisor, path: str) -> tuple[HTTPStatus, str]:
 
     Neither depends on the broker, because nodes keep training during its outage. A node is not
     ready until its workers have the training state, so that no other node is evicted too early.
+    A healthy spare is ready, because a disruption budget would otherwise block every drain.
     """
     path = path.partition("?")[0]
     if path == "/livez":
@@ -102,6 +103,8 @@ def probe_response(supervisor: Supervisor, path: str) -> tuple[HTTPStatus, str]:
         return HTTPStatus.NOT_FOUND, "unknown path: use /livez or /readyz"
     if supervisor.phase != "running":
         return HTTPStatus.SERVICE_UNAVAILABLE, supervisor.phase
+    if supervisor.can_take_over:
+        return HTTPStatus.OK, "spare"
     for record in supervisor.records:
         if record.phase == "alive" and not record.leaving and (record.role or record.leasing):
             return HTTPStatus.OK, "takes part"
