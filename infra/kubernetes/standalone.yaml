@@ -44,6 +44,10 @@ spec:
               valueFrom: { secretKeyRef: { name: digits-secret, key: secret } }
             - { name: REKNIT_JOB, value: standalone }
             - { name: REKNIT_CHECKPOINT_DIR, value: /checkpoints }
+            # The report of a bad node must name the machine to cordon, and not the pod.
+            - name: NODE_NAME
+              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+            - { name: REKNIT_LABELS, value: "hostname=$(NODE_NAME)" }
           volumeMounts:
             - { name: checkpoints, mountPath: /checkpoints }
             - { name: home, mountPath: /var/lib/reknit }

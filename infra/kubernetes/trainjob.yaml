@@ -46,6 +46,9 @@ spec:
                         - { name: REKNIT_SECRET_FILE, value: /etc/reknit/secret }
                         - { name: REKNIT_CHECKPOINT_DIR, value: /checkpoints }
                         - { name: REKNIT_HEALTH_PORT, value: "8081" }
+                        - name: NODE_NAME
+                          valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+                        - { name: REKNIT_LABELS, value: "hostname=$(NODE_NAME)" }
                       startupProbe: { httpGet: { path: /livez, port: 8081 }, periodSeconds: 2, failureThreshold: 300 }
                       livenessProbe: { httpGet: { path: /livez, port: 8081 }, timeoutSeconds: 5, failureThreshold: 12 }
                       readinessProbe: { httpGet: { path: /readyz, port: 8081 }, periodSeconds: 2 }

@@ -8,6 +8,7 @@ metadata:
   name: digits
 spec:
   completionMode: Indexed
+  # In restart mode, the pods beyond the maximum of --nnodes are spares.
   completions: 4
   parallelism: 4
   # The number of pod failures allowed over the whole run, excluding drains and preemptions. No rule fails the Job
@@ -64,8 +65,14 @@ spec:
               value: nats://reknit:$(NATS_PASSWORD)@nats:4222
             - name: POD_IP
               valueFrom: { fieldRef: { fieldPath: status.podIP } }
+            # The report of a bad node must name the machine to cordon, and not the pod.
+            - name: NODE_NAME
+              valueFrom: { fieldRef: { fieldPath: spec.nodeName } }
+            - name: REKNIT_LABELS
+              value: hostname=$(NODE_NAME)
           # The pod is live while its agent is running, even if the broker is down. It is ready once one of its workers
           # is a member of the job, so a pod that is still syncing does not count toward the disruption budget.
+          # A spare is ready too, unless the job considers it bad.
           startupProbe: { httpGet: { path: /livez, port: 8081 }, periodSeconds: 2, failureThreshold: 300 }
           livenessProbe: { httpGet: { path: /livez, port: 8081 }, timeoutSeconds: 5, failureThreshold: 12 }
           readinessProbe: { httpGet: { path: /readyz, port: 8081 }, periodSeconds: 2 }
@@ -97,6 +104,7 @@ kind: PodDisruptionBudget
 metadata:
   name: digits
 spec:
+  # Keep this equal to the minimum of --nnodes.
   minAvailable: 2
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 import yaml
 
@@ -14,12 +15,22 @@ from harness.providers import request_pods
 from harness.sandbox import Sandbox
 from harness.step_log import StepLog
 from harness.waiting import until
+from support.runs.state_steps import (
+    STATE_SCRIPT,
+    assert_resumed_exactly,
+    repeated_steps,
+    wait_for_restart,
+)
 from support.runs.step_notes import SCRIPT, assert_matches_baseline, wait_until_training_together
-from support.servers.kubernetes import JOBS, SPACE, Kubernetes, cluster, is_ready
+from support.servers.kubernetes import JOBS, Kubernetes, cluster, is_ready
 
 pytestmark = pytest.mark.scheduler
 
 INFRA = Path(__file__).parents[3] / "infra"
+DEVICE_ERROR = """\
+        if (directory / f"broken-{os.environ['JOB_COMPLETION_INDEX']}").exists():
+            raise RuntimeError("CUDA error: uncorrectable ECC error encountered")
+"""
 
 
 @pytest.fixture
@@ -34,14 +45,35 @@ def kube(sandbox: Sandbox) -> Iterator[Kubernetes]:
         yield made
 
 
-def apply(kube: Kubernetes, epochs: int, job: dict[str, Any] | None = None) -> StepLog:
-    """Apply the manifests as `kubectl apply -k infra` does, but with a script that logs its
-    steps.
-    """
-    documents = list(yaml.safe_load_all(kube.kubectl("kustomize", INFRA)))
-    job = job or next(d for d in documents if d["kind"] == "Job")
+def read_job(manifest: str) -> dict[str, Any]:
+    documents = yaml.safe_load_all((INFRA / "kubernetes" / manifest).read_text())
+    return next(document for document in documents if document["kind"] == "Job")
+
+
+def apply_in_ring_mode(kube: Kubernetes, epochs: int, job: dict[str, Any]) -> StepLog:
     args = job["spec"]["template"]["spec"]["containers"][0]["args"]
     args[-2:] = ["--last-call=120", "train.py", "steps", "0.1", str(epochs), "-1"]
+    return apply(kube, job)
+
+
+def apply_in_restart_mode(kube: Kubernetes, manifest: str, pods: int) -> StepLog:
+    """Train with `State` on two nodes, with only the edits that the guide describes."""
+    update = "        optimizer.step()\n"
+    script = STATE_SCRIPT.read_text().replace(update, DEVICE_ERROR + update)
+    (kube.directory / "train.py").write_text(script)
+    job = read_job(manifest)
+    job["spec"] |= {"completions": pods, "parallelism": pods}
+    args = job["spec"]["template"]["spec"]["containers"][0]["args"]
+    args[-2:] = ["train.py", "steps"]
+    if manifest == "workers.yaml":
+        args.remove("--ring")
+        args[args.index("--nnodes=2:4")] = "--nnodes=2"
+    return apply(kube, job)
+
+
+def apply(kube: Kubernetes, job: dict[str, Any]) -> StepLog:
+    """Apply the manifests as `kubectl apply -k infra` does, but with a Job that logs its steps."""
+    documents = yaml.safe_load_all(kube.kubectl("kustomize", INFRA))
     kube.kubectl(
         "apply",
         "-f-",
@@ -50,16 +82,79 @@ def apply(kube: Kubernetes, epochs: int, job: dict[str, Any] | None = None) -> S
     return StepLog(kube.directory / "steps")
 
 
-def assert_completes(kube: Kubernetes, notes: StepLog) -> None:
+def complete(kube: Kubernetes) -> None:
     (kube.directory / "steps" / "go").touch()
     assert until(kube.outcome, "the end of the Job", 240, 0.3) == "Complete"
+
+
+def assert_completes(kube: Kubernetes, notes: StepLog) -> None:
+    complete(kube)
     assert_matches_baseline(notes, kube.directory)
+
+
+def pod_indexes(notes: StepLog, ranks: set[str]) -> set[str]:
+    """Return the completion indexes of the pods in which the ranks are running."""
+    pids = [notes.latest_by_worker()[rank].pid for rank in ranks]
+    return {psutil.Process(pid).environ()["JOB_COMPLETION_INDEX"] for pid in pids}
+
+
+def running_pod(kube: Kubernetes, index: str) -> dict[str, Any]:
+    pods = kube.pods(f"batch.kubernetes.io/job-completion-index={index}")
+    return next(pod for pod in pods if pod["status"]["phase"] == "Running")
+
+
+def wait_for_budget(kube: Kubernetes, healthy: int) -> None:
+    condition = f"--for=jsonpath={{.status.currentHealthy}}={healthy}"
+    kube.kubectl("wait", condition, "pdb/digits", "--timeout=120s")
+
+
+@pytest.mark.parametrize("manifest", ["workers.yaml", "standalone.yaml"])
+def test_deleted_pod_costs_no_step_in_restart_mode(kube: Kubernetes, manifest: str) -> None:
+    notes = apply_in_restart_mode(kube, manifest, pods=2)
+    ranks = wait_until_training_together(notes, 2)
+    kube.kubectl("delete", "pod", running_pod(kube, "0")["metadata"]["name"])
+    wait_for_restart(notes, ranks)
+    complete(kube)
+    assert_resumed_exactly(notes, 2)
+    assert not repeated_steps(notes, 2)
+
+
+@pytest.mark.parametrize("manifest", ["workers.yaml", "standalone.yaml"])
+def test_spare_replaces_a_pod_with_a_lasting_device_error(kube: Kubernetes, manifest: str) -> None:
+    notes = apply_in_restart_mode(kube, manifest, pods=3)
+    ranks = wait_until_training_together(notes, 2)
+    broken, healthy = sorted(pod_indexes(notes, ranks))
+    machine = running_pod(kube, broken)["spec"]["nodeName"]
+    (kube.directory / "steps" / f"broken-{broken}").touch()
+    ranks = wait_for_restart(notes, ranks)
+    assert pod_indexes(notes, ranks) == {"0", "1", "2"} - {broken}
+    if manifest == "workers.yaml":  # The budget must not count the broken pod as a spare.
+        wait_for_budget(kube, healthy=2)
+        assert not is_ready(running_pod(kube, broken))
+        assert kube.evict(running_pod(kube, healthy)) == 429
+    complete(kube)
+    assert_resumed_exactly(notes, 2)
+    assert not kube.api.get(JOBS).json()["items"][0]["status"].get("failed")
+    assert any(machine in log.read_text() for log in kube.directory.glob("pod-*.log"))
+
+
+def test_spare_permits_one_eviction_in_restart_mode(kube: Kubernetes) -> None:
+    notes = apply_in_restart_mode(kube, "workers.yaml", pods=3)
+    ranks = wait_until_training_together(notes, 2)
+    wait_for_budget(kube, healthy=3)
+    first, second = (running_pod(kube, index) for index in pod_indexes(notes, ranks))
+    assert (kube.evict(first), kube.evict(second)) == (201, 429)
+    wait_for_restart(notes, ranks)
+    wait_for_budget(kube, healthy=3)  # The replacement is the new spare.
+    complete(kube)
+    assert_resumed_exactly(notes, 2)
+    assert not repeated_steps(notes, 2)
 
 
 def test_pods_are_scaled_evicted_within_their_budget_and_replaced(
     kube: Kubernetes, sandbox: Sandbox
 ) -> None:
-    notes = apply(kube, 100)
+    notes = apply_in_ring_mode(kube, 100, read_job("workers.yaml"))
     wait_until_training_together(notes, 4)
     kube.kubectl("apply", "-f", INFRA / "kubernetes" / "scaling.yaml")
     shutil.copy(kube.directory / "certs" / "apiserver.crt", kube.directory / "ca.crt")
@@ -69,26 +164,14 @@ def test_pods_are_scaled_evicted_within_their_budget_and_replaced(
         (kube.directory / "token").write_text(kube.kubectl("create", "token", account))
         request_pods(f"{what}@{kube.server}", kube.directory, "digits", nodes)
 
-    def evict(pod: dict[str, Any]) -> int:
-        eviction = {
-            "apiVersion": "policy/v1",
-            "kind": "Eviction",
-            "metadata": {"name": pod["metadata"]["name"]},
-        }
-        return kube.api.post(
-            f"{SPACE}/pods/{pod['metadata']['name']}/eviction", json=eviction
-        ).status_code
-
     with pytest.raises(OSError, match="403"):
         scale("job/{job}", 3, "default")
     scale("statefulset/nats", 1)
     scale("job/{job}", 3)
     wait_until_training_together(notes, 3)
-    kube.kubectl(
-        "wait", "--for=jsonpath={.status.currentHealthy}=3", "pdb/digits", "--timeout=120s"
-    )
+    wait_for_budget(kube, healthy=3)
     first, second, _ = filter(is_ready, kube.pods("app=digits"))
-    assert (evict(first), evict(second)) == (201, 429)
+    assert (kube.evict(first), kube.evict(second)) == (201, 429)
     wait_until_training_together(notes, 2)
     wait_until_training_together(notes, 3)
     assert not kube.api.get(f"{JOBS}/digits").json()["status"].get("failed"), (
@@ -115,8 +198,7 @@ def test_pods_are_scaled_evicted_within_their_budget_and_replaced(
 
 @pytest.mark.parametrize("manifest", ["workers.yaml", "standalone.yaml"])
 def test_job_survives_the_loss_of_pod_0_and_a_suspension(kube: Kubernetes, manifest: str) -> None:
-    documents = yaml.safe_load_all((INFRA / "kubernetes" / manifest).read_text())
-    job = next(document for document in documents if document["kind"] == "Job")
+    job = read_job(manifest)
     job["spec"] |= {"completions": 2, "parallelism": 2}
     (container,) = job["spec"]["template"]["spec"]["containers"]
     if manifest == "standalone.yaml":
@@ -125,7 +207,7 @@ def test_job_survives_the_loss_of_pod_0_and_a_suspension(kube: Kubernetes, manif
         container["args"] = [
             argument.replace("--nnodes=2:4", "--nnodes=2") for argument in container["args"]
         ]
-    notes, name = apply(kube, 100, job), job["metadata"]["name"]
+    notes, name = apply_in_ring_mode(kube, 100, job), job["metadata"]["name"]
     known: set[str] = set()
 
     def wait_for_new_pod_0() -> tuple[str, str]:
@@ -198,7 +280,7 @@ def test_kubeflow_training_runtime_trains(kube: Kubernetes) -> None:
     ]
     container["env"] += [{"name": "PET_NODE_RANK", "valueFrom": index}]
     container["args"] = trainer["args"]
-    notes = apply(
+    notes = apply_in_ring_mode(
         kube,
         10,
         {"apiVersion": "batch/v1", "kind": "Job", "metadata": train_job["metadata"], "spec": spec},

@@ -223,6 +223,7 @@ POD_FIELDS = {
     "metadata.labels['batch.kubernetes.io/controller-uid']": "c0cb589e-76e6-41d1-9b40-d16588d8c502",
     "metadata.labels['batch.kubernetes.io/job-completion-index']": "3",
     "metadata.labels['batch.kubernetes.io/job-name']": "digits",
+    "spec.nodeName": "gpu-7",
     "metadata.name": "digits-3-9slzs",
     "status.podIP": "10.0.0.7",
 }

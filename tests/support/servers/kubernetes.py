@@ -110,6 +110,12 @@ class Kubernetes:
     def pods(self, selector: str = "") -> list[dict[str, Any]]:
         return self.api.get(f"{SPACE}/pods", params={"labelSelector": selector}).json()["items"]
 
+    def evict(self, pod: dict[str, Any]) -> int:
+        """Request an eviction as `kubectl drain` does, and return the HTTP status."""
+        name = pod["metadata"]["name"]
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": name}}
+        return self.api.post(f"{SPACE}/pods/{name}/eviction", json=eviction).status_code
+
     def outcome(self) -> str | None:
         """Return "Complete" or "Failed" if the test's Job has ended.
 
@@ -139,9 +145,10 @@ class Kubernetes:
         meta, (container,) = pod["metadata"], pod["spec"]["containers"]
         url, uid = f"{SPACE}/pods/{meta['name']}", meta["uid"]
         if uid not in self.processes:
+            machine = pod["spec"]["nodeName"] = f"machine-{len(self.processes)}"
             self.api.post(
                 f"{url}/binding",
-                json={"metadata": {"name": meta["name"]}, "target": {"name": "machine"}},
+                json={"metadata": {"name": meta["name"]}, "target": {"name": machine}},
             )
             pod["status"]["podIP"] = next(self._addresses)
             self.processes[uid] = self._run(pod, container)
@@ -204,12 +211,13 @@ class Kubernetes:
         fields = {
             f"metadata.labels['{key}']": value for key, value in pod["metadata"]["labels"].items()
         }
+        fields |= {"status.podIP": address, "spec.nodeName": pod["spec"]["nodeName"]}
         for entry in container["env"]:
             match entry:
                 case {"valueFrom": {"secretKeyRef": {"name": secret, "key": key}}}:
                     env[entry["name"]] = self._secret(secret)[key]
                 case {"valueFrom": {"fieldRef": {"fieldPath": path}}}:
-                    env[entry["name"]] = (fields | {"status.podIP": address})[path]
+                    env[entry["name"]] = fields[path]
                 case _:
                     env[entry["name"]] = substitute(entry["value"])
         command = [*container.get("command", [broker_executable()]), *container.get("args", [])]
