@@ -131,7 +131,12 @@ class Kubernetes:
         with (self.directory / f"{name}.log").open("ab") as log:
             command = ["setpriv", "--pdeathsig", "KILL", *command]
             return subprocess.Popen(
-                command, cwd=self.directory, env=self._env | env, stdout=log, stderr=log
+                command,
+                cwd=self.directory,
+                env=self._env | env,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,  # As in a container.
             )
 
     # The fake kubelet
