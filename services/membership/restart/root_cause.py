@@ -11,7 +11,7 @@ A failure's *signature* is equal for its repetitions. A failure with an external
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from signal import SIGABRT, SIGKILL
 from typing import Any
 
@@ -44,6 +44,7 @@ DEVICE_ERRORS = (
     "GPU is lost",  # From NVML, as in rossumai/nvgpu#6.
     "GPU has fallen off the bus",  # The driver's words for that, as in NVIDIA/NVSentinel#155.
     "GPU requires reset",  # From NVML, as in leptonai/gpud#1133.
+    "GPU requires restart",  # The words of nvidia-ml-py for the same error.
 )
 
 
@@ -114,6 +115,17 @@ def signature_of(exit_: WorkerExited) -> str | None:
     return exit_.error.origin if exit_.error else None
 
 
+def nodes_failing_alike(attempt: Attempt, failure: WorkerFailed) -> Iterator[str]:
+    """Yield the node of each rank that has had the same failure by itself."""
+    for exit_ in attempt.exits.values():
+        signature = signature_of(exit_)
+        # A program may handle the loss of a peer with an exit code, but not with a signal.
+        is_own = (signature or exit_.code < 0) and not _may_be_secondary(exit_, after_timeout=False)
+        is_alike = _exit_failure(attempt, exit_).signature == failure.signature
+        if is_alike and (is_own or signature in DEVICE_ERRORS):
+            yield exit_.node
+
+
 def _may_be_secondary(exit_: WorkerExited, *, after_timeout: bool) -> bool:
     was_waiting = after_timeout and _was_in_collective(exit_)
     error = exit_.error
@@ -153,7 +165,7 @@ def _exit_failure(attempt: Attempt, exit_: WorkerExited) -> WorkerFailed:
     if error := exit_.error:
         text = f"{subject} failed: {error.summary}"
         if signature in DEVICE_ERRORS and signature not in text:
-            text += f" ({signature})"
+            text += f": {signature}"
         return _failure(
             attempt, rank, text, error.traceback, signature=signature, fatal=error.fatal
         )
@@ -165,7 +177,7 @@ def _exit_failure(attempt: Attempt, exit_: WorkerExited) -> WorkerFailed:
         return _failure(attempt, rank, text)
     output = "" if exit_.out_of_memory else exit_.stderr_tail
     if signature:
-        text += f" ({signature})"
+        text += f": {signature}"
     return _failure(attempt, rank, text, output, signature=signature or status)
 
 
