@@ -286,10 +286,9 @@ class Allocation:
                     _run("scancel", self._id)
             return code
         if not cause and run.stop.signal:
-            job = _show("job", self._id)
-            if job.get("JobState") != "RUNNING":  # Slurm is canceling or requeueing the job.
+            if not self._is_running():  # Slurm is canceling or requeueing the job.
                 return code
-            cause = cause_of_signal(job, self._notice, time.time())
+            cause = cause_of_signal(self._job, self._notice, time.time())
         if not cause:
             # Slurm records the highest exit code, so a node that has left must not fail the job.
             return code if self.is_first else 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -192,3 +193,81 @@ def test_requeue_does_not_wait_for_the_leases_of_its_own_job(
     monkeypatch.setenv("SLURM_JOB_ID", "8")
     with pytest.raises(TimeoutError, match="still running"):
         has_live_term(str(tmp_path), "j", fail)
+
+
+@pytest.fixture
+def site(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """Reply to Slurm's commands for a job at its time limit, and count its requeues."""
+    site = SimpleNamespace(nodes=20, down="", fields="", timeouts=0, requeues=0)
+
+    def run(*command: str, **_options: bool) -> str | None:
+        if site.timeouts:
+            site.timeouts -= 1
+            return None
+        match command:
+            case "scontrol", "show", "job", _:
+                return (
+                    f"{site.fields} JobState=RUNNING Restarts={site.requeues} BatchFlag=1 "
+                    "Requeue=1 EndTime=1 Partition=p ReqNodeList=(null) ExcNodeList=(null)"
+                )
+            case "scontrol", "show", "hostnames", "n[1-3]":
+                return "n1 n2 n3"
+            case "scontrol", "requeue", _:
+                site.requeues += 1
+                monkeypatch.setenv("SLURM_RESTART_COUNT", str(site.requeues))
+            case "sinfo", *_, last:
+                rows = "".join(f"n{n + 1} 8 1000 gpu:8\n" for n in range(site.nodes))
+                return site.down if last.startswith("--states") else rows
+        return ""
+
+    monkeypatch.setattr(slurm, "_run", run)
+    monkeypatch.setattr(slurm, "_CONTROLLER_PAUSES", (0.001,))
+    monkeypatch.setattr(slurm.signal, "signal", lambda *_: None)  # pytest must keep SIGTERM.
+    return site
+
+
+def finish_after_signal(allocation: slurm.Allocation, saved_step: int) -> None:
+    status: Any = status_after(STARTED, RESUMES)
+    status.saving = SimpleNamespace(step=saved_step)
+    run: Any = SimpleNamespace(status=status, stop=SimpleNamespace(signal=15), hosts_broker=True)
+    allocation.finish(run, 143)
+
+
+@pytest.mark.parametrize(("state", "requeues"), [("RUNNING", 1), ("COMPLETING", 0)])
+def test_signaled_job_asks_a_busy_controller_again(
+    container: Any, site: Any, state: str, requeues: int
+) -> None:
+    allocation = container()
+    site.timeouts, site.fields = 1, f"JobState={state}"
+    finish_after_signal(allocation, 5)
+    assert site.requeues == requeues
+
+
+@pytest.mark.parametrize(
+    ("fields", "steps", "requeues"),
+    [("", [5] * 5, 4), ("", [5, 5, 5, 5, 6, 6], 6), ("PreemptTime=1", [5] * 6, 6)],
+)
+def test_requeues_without_a_new_checkpoint_are_limited_except_for_preemptions(
+    container: Any, site: Any, fields: str, steps: list[int], requeues: int
+) -> None:
+    site.fields = fields
+    for step in steps:
+        finish_after_signal(container(), step)
+    assert site.requeues == requeues
+
+
+@pytest.mark.parametrize(
+    ("changes", "bad", "excluded"),
+    [
+        ({}, range(1, 10), range(2, 10)),
+        ({"nodes": 4}, [1, 2], [2]),
+        ({"nodes": 4, "down": "n4"}, [2], []),
+        ({"nodes": 4, "fields": "ExcNodeList=n4"}, [2], [4]),
+        ({"fields": "ReqNodeList=n2"}, [1, 2], [1]),
+    ],
+)
+def test_exclusions_are_limited_and_keep_the_job_schedulable(
+    container: Any, site: Any, changes: dict[str, Any], bad: list[int], excluded: list[int]
+) -> None:
+    vars(site).update(changes)
+    assert container()._exclusions([f"n{n}" for n in bad]) == [f"n{n}" for n in excluded]
