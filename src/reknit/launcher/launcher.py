@@ -123,7 +123,7 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
             raise
         output.fail(error)
         return slurm.finish_without_rendezvous()
-    return slurm.finish(run, code) if run else code
+    return slurm.finish(run, code)
 
 
 def _launch(

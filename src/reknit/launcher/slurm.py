@@ -12,6 +12,7 @@ import contextlib
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import tempfile
@@ -57,6 +58,7 @@ _NOTICE_TOLERANCE = 600
 _ASSUMED_PROGRESS = 600.0  # Seconds after which a script that counts no steps has made progress.
 _COMMAND_TIMEOUT = 60.0
 _CONTROLLER_PAUSES = (5.0, 15.0, 60.0, 120.0, 240.0)  # The controller may be restarting.
+_COMMAND_PAUSES = (2.0, 5.0)  # A busy controller lets single requests time out.
 _PORTS = range(20000, 29000)  # They precede those of torchrun and the ephemeral ones.
 _PORTS_PER_JOB = 7  # The steps of a job may run at the same time.
 
@@ -142,7 +144,7 @@ class Allocation:
         self._settings = settings
         self._started_at = time.monotonic()
 
-        self._job = _show("job", self._id)
+        self._job = _show("job", self._id, _COMMAND_PAUSES)
         self._is_batch = self._job.get("BatchFlag", "0") != "0"
         self._spans_job = self._job.get("NumNodes", size) == size
         script = _run("scontrol", "write", "batch_script", self._id, "-") or ""
@@ -167,6 +169,10 @@ class Allocation:
     def configure(self) -> Settings:
         """Return the user's settings with Slurm's defaults, and warn about what will not work."""
         settings = self._settings
+        # torch would count fewer GPUs on a broken node, or fail before the node can be judged.
+        gpus = os.getenv("SLURM_GPUS_ON_NODE") and os.getenv("CUDA_VISIBLE_DEVICES")
+        if gpus and settings.job.nproc_per_node == "gpu":
+            settings = settings.with_value("nproc_per_node", len(gpus.split(",")), "--slurm")
         defaults: dict[str, Any] = {
             "nnodes": NodeSpan(self._size, self._size),
             "node": name_from(self._node),
@@ -232,6 +238,12 @@ class Allocation:
     def _warnings(self, settings: Settings) -> Iterator[str]:
         if obstacle := self._obstacle():
             yield f"reknit cannot requeue this job, because {obstacle}"
+        elif settings.mode == "restart" and not self._can_replace_node():
+            yield (
+                "this job will not be requeued to leave a bad node; that needs a further working "
+                f"node of the same kind, fewer than {MAX_EXCLUSIONS} earlier exclusions, and "
+                "neither --nodelist nor --node"
+            )
         if not self._is_batch:
             return
         unless = "unless you have passed that option to sbatch"
@@ -275,55 +287,65 @@ class Allocation:
             time.sleep(1.0)
         return self._requeue("lost node", Status(""), MISSING_NODES_EXIT_CODE)
 
-    def finish(self, run: Participation, code: int) -> int:
-        """Requeue the job if that helps, and return the exit code of this node's task."""
-        cause = cause_of_end(run.status, code)
+    def finish(self, run: Participation | None, code: int) -> int:
+        """Requeue the job if that helps, and return the exit code of this node's task.
+
+        `run` is ``None`` if a signal has interrupted the start.
+        """
+        status = run.status if run else Status("")
+        cause = cause_of_end(status, code)
         if cause in ("completed", "ended"):
             if self.record_final(cause) and self._is_orphaned():
                 # The next allocation skips this training, and runs the rest of the batch script.
                 can_skip = cause == "completed" and self._settings.job.job
-                if not can_skip or _run("scontrol", "requeue", self._id) is None:
-                    _run("scancel", self._id)
+                if not (can_skip and _change("scontrol", "requeue", self._id)):
+                    _change("scancel", self._id)
             return code
-        if not cause and run.stop.signal:
+        if not cause and (not run or run.stop.signal):
             if not self._is_running():  # Slurm is canceling or requeueing the job.
                 return code
             cause = cause_of_signal(self._job, self._notice, time.time())
+        elif not cause and run and run.hosts_broker and run.stop.fatal_error:
+            cause = "lost node"  # The control plane has failed on this node.
         if not cause:
             # Slurm records the highest exit code, so a node that has left must not fail the job.
             return code if self.is_first else 0
         # The broker's host has already waited for the nodes that it can reach.
-        have_peers_exited = run.hosts_broker and cause != "lost node"
-        return self._requeue(cause, run.status, code, have_peers_exited=have_peers_exited)
+        have_peers_exited = not run or (run.hosts_broker and cause != "lost node")
+        return self._requeue(cause, status, code, have_peers_exited=have_peers_exited)
 
     def _requeue(
         self, cause: Cause, status: Status, code: int, *, have_peers_exited: bool = False
     ) -> int:
-        if not have_peers_exited:
-            self._wait_for_peers(status)
+        if not (have_peers_exited or self._wait_for_peers(status)):
+            return code
         record = self._describe_end(cause, status)
-        if self._read(self._restarts) or not self._is_running() or not self._claim(record):
-            decided = self._read(self._restarts)
-            return 0 if decided and decided.cause in ("completed", "ended") else code
+        is_open = not self._read(self._restarts) and self._is_running()
+        is_recorded = is_open and self._claim(record)
+        if not is_recorded and (decided := self._read(self._restarts)):
+            return 0 if decided.cause in ("completed", "ended") else code
+        if not is_open:
+            return code
 
         # Slurm signals this process as soon as it accepts one of the following commands.
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         refusal = self._obstacle() or reason_against_requeue(record, status)
+        if not is_recorded:
+            refusal = "the requeues cannot be counted"
         if not refusal:
             excluded = ",".join(self._exclusions(record.bad_nodes))
             without = f" without {excluded}" if excluded else ""
             output.warn(f"requeueing Slurm job {self._id}{without} (cause: {cause})")
-            if _run("scontrol", "requeue", self._id, reports_error=True) is not None:
+            if _change("scontrol", "requeue", self._id):
                 if record.bad_nodes:  # Slurm accepts this only for a job that is no longer running.
-                    update = f"JobId={self._id}", f"ExcNodeList={excluded}"
-                    _run("scontrol", "update", *update, reports_error=True)
+                    _change("scontrol", "update", f"JobId={self._id}", f"ExcNodeList={excluded}")
                 return code
             refusal = "scontrol has failed"
 
         output.warn(f"Slurm job {self._id} is not requeued (cause: {cause}), because {refusal}")
         # Slurm takes longer than the join timeout to notice the first node's death.
         if self._is_orphaned(has_lost_broker=cause == "lost node" and not status.finished):
-            _run("scancel", self._id, reports_error=True)
+            _change("scancel", self._id)
         return code
 
     def _is_orphaned(self, *, has_lost_broker: bool = False) -> bool:
@@ -334,24 +356,26 @@ class Allocation:
             has_lost_broker or first_host(self._job["NodeList"]) != first_host(self._hosts)
         )
 
-    def _wait_for_peers(self, status: Status) -> None:
-        """Wait while other nodes save, or train because only this node has lost its connection."""
-        if status.spec:
-            location = [status.spec.checkpoint_dir, status.job]
-        elif announced := read_if_exists(self._directory / f"{self._restarts}.run"):
-            location = json.loads(announced)
-        else:
-            return
+    def _wait_for_peers(self, status: Status) -> bool:
+        """Wait while other nodes save, or train because only this node has lost its connection.
+
+        Return False if this node cannot observe them, because it does not share their storage.
+        """
         while not self._read(self._restarts):
             with contextlib.suppress(ReknitError, OSError):  # An outage proves nothing.
-                if not has_live_term(location[0], location[1], notify=lambda _text: None):
+                announced = read_if_exists(self._directory / f"{self._restarts}.run")
+                if not announced:  # Without a run, the first node has died before its start.
+                    return self.is_first or not status.spec
+                checkpoint_dir, job = json.loads(announced)
+                if not has_live_term(checkpoint_dir, job, notify=lambda _text: None):
                     break
             time.sleep(1.0)
         if not self.is_first:
             time.sleep(_REQUEUE_SECONDS / 2)  # A node writes the record after releasing its lease.
+        return True
 
     def announce(self, checkpoint_dir: str, job: str) -> None:
-        """Record where the leases are, for a node that never reaches the rendezvous."""
+        """Record where the leases are, also for a node that never reaches the rendezvous."""
         if self.is_first:
             with contextlib.suppress(ReknitError, OSError):
                 path = self._directory / f"{self._restarts}.run"
@@ -372,17 +396,14 @@ class Allocation:
                 if judgment.is_faulty and judgment.state != "cleared" and name in nodes:
                     bad.append(nodes[name])
             absent = nodes.keys() - status.nodes.keys()
-            if cause == "lost node" and len(absent) == 1:  # It has prevented the start.
-                bad.append(nodes[absent.pop()])
+            if cause == "lost node" and len(absent) <= self._size / 2:  # They prevented the start.
+                bad += [nodes[name] for name in sorted(absent)]
         bad_nodes = (*previous.bad_nodes, *bad)
         return Record(cause, self._node, step, 0 if has_progressed else count, bad_nodes)
 
     def _is_running(self) -> bool:
         """Return whether this allocation still runs, unlike after `scancel` or a requeue."""
-        pauses = iter(_CONTROLLER_PAUSES if self._job else ())
-        while not (job := _show("job", self._id)) and (pause := next(pauses, None)):
-            time.sleep(pause)
-        self._job = job
+        self._job = job = _show("job", self._id, _CONTROLLER_PAUSES if self._job else ())
         return job.get("JobState") == "RUNNING" and job["Restarts"] == str(self._restarts)
 
     # --- Exclusions ---
@@ -410,11 +431,16 @@ class Allocation:
     def _candidates(self) -> set[str]:
         """Return the working nodes that are equipped like one of this allocation."""
         job = self._job
-        columns = "%N %c %m %G" if job.get("Features") in (None, "(null)") else "%N %c %m %G %f"
+        columns = "%N %m %c %G" if job.get("Features") in (None, "(null)") else "%N %m %c %G %f"
         query = "sinfo", "--noheader", "--Node", f"--partition={job['Partition']}", "-o", columns
-        equipment = dict(line.split(" ", 1) for line in (_run(*query) or "").splitlines())
-        suitable = {equipment.get(node) for node in _expand(self._hosts)}
-        nodes = {node for node in equipment if equipment[node] in suitable}
+        rows = re.findall(r"^(\S+) (\d+) (.*)", _run(*query) or "", re.MULTILINE)
+        own = _expand(self._hosts)
+        suitable = {(int(memory), kind) for node, memory, kind in rows if node in own}
+        nodes = {
+            node
+            for node, memory, kind in rows
+            if any(kind == same and int(memory) >= enough for enough, same in suitable)
+        }
         if reservation := job.get("Reservation"):
             nodes &= _expand(_show("reservation", reservation).get("Nodes", ""))
         broken = _run(*query[:-1], "%N", "--states=down,drain,fail,no_respond") or ""
@@ -459,10 +485,24 @@ def _expand(hosts: str) -> set[str]:
     return set((_run("scontrol", "show", "hostnames", hosts) or hosts).split())
 
 
-def _show(entity: str, name: str) -> dict[str, str]:
+def _show(entity: str, name: str, pauses: Sequence[float] = ()) -> dict[str, str]:
     """Return the fields of a job, node or reservation; empty if Slurm does not reply."""
-    fields = re.findall(r"(?<!\S)(\w+)=(\S*)", _run("scontrol", "show", entity, name) or "")
+    reply = _retry("scontrol", "show", entity, name, pauses=pauses)
+    fields = re.findall(r"(?<!\S)(\w+)=(\S*)", reply or "")
     return dict(reversed(fields))  # The job's command comes late, and may contain any text.
+
+
+def _change(*command: str) -> bool:
+    """Run a command that changes the job, and return whether it has succeeded."""
+    return _retry(*command, pauses=_COMMAND_PAUSES, reports_error=True) is not None
+
+
+def _retry(*command: str, pauses: Sequence[float], reports_error: bool = False) -> str | None:
+    for pause in pauses if shutil.which(command[0]) else ():
+        if (reply := _run(*command)) is not None:
+            return reply
+        time.sleep(pause)
+    return _run(*command, reports_error=reports_error)
 
 
 def _run(*command: str, reports_error: bool = False) -> str | None:

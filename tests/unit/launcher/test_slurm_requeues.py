@@ -216,12 +216,14 @@ def site(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
                 site.requeues += 1
                 monkeypatch.setenv("SLURM_RESTART_COUNT", str(site.requeues))
             case "sinfo", *_, last:
-                rows = "".join(f"n{n + 1} 8 1000 gpu:8\n" for n in range(site.nodes))
+                rows = "".join(f"n{n + 1} {1000 + n} 8 gpu:8\n" for n in range(site.nodes))
                 return site.down if last.startswith("--states") else rows
         return ""
 
     monkeypatch.setattr(slurm, "_run", run)
     monkeypatch.setattr(slurm, "_CONTROLLER_PAUSES", (0.001,))
+    monkeypatch.setattr(slurm, "_COMMAND_PAUSES", (0.001,))
+    monkeypatch.setattr(slurm.shutil, "which", str)
     monkeypatch.setattr(slurm.signal, "signal", lambda *_: None)  # pytest must keep SIGTERM.
     return site
 
@@ -271,3 +273,40 @@ def test_exclusions_are_limited_and_keep_the_job_schedulable(
 ) -> None:
     vars(site).update(changes)
     assert container()._exclusions([f"n{n}" for n in bad]) == [f"n{n}" for n in excluded]
+
+
+def test_busy_controller_and_a_signal_at_the_start_still_allow_a_requeue(
+    container: Any, site: Any
+) -> None:
+    site.timeouts = 1
+    allocation = container()
+    assert allocation.configure().job.exit_on_bad_node
+    allocation.finish(None, 143)
+    assert site.requeues == 1
+
+
+def test_job_that_fills_its_partition_warns_that_it_keeps_bad_nodes(
+    container: Any, site: Any, capsys: Any
+) -> None:
+    site.nodes = 3
+    assert not container().configure().job.exit_on_bad_node
+    assert "will not be requeued to leave a bad node" in capsys.readouterr().err
+
+
+def test_gpus_are_counted_without_the_driver(container: Any, monkeypatch: Any) -> None:
+    monkeypatch.setenv("SLURM_GPUS_ON_NODE", "8")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5")
+    assert container(nproc_per_node="gpu").configure().job.nproc_per_node == 2
+
+
+@pytest.mark.parametrize(("node", "code", "requeues"), [("0", 1, 1), ("1", 69, 0)])
+def test_node_without_shared_storage_requeues_only_if_its_own_control_plane_fails(
+    container: Any, site: Any, monkeypatch: Any, node: str, code: int, requeues: int
+) -> None:
+    monkeypatch.setenv("SLURM_NODEID", node)
+    stop = SimpleNamespace(signal=None, fatal_error="the broker has failed")
+    run = SimpleNamespace(
+        status=status_after(STARTED, RESUMES), stop=stop, hosts_broker=node == "0"
+    )
+    container().finish(run, code)
+    assert site.requeues == requeues
