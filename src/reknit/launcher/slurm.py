@@ -203,14 +203,17 @@ class Allocation:
                 settings = settings.with_value(name, value, "--slurm")
 
         if self.is_first:
-            # The log has no other trace of the first node's death, because srun dies with it.
-            if self._restarts and (last := self._read(self._restarts - 1)):
-                output.note(f"Slurm job {self._id} has been requeued (cause: {last.cause})")
-            for warning in self._warnings(settings):
-                output.warn(warning)
-            with contextlib.suppress(ReknitError, OSError):  # Slurm may have reused the job's ID.
-                self._path(self._restarts).unlink(missing_ok=True)
+            self._open_allocation(settings)
         return settings
+
+    def _open_allocation(self, settings: Settings) -> None:
+        # The log has no other trace of the first node's death, because srun dies with it.
+        if self._restarts and (last := self._read(self._restarts - 1)):
+            output.note(f"Slurm job {self._id} has been requeued (cause: {last.cause})")
+        for warning in self._warnings(settings):
+            output.warn(warning)
+        with contextlib.suppress(ReknitError, OSError):  # Slurm may have reused the job's ID.
+            self._path(self._restarts).unlink(missing_ok=True)
 
     def describe_run(self, spec: JobSubmitted) -> JobSubmitted:
         """Add the limits that would interrupt a script, and that apply only once it resumes."""
