@@ -118,8 +118,9 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
     try:
         code, run = _launch(slurm.configure(), script_name, args, home, slurm)
     except ReknitError as error:
-        if slurm.is_first:  # The other nodes must not mistake this exit for the node's death.
-            slurm.record_final("ended")
+        is_temporary = error.exit_code == ControlPlaneUnreachable.exit_code
+        if slurm.is_first and not is_temporary:
+            slurm.record_final("ended")  # The other nodes must not mistake this for its death.
             raise
         output.fail(error)
         return slurm.finish_without_rendezvous()

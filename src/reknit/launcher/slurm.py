@@ -79,7 +79,7 @@ class Record(msgspec.Struct, frozen=True):
 
     cause: Cause
     writer: str
-    step: int = 0  # Of the latest checkpoint.
+    checkpoint_step: int = 0
     requeues_without_progress: int = 0  # Including this one.
     bad_nodes: tuple[str, ...] = ()  # Of all allocations so far, oldest first.
 
@@ -151,8 +151,9 @@ class Allocation:
         self._options = " ".join(re.findall(r"^#SBATCH([^#\n]*)", script, re.MULTILINE))
         self._notice = parse_notice(self._options, env.get("SBATCH_SIGNAL"))
 
-        # A batch script may run several trainings.
-        identity = [env.get("SLURM_CLUSTER_NAME"), env["SLURM_STEP_ID"], settings.job.job, *command]
+        # A batch script may run several trainings, and may skip other steps after a requeue.
+        name = settings.job.job or env["SLURM_STEP_ID"]
+        identity = [env.get("SLURM_CLUSTER_NAME"), name, *command]
         digest = hash_command(json.dumps(identity).encode(), self._id.encode())[:10]
         root = storage_path(settings.checkpoint.checkpoint_dir or str(home.root / "requeues"))
         self._directory = root / f".slurm-{self._id}-{digest}"
@@ -220,7 +221,7 @@ class Allocation:
         spec = replace(spec, allocated_nodes=self._size)
         if spec.mode == "restart" and not self._settings.given("stuck_after"):
             spec = replace(spec, resumable_stuck_after=STUCK_AFTER)
-        if not self._has_join_timeout:
+        if not self._has_join_timeout:  # Until then, only the rendezvous has the shorter timeout.
             spec = replace(
                 spec, join_timeout=USUAL_JOIN_TIMEOUT, resumable_join_timeout=JOIN_TIMEOUT
             )
@@ -284,7 +285,7 @@ class Allocation:
         return self._claim(replace(self._previous, cause=cause, writer=self._node))
 
     def finish_without_rendezvous(self) -> int:
-        """Like `finish`, for a node that has failed to join the first node's run."""
+        """Like `finish`, for a node that has failed before it has joined a run."""
         # If the first node is alive, it needs time to fail in the same way, or to take its lease.
         while time.monotonic() < self._started_at + JOIN_TIMEOUT and not self._read(self._restarts):
             time.sleep(1.0)
@@ -386,8 +387,8 @@ class Allocation:
 
     def _describe_end(self, cause: Cause, status: Status) -> Record:
         previous = self._previous
-        step = status.saving.step or previous.step
-        has_progressed = step != previous.step
+        step = status.saving.step or previous.checkpoint_step
+        has_progressed = step != previous.checkpoint_step
         if not step and status.reported.step is None and status.size_limits.generation:
             has_progressed = time.monotonic() - self._started_at >= _ASSUMED_PROGRESS
         count = previous.requeues_without_progress + (cause != "preemption")  # It is no failure.
@@ -405,7 +406,7 @@ class Allocation:
         return Record(cause, self._node, step, 0 if has_progressed else count, bad_nodes)
 
     def _is_running(self) -> bool:
-        """Return whether this allocation still runs, unlike after `scancel` or a requeue."""
+        """Read the job again, and return whether it has been neither canceled nor requeued."""
         self._job = job = _show("job", self._id, _CONTROLLER_PAUSES if self._job else ())
         return job.get("JobState") == "RUNNING" and job["Restarts"] == str(self._restarts)
 

@@ -174,6 +174,7 @@ def test_requeue_skips_only_the_training_that_has_completed(
     container().record_final("completed")
     assert not container().has_completed
     monkeypatch.setenv("SLURM_RESTART_COUNT", "2")
+    monkeypatch.setenv("SLURM_STEP_ID", "1")
     assert container().has_completed
     assert not container(job="next").has_completed
 
