@@ -10,6 +10,7 @@ from harness.events import job_events
 from harness.sandbox import REKNIT
 from support.gpu_jobs import JOB, LOOP, GpuJobs, results
 from support.launcher_comparison import start
+from support.restart_jobs import wait_for_worker_process
 
 pytestmark = [pytest.mark.gpu(3), pytest.mark.emulated]
 DRIVER = f"{sysconfig.get_path('purelib')}/cuda_emulator"
@@ -33,7 +34,7 @@ def run_with_spare(jobs: GpuJobs, broken: str, fault: str) -> tuple[list[str], l
         )
         launchers.append(launcher)
         if node == "a":
-            jobs.wait_for(lambda: any(jobs.sandbox.home.glob("jobs/*/monitor.port")), "the job")
+            wait_for_worker_process(jobs.sandbox, JOB, "a-0")
             events = job_events(jobs.sandbox, JOB, follow=True)
         elif node == "b":
             events.wait_for("world.changed", status="running")

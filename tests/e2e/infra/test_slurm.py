@@ -13,6 +13,7 @@ import pytest
 
 from harness import background
 from harness.checkpoints import readable_checkpoints
+from harness.processes import AGENT_PROCESS
 from harness.providers import node_request_command
 from harness.sandbox import WITH_TORCH
 from harness.step_log import StepLog
@@ -229,7 +230,7 @@ def test_disconnected_spare_leaves_the_job_alone(slurm: Slurm, reaches_controlle
     job.touch("n1.slow")
     # The separation must end, because srun waits for each node that Slurm considers alive.
     with slurm.separating("n1", "n2"):
-        count_agents = "pgrep", "-cf", "[-]m reknit.worker.agent"
+        count_agents = "pgrep", "-cf", f"[-]m {AGENT_PROCESS}"
         job.wait_for(lambda: slurm(*count_agents) == "1\n", "the exit of the spare's agent")
         job.wait_for_step(job.notes("step")[-1].value + 15)
     job.touch("hurry")

@@ -36,6 +36,7 @@ def namer(home: Path, *args: str, **flags: str) -> JobNamer:
 def test_requeued_job_keeps_its_name_with_another_host_id_and_state_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scheme: str
 ) -> None:
+    monkeypatch.setattr("reknit.checkpoint.storage._EXTRAS", {"memory": ""})
     flags = {"nnodes": "2", "checkpoint_dir": f"{scheme}{tmp_path}/saved"}
     first, second = (
         namer(tmp_path / host, rdzv_endpoint=host, rdzv_id=host, **flags) for host in "ab"

@@ -12,7 +12,10 @@ from reknit.checkpoint.storage import StoragePath, storage_path
 
 
 @pytest.fixture(params=["", "memory:/"])
-def checkpoint(request: pytest.FixtureRequest, tmp_path: Path) -> StoragePath:
+def checkpoint(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> StoragePath:
+    monkeypatch.setattr("reknit.checkpoint.storage._EXTRAS", {"memory": ""})
     (tmp_path / "step").mkdir()
     path = storage_path(f"{request.param}{tmp_path}/step")
     (path / MANIFEST).write_bytes(b"{}")

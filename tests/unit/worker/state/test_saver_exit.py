@@ -19,6 +19,6 @@ def test_saver_waits_for_its_peers_when_nothing_is_saved(monkeypatch: pytest.Mon
     monkeypatch.setattr(saver, "InheritedSnapshots", Mock(return_value=memory))
     monkeypatch.setattr(saver, "Checkpoints", Mock())
 
-    saver.save_with_group(Mock(claim=None), Mock())
+    saver.save_with_group(Mock(claim=None, context=Mock(host="127.0.0.1")), Mock())
 
     group.exit_barrier.assert_called_once_with()
