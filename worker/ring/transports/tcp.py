@@ -19,6 +19,7 @@ import functools
 from collections.abc import Callable, Sequence
 
 import numpy as np
+import torch
 import xxhash
 
 from reknit._utils.large_buffers import Buffer
@@ -49,7 +50,18 @@ def start_digest(chain: int) -> xxhash.xxh3_64:
 
 def adder(dtype: Dtype, total: Buffer, block: Buffer) -> Callable[[Buffer, Buffer, Target], Buffer]:
     """Return the addition for `Blocks`, which writes only to `total` and `block`."""
-    return lambda left, right, to: add(dtype, left, right, total if to == "total" else block)
+    return lambda left, right, to: _add(dtype, left, right, total if to == "total" else block)
+
+
+def _add(dtype: Dtype, left: Buffer, right: Buffer, out: Buffer) -> Buffer:
+    """Compute the same bits as `add`, which is slow for bf16 because servers lack torch."""
+    if dtype == "bf16":
+        first, second = (torch.from_numpy(term).view(torch.bfloat16) for term in (left, right))
+        total = first + second
+        if not total.sum().isnan():  # In torch, the bits of a NaN depend on the CPU.
+            out[:] = total.view(torch.uint8).numpy()
+            return out
+    return add(dtype, left, right, out)
 
 
 @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are added like others.
