@@ -90,3 +90,12 @@ def test_next_run_processes_only_the_failed_shard(sandbox: Sandbox) -> None:
     assert len(before) == 10
     sandbox.call(*command)
     assert attempts(sandbox) == before | {"f4": before["f4"] + 1}
+
+
+def test_run_ends_when_a_lease_holder_stays_suspended(sandbox: Sandbox) -> None:
+    sandbox.script("s.py", SCRIPT.replace("SIGKILL", "SIGSTOP"))
+    sandbox.open("gate")
+    sandbox.open("kill")
+    sandbox.call("run", "--ring", "--job", "j", "--nproc-per-node", "2", "s.py")
+    assert attempts(sandbox)["f4"] == 2
+    sandbox.assert_no_processes()
