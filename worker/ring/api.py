@@ -418,7 +418,8 @@ class Ring:
     def save(self, value: Any, path: str | os.PathLike[str]) -> bool:
         """Write a file atomically with :func:`torch.save` on the main process.
 
-        Other workers do nothing.
+        Call it on all workers. The others do nothing, unless the ring has broken in an evaluation
+        after the last step. The main process may then be dead, so each worker writes the file.
 
         If the process dies while it writes, the previous file remains, and no other worker repeats
         the write. Use checkpoints for state that must survive failures.
@@ -438,10 +439,10 @@ class Ring:
 
             ring.save(model.state_dict(), "output/model.pt")
         """
-        self._started_loop(
+        loop = self._started_loop(
             "ring.save cannot be called", hint="call it in the loop over the steps, or after it"
         )
-        if not self.is_main_process:
+        if not loop.is_main_process and not loop.core.membership.is_broken_permanently:
             return False
         # A missing directory would otherwise crash each worker in turn as the main process.
         Path(path).parent.mkdir(parents=True, exist_ok=True)

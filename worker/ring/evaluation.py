@@ -23,6 +23,7 @@ from reknit._compat import stdlib_internals
 from reknit._utils.errors import UsageError
 from reknit.events import EvaluationFinished, Event, JobSubmitted, WorkerFailed
 from reknit.worker.process.global_generators import seed_all
+from reknit.worker.process.script_misuse import warn_once
 
 from .agreement import Sums
 from .data.batches import Collate, load_samples
@@ -99,6 +100,12 @@ class Evaluator:
         finally:
             job.set_phase("finish" if core.membership.has_finished else "user")
         loop.failure_context = None, ()
+        if core.membership.is_broken_permanently and not loop.is_main_process:
+            warn_once(
+                "broken after the last step",
+                "the ring broke after the last step. If the main process has died, no worker runs "
+                "the code under `if ring.is_main_process`. ring.save now writes on every worker",
+            )
 
         is_publisher = job.is_among(core.membership.members[:_PUBLISHERS])
         if job.bus is not None and is_publisher and self._key not in self._finished_by_peers:

@@ -76,6 +76,11 @@ class Membership:
         self._is_released = False
         self._changed = threading.Condition()
 
+    @property
+    def is_broken_permanently(self) -> bool:
+        """Whether the ring has broken after the last step, when no new generation follows."""
+        return self.has_finished and not self.is_connected
+
     # ------------------------------------------------------------------------------ The bus thread
 
     def on_event(self, event: Event) -> None:

@@ -37,3 +37,19 @@ def train(ring: Any, gate: Any, path: str, **_: Any) -> list[bool]:
         )
         gate.hold_if_requested(step.index, -1)
     return wrote
+
+
+def evaluate_and_save(ring: Any, gate: Any, path: str, **_: Any) -> bool:
+    """Save after a final evaluation, in which the test can block a worker."""
+    model = torch.nn.Linear(2, 1)
+    declare(ring, model=model)
+    data = TensorDataset(torch.ones(8, 2))
+    for step in ring.steps(data, micro_batch=2, slots=2):
+        for (x,) in step:
+            step.backward(model(x).mean())
+
+    def measure(_batch: Any) -> dict[str, float]:
+        gate.hold_if_requested(2, -1)
+        return {"score": 1.0}
+
+    return ring.save(ring.evaluate(data, measure, micro_batch=2), path)

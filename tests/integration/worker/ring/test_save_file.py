@@ -64,3 +64,22 @@ def test_failed_save_raises_and_keeps_previous_file(tmp_path: Path) -> None:
         assert ring.save(torch.ones(3), tmp_path / "a" / "new directory" / "best.pt")
         with pytest.raises(FileExistsError):
             ring.save(torch.ones(3), path / "best.pt")  # The parent path is a file.
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dies", [False, True])
+def test_peers_write_after_the_final_evaluation_only_if_the_ring_broke(
+    endpoint: Endpoint, tmp_path: Path, *, dies: bool
+) -> None:
+    path = tmp_path / "final.pt"
+    script = "support.scripts.saves_each_step:evaluate_and_save"
+    with WorkerGroup(endpoint, tmp_path, script, path=str(path)) as group:
+        group.start("w0", "w1", "w2", hold={"w0": (2, -1)} if dies else {})
+        group.world("w0", "w1", "w2")
+        if dies:
+            group.held("w0")
+            group.kill("w0")
+        else:
+            assert group.finish("w0") == {"w0": True}
+        assert group.finish("w1", "w2") == {"w1": dies, "w2": dies}
+    assert torch.load(path) == {"score": 1.0}
