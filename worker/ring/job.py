@@ -344,6 +344,10 @@ class Job:
             self.phase = phase
             self._unmeasured_slots = 0
 
+    def on_progress(self) -> None:
+        """Restart the timer that detects a hang."""
+        self.phase_since = time.monotonic()
+
     def on_slot(self) -> None:
         """Record the start of a micro-batch."""
         self.set_phase("compute")

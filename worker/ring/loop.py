@@ -54,6 +54,8 @@ from .timeline import StepTimeline
 from .tracked import Tracked
 from .transports import Transport
 
+_PROGRESS_INTERVAL = 0.25  # Seconds between checks whether a stream is being read.
+
 
 class StepLoop:
     """Runs the steps of one training.
@@ -150,6 +152,13 @@ class StepLoop:
             if context.data_dir:
                 self._file_server = FileServer(context, self._listener)
         self._job.start(terms, address, [self._on_event, on_event])
+        if self._job.bus is not None:
+            self._job.bus.every(_PROGRESS_INTERVAL, self._report_reading)
+
+    def _report_reading(self) -> None:
+        # Prefetching must not shorten the reported wait for a peer, which reveals that peer's hang.
+        if self._batches.poll_progress() and self._job.phase in ("compute", "evaluate"):
+            self._job.on_progress()
 
     def _on_event(self, event: Event) -> None:
         self.core.membership.on_event(event)
@@ -191,6 +200,14 @@ class StepLoop:
         """Yield the steps of the run, and then finish it."""
         core = self.core
         core.start()
+        if not self._batches.can_seek and not self._job.context.alone:
+            self._notify(
+                "the stream cannot be resumed exactly from a saved state. After a join or a "
+                "failure, the ring waits while workers reread it from the start of the epoch, "
+                "which can take as long as all loading in that epoch so far. Gradients are audited "
+                "only in the first steps of an epoch. To avoid this, implement state_dict() and "
+                "load_state_dict(), and include any shuffle buffer or shuffle the data in advance"
+            )
         while not core.membership.has_finished:
             self._job.step = core.position.step
             if core.position.is_at_end:
@@ -334,16 +351,11 @@ class StepLoop:
         """Reset the gradients and buffers, seed the generators, and load a micro-batch."""
         batches = self._batches
         self._gradients.begin_slot()
-        seeks = batches.needs_long_seek(index, slot)
-        if seeks:  # A worker in this phase is not considered hung.
-            self._job.set_phase("sync")
         try:
             fetched = batches.fetch(index, slot)
         except BaseException:
             self.failure_context = slot, batches.samples(index, slot)
             raise
-        if seeks:
-            self._job.on_slot()
         self.failure_context = slot, fetched.samples
         self.recorder = SlotRecorder(fetched, batches.schedule.micro_batch, self._downloads)
         return fetched.batch, self.recorder

@@ -194,6 +194,8 @@ class Batches:
 
     # Only a stream has a position that does not follow from the step.
 
+    can_seek = True  # Whether a micro-batch can be loaded without reading all earlier ones.
+
     def advance_after_commit(self, step: int, notes: Sequence[tuple[int, LaneNote]]) -> None:
         """Advance the position, given the notes of a committed step's slots."""
 
@@ -205,8 +207,8 @@ class Batches:
         """Return whether a peer's micro-batch can be loaded cheaply to verify it."""
         return True
 
-    def needs_long_seek(self, _step: int, _slot: int, /) -> bool:
-        """Return whether loading a micro-batch skips over many samples."""
+    def poll_progress(self) -> bool:
+        """Return whether a stream has yielded a sample since the last call, on any thread."""
         return False
 
     def export(self) -> Any:

@@ -16,6 +16,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import importlib
+import multiprocessing
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -33,7 +34,7 @@ from reknit._utils.errors import UnsupportedInRingMode, UsageError, WireError
 from reknit.events import DatasetFingerprint
 from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
 from reknit.job.sampling.stream_position import (
-    MAX_REREAD_SAMPLES,
+    SNAPSHOT_INTERVAL,
     LaneNote,
     StreamLayout,
     StreamPosition,
@@ -48,6 +49,7 @@ from .loader import LoaderBatches, custom_collate
 _MAX_STATE_BYTES = 1 << 16  # A larger state is not sent, so a successor rereads the lane.
 _KEPT_STEPS = 4  # The samples of these past steps stay buffered, in case they are recomputed.
 _PROBED_SAMPLES = 2
+_RESUMED_SAMPLES = 8  # These must match after a trial resume. Fewer could match by chance.
 _LOOKAHEAD_SAMPLES = 2  # A single last sample would belong to the preceding micro-batch.
 
 Opened = tuple[Iterator[Any], Callable[[], Any] | None]
@@ -74,6 +76,8 @@ class StreamBatches(LoaderBatches):
         reader = StreamReader(loader, schedule)
         super().__init__(loader, schedule, reader.read)
         self._layout = reader.layout
+        self._has_progressed = reader.has_progressed
+        self.can_seek = reader.can_resume
         first_samples = [
             reader.open_lane(0, lane).samples(0, _PROBED_SAMPLES)
             for lane in sorted({0, self._layout.lanes - 1})
@@ -93,7 +97,6 @@ class StreamBatches(LoaderBatches):
         self._position: StreamPosition = msgpack_codec.typed(position or {}, StreamPosition)
         # The script can still use the step before the position.
         self._previous: StreamPosition = self._position
-        self._read_steps: dict[int, int] = {}  # The step that this worker has read last, by lane.
         self._read_samples: dict[tuple[int, int], tuple[int, ...]] = {}  # Since the last commit.
         self.close()
 
@@ -109,9 +112,8 @@ class StreamBatches(LoaderBatches):
         self._read_samples.clear()
 
     def fetch(self, step: int, slot: int) -> Fetched:
-        """Return a micro-batch, and record how far its lane has been read."""
+        """Return a micro-batch, and record its samples."""
         fetched = super().fetch(step, slot)
-        self._read_steps[self._layout.lane(slot)] = step
         self._read_samples[step, slot] = fetched.samples
         return fetched
 
@@ -136,17 +138,16 @@ class StreamBatches(LoaderBatches):
         return DatasetFingerprint()
 
     def auditable(self, step: int, /) -> bool:
-        """Return whether every lane has a resume point, or is still close to its start."""
-        offset = self._layout.start_offset(step - self._position.epoch_start_step)
-        return offset <= MAX_REREAD_SAMPLES or len(self._position.states) == self._layout.lanes
+        """Return whether every lane has a resume point, or its first one is not yet due."""
+        is_early = step - self._position.epoch_start_step <= SNAPSHOT_INTERVAL
+        return is_early or len(self._position.states) == self._layout.lanes
 
-    def needs_long_seek(self, step: int, slot: int, /) -> bool:
-        """Return whether both the last read and the resume point of a lane are far behind."""
-        position = self._position_at(step)
-        lane = self._layout.lane(slot)
-        saved_step, _ = position.states.get(lane, (0, b""))
-        nearest = max(position.epoch_start_step + saved_step, self._read_steps.get(lane, 0))
-        return self._layout.start_offset(step - nearest) > MAX_REREAD_SAMPLES
+    def poll_progress(self) -> bool:
+        """Return whether any process has read a sample since the last call."""
+        has_progressed = bool(self._has_progressed.value)
+        if has_progressed:
+            self._has_progressed.value = False
+        return has_progressed
 
     def _position_at(self, step: int) -> StreamPosition:
         return self._position if step >= self._position.epoch_start_step else self._previous
@@ -204,6 +205,7 @@ class StreamReader:
         self._seed = schedule.seed
         self._seeder = Seeder(dataset=dataset, collate=self._collate)
         self._readers: dict[tuple[int, int], LaneReader] = {}  # By epoch and lane.
+        self.has_progressed = multiprocessing.RawValue("b")  # Shared with the loader processes.
 
         # The module may be the script's own `datasets`.
         kind: Any = getattr(sys.modules.get("datasets"), "IterableDataset", None)
@@ -211,6 +213,7 @@ class StreamReader:
         slots = schedule.slots
         lanes = slots if self._is_hugging_face or self._splits_itself(slots) else 1
         self.layout = StreamLayout(slots, schedule.micro_batch, lanes, loader.drop_last)
+        self.can_resume = self._resumes_exactly()
 
     def read(self, seed: int, location: _Location) -> Fetched:
         """Read a micro-batch, and enough of the slot's next one to learn whether the lane ends."""
@@ -234,7 +237,7 @@ class StreamReader:
             self._check_guessed_step(epoch, step)
 
         has_ended = not layout.sample_range(next_offset, reader.length)
-        state = reader.resume_point_at(offset, count)
+        state = reader.resume_point_at(offset, count) if self.can_resume else b""
         note = None
         if count != layout.size or has_ended or state:
             note = LaneNote(count, has_ended, is_last_epoch, state)
@@ -247,11 +250,29 @@ class StreamReader:
         """Return a new reader for a lane."""
         info = _WorkerInfo(lane, self.layout.lanes, slot_seed(self._seed, epoch, lane))
         key = f"lane/{self._seed}/{epoch}/{lane}"
+
+        def before_sample(offset: int) -> None:
+            self.has_progressed.value = True
+            self._seeder.seed(derive_seed(f"{key}/{offset}"))
+
         return LaneReader(
             partial(self._open_copy, info, epoch),
-            lambda offset: self._seeder.seed(derive_seed(f"{key}/{offset}")),
+            before_sample,
             partial(self.layout.should_snapshot, lane),
         )
+
+    def _resumes_exactly(self) -> bool:
+        """Try out a resume point. A shuffled Hugging Face stream, for example, loses its buffer."""
+        start = _PROBED_SAMPLES
+        owner, successor = self.open_lane(0, 0), self.open_lane(0, 0)
+        owner.saves_state_at = lambda offset: offset == start
+        # A dataset may fail to load its state. An error in reading recurs during training.
+        with suppress(Exception):
+            owner.samples(start, start + 1)
+            if resume_point := owner.resume_point_at(start, _RESUMED_SAMPLES):
+                successor.samples(start, start, resume_point)
+                return successor.can_resume
+        return False
 
     def _make_batch(self, items: list[Any]) -> tuple[Any, int, str | None]:
         if not items:
@@ -345,7 +366,7 @@ class LaneReader:
     seed: Callable[[int], None]  # Seeds the generators for an offset.
     saves_state_at: Callable[[int], bool]
     length: int | None = None  # It is known once the end has been reached.
-    _can_resume: bool = True
+    can_resume: bool = True
     _first: int = sys.maxsize  # The buffer has the offsets `[_first, _next)`, once it is opened.
     _next: int = 0
 
@@ -353,14 +374,14 @@ class LaneReader:
         self, start: int, end: int, resume_point: bytes = b"", keep_from: int = 0
     ) -> list[Any]:
         """Return the samples ``[start, end)`` that exist, and forget those before ``keep_from``."""
-        if resume_point and self._can_resume:
+        if resume_point and self.can_resume:
             offset, count, digest, state = msgpack_codec.unpack(resume_point)
             skips_ahead = offset > self._next and self.length is None
             if offset <= start and (start < self._first or skips_ahead):
                 self._open(offset, state)
                 if content_digest.digest(self.samples(offset, offset + count)) != digest:
                     # For example, the dataset has lost the contents of its shuffle buffer.
-                    self._can_resume = False
+                    self.can_resume = False
                     self._open(0, None)
         if start < self._first:
             self._open(0, None)
@@ -383,7 +404,7 @@ class LaneReader:
     def resume_point_at(self, offset: int, count: int) -> bytes:
         """Return the state at a buffered offset with a digest of the next samples, if possible."""
         state = self._states.get(offset)
-        if state is not None and self._can_resume:
+        if state is not None and self.can_resume:
             digest = content_digest.digest(self.samples(offset, offset + count))
             with suppress(TypeError, ValueError, OverflowError, WireError):
                 packed = msgpack_codec.pack([offset, count, digest, state])

@@ -18,10 +18,6 @@ SNAPSHOT_INTERVAL = 16
 """Steps between two snapshots of a streaming dataset's state, which limits the batches reread after
 a failure.
 """
-MAX_REREAD_SAMPLES = 4096
-"""Maximum number of samples that a worker rereads from a streaming dataset to verify another
-worker's result.
-"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -178,3 +178,25 @@ def test_hugging_face_stream_is_partitioned_and_resumed() -> None:
         mark = owner.resume_point_at(4, 2)
         assert mark
         assert reader.open_lane(0, 2).samples(6, 9, mark) == expected[2][6:9]
+
+
+class Resumable(IterableDataset[Any]):
+    def __init__(self, *, shuffles: bool) -> None:
+        self.shuffles, self.state = shuffles, None
+
+    def load_state_dict(self, state: Any) -> None:
+        self.state = state
+
+    def __iter__(self) -> Iterator[Any]:
+        iterator, self.state_dict = Numbers(1000, shuffles=self.shuffles).open(self.state)
+        return iterator
+
+
+@pytest.mark.parametrize("shuffles", [False, True])
+def test_late_steps_are_audited_only_if_the_stream_resumes_exactly(*, shuffles: bool) -> None:
+    batches = batches_of(Resumable(shuffles=shuffles), micro_batch=2, slots=1, epochs=1, seed=0)
+    for step in range(40):
+        *_, note = batches.fetch(step, 0)
+        batches.advance_after_commit(step, [(0, note)] if note else [])
+    assert batches.auditable(40) is not shuffles
+    assert batches.can_seek != shuffles
