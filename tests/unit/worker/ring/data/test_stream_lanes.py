@@ -164,14 +164,16 @@ def test_one_shot_iterator_and_empty_stream_are_rejected() -> None:
 def test_hugging_face_stream_is_partitioned_and_resumed() -> None:
     datasets = pytest.importorskip("datasets")
     rows = datasets.Dataset.from_dict({"n": list(range(40))}).to_iterable_dataset(num_shards=4)
+    shuffled = rows.shuffle(seed=1, buffer_size=6)
     for stream in (
         rows,
-        rows.shuffle(seed=1, buffer_size=6),
+        shuffled,
         rows.map(lambda row: {"n": row["n"] + 100}),
     ):
         reader = reader_of(stream)
         expected = [reader.open_lane(0, lane).samples(0, 50) for lane in range(4)]
         assert len({row["n"] for one in expected for row in one}) == 40
+        assert reader.can_resume == (stream is not shuffled)
         owner = reader.open_lane(0, 2)
         owner.saves_state_at = lambda offset: offset % 2 == 0
         owner.samples(2, 8)
