@@ -56,7 +56,9 @@ def adder(dtype: Dtype, total: Buffer, block: Buffer) -> Callable[[Buffer, Buffe
 def _add(dtype: Dtype, left: Buffer, right: Buffer, out: Buffer) -> Buffer:
     """Compute the same bits as `add`, which is slow for bf16 because servers lack torch."""
     if dtype == "bf16":
-        first, second = (torch.from_numpy(term).view(torch.bfloat16) for term in (left, right))
+        # torch warns about a read-only array, so such an array is copied.
+        terms = (np.require(term, requirements="W") for term in (left, right))
+        first, second = (torch.from_numpy(term).view(torch.bfloat16) for term in terms)
         total = first + second
         if not total.sum().isnan():  # In torch, the bits of a NaN depend on the CPU.
             out[:] = total.view(torch.uint8).numpy()
