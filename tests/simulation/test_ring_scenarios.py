@@ -6,6 +6,7 @@ import pytest
 
 from reknit.events import CheckpointRestored, RingBroken, WorkerDiverged, WorkerFinished
 from reknit.worker.ring.agreement import Proposal
+from support.ring.simulation import model
 from support.ring.simulation.run import Action, Run, join, stop
 from support.ring.simulation.worker import Worker
 
@@ -163,6 +164,26 @@ def test_evicted_worker_rejoins(seed: int) -> None:
     assert (run.outcomes, transfers(run)) == ([FINISHED] * 3, [0, 1, 0])
 
 
+def test_worker_that_returns_inside_an_old_step_restarts_gracefully(seed: int) -> None:
+    def lose_contact(worker: Worker) -> None:
+        worker.freeze()
+        worker.wait(lambda: 3 in run.commits)
+
+    run = Run(seed).after(2, "b", lose_contact).after(4, "a", wait_for_generation)
+    assert run.play().outcomes[:3] == [FINISHED, "restarted", FINISHED]
+    assert all(event.generation == 1 for event in run.events(RingBroken)), "only the freeze"
+
+
+@pytest.mark.parametrize("victims", ["abcdefgh", "ijklmnop"])
+def test_loss_of_a_node_with_eight_workers_overloads_no_survivor(
+    victims: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model.use_slots(monkeypatch, 16)
+    run = Run(0, size=16, steps=2)
+    run.after(1, victims[0], lambda _: [w.kill() for w in run.workers if w.name in victims]).play()
+    assert {owner.end - owner.first for owner in run.commits[1].owners} == {2}
+
+
 def test_evicted_worker_resumes_from_its_memory_if_no_peer_remains(seed: int) -> None:
     run = Run(seed, size=1).after(5, "a", Worker.freeze)
     run.after(5, "a", wait_for_generation).play()
@@ -217,6 +238,36 @@ def test_copies_of_a_corrupted_state_do_not_outvote_the_others(seed: int) -> Non
     run.after(2, "d", lambda worker: (worker.kill(), run.start(), run.start())).play()
     assert run.outcomes.count(FINISHED) == 5
     assert run.restored == [0]
+
+
+def grow_with_workers_that_lack_state(run: Run) -> Run:
+    """Add four workers, which reproduce some updates and then all make the same small error."""
+
+    def add_four(worker: Worker) -> None:
+        names = "".join(run.start().name for _ in range(4))
+        run.after(6, names, lambda each: each.state.put(each.state.shape[1] - 1, 7.0))
+        worker.wait(lambda: len(run.service.world.members) == run.size + 4 and not worker.inbox)
+
+    return run.after(1, "a", add_four).play()
+
+
+def test_newcomers_do_not_outvote_two_older_workers(seed: int) -> None:
+    run = grow_with_workers_that_lack_state(Run(seed, size=2))
+    blamed = sorted((event.worker, event.attribution) for event in run.events(WorkerDiverged))
+    assert blamed == [(name, "script") for name in "cdef"]
+    assert run.restored == [0]
+
+
+def test_single_old_worker_that_differs_from_newcomers_causes_a_rollback(seed: int) -> None:
+    run = grow_with_workers_that_lack_state(Run(seed, size=1))
+    assert (run.outcomes[:5], diverged(run)) == (["Diverged"] * 5, [])
+    assert any("declares all state" in str(entry) for entry in run.trace)
+
+
+def test_newcomer_breaks_a_tie_between_two_older_workers(seed: int) -> None:
+    run = Run(seed, size=2).after(1, "a", join).after(1, "a", wait_for_generation)
+    run.after(5, "a", Worker.flip_bit).play()
+    assert (diverged(run), run.restored) == ([("a", "weights", 5)], [0])
 
 
 def test_script_that_diverges_twice_is_evicted(seed: int) -> None:

@@ -19,12 +19,12 @@ _MAX_SUMMARY_CHARACTERS = 500
 class Left(SystemExit):
     """Raised when this worker has left the run. The process skips the code after the loop.
 
-    Its exit code is 0. If the script has not called ``Ring.steps``, the process exits with 143
-    instead, as after SIGTERM.
+    Its exit code is 0, or 75 if the worker restarts. If the script has not called ``Ring.steps``,
+    the process exits with 143 instead, as after SIGTERM.
     """
 
-    def __init__(self, reason: str) -> None:
-        super().__init__(0)
+    def __init__(self, reason: str, code: int = 0) -> None:
+        super().__init__(code)
         self.reason = reason
 
 

@@ -383,6 +383,16 @@ def holders(reports: Sequence[Report]) -> list[Report]:
     return list(filter(has_state, reports))
 
 
+def in_wrong_step(reports: Sequence[Report]) -> list[str]:
+    """Return the members whose scripts are inside another step than the run.
+
+    Their local variables belong to that step, and no transfer can replace them.
+    """
+    position = leader(reports).position
+    inside = [report for report in reports if report.activity == "step" and not position.is_at_end]
+    return [report.worker for report in inside if report.position.step != position.step]
+
+
 def enders(reports: Sequence[Report]) -> list[Report]:
     """Return the holders whose `break` ends the run. If there is none, the others continue.
 
@@ -420,10 +430,12 @@ def outvoted(reports: Sequence[Report]) -> dict[str, Mismatch]:
     mismatches = {}
     weights = _majority("weights", {name: own.weights for name, own in digests.items()}, reports)
     sketch = next(own.sketch for own in digests.values() if own.weights == weights)
+    independent = [digests[report.worker].weights for report in reports if report.is_verified]
     for worker, own in digests.items():
         if own.weights != weights:
             regions = sum(map(bool, (own.sketch ^ sketch).to_bytes(8)))
-            by_script = regions >= _SCRIPT_THRESHOLD
+            # Faulty memory does not flip the same bit in two workers.
+            by_script = regions >= _SCRIPT_THRESHOLD or independent.count(own.weights) > 1
             mismatches[worker] = Mismatch(
                 "weights", own.weights, weights, "script" if by_script else "majority"
             )
@@ -442,18 +454,31 @@ def outvoted(reports: Sequence[Report]) -> dict[str, Mismatch]:
 
 
 def _majority(subject: str, digests: dict[str, int], reports: Sequence[Report]) -> int:
-    # An unverified copy is no independent voter. A digest that only copies have gets one vote.
-    verified = {report.worker for report in reports if report.is_verified}
-    votes = collections.Counter(digest for name, digest in digests.items() if name in verified)
-    votes |= collections.Counter(set(digests.values()))
-    winner, count = votes.most_common(1)[0]
-    if 2 * count > votes.total():
-        return winner
+    """Return the digest of the most senior majority.
+
+    Scripts that have started later may all lack the same undeclared state. They therefore vote
+    only while the older ones are undecided, and cannot win without one of the oldest. A single
+    worker decides nothing, because it may have a flipped bit.
+    """
+    voters = [report for report in reports if report.worker in digests]
+    entry_steps = sorted({voter.entry_step for voter in voters})
+    oldest = {digests[voter.worker] for voter in voters if voter.entry_step == entry_steps[0]}
+    if len(set(digests.values())) == 1:
+        return oldest.pop()
+    for entry_step in entry_steps:
+        seniors = [voter for voter in voters if voter.entry_step <= entry_step]
+        # An unverified copy is no independent voter. A digest that only copies have gets one vote.
+        votes = collections.Counter(digests[each.worker] for each in seniors if each.is_verified)
+        votes |= collections.Counter({digests[each.worker] for each in seniors})
+        winner, count = votes.most_common(1)[0]
+        if count > 1 and 2 * count > votes.total() and winner in oldest:
+            return winner
     listing = ", ".join(f"{worker} {digest:016x}" for worker, digest in digests.items())
     raise Diverged(
         f"the workers have different {subject} in step {reports[0].position.step}, and there is "
         f"no majority ({listing})",
-        hint="the step was not committed, and the run resumes from its latest checkpoint; "
+        hint="the step was not committed, and the run resumes from its latest checkpoint; if a "
+        "worker has joined, check that the State declares all state, such as schedulers; "
         + UPDATE_HINT,
     )
 
@@ -461,7 +486,8 @@ def _majority(subject: str, digests: dict[str, int], reports: Sequence[Report]) 
 def reassign(previous: Owners, reports: Sequence[Report], slots: int) -> Owners:
     """Assign the slots of lost owners, so that the survivors keep what they have computed.
 
-    Each gap goes to the idle members inside it, or else to the owners on both of its sides.
+    Each gap goes to the idle members inside it, or else to the owners on both of its sides. If that
+    takes longer than to repeat the step, as after the loss of a node, all slots are divided evenly.
     """
     ring = [report.worker for report in reports]
     willing = [report.worker for report in reports if not (report.is_spare or report.is_leaving)]
@@ -478,6 +504,10 @@ def reassign(previous: Owners, reports: Sequence[Report], slots: int) -> Owners:
         neighbors = [owner.worker for owner in (left, right) if owner is not None]
         for share in split(end - first, idle or neighbors):
             counts[share.worker] += share.end - share.first
+
+    most_before = max(owner.end - owner.first for owner in previous)
+    if willing and max(counts.values()) > most_before + math.ceil(slots / len(willing)):
+        return nonempty(split(slots, willing))
 
     ends = itertools.accumulate(counts[worker] for worker in ring)
     return nonempty(

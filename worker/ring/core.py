@@ -53,7 +53,6 @@ if TYPE_CHECKING:
 Compute = Callable[[int, bool], Generator[Any]]
 """Lets the script compute a slot. The flag is set if the gradient only serves an audit."""
 
-_REMOVAL_TIMEOUT = 5.0
 _MAX_DIFFERENCES_SHOWN = 3
 _DIVERGENCE_HINT = (
     "code after the loop over the micro-batches may depend only on values that all workers share "
@@ -439,6 +438,11 @@ class RingCore:
         if not position.is_at_end and any(report.has_left_loop for report in reports):
             self._end_or_leave(own, position, agreement.enders(list(holders.values())))
             return
+        if stale := agreement.in_wrong_step(reports):
+            if own.worker in stale:
+                reason = f"the run continued while this worker was inside step {own.position.step}"
+                self.membership.leave_now(reason, restarts=True)
+            return
 
         mismatches = agreement.outvoted(list(holders.values()))
         sources = [worker for worker in holders if worker not in mismatches]
@@ -525,16 +529,19 @@ class RingCore:
             return  # The state still lacks the script's changes before its micro-batch loop.
         forwards = reports[(links.rank + 1) % links.size].worker not in sources
 
+        # Between two pieces, the script's `state_dict` or `load_state_dict` may hang.
         def send(piece: bytes | memoryview) -> None:
+            self.job.set_phase("recover")
             links.send(piece)
             links.flush()
+            self.job.set_phase("user")
 
         def receive() -> bytes:
-            self.job.set_phase("sync")
+            self.job.set_phase("recover")
             piece = links.receive()
             if forwards:
                 send(piece)
-            self.job.set_phase("user")  # A `load_state_dict` that hangs must not block the ring.
+            self.job.set_phase("user")
             return piece
 
         if own.worker in sources:
@@ -671,9 +678,7 @@ class RingCore:
                     "worker, but continues on other workers"
                 )
                 print_notice(reason)
-            self.membership.release(reason)
-            self.membership.wait_until_removed(_REMOVAL_TIMEOUT)
-            raise Left(reason)
+            self.membership.leave_now(reason)
 
     def _save_final_state(self, reports: Sequence[Report]) -> None:
         """Write the final checkpoint together. If a writer fails, the next ring starts again."""

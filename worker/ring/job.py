@@ -11,7 +11,7 @@ import statistics
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Literal
+from typing import Any
 
 import psutil
 
@@ -44,10 +44,6 @@ from reknit.worker.process.liveness_lock import note_step
 
 from .agreement import Commit, Position
 
-Phase = Literal[
-    "starting", "compute", "reduce", "recover", "wait", "sync", "user", "evaluate", "finish"
-]
-
 _WINDOW = 5.0  # The seconds over which the throughput is averaged.
 _MAX_STEPS = 2048  # The greatest number of steps in that average.
 _MAX_SLOTS = 32  # The number of micro-batches over which the compute time is averaged.
@@ -77,7 +73,7 @@ class Job:
         self.slots = 0
         self.is_up_to_date = False
         self.store_error: str | None = None
-        self.phase: Phase = "starting"
+        self.phase: heartbeats.Phase = "starting"
         self.phase_since = time.monotonic()
 
         self._address = ""
@@ -90,6 +86,7 @@ class Job:
         self._steps = collections.deque[tuple[float, int]](maxlen=_MAX_STEPS)
         self._slot_seconds = collections.deque[float](maxlen=_MAX_SLOTS)
         self._unmeasured_slots = 0
+        self._computing_since: float | None = None
         self._is_warm = False
         self._samples = 0
         self._loss: float | None = None
@@ -337,7 +334,7 @@ class Job:
 
     # ---------------------------------------------------------------------------------- Heartbeats
 
-    def set_phase(self, phase: Phase) -> None:
+    def set_phase(self, phase: heartbeats.Phase) -> None:
         """Set the activity. Each micro-batch of an evaluation restarts the phase's timer."""
         if phase != self.phase or phase == "evaluate":
             self.phase_since = time.monotonic()
@@ -350,16 +347,20 @@ class Job:
 
     def on_slot(self) -> None:
         """Record the start of a micro-batch."""
-        self.set_phase("compute")
+        self.set_phase("warmup" if self._computing_since is None else "compute")
+        self.on_progress()
+        if not self._unmeasured_slots:
+            self._computing_since = self.phase_since
         self._unmeasured_slots += 1
 
     def on_computed(self) -> None:
         """Measure the micro-batches together, because the device has only now finished them."""
         if count := self._unmeasured_slots:
+            assert self._computing_since is not None
             if self._slot_seconds and not self._is_warm:
                 self._slot_seconds.clear()  # The first measurement includes the warm-up.
                 self._is_warm = True
-            self._slot_seconds.extend([(time.monotonic() - self.phase_since) / count] * count)
+            self._slot_seconds.extend([(time.monotonic() - self._computing_since) / count] * count)
         self.set_phase("reduce")
 
     def on_applied(self, samples: int, loss: float | None) -> None:

@@ -157,7 +157,7 @@ class StepLoop:
 
     def _report_reading(self) -> None:
         # Prefetching must not shorten the reported wait for a peer, which reveals that peer's hang.
-        if self._batches.poll_progress() and self._job.phase in ("compute", "evaluate"):
+        if self._batches.poll_progress() and self._job.phase in ("warmup", "compute", "evaluate"):
             self._job.on_progress()
 
     def _on_event(self, event: Event) -> None:

@@ -5,11 +5,12 @@ The bus thread only stores events, and aborts the links of a ring that cannot co
 
 from __future__ import annotations
 
+import os
 import socket
 import threading
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
 import xxhash
 
@@ -36,6 +37,7 @@ if TYPE_CHECKING:
     from .job import Job
 
 _POLL_INTERVAL = 0.5  # A leaving worker checks its grace period this often.
+_REMOVAL_TIMEOUT = 5.0
 
 
 class Plan(NamedTuple):
@@ -235,18 +237,24 @@ class Membership:
                 diverged=error.diverged,
             )
 
-    def release(self, reason: str) -> None:
+    def release(self, reason: str, *, restarts: bool = False) -> None:
         """Publish, only once, that the next generation can omit this worker."""
         if not self._is_released:
             self._is_released = True
-            self._job.announce(WorkerLeaving, reason=reason, idle=True)
+            self._job.announce(WorkerLeaving, reason=reason, idle=True, restarts=restarts)
 
-    def wait_until_removed(self, timeout: float) -> None:
+    def leave_now(self, reason: str, *, restarts: bool = False) -> NoReturn:
         """Leave the ring after the peers can know why, so that they report no broken link."""
+        restarts &= self.leave_reason is None
+        self.release(reason, restarts=restarts)
         with self._changed:
-            self._changed.wait_for(lambda: not self._job.is_among(self._latest.members), timeout)
+            self._changed.wait_for(
+                lambda: not self._job.is_among(self._latest.members), _REMOVAL_TIMEOUT
+            )
         self.up_to_date = self._latest.members
         self.close()
+        # The code also restarts the worker if its agent has not received the event in time.
+        raise Left(reason, os.EX_TEMPFAIL if restarts else 0)
 
     def close(self) -> None:
         """Close the links."""

@@ -56,9 +56,8 @@ class Step:
     A *round* is one all-reduce of ``slots`` micro-batches. With ``accumulate``, a step has several.
 
     Attributes:
-        index: The number of the step, counted from 0 over all epochs. It jumps forward when the
-            worker syncs its state from a peer. With ``accumulate`` it counts rounds, and is that of
-            the last round once the step is complete.
+        index: The number of the step, counted from 0 over all epochs. With ``accumulate`` it counts
+            rounds, and is that of the last round once the step is complete.
         complete: Whether the gradient is in place. The following attributes are set when it is.
         rounds: The number of rounds that were accumulated.
         batch: The number of samples in the global batch.

@@ -35,8 +35,7 @@ from reknit.services.membership.state import LogState, Termination, Worker
 # A stall counts against a worker on an unresponsive node after this many seconds and step times.
 MIN_STALL_SECONDS = 1.0
 MIN_STALL_STEPS = 3.0
-# Multiplies `--stuck-after` during a recovery, which a member notices only between micro-batches.
-RECOVERY_STUCK_FACTOR = 10
+WARMUP_FACTOR = 10  # Multiplies `--stuck-after` for a worker's first micro-batch.
 REPORT_TTL = 3.0  # Seconds for which an agent's reachability report is valid.
 CONNECT_SECONDS = 1.75  # A member reports within this time that it cannot connect to its successor.
 
@@ -51,7 +50,7 @@ BURST_WAIT_PER_FAILURE = 0.015
 MAX_BURST_WAIT = 0.15
 
 MAX_NAMES = 4  # The most workers that a message lists.
-_COMPUTING_PHASES = ("starting", "compute", "user", "evaluate")
+_COMPUTING_PHASES = ("starting", "warmup", "compute", "user", "evaluate")
 
 _cached_observers = functools.lru_cache(maxsize=16)(observers)
 
@@ -161,18 +160,19 @@ class Verdict:
         limit = self._log_state.spec.ring_stuck_after
         if busy <= limit:
             return None
-        step = self._local.worker_heartbeats[worker.worker].step
+        heartbeat = self._local.worker_heartbeats[worker.worker]
+        if heartbeat.phase == "warmup":
+            limit *= WARMUP_FACTOR
         # A worker that is between steps or evaluating blocks the next step.
-        reducing = [peer for peer in self._activities["reduce"] if peer.step >= step]
-        recovery_limit = RECOVERY_STUCK_FACTOR * limit if worker.has_state else limit
-        for peers, timeout in (reducing, limit), (self._activities["recover"], recovery_limit):
-            seconds = min(busy, max(map(self._seconds_in_phase, peers), default=0))
-            if seconds > timeout:
-                return (
-                    f"stuck at step {step} for {seconds:.0f} s (timeout {timeout:g} s), blocking "
-                    f"{_names(peers)}"
-                )
-        return None
+        peers = [peer for peer in self._activities["reduce"] if peer.step >= heartbeat.step]
+        peers += self._activities["recover"]
+        seconds = min(busy, max(map(self._seconds_in_phase, peers), default=0))
+        if seconds <= limit:
+            return None
+        return (
+            f"stuck at step {heartbeat.step} for {seconds:.0f} s (timeout {limit:g} s), blocking "
+            f"{_names(peers)}"
+        )
 
     def _describe_blocking(self, worker: Worker) -> str | None:
         """Describe a wait of the whole ring while a worker and its node are unresponsive."""

@@ -91,6 +91,20 @@ class Waits(Record, frozen=True):
     stack: str = ""
 
 
+Phase = Literal[
+    "starting",
+    "warmup",
+    "compute",
+    "reduce",
+    "recover",
+    "wait",
+    "sync",
+    "user",
+    "evaluate",
+    "finish",
+]
+
+
 class WorkerHeartbeat(Heartbeat, frozen=True, tag="worker"):
     """The progress and resource usage of a worker.
 
@@ -109,18 +123,18 @@ class WorkerHeartbeat(Heartbeat, frozen=True, tag="worker"):
     committed: int
     # The worker's current activity.
     # * `starting`: not training yet.
-    # * `compute`: computing a micro-batch.
+    # * `warmup`: computing its first micro-batch, which can include a compilation.
+    # * `compute`: computing a further micro-batch.
     # * `reduce`: waiting for peers in a working ring, also in an evaluation or after the last step.
     # * `recover`: waiting, with the training state, for a new ring to connect and settle.
+    #   Both ends of a state transfer also wait for each other in this phase.
     # * `wait`: waiting for a membership change.
-    # * `sync`: waiting for the training state, restoring it, or seeking in a stream.
-    # * `user`: running the script's own code between steps, or loading a piece of received state.
+    # * `sync`: waiting for the training state, or restoring it.
+    # * `user`: running the script's own code between steps, or handling a piece of the state.
     # * `evaluate`: computing a micro-batch of `ring.evaluate`.
     # * `finish`: saving the final checkpoint, or running the code after the training loop.
-    phase: Literal[
-        "starting", "compute", "reduce", "recover", "wait", "sync", "user", "evaluate", "finish"
-    ] = "starting"
-    # Seconds since the start of the phase, of an evaluation's micro-batch or of a piece of state.
+    phase: Phase = "starting"
+    # Seconds since the start of the phase, of a micro-batch or of a piece of state.
     in_phase: float = 0.0
     # Total number of samples in committed steps.
     samples: int = 0

@@ -217,6 +217,8 @@ class WorkerLeaving(Event, frozen=True, tag="worker.leaving"):
     # Whether the worker has steps that no checkpoint contains. If so, the job saves them before it
     # pauses.
     unsaved: bool = False
+    # Ring mode: whether its agent must start the script again.
+    restarts: bool = False
 
 
 class WorkerCaughtUp(Event, frozen=True, tag="worker.caught_up"):

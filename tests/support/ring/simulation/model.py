@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
+import pytest
 from xxhash import xxh3_64_intdigest as digest
 
 from reknit._utils.errors import StateError
@@ -57,6 +58,13 @@ def reference(steps: int) -> Array:
         gradients = [gradient(state, step, slot) for slot in range(SLOTS)]
         state = update(state, functools.reduce(np.add, gradients))
     return state
+
+
+def use_slots(monkeypatch: pytest.MonkeyPatch, slots: int) -> None:
+    """Change the number of slots for one test."""
+    monkeypatch.setitem(globals(), "SLOTS", slots)
+    monkeypatch.setitem(globals(), "_DATA", np.resize(_DATA, (len(_DATA), slots, _SIZE)))
+    monkeypatch.setitem(globals(), "reference", functools.cache(reference.__wrapped__))
 
 
 def batches(steps: int) -> SimpleNamespace:
@@ -125,6 +133,7 @@ class Replica:
 
     def send_state(self, send: Callable[[bytes], None]) -> None:
         for row in self._worker.state:
+            assert self._worker.job.phase == "user", "a hang of the sender would have no limit"
             send(row.tobytes())
         send(self._worker.counter.to_bytes())
 

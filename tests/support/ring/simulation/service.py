@@ -19,7 +19,7 @@ from reknit.events import (
 )
 from reknit.job.sampling.micro_batch_assignment import split
 
-from .model import SLOTS
+from . import model
 
 if TYPE_CHECKING:
     from .run import Run
@@ -114,4 +114,4 @@ class Service:
         self._is_broken = False
         self._run.publish(world)
         if active := [member.worker for member in world.members if member.role == "active"]:
-            self._run.publish(ShardsPlanned(generation, 0, SLOTS, split(SLOTS, active)))
+            self._run.publish(ShardsPlanned(generation, 0, model.SLOTS, split(model.SLOTS, active)))

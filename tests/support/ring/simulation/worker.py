@@ -37,7 +37,7 @@ class Worker:
     """One process.
 
     Attributes:
-        outcome: "finished", "interrupted", "left", "killed" or an exception's type, once it exits.
+        outcome: "finished", "interrupted", "left", "restarted", "killed" or an exception's type.
         transfers: How often it has received the state.
         breaks_at: Its script leaves the loop once this many steps are committed.
         is_faulty: Whether it computes wrong gradients.
@@ -205,10 +205,12 @@ class Worker:
             self._exit(self._train())
         except Killed:
             pass
-        except Left:
-            self._exit("left")
+        except Left as left:
+            self._exit("restarted" if left.code else "left")
+            if left.code:
+                self.run.start(self.name)
         except (Diverged, RefusedByJob, StateError) as error:
-            self.run.trace.append(str(error))
+            self.run.trace.append(f"{error} ({error.hint})")
             self._exit(type(error).__name__)
 
     def _train(self) -> str:
@@ -239,6 +241,7 @@ class Worker:
     def _step(self) -> bool:
         """Run the body of the script's loop. Return False if the run has ended before it."""
         core = self.core
+        index = core.position.step
         self.counter += self.run.counts_steps
         self._evaluate("before")
         core.begin_step()
@@ -252,6 +255,7 @@ class Worker:
                 return False
             commit, work = stop.value
 
+        assert commit.step == index, "the body of one step has continued as another"
         assert self.counter == self.run.counts_steps * core.position.step, "wrong counter"
         total = work.total.buffer.view(np.float32)
         self.run.on_commit(self, commit, total)

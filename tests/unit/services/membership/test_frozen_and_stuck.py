@@ -217,9 +217,13 @@ def enter(cluster: FakeCluster, worker: str, phase: str) -> None:
     cluster.workers[worker].phase, cluster.workers[worker].in_phase = phase, 0.0
 
 
-@pytest.mark.parametrize("phase", ["compute", "user", "evaluate"])
-def test_survivor_may_connect_late_for_ten_times_the_timeout(phase: str) -> None:
-    cluster = full_ring("a-0", "b-0", "c-0", stuck_after=1.0)
+@pytest.mark.parametrize(
+    ("phase", "limit"), [("compute", 10), ("user", 10), ("evaluate", 10), ("warmup", 1)]
+)
+def test_only_a_first_micro_batch_may_delay_a_recovery_for_ten_times_the_timeout(
+    phase: str, limit: float
+) -> None:
+    cluster = full_ring("a-0", "b-0", "c-0", stuck_after=limit)
     cluster.workers["b-0"].generation = 1
     enter(cluster, "b-0", phase)
     cluster.kill("c-0", silent=True)

@@ -43,6 +43,16 @@ def test_first_step_is_excluded_from_compute_time(job: Job, monkeypatch) -> None
     assert after(0.3, 0.2) == 0.2
 
 
+def test_each_micro_batch_restarts_the_timer_for_hangs(job: Job, monkeypatch) -> None:
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now, process_time=lambda: 0.0)
+    monkeypatch.setattr("reknit.worker.ring.job.time", clock)
+    for phase in ["warmup", *["compute"] * 8]:
+        job.on_slot()
+        clock.now += 100
+        heartbeat = next_heartbeat(job)
+        assert (heartbeat.phase, heartbeat.in_phase) == (phase, 100)
+
+
 def test_heartbeat_reports_the_store_error(job: Job) -> None:
     job.store_error = "no reply"
     assert next_heartbeat(job).store_error == "no reply"
