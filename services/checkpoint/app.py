@@ -26,9 +26,9 @@ from reknit.checkpoint.directory import (
     list_manifests,
     remove_reports,
 )
-from reknit.checkpoint.lineage import Listed, ancestry, readable_manifests
+from reknit.checkpoint.lineage import Listed, RunSelection, ancestry, candidates, readable_manifests
 from reknit.checkpoint.manifest import PIN, parse_directory, run_of
-from reknit.checkpoint.policy import find_deletable
+from reknit.checkpoint.policy import find_deletable, latest_up_to
 from reknit.checkpoint.storage import (
     StoragePath,
     children,
@@ -56,7 +56,7 @@ def main() -> None:
         ),
         initial=CheckpointState,
         decide=decide,
-        areas=("job", "checkpoint"),
+        areas=("job", "checkpoint", "worker.diverged"),
         act=act,
         span="request",
         is_quiet=lambda _state: True,
@@ -168,6 +168,10 @@ def _apply_retention(
 ) -> dict[str, str]:
     # The ranks save when they stop for a rollback, which must not make its target expire.
     targets = {request.rollback_to for request in catalog.history.pending}
+    for step in catalog.good_steps:
+        lineage = readable_manifests(candidates(listed, RunSelection(resume_from=run)))
+        if target := latest_up_to(lineage, step):
+            targets.add(target.step)
     listed = [
         dataclasses.replace(item, pinned=True) if item.name.step in targets else item
         for item in listed

@@ -303,6 +303,21 @@ def test_audit_evicts_a_member_that_has_become_faulty(seed: int) -> None:
     assert run.outcomes == ["RefusedByJob", FINISHED, FINISHED]
 
 
+@pytest.mark.parametrize("size", [1, 3])
+def test_transient_nan_costs_one_recomputation(seed: int, size: int) -> None:
+    run = Run(seed, size)
+    for step in (3, 4):  # Only the second is audited.
+        run.after(step, "a", lambda worker: setattr(worker, "computes_nan", True))
+    assert run.play().outcomes == [FINISHED] * size
+    assert run.recomputed == [["a", "a"]] * (owners(run, 3) + owners(run, 4)).count("a")
+    assert not any(commit.proposal.nonfinite for commit in run.commits.values())
+
+
+def test_nan_in_the_weights_of_one_worker_is_repaired(seed: int) -> None:
+    run = Run(seed).after(3, "a", lambda worker: worker.state[0].put(0, float("nan"))).play()
+    assert (run.outcomes, diverged(run)) == ([FINISHED] * 3, [("a", "weights", 3)])
+
+
 def test_audit_of_two_workers_blames_neither(seed: int) -> None:
     run = Run(seed, size=2).after(2, "a", make_faulty).play()
     assert (run.outcomes, diverged(run)) == (["Diverged", "Diverged", FINISHED], [])

@@ -52,6 +52,7 @@ class Position(msgspec.Struct):
     chain: int = 0
     owners: Owners = ()
     is_checkpointed: bool = False  # The state before `step` is being saved.
+    checks_for_nan: bool = False  # Reading all weights is too expensive for ordinary steps.
     ended_by: tuple[str, ...] = ()  # The workers whose scripts have ended the run with `break`.
     is_interrupted: bool = False  # The run ends only because its workers must leave.
 
@@ -87,6 +88,7 @@ class Position(msgspec.Struct):
         self.step += 1
         self.chain = commit.chain
         self.is_checkpointed = commit.checkpoint
+        self.checks_for_nan = commit.checkpoint or bool(commit.proposal.nonfinite)
         self.contested_slot = None
         self.assign(commit.next_owners)
         if commit.compared:
@@ -159,6 +161,7 @@ class Proposal(msgspec.Struct, array_like=True):
     digests: Digests | None = None  # None unless all members have the same.
     sample_order: int = 0  # The digest of a custom sampler's epoch, or 0.
     audit_checksum: int = 0  # The XOR of all attempts, in which equal pairs cancel.
+    has_nan: bool = False  # All members have found NaN in their weights.
 
     plan: int = 0  # The digest of a new assignment that all members have received, or 0.
     switches: bool = False  # All members have received a further generation.
@@ -185,6 +188,7 @@ class Proposal(msgspec.Struct, array_like=True):
             self.digests = None
         self.sample_order = max(orders, default=0)
         self.audit_checksum ^= later.audit_checksum
+        self.has_nan &= later.has_nan
         if later.plan != self.plan:
             self.plan = 0
         self.switches &= later.switches

@@ -127,6 +127,7 @@ class Verdict(NamedTuple):
     reason: str = ""
     faulty: Collection[str] = ()
     contested_slot: int | None = None
+    unverified_steps: int = 0
 
 
 def judge(owners: Sequence[Report], samples: Callable[[int], Sequence[int]]) -> Verdict:
@@ -193,7 +194,12 @@ def _diagnose(
     if faulty := _with_other_data({name: own[0].batch for name, own in attempts.items()}, owners):
         wrong, correct = _names(faulty, owners)
         reason = f"the data or labels of {wrong} differ from those of {correct} in {slot}"
-        return Verdict(Cause.DATA, f"{reason}. {_DATA_HINT}{_unverified(faulty, owners)}", faulty)
+        return Verdict(
+            Cause.DATA,
+            f"{reason}. {_DATA_HINT}",
+            faulty,
+            unverified_steps=_unverified(faulty, owners),
+        )
 
     stable = {
         name: own[0].gradient
@@ -213,7 +219,7 @@ def _diagnose(
         return Verdict(Cause.NO_MAJORITY, f"{reason}, and no majority shows which is correct")
     wrong, correct = _names(faulty, owners)
     reason = f"{wrong} computes a different gradient than {correct} {inputs}. {_GRADIENT_HINT}"
-    return Verdict(Cause.GRADIENT, reason + _unverified(faulty, owners), faulty)
+    return Verdict(Cause.GRADIENT, reason, faulty, unverified_steps=_unverified(faulty, owners))
 
 
 def _majority(digests: Mapping[str, int | None], owners: Sequence[Report]) -> list[str]:
@@ -239,14 +245,9 @@ def _names(faulty: Collection[str], owners: Sequence[Report]) -> tuple[str, str]
     return ", ".join(faulty), next(owner.worker for owner in owners if owner.worker not in faulty)
 
 
-def _unverified(faulty: Collection[str], owners: Sequence[Report]) -> str:
-    """Return a sentence about the committed steps that have suspect gradients, if any."""
+def _unverified(faulty: Collection[str], owners: Sequence[Report]) -> int:
+    """Return how many of the latest committed steps have suspect gradients."""
     position = owners[0].position
     is_any_proven = any(owner.is_proven for owner in owners if owner.worker in faulty)
     first = position.unverified_since if is_any_proven else position.audits_since
-    if first >= position.step:
-        return ""
-    return (
-        f". The gradients that {', '.join(faulty)} computed in steps {first} to "
-        f"{position.step - 1} were not verified"
-    )
+    return position.step - first

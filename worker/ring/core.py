@@ -93,6 +93,7 @@ class RingCore:
         self._negotiates = True  # The first sum of each ring selects the transport.
         self._voted: tuple[Commit, Sum] | None = None
         self._used_slots = 0
+        self._has_retried = False  # This step was computed again because of NaN or Inf.
         self._results: dict[str, dict[str, float]] = {}  # Of evaluations since the latest commit.
 
         # What this worker knows about its own state. `Report` describes what it shares.
@@ -121,6 +122,7 @@ class RingCore:
         self.gradients.begin_step(self.position.step, self._used_slots)
         self.audit.attempts.clear()
         self.reassigned.clear()
+        self._has_retried = False
         # The peer has sent its state after the script's lines before the micro-batch loop, and this
         # worker has run them again. If they change the state, it needs a second transfer.
         if self._loaded_digest is not None and self._loaded_digest != self.replica.state_digest():
@@ -249,7 +251,7 @@ class RingCore:
         return Digests(weights, sketch, optimizer, self.gradients.shape.digest), nonfinite
 
     def _propose(self) -> Commit | None:
-        """Compare the members' digests, and decide their requests. Return None if they differ."""
+        """Compare the members' digests, and decide their requests. Return None to skip the sum."""
         position = self.position
         membership = self.membership
         links = membership.check()
@@ -257,6 +259,13 @@ class RingCore:
         slots = sorted(self.gradients.computed)
         # Hashing after the last slot also detects weights that have changed between two slots.
         digests, nonfinite = self._hash_state(with_optimizer=position.is_checkpointed)
+        if nonfinite and not self._has_retried:
+            # A transient fault disappears, whereas an overflow or a bad sample recurs and reaches
+            # the script. The finite slots are dropped too, because they share the sums.
+            self._has_retried = True
+            self.gradients.keep(range(0))
+            self.audit.attempts.clear()
+            return None
         self.job.on_computed()
 
         order = self.batches.epoch_order(position.step)
@@ -268,6 +277,7 @@ class RingCore:
             digests=None if checksum is None else digests,
             sample_order=sample_order,
             audit_checksum=checksum or 0,
+            has_nan=position.checks_for_nan and bool(self.replica.find_nan_parameter()),
             plan=plan.digest if is_new_plan else 0,
             switches=membership.is_outdated,
             negotiates=self._negotiates or self.transport.needs_negotiation,
@@ -286,6 +296,10 @@ class RingCore:
         proposal = links.fold(Proposal, add_own)
         if not proposal.is_agreed:
             self._handshake("step", digests=digests, sample_order=sample_order)
+            return None
+        if proposal.has_nan:  # The run ends before this step, and fails because of its weights.
+            self.gradients.restore_buffers()
+            position.total = position.step
             return None
 
         self._is_verified = True
@@ -594,7 +608,7 @@ class RingCore:
         job = self.job
         owners = [report for report in reports if report.has_computed]
         verdict = audits.judge(owners, functools.partial(self.batches.samples, position.step))
-        cause, reason, faulty, contested_slot = verdict
+        cause, reason, faulty, contested_slot, unverified_steps = verdict
         position.contested_slot = contested_slot
         correct = [owner.worker for owner in owners if owner.worker not in faulty]
 
@@ -612,7 +626,7 @@ class RingCore:
             )
         if job.worker in faulty:
             mismatch = Mismatch("data" if cause is Cause.DATA else "gradient", 0, 0)
-            self._report_diverged(mismatch, observer=correct[0])
+            self._report_diverged(mismatch, observer=correct[0], unverified_steps=unverified_steps)
             self._refuse(reason)
         if faulty:
             return False
@@ -632,7 +646,9 @@ class RingCore:
             )
         return True
 
-    def _report_diverged(self, mismatch: Mismatch, *, observer: str) -> None:
+    def _report_diverged(
+        self, mismatch: Mismatch, *, observer: str, unverified_steps: int = 0
+    ) -> None:
         """Publish this worker's own mismatch, so that the event precedes its `WorkerCaughtUp`."""
         self.job.announce(
             WorkerDiverged,
@@ -644,6 +660,7 @@ class RingCore:
             expected_digest=mismatch.expected,
             attribution=mismatch.attribution,
             observer=observer,
+            unverified_steps=unverified_steps,
         )
 
     def _blame_script(self, differences: list[str]) -> None:

@@ -23,7 +23,7 @@ import time
 from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
-from reknit._utils.errors import UsageError
+from reknit._utils.errors import NotFinite, UsageError
 from reknit.events import Event, OrderDrawn, WorkerFinished, WorldChanged
 from reknit.network.links.listener import Listener
 from reknit.network.links.ring_links import RingLinks
@@ -528,10 +528,16 @@ class StepLoop:
         with contextlib.suppress(Left):
             self._finish(can_continue=False)
 
-    def _finish_with_peers(self) -> Left | Interrupted:
+    def _finish_with_peers(self) -> BaseException:
         """Finish a run that has ended before the script's step, and return what to raise."""
         self._finish(can_continue=False)
         position = self.core.position
+        if name := self.core.replica.find_nan_parameter():
+            return NotFinite(
+                f"training has stopped, because {name} contains NaN before step {position.step}",
+                hint="check the samples and the learning rate of the previous steps, or call "
+                "optimizer.step() only if step.nonfinite is empty",
+            )
         if self.core.membership.is_stopping:
             return Interrupted("the run was stopped")
         if position.ended_by:
@@ -566,7 +572,7 @@ class StepLoop:
             generation=self._job.generation,
             step=position.total,
             state_hash=f"{core.replica.state_digest(only_trained=True):016x}",
-            nan_parameter=self.tracked.find_nan_parameter(),
+            nan_parameter=core.replica.find_nan_parameter(),
             interrupted=position.is_interrupted,
             save_error=core.save_error,
         )

@@ -25,6 +25,7 @@ from reknit.worker.process import script_misuse
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import one_line
 from reknit.worker.process.global_generators import preserve_rng
+from reknit.worker.state.checks.numerics import Level, worst_level
 from reknit.worker.state.items.capture import capture
 from reknit.worker.state.items.restore import Restorer, RestoreSource
 from reknit.worker.state.snapshots.contents import CapturedState
@@ -63,6 +64,8 @@ class Replica:
         self._gradients = gradients
         self._downloads = downloads
         self._notify = notify
+        # A parameter that is not finite before the first step is assumed to be a mask.
+        self._masks = [name for name, weight in tracked.parameters() if worst_level([weight])]
         self._version = 0  # Of the modules, when `_parameters` was listed.
         self._parameters: list[torch.Tensor] = []
         # The results of `_on_host` for the digest in progress.
@@ -144,6 +147,19 @@ class Replica:
             contents = Contents(items)
         # An optimizer's state refers to the parameters by their positions in the groups.
         return _digest(contents.tensors, contents.values | tracked.groups())
+
+    def find_nan_parameter(self) -> str:
+        """Return the name of a trained parameter with NaN, if any. An infinity may be a mask."""
+        trained = self.tracked.trained()
+        return next((name for name, weight in trained if worst_level([weight]) is Level.NAN), "")
+
+    def is_finite(self) -> bool:
+        """Return whether the state is good to resume from. Buffers and masks may contain Inf."""
+        tracked = self.tracked
+        weights: dict[str, torch.Tensor] = dict(tracked.parameters())
+        masks = [weights.pop(name, None) for name in self._masks]
+        masks += [buffer for _, buffer in tracked.buffers()]
+        return worst_level(weights.values()) is Level.FINITE and worst_level(masks) < Level.NAN
 
     def capture(self) -> CapturedState:
         """Describe the state without copying it, or raise `StateError` if it cannot be saved."""

@@ -39,7 +39,6 @@ from reknit.worker.process.devices import current_stream
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.state.checkpoints.committer import OUTAGE_TIMEOUT, STALL_TIMEOUT, Committer
 from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share, Stage
-from reknit.worker.state.checks.numerics import Level, worst_level
 from reknit.worker.state.snapshots import memory
 from reknit.worker.state.snapshots.contents import (
     Bucket,
@@ -325,14 +324,11 @@ class Saving:
         stored, slices = place(stored, [Bucket(id=0, key=0, indices=order)], holders, rank=0)
         leading = [stored[index] for index in order[: len(common)]]
 
-        tracked = self._replica.tracked
-        parameters = worst_level(tensor for _, tensor in tracked.parameters())
-        buffers = worst_level(tensor for _, tensor in tracked.buffers())
         description = replace(
             captured.description,
             tensors=tuple(stored),
             position=msgpack_codec.pack([self._batches.export(), self._ledger.export()]),
-            is_finite=parameters is Level.FINITE and buffers < Level.NAN,  # A mask may have Inf.
+            is_finite=self._replica.is_finite(),
         )
         is_recorded = self._ledger.covers(self.saved_steps, step)
         header = Part(

@@ -204,10 +204,6 @@ class Tracked:
             signature[name] = _form(tensor)
         return signature
 
-    def find_nan_parameter(self) -> str:
-        """Return the name of a trained parameter with NaN, if any. Masks may be non-finite."""
-        return next((name for name, weight in self.trained() if weight.isnan().any()), "")
-
     def check_members(self) -> None:
         """Reject ``optimizers[0] = other`` in a declared collection, which ``State`` cannot see."""
         values = self.items.values if self._members else {}

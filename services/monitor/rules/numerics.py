@@ -13,6 +13,7 @@ from reknit.job.status.text import (
     describe_check,
     describe_nondeterminism,
     describe_spike,
+    describe_unverified,
 )
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import (
@@ -55,6 +56,8 @@ def _diverged_workers(view: View) -> Findings:
         if event.quantity in _EVICTIONS:
             problem, hint = _EVICTIONS[event.quantity]
             reason = f"{name} on {event.node} {problem} (step {event.step}); it was evicted"
+            if event.unverified_steps:
+                reason += f"; {describe_unverified(event)}"
             yield Finding(AlertType.DIVERGED_WORKER_EVICTED, name, reason, hint)
             continue
         if event.attribution == "script":

@@ -156,7 +156,7 @@ class ShardsFailed(ReknitError):
 
 
 class NotFinite(ReknitError, RuntimeError):
-    """Raised when gradients contain NaN or Inf and the script has requested an error in that case.
+    """Raised in ring mode when the weights contain NaN, or on request for non-finite gradients.
 
     As in PyTorch, this exception is a `RuntimeError`.
     """

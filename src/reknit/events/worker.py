@@ -272,9 +272,8 @@ class ProcessStateChanged(Event, frozen=True, tag="worker.stuck"):
 class WorkerDiverged(Event, frozen=True, tag="worker.diverged"):
     """Reports that a worker's state or results differ from those of the other workers.
 
-    Nothing that was computed from the diverged state is committed. The worker copies the correct
-    state from another worker, unless its data or gradients differ, in which case it is removed from
-    the job.
+    The worker's results of this step are not committed. The worker copies the correct state from
+    another worker, unless its data or gradients differ, in which case it is removed from the job.
     """
 
     worker: str
@@ -298,6 +297,13 @@ class WorkerDiverged(Event, frozen=True, tag="worker.diverged"):
     attribution: Literal["majority", "script"] = msgspec.field(default="majority", name="by")
     # The worker that reported the divergence.
     observer: str = ""
+    # The number of steps before `step` that may have committed wrong gradients of this worker.
+    unverified_steps: int = 0
+
+    @property
+    def good_step(self) -> int:
+        """The number of initial steps that the divergence cannot have affected."""
+        return self.step - self.unverified_steps
 
 
 class WorkerUnreachable(Event, frozen=True, tag="worker.unreachable"):

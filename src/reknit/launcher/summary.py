@@ -32,7 +32,12 @@ from reknit.job.status.goodput import (
 )
 from reknit.job.status.json_report import decisive_test, summarize_checks
 from reknit.job.status.model import Status
-from reknit.job.status.text import advise_rollback, describe_spike, most_important
+from reknit.job.status.text import (
+    advise_rollback,
+    describe_spike,
+    describe_unverified,
+    most_important,
+)
 from reknit.job.status.timeline import BadNode
 
 if TYPE_CHECKING:
@@ -289,6 +294,15 @@ class RunSummary:
         for spike in most_important(status.loss_spikes):
             advice = advise_rollback(spike, job, command(rollback_flags(status, spike.good_step)))
             yield f"  {describe_spike(spike)}; {advice}", "" if spike.has_recovered else "yellow"
+
+        for event in status.failures.unverified:
+            remedy = (
+                f"to repeat them, find a checkpoint up to step {event.good_step} with `reknit "
+                f"checkpoints ls --job {job}`, delete each later one with `reknit checkpoints rm "
+                f"--job {job} ID`, and run `{command({'--resume': 'latest'})}`; if there is none, "
+                "start again with --resume never"
+            )
+            yield f"  {describe_unverified(event)}; {remedy}", "red"
 
         if not finished or not (fault := finished.numerical_fault):
             return

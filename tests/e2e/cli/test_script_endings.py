@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -229,6 +230,65 @@ def test_run_fails_when_final_weights_contain_nan(sandbox: Sandbox) -> None:
         sandbox.json("checkpoints", "ls", "--job", "t")[0]["problem"]
         == "the weights contain NaN or Inf"
     )
+
+
+BECOMES_NAN = """
+model[0].bias.detach()[0] = -float("inf")  # A mask does not make a checkpoint suspect.
+with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
+    for step in ring.steps(data, micro_batch=10, slots=4, epochs=5, seed=0):
+        train(step)
+        if step.index == 5 and not os.path.exists("corrected"):
+            model[2].bias.detach()[0] = float("nan")
+print("after the loop", flush=True)
+"""
+
+
+def test_nan_weights_stop_the_run_and_keep_the_last_good_checkpoint(sandbox: Sandbox) -> None:
+    options = "--checkpoint-every-steps=4", "--keep=1"
+    run = start(sandbox, BECOMES_NAN, 2, *options)
+    assert run.wait(TIMEOUT) == 1, run.shown
+    assert re.search(r"failed: t \(7 steps of 30.*weights contain NaN", run.shown), run.shown
+    assert "the last good checkpoint is at step 4" in run.shown
+    assert "after the loop" not in run.shown
+    assert len(events(sandbox, "t", "worker.started")) == 2
+
+    (sandbox.directory / "corrected").touch()
+    run = start(sandbox, BECOMES_NAN, 2, *options)
+    assert run.wait(TIMEOUT) == 0, run.shown
+    assert events(sandbox, "t", "checkpoint.restored")[-1]["step"] == 4
+
+
+# The steps 8 and 16 are audited.
+WRONG_GRADIENTS = """
+with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
+    for step in ring.steps(data, micro_batch=10, slots=3, epochs=5, seed=0):
+        is_wrong = ring.id == "n-1" and step.index > 10 and not os.path.exists("corrected")
+        for inputs, labels in step:
+            step.backward(F.cross_entropy(model(inputs), labels) * (1 + is_wrong))
+        optimizer.step()
+"""
+
+
+def test_summary_shows_how_to_undo_wrong_gradients(sandbox: Sandbox) -> None:
+    def state_hash(run: Command) -> str:
+        assert run.wait(TIMEOUT) == 0, run.shown
+        return str(re.findall(r"state hash (\w+)", run.shown)[0])
+
+    run = start(sandbox, WRONG_GRADIENTS, 3, "--checkpoint-every-steps=8", "--keep=1")
+    wrong = state_hash(run)
+    suspicion = "wrong gradients of n-1 may have been committed in steps 9 to 15"
+    assert f"it was evicted; {suspicion}" in run.shown
+    [(remove, resume)] = re.findall(
+        rf"{suspicion}.* up to step 9 .* `reknit (.*?) ID`, and run `reknit (.*?)`", run.shown
+    )
+
+    (sandbox.directory / "corrected").touch()
+    for saved in sandbox.json("checkpoints", "ls", "--job", "t"):
+        if saved["step"] > 9:
+            sandbox.call(*shlex.split(remove), saved["id"])
+    repeated = state_hash(sandbox.start(*shlex.split(resume)))
+    assert events(sandbox, "t", "checkpoint.restored")[-1]["step"] == 8
+    assert wrong != repeated == state_hash(start(sandbox, WRONG_GRADIENTS, 1, "--resume=never"))
 
 
 BREAKPOINT = """

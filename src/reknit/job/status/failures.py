@@ -50,6 +50,7 @@ class Failures:
         self.all: list[WorkerFailure] = []  # The earliest and the latest ones, in order.
         self.finished: JobFinished | None = None
         self.nan_parameter: str | None = None  # It contained NaN when a worker finished.
+        self.unverified: list[WorkerDiverged] = []  # Replacing the worker does not resolve these.
         self._finished_workers: dict[tuple[str, int], WorkerFinished] = {}
 
         # The events of the workers that have not been replaced or resynced yet.
@@ -80,6 +81,8 @@ class Failures:
                 self._add(event, f"rejected: {event.reason}", event.reason)
             case WorkerDiverged():
                 self.diverged[event.worker] = event
+                if event.unverified_steps:
+                    self.unverified.append(event)
                 # A divergence that the script may have caused does not count against the node.
                 # Gradients also differ if the script depends on untracked state.
                 if event.attribution != "script" and event.quantity != "gradient":

@@ -6,7 +6,14 @@ import signal
 from collections.abc import Sequence
 
 from reknit._utils.formatting import exception_line, format_count
-from reknit.events import LossSpike, Member, ResumeChecked, WorkerExited, WorkerFailed
+from reknit.events import (
+    LossSpike,
+    Member,
+    ResumeChecked,
+    WorkerDiverged,
+    WorkerExited,
+    WorkerFailed,
+)
 
 ADD_WORKERS_HINT = (
     "start workers on running nodes with `reknit scale N`, or start another node with `reknit run`"
@@ -197,6 +204,14 @@ def describe_spike(spike: LossSpike) -> str:
     if spike.has_recovered:
         return f"{text}, and has recovered"
     return text
+
+
+def describe_unverified(event: WorkerDiverged) -> str:
+    """Name the committed steps that a failed audit has made suspect."""
+    return (
+        f"wrong gradients of {event.worker} may have been committed in steps {event.good_step} to "
+        f"{event.step - 1}"
+    )
 
 
 def advise_rollback(spike: LossSpike, job: str, command: str) -> str:

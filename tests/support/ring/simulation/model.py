@@ -100,7 +100,7 @@ class Gradients:
         self.computed = {slot: values for slot, values in self.computed.items() if slot in slots}
 
     def finish(self) -> list[int]:
-        return []
+        return [slot for slot, values in self.computed.items() if not np.isfinite(values).all()]
 
     def restore_buffers(self) -> None:
         pass
@@ -130,6 +130,9 @@ class Replica:
 
     def state_digest(self) -> int:
         return digest(self._worker.state.tobytes(), self._worker.counter)
+
+    def find_nan_parameter(self) -> str:
+        return "weights" if np.isnan(self._worker.state[0]).any() else ""
 
     def send_state(self, send: Callable[[bytes], None]) -> None:
         for row in self._worker.state:

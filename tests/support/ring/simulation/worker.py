@@ -41,6 +41,7 @@ class Worker:
         transfers: How often it has received the state.
         breaks_at: Its script leaves the loop once this many steps are committed.
         is_faulty: Whether it computes wrong gradients.
+        computes_nan: Whether its next gradient is NaN.
     """
 
     def __init__(self, run: Run, name: str) -> None:
@@ -53,6 +54,7 @@ class Worker:
         self.transfers = 0
         self.breaks_at = run.breaks_at
         self.is_faulty = False
+        self.computes_nan = False
         self.is_frozen = False
         self.is_lost = False
         self.has_contributed = False
@@ -273,6 +275,9 @@ class Worker:
         self.job.on_slot()
         yield
         values = model.gradient(self.state, step, slot) + np.float32(self.is_faulty)
+        if self.computes_nan:
+            self.computes_nan = False
+            values[0] = np.nan
         if slot in core.audit.required:
             core.audit.attempts.append(Attempt(slot, step, digest(values.tobytes())))
             self.run.auditors[step, slot].add(self)

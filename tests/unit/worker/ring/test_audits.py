@@ -96,9 +96,9 @@ def test_inexact_kernels_excuse_only_the_values(attempts: str, cause: Cause, fau
     assert (verdict.cause, "".join(verdict.faulty)) == (cause, faulty)
 
 
-def test_verdict_names_the_steps_that_were_not_verified() -> None:
-    assert "b computed in steps 5 to 6" in verdict_of("x1 x1 x1 | x2 x2 x2 | x1 x1 x1").reason
-    assert "not verified" not in verdict_of("x1 x1 x1 | x2+ x2+ x2+").reason
+def test_verdict_counts_the_steps_that_were_not_verified() -> None:
+    assert verdict_of("x1 x1 x1 | x2 x2 x2 | x1 x1 x1").unverified_steps == 2
+    assert verdict_of("x1 x1 x1 | x2+ x2+ x2+").unverified_steps == 0
 
 
 def test_interval_doubles_after_a_join() -> None:
