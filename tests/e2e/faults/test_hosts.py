@@ -76,7 +76,7 @@ def test_ring_order_avoids_a_path_that_drops_packets_in_one_direction(job: Multi
 def test_frozen_node_is_evicted_and_rejoins(job: MultiHostJob) -> None:
     """The agent is frozen too, so it cannot report the state of its worker."""
     pids = job.pids("a")
-    with job.recovers(evicted={"a-0"}):
+    with job.recovers(restarted={"a-0"}):
         frozen_at = send_signal(signal.SIGSTOP, *pids)
         try:
             record("node frozen", job.wait_for_recovery(frozen_at, job.workers - {"a-0"}))
@@ -86,7 +86,7 @@ def test_frozen_node_is_evicted_and_rejoins(job: MultiHostJob) -> None:
 
 def test_worker_is_killed_during_recovery_from_a_lost_host(job: MultiHostJob) -> None:
     pid = job.worker_pids()["c-0"]
-    with job.recovers(evicted={"b-0"}, restarted={"c-0"}) as since, unplugged(job, "b-0"):
+    with job.recovers(restarted={"b-0", "c-0"}) as since, unplugged(job, "b-0"):
         record(
             "host lost, until the eviction",
             job.wait_for_event("world.changed", since)["at"] - since,
@@ -117,7 +117,7 @@ def test_sole_survivor_continues_while_garbage_arrives_at_all_ports(job: MultiHo
 def test_partition_stops_the_half_without_the_broker(job: MultiHostJob) -> None:
     """Both halves have the minimum number of nodes."""
     connected, isolated = {"a-0", "b-0"}, {"c-0", "d-0"}
-    with job.recovers(evicted=isolated):
+    with job.recovers(restarted=isolated):
         job.hosts.split(*map(job.host, isolated))
         split_at = time.time()
         try:
@@ -162,7 +162,7 @@ def test_partition_stops_one_half_when_both_reach_the_broker(job: MultiHostJob) 
         for path in paths:
             job.hosts.heal(*path)
     job.wait_until_training()
-    assert job.worker_pids() == pids
+    assert {worker for worker, pid in job.worker_pids().items() if pid != pids[worker]} == evicted
     for worker in evicted:
         job.wait_for_event(
             "monitor.alert", since, alert="worker-lost", subject=worker, state="cleared"
@@ -176,7 +176,7 @@ def test_gossip_reports_a_lost_host(job: MultiHostJob) -> None:
     assert job.wait_for_event("job.submitted")["gossip"] == "train"
     for node in itertools.islice(itertools.cycle(job.nodes), 9):
         worker = f"{node}-0"
-        with job.recovers(evicted={worker}) as since:
+        with job.recovers(restarted={worker}) as since:
             job.hosts.unplug(job.host(node))
             try:
                 record(

@@ -237,15 +237,16 @@ def test_last_survivor_continues_when_several_workers_are_killed(job: RingJob) -
     job.assert_nothing_lost(since, [survivor])
 
 
-def test_frozen_worker_is_evicted_and_rejoins_when_it_wakes(job: RingJob) -> None:
-    workers = victim, *survivors = job.wait_for_ring(3)
+def test_frozen_worker_is_evicted_and_restarts_when_it_wakes(job: RingJob) -> None:
+    victim, *survivors = job.wait_for_ring(3)
     since = job.mark()
     os.kill(victim.pid, signal.SIGSTOP)
     try:
         assert job.wait_for_ring(2) == survivors
     finally:
         os.kill(victim.pid, signal.SIGCONT)
-    assert job.wait_for_ring(3) == workers
+    assert set(job.wait_for_ring(3)) & {victim, *survivors} == set(survivors)
+    assert job.wait_for_event("worker.exited", since, worker=victim.name)["expected"]
     job.assert_nothing_lost(since, survivors)
 
 

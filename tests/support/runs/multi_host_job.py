@@ -212,25 +212,20 @@ class MultiHostJob(Job):
     # Assertions
 
     @contextlib.contextmanager
-    def recovers(
-        self, *, evicted: Collection[str] = (), restarted: Collection[str] = ()
-    ) -> Iterator[float]:
+    def recovers(self, *, restarted: Collection[str] = ()) -> Iterator[float]:
         """Check the outcome of a fault that the body injects and then reverts.
 
         Yields the start time.
 
-        All workers must train together afterwards. Exactly the workers in ``restarted`` must be new
-        processes, and exactly those and the workers in ``evicted`` must have been removed in
-        between.
+        All workers must train together afterwards. Exactly the workers in ``restarted`` must have
+        been removed in between, and be new processes.
         """
         pids, incarnations, since = self.worker_pids(), self.incarnations(), time.time()
         yield since
         self.wait_until_training()
-        removed = {*evicted, *restarted}
+        removed = set(restarted)
         assert self.evicted(since) == removed
-        assert {worker for worker, pid in self.worker_pids().items() if pid != pids[worker]} == set(
-            restarted
-        )
+        assert {worker for worker, pid in self.worker_pids().items() if pid != pids[worker]} == removed
         assert all(self.incarnations()[worker] > incarnations[worker] for worker in removed)
 
     def assert_bitwise_identical(self) -> None:
