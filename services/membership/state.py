@@ -173,7 +173,8 @@ def ring_links(members: Sequence[Member]) -> frozenset[Link]:
 class LinkHistory(Struct, frozen=True):
     """Which links have connected in the rebuilds of a ring since the last committed step.
 
-    Only a link that fails to connect is evidence of a partition, unlike one that breaks later.
+    A link fails if it cannot connect or deliver data, but not if it is closed or reset. The result
+    of a link between two nodes applies to all pairs of their workers, which share the network path.
     """
 
     failed_links: frozenset[Link] = frozenset()
@@ -184,8 +185,25 @@ class LinkHistory(Struct, frozen=True):
         unmade = {(report.worker, report.peer) for report in breaks if report.unmade}
         if not unmade:
             return self
-        failed = self.failed_links | unmade
-        return LinkHistory(failed, (self.working_links | ring_links(members)) - failed)
+        on_node = defaultdict(list)
+        for member in members:
+            on_node[member.node].append(member.worker)
+        siblings = {member.worker: on_node[member.node] for member in members}
+
+        failed: set[Link] = set()
+        working: set[Link] = set()
+        for link in ring_links(members) | unmade:
+            sources, targets = siblings[link[0]], siblings[link[1]]
+            results = failed if link in unmade else working
+            if sources is targets:
+                results.add(link)
+            # The first failure may have stopped a running ring before data reached the other links.
+            elif link in unmade or self.failed_links:
+                results.update(itertools.product(sources, targets))
+        if (working - failed) & self.failed_links:  # The network has changed since those results.
+            return LinkHistory().after(members, breaks)
+        all_failed = self.failed_links | failed
+        return LinkHistory(all_failed, (self.working_links | working) - all_failed)
 
     def among(self, workers: Collection[str]) -> LinkHistory:
         """Return the history of the links between the given workers."""

@@ -6,7 +6,6 @@ The bus thread only stores events, and aborts the links of a ring that cannot co
 from __future__ import annotations
 
 import os
-import socket
 import threading
 import time
 from collections.abc import Callable
@@ -15,7 +14,6 @@ from typing import TYPE_CHECKING, NamedTuple, NoReturn
 import xxhash
 
 from reknit._utils.errors import RefusedByJob
-from reknit.config.hosts import split
 from reknit.events import (
     Event,
     JobFinished,
@@ -28,7 +26,7 @@ from reknit.events import (
     WorkerRefused,
     WorldChanged,
 )
-from reknit.network.links.ring_links import CONNECT_TIMEOUT, LinkBroken, RingLinks
+from reknit.network.links.ring_links import LinkBroken, RingLinks
 from reknit.worker.process.failure import Left
 
 from .agreement import Owners, nonempty
@@ -207,11 +205,10 @@ class Membership:
             if self.error or self.leave_reason:
                 return
             self._job.set_phase("wait")
-            try:
-                socket.create_connection(split(world.members[0].address), CONNECT_TIMEOUT).close()
+            neighbors = world.members[0], world.members[-1]  # Most joiners are placed last.
+            if self.links is None or all(map(self.links.can_reach, neighbors)):
                 break
-            except OSError:
-                time.sleep(_POLL_INTERVAL)
+            time.sleep(_POLL_INTERVAL)
         self._is_partitioned = False
         self._job.register(last_step)
 

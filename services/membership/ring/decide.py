@@ -305,9 +305,10 @@ class RingTick:
         members = _next_members(log_state, evicted, joiners)
 
         break_counts = log_state.count_breaks()
-        failed = sorted(history.among(_names(members)).failed_links)
+        failed = history.among(_names(members)).failed_links
         if failed and (order := order_without(members, history.failed_links, break_counts)):
-            names = _join_names(["→".join(link) for link in failed])
+            paths = {"→".join(log_state.workers[name].node for name in link) for link in failed}
+            names = _join_names(sorted(paths))
             remedy = f"cannot connect {names}, so reordering the ring" if order != members else None
         elif failed and (order := exploratory_order(members, history)):
             remedy = "no ring order avoids the failed links, so trying untested links"

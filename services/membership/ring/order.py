@@ -10,7 +10,7 @@ intervenes. After several attempts, `surviving_partition` lets A, B and C contin
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import msgspec
@@ -26,7 +26,7 @@ REROUTE_AFTER = 2  # The number of breaks of a link between live workers after w
 # The consecutive failed attempts to connect after which a partition is evicted:
 TRIES_IF_SYMMETRIC = 1  # No order works. Failures in both directions are not packet loss.
 TRIES_IF_NO_ORDER = 2  # No order works, but a failure in one direction may be transient.
-TRIES_BEFORE_EVICTION = 4  # Some links are untested. This takes about 10 s.
+TRIES_BEFORE_EVICTION = 4  # Some links are untested, or one node is part of all failures.
 MAX_TRIES = 8  # An order may still work, but the working links do not connect all members.
 
 # The number of orders grows factorially, so these limits keep a search from blocking the service.
@@ -35,6 +35,8 @@ _MAX_STARTS = 8
 _MAX_EVIDENCE = 4  # The most failed links that are reported for an evicted worker.
 
 FLAT = Topology()
+
+_Segment = tuple[Member, ...]  # Workers of one node and role, which a search moves together.
 
 
 def first_order(
@@ -111,9 +113,9 @@ def _with_role(members: Iterable[Member], role: str) -> list[Member]:
     return [member for member in members if member.role == role]
 
 
-def _first_group(members: Sequence[Member]) -> Sequence[Member]:
-    """Return the members that may be placed next: the active ones, or else the spares."""
-    return _with_role(members, "active") or members
+def _first_group(segments: Sequence[_Segment]) -> Sequence[_Segment]:
+    """Return the segments that may be placed next: the active ones, or else the spares."""
+    return [each for each in segments if each[0].role == "active"] or segments
 
 
 # ------------------------------------------------------------------------------- Avoiding bad links
@@ -180,15 +182,35 @@ def order_without(
     return None
 
 
+def _segments(members: Sequence[Member], avoided: Collection[Link]) -> list[_Segment]:
+    """Group the members by node and role, except where a link within the group is avoided."""
+    groups: dict[tuple[str, str], _Segment] = defaultdict(tuple)
+    for member in members:
+        groups[member.node, member.role] += (member,)
+    segments = []
+    for group in groups.values():
+        is_intact = ring_links(group).isdisjoint(avoided)
+        segments += [group] if is_intact else [(member,) for member in group]
+    return segments
+
+
 def _search_order(
     members: Sequence[Member], avoided: Collection[Link]
 ) -> tuple[Member, ...] | None:
+    """Return an order without `avoided`, in which each node's workers are adjacent if possible."""
+    segments = _segments(members, avoided)
+    # With three nodes, the only detour between A and B passes through C twice.
+    divided = [part for each in segments for part in (each[:1], each[1:]) if part]
+    return _arrange(segments, avoided) or _arrange(divided, avoided)
+
+
+def _arrange(segments: list[_Segment], avoided: Collection[Link]) -> tuple[Member, ...] | None:
     """Search depth-first for an order without `avoided`, starting close to the current order."""
     # Without spares, all rotations are equivalent. With spares, the first active worker matters.
-    starts = _first_group(members)
-    if len(starts) == len(members):
+    starts = _first_group(segments)
+    if len(starts) == len(segments):
         starts = starts[:1]
-    order: dict[str, Member] = {}
+    order: dict[str, _Segment] = {}  # By first worker.
     untried = [iter(starts)]  # The remaining candidates for each position.
     for _ in range(_MAX_SEARCH_STEPS):
         last = next(untried[-1], None)
@@ -198,16 +220,13 @@ def _search_order(
             untried.pop()
             order.popitem()
             continue
-        order[last.worker] = last
-        position = members.index(last)
-        rest = [
-            each for each in (*members[position:], *members[:position]) if each.worker not in order
-        ]
-        if not rest and (last.worker, next(iter(order))) not in avoided:
-            return tuple(order.values())
-        reachable = [
-            each for each in _first_group(rest) if (last.worker, each.worker) not in avoided
-        ]
+        order[last[0].worker] = last
+        position, sender = segments.index(last), last[-1].worker
+        rotated = segments[position:] + segments[:position]
+        rest = [each for each in rotated if each[0].worker not in order]
+        if not rest and (sender, next(iter(order))) not in avoided:
+            return sum(order.values(), ())
+        reachable = [each for each in _first_group(rest) if (sender, each[0].worker) not in avoided]
         untried.append(iter(reachable))
     return None
 
@@ -216,23 +235,24 @@ def exploratory_order(members: Sequence[Member], history: LinkHistory) -> tuple[
     """Return a ring order with many untested pairs, unless a greedy search finds none."""
     tested = history.working_links | history.failed_links
     times_tested = Counter(map(frozenset, tested))
+    segments = _segments(members, history.failed_links)
 
-    def greedy_order(first: Member) -> tuple[Member, ...]:
-        order, rest = [first], list(members)
+    def greedy_order(first: _Segment) -> tuple[Member, ...]:
+        order, rest = list(first), list(segments)
         rest.remove(first)
         while rest:
-            member = min(
+            segment = min(
                 _first_group(rest),
-                key=lambda each: times_tested[frozenset((order[-1].worker, each.worker))],
+                key=lambda each: times_tested[frozenset((order[-1].worker, each[0].worker))],
             )
-            order.append(member)
-            rest.remove(member)
+            order += segment
+            rest.remove(segment)
         return tuple(order)
 
     def count_untested(order: Sequence[Member]) -> int:
         return len(ring_links(order) - _both_directions(tested))
 
-    best = max(map(greedy_order, _first_group(members)[:_MAX_STARTS]), key=count_untested)
+    best = max(map(greedy_order, _first_group(segments)[:_MAX_STARTS]), key=count_untested)
     return best if count_untested(best) else None
 
 
@@ -257,11 +277,15 @@ def surviving_partition(
     def only(names: Collection[str]) -> tuple[Member, ...]:
         return tuple(member for member in members if member.worker in names)
 
+    def nodes_of(names: Iterable[str]) -> set[str]:
+        return {workers[name].node for name in names}
+
     # The workers that working links connect share one set.
     groups = {member.worker: {member.worker} for member in members}
     for source, target in history.among(groups).working_links:
-        merged = groups[source] | groups[target]
-        groups.update(dict.fromkeys(merged, merged))
+        if target not in groups[source]:
+            merged = groups[source] | groups[target]
+            groups.update(dict.fromkeys(merged, merged))
     holders = {name for name in groups if workers[name].has_state}
 
     has_order = order_without(members, failed)
@@ -273,6 +297,15 @@ def surviving_partition(
         # Workers that have split the ring before get no retries if they explain all failures.
         if holders - evicted_before and all(map(evicted_before.intersection, failed)):
             return only(set(groups) - evicted_before)
+        return members
+
+    # One node has failed with several peers. Testing all other peers would take a rebuild each.
+    common = set.intersection(*map(nodes_of, failed))
+    others = {name for name in groups if workers[name].node not in common}
+    if len(common) == 1 and others & holders and any(map(others.intersection, failed)):
+        return only(others)
+    # If no node reaches another, the network is at fault. With two nodes, either one may be.
+    if len(nodes_of(groups)) > 2 and all(len(nodes_of(each)) == 1 for each in groups.values()):
         return members
 
     def strength(group: set[str]) -> tuple[int, int, int]:

@@ -19,7 +19,7 @@ class RingBroken(Event, frozen=True, tag="ring.broken"):
     peer: str
     side: Literal["previous", "next"]
     error: str = ""
-    # True if the connection could not be established, and False if it broke later.
+    # True if the connection could not be established, or if sent data stayed unacknowledged.
     unmade: bool = False
     # The worker closed the link itself because a digest did not match.
     diverged: bool = False

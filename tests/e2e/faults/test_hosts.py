@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import shutil
 import signal
 import subprocess
 import sys
@@ -71,6 +72,27 @@ def test_ring_order_avoids_a_path_that_drops_packets_in_one_direction(job: Multi
             assert abs(ring.index(first) - ring.index(second)) == 2, ring
         finally:
             job.hosts.deliver(job.host(second), job.host(first))
+
+
+@pytest.mark.skipif(not shutil.which("nft"), reason="needs nftables")
+def test_node_that_loses_large_packets_is_evicted_until_it_is_repaired(job: MultiHostJob) -> None:
+    """As with a wrong MTU on a VPN, TCP connects and the broker stays reachable."""
+    healthy = job.workers - {"a-0"}
+    peers = ",".join(job.host(worker).address for worker in healthy)
+    rules = (
+        "add table ip mtu; add chain ip mtu input { type filter hook input priority 0; }; "
+        f"add rule ip mtu input ip saddr {{ {peers} }} meta length > 1400 drop"
+    )
+    with job.recovers(evicted={"a-0"}) as since:
+        job.hosts.at(job.host("a"), "nft", rules)
+        try:
+            record("large packets lost", job.wait_for_recovery(since, healthy))
+            job.wait_for_steps(healthy, 15)  # Leaves the node time to return too early.
+            worlds = job.events("world.changed", since)
+            assert len(worlds) <= 5
+            assert not any(world["added"] for world in worlds)
+        finally:
+            job.hosts.at(job.host("a"), "nft", "delete table ip mtu")
 
 
 def test_frozen_node_is_evicted_and_rejoins(job: MultiHostJob) -> None:

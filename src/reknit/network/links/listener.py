@@ -42,6 +42,8 @@ from .peer_connection import (
 
 RING = "ring"  # The purpose of a link between ring neighbors.
 
+# Each end fills a jumbo frame, so a path that loses large packets (a wrong MTU) fails to connect.
+_PADDING = bytes(9000)
 _ACCEPT_RETRY_SECONDS = 0.05  # An error can persist, such as a lack of file descriptors.
 _MAX_PENDING = 64  # Limits the clients that are authenticating, each of which needs a thread.
 _LOG_INTERVAL = 60.0  # Seconds during which the same rejection is not logged again.
@@ -79,7 +81,7 @@ def authenticate(
         if identity.tls is not None:
             sock = identity.tls.connect(sock)
         nonce = secrets.token_bytes()
-        reply = greet(sock, hello=hello, nonce=nonce)
+        reply = greet(sock, hello=hello, nonce=nonce, padding=_PADDING)
         if not hmac.compare_digest(reply.proof, _proof(identity.secret, "server", hello, nonce)):
             raise Refused(f"{hello.to} does not know the secret of job {hello.job!r}")
         greet(sock, proof=_proof(identity.secret, "client", hello, reply.nonce))
@@ -105,7 +107,8 @@ def verify(sock: socket.socket, identity: Identity, generation: int) -> Hello:
             f"generation {hello.generation} is stale; the current generation is {generation}"
         )
     nonce = secrets.token_bytes()
-    send(sock, {"nonce": nonce, "proof": _proof(secret, "server", hello, greeting.nonce)})
+    proof = _proof(secret, "server", hello, greeting.nonce)
+    send(sock, {"nonce": nonce, "proof": proof, "padding": _PADDING})
     proof = receive_greeting(sock).proof
     if not hmac.compare_digest(proof, _proof(secret, "client", hello, nonce)):
         raise Refused(f"{hello.worker!r} does not know the secret of job {job!r}")

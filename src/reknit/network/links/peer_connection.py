@@ -23,7 +23,7 @@ HIGH_LATENCY = 0.002  # Round trips within a data center take fewer seconds than
 
 _LENGTH = struct.Struct("<I")
 _MAX_MESSAGE = 64 << 20
-_MAX_GREETING = 4096
+_MAX_GREETING = 16384
 _MAX_REASON = 300
 _MIN_RTT = struct.Struct("=148xI")  # The field tcpi_min_rtt of Linux's tcp_info, in microseconds.
 _UNKNOWN_RTT = 0xFFFFFFFF

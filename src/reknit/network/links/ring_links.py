@@ -30,9 +30,9 @@ from reknit._utils import msgpack_codec
 from reknit._utils.errors import ReknitError, WireError
 from reknit.config.child_process_env import WorkerContext, usable_cores
 from reknit.config.hosts import split
-from reknit.events import WorldChanged
+from reknit.events import Member, WorldChanged
 
-from .listener import RING, Identity, Listener, authenticate
+from .listener import RING, Identity, Listener, authenticate, connect
 from .peer_connection import Broken, Hello, shutdown
 
 T = TypeVar("T")
@@ -75,7 +75,7 @@ class LinkBroken(ReknitError):
         super().__init__(f"link to the {side} worker: {reason}")
         self.side = side  # "previous" or "next"
         self.reason = reason
-        self.unmade = unmade  # The connection could not be established.
+        self.unmade = unmade  # The connection could not be established, or delivers no data.
         self.diverged = diverged  # A digest did not match.
 
 
@@ -164,6 +164,15 @@ class RingLinks:
                 with self._closing:
                     sock.close()
         raise Broken(f"the handshake timed out after {HELLO_TIMEOUT:g} s")
+
+    def can_reach(self, peer: Member) -> bool:
+        """Return whether a handshake with `peer` succeeds. The links may be closed."""
+        assert self._listener is not None
+        try:
+            connect(self._listener.identity, peer.worker, peer.address, "probe").close()
+        except (OSError, Broken):
+            return False
+        return True
 
     def _own(self, sock: socket.socket) -> socket.socket:
         sock.setblocking(False)
@@ -314,7 +323,7 @@ class RingLinks:
             info = self._next.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
             retransmissions, probes, silence = _TCP_INFO.unpack(info)
             if max(retransmissions, probes) >= _MAX_UNANSWERED and silence >= _MAX_SILENCE_MS:
-                raise self._broken("next", "the peer does not acknowledge any data")
+                raise self._broken("next", "the peer does not acknowledge any data", unmade=True)
         if events.get(self._next.fileno(), 0) & ~select.POLLOUT:
             raise self._broken("next", "closed by the peer")
 

@@ -124,6 +124,7 @@ def test_both_ends_detect_lost_packets_but_wait_for_a_peer_that_does_not_read(ri
             a.send(b"lost")
             calls = [lossy.threads.submit(links.receive) for links in (a, b)]
             assert [call.exception(TIMEOUT).side for call in calls] == ["next", "previous"]
+            assert calls[0].exception().unmade
     assert not waiting.done()
     assert len(busy.receive()) == LARGE
     busy.send(b"done")

@@ -91,7 +91,7 @@ def test_repair_waits_until_every_member_has_tried_its_link(hangs: bool) -> None
     cluster.run(1.5)
     cluster.broken("d-0", "a-0", generation=2, unmade=True)
     cluster.run(1.0)
-    assert "cannot connect b-0→c-0 and d-0→a-0" in cluster.world.reason
+    assert "cannot connect b→c and d→a" in cluster.world.reason
 
 
 def test_larger_partition_continues() -> None:
@@ -276,6 +276,75 @@ def test_large_partition_is_resolved_in_bounded_attempts() -> None:
     play(cluster, cut(names[:12], names[12:]), 120.0)
     assert sorted(cluster.members) == sorted(names[:12])
     assert len(cluster.worlds) <= MAX_TRIES + 3
+
+
+# Nodes with eight workers
+
+
+def workers_on(nodes: Collection[str]) -> list[str]:
+    return [f"{node}-{index}" for node in sorted(nodes) for index in range(8)]
+
+
+def paths(sources: Collection[str], targets: Collection[str]) -> set[Link]:
+    """Return the links from some nodes to others, in one direction."""
+    links = itertools.product(workers_on(sources), workers_on(targets))
+    return {(source, target) for source, target in links if source[0] != target[0]}
+
+
+def ring_of_nodes(nodes: str) -> FakeCluster:
+    cluster = FakeCluster(min_nodes=1, max_nodes=len(nodes), nproc_per_node=8)
+    cluster.start_run(*workers_on(nodes))
+    cluster.committed(3)
+    return cluster
+
+
+def rebuild(cluster: FakeCluster, bad: set[Link], times: int = 5) -> bool:
+    """Report the bad links of up to `times` rings, and return whether the last ring avoids them."""
+    for _ in range(times):
+        world = cluster.world
+        failed = sorted(ring_links(world.members) & bad)
+        # In the ring that was running, the data stops at the first bad link.
+        for link in failed[:1] if world.generation == 1 else failed:
+            cluster.broken(*link, unmade=True)
+        if failed:
+            cluster.until(lambda world=world: cluster.world is not world)
+    return not ring_links(cluster.world.members) & bad
+
+
+@pytest.mark.parametrize("direction", ["in", "out", "both"])
+@pytest.mark.parametrize(
+    ("nodes", "node"), [("ab", "b"), ("abc", "a"), ("abc", "c"), ("abcdefgh", "a")]
+)
+def test_bad_node_is_evicted_within_five_rebuilds(nodes: str, node: str, direction: str) -> None:
+    cluster = ring_of_nodes(nodes)
+    incoming, outgoing = paths(nodes, node), paths(node, nodes)
+    bad = {"in": incoming, "out": outgoing, "both": incoming | outgoing}
+    assert rebuild(cluster, bad[direction])
+    assert sorted(cluster.members) == workers_on(nodes.replace(node, ""))
+
+
+@pytest.mark.parametrize("is_one_way", [True, False])
+@pytest.mark.parametrize(("nodes", "crossings"), [("abc", 4), ("abcdefgh", 8)])
+def test_bad_pair_of_nodes_gets_a_detour(nodes: str, crossings: int, is_one_way: bool) -> None:
+    cluster = ring_of_nodes(nodes)
+    assert rebuild(cluster, paths("a", "b") if is_one_way else paths("ab", "ab"), times=1)
+    assert sorted(cluster.members) == workers_on(nodes)
+    assert sum(a[0] != b[0] for a, b in ring_links(cluster.world.members)) == crossings
+
+
+def test_bad_link_within_a_node_gets_a_detour() -> None:
+    cluster = ring_of_nodes("ab")
+    assert rebuild(cluster, cut(["a-2"], ["a-3"]), times=1)
+    assert sorted(cluster.members) == workers_on("ab")
+
+
+@pytest.mark.parametrize("nodes", ["abc", pytest.param("abcdefgh", marks=pytest.mark.slow)])
+def test_outage_of_all_links_evicts_only_the_node_that_does_not_recover(nodes: str) -> None:
+    cluster = ring_of_nodes(nodes)
+    assert not rebuild(cluster, paths(nodes, nodes), times=MAX_TRIES + 2)
+    assert sorted(cluster.members) == workers_on(nodes)
+    assert rebuild(cluster, paths(nodes, "a") | paths("a", nodes))
+    assert sorted(cluster.members) == workers_on(nodes[1:])
 
 
 # Pure functions
