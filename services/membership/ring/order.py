@@ -187,7 +187,7 @@ def _segments(members: Sequence[Member], avoided: Collection[Link]) -> list[_Seg
     groups: dict[tuple[str, str], _Segment] = defaultdict(tuple)
     for member in members:
         groups[member.node, member.role] += (member,)
-    segments = []
+    segments: list[_Segment] = []
     for group in groups.values():
         is_intact = ring_links(group).isdisjoint(avoided)
         segments += [group] if is_intact else [(member,) for member in group]
@@ -259,6 +259,16 @@ def exploratory_order(members: Sequence[Member], history: LinkHistory) -> tuple[
 # ------------------------------------------------------------------------------- Network partitions
 
 
+def _connected_groups(members: Sequence[Member], history: LinkHistory) -> dict[str, set[str]]:
+    """Map each worker to the workers with which working links connect it."""
+    groups = {member.worker: {member.worker} for member in members}
+    for source, target in history.among(groups).working_links:
+        if target not in groups[source]:
+            merged = groups[source] | groups[target]
+            groups.update(dict.fromkeys(merged, merged))
+    return groups
+
+
 def surviving_partition(
     members: tuple[Member, ...],
     history: LinkHistory,
@@ -280,12 +290,7 @@ def surviving_partition(
     def nodes_of(names: Iterable[str]) -> set[str]:
         return {workers[name].node for name in names}
 
-    # The workers that working links connect share one set.
-    groups = {member.worker: {member.worker} for member in members}
-    for source, target in history.among(groups).working_links:
-        if target not in groups[source]:
-            merged = groups[source] | groups[target]
-            groups.update(dict.fromkeys(merged, merged))
+    groups = _connected_groups(members, history)
     holders = {name for name in groups if workers[name].has_state}
 
     has_order = order_without(members, failed)
@@ -304,15 +309,14 @@ def surviving_partition(
     others = {name for name in groups if workers[name].node not in common}
     if len(common) == 1 and others & holders and any(map(others.intersection, failed)):
         return only(others)
-    # If no node reaches another, the network is at fault. With two nodes, either one may be.
-    if len(nodes_of(groups)) > 2 and all(len(nodes_of(each)) == 1 for each in groups.values()):
-        return members
 
     def strength(group: set[str]) -> tuple[int, int, int]:
         return len(group & holders), len(group), -min(workers[name].seq for name in group)
 
     survivors = max(groups.values(), key=strength)
-    if has_order and (tries < MAX_TRIES or len(survivors) == len(members)):
+    # If no node reaches another, the network is at fault. With two nodes, either one may be.
+    is_outage = len(nodes_of(groups)) > 2 and max(map(len, map(nodes_of, groups.values()))) == 1
+    if is_outage or (has_order and (tries < MAX_TRIES or len(survivors) == len(members))):
         return members
 
     def weakness(name: str) -> tuple[bool, int, int]:
