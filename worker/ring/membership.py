@@ -205,8 +205,9 @@ class Membership:
             if self.error or self.leave_reason:
                 return
             self._job.set_phase("wait")
-            neighbors = world.members[0], world.members[-1]  # Most joiners are placed last.
-            if self.links is None or all(map(self.links.can_reach, neighbors)):
+            # Any node can become a neighbor, and the workers of a node share its network path.
+            peers = {member.node: member for member in world.members}
+            if self.links is None or all(map(self.links.can_reach, peers.values())):
                 break
             time.sleep(_POLL_INTERVAL)
         self._is_partitioned = False

@@ -50,6 +50,7 @@ from reknit.services.membership.targets import propose_targets
 
 from .failure_detector import MAX_DELAY, MAX_NAMES, Verdict
 from .order import (
+    MAX_TRIES,
     exploratory_order,
     first_order,
     next_order,
@@ -152,7 +153,9 @@ class RingTick:
         local.idle_since = local.timer(local.idle_since, not self._has_ring)
         local.stop_since = local.timer(local.stop_since, log_state.stop_request)
         local.ready_since = local.timer(local.ready_since, could_start)
-        local.missing_since = local.timer(local.missing_since, self._missing_nodes > 0)
+        # If neither a detour nor an eviction has repaired the ring, the job lacks usable nodes.
+        lacks_nodes = self._missing_nodes > 0 or log_state.rebuilds_without_progress > MAX_TRIES
+        local.missing_since = local.timer(local.missing_since, lacks_nodes)
 
     def decide(self) -> Decision[MembershipState]:
         """Return the events to publish, the workers to probe, and the time of the next decision."""
@@ -190,8 +193,9 @@ class RingTick:
             timeout > 0
             and not log_state.stop_request
             and local.has_elapsed(local.missing_since, timeout)
+            and (awaited := self._describe_shortage())
         ):
-            reason = describe_join_timeout(timeout, format_count(self._missing_nodes, "more node"))
+            reason = describe_join_timeout(timeout, awaited)
             stop = JobStopRequested(reason=reason, missing_nodes=True)
             yield Publication(stop, f"stop/{state.job}/{log_state.run}"), reason
         elif may_reconfigure and (world := propose()):
@@ -205,6 +209,14 @@ class RingTick:
                     break
         if targets := propose_targets(state):
             yield publication(state, targets), targets.reason
+
+    def _describe_shortage(self) -> str | None:
+        if self._missing_nodes > 0:
+            return format_count(self._missing_nodes, "more node")
+        if self._log_state.breaks:
+            cause = _describe_break(self._log_state)
+            return f"a working network: {cause}; check the firewalls and the MTU"
+        return None  # The latest ring may work, and be in a long step.
 
     def _suspects(self) -> Iterator[Worker]:
         """Yield the workers to probe, which are unresponsive or have an unexplained broken link."""

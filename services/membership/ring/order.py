@@ -24,8 +24,7 @@ from .topology import Topology
 REROUTE_AFTER = 2  # The number of breaks of a link between live workers after which it is avoided.
 
 # The consecutive failed attempts to connect after which a partition is evicted:
-TRIES_IF_SYMMETRIC = 1  # No order works. Failures in both directions are not packet loss.
-TRIES_IF_NO_ORDER = 2  # No order works, but a failure in one direction may be transient.
+TRIES_IF_NO_ORDER = 2  # No order works, but a single failure may be transient.
 TRIES_BEFORE_EVICTION = 4  # Some links are untested, or one node is part of all failures.
 MAX_TRIES = 8  # An order may still work, but the working links do not connect all members.
 
@@ -269,7 +268,7 @@ def _connected_groups(members: Sequence[Member], history: LinkHistory) -> dict[s
     return groups
 
 
-def surviving_partition(
+def surviving_partition(  # noqa: PLR0911 - One return per rule.
     members: tuple[Member, ...],
     history: LinkHistory,
     tries: int,
@@ -294,14 +293,15 @@ def surviving_partition(
     holders = {name for name in groups if workers[name].has_state}
 
     has_order = order_without(members, failed)
-    if has_order or exploratory_order(members, history):
-        min_tries = TRIES_BEFORE_EVICTION
-    else:
-        min_tries = TRIES_IF_SYMMETRIC if failed == _both_directions(failed) else TRIES_IF_NO_ORDER
-    if tries < min_tries:
+    has_options = has_order or exploratory_order(members, history)
+    if tries < (TRIES_BEFORE_EVICTION if has_options else TRIES_IF_NO_ORDER):
         # Workers that have split the ring before get no retries if they explain all failures.
         if holders - evicted_before and all(map(evicted_before.intersection, failed)):
             return only(set(groups) - evicted_before)
+        return members
+
+    # If no node reaches another, nothing shows which of them is at fault.
+    if len(nodes_of(groups)) > 1 and all(len(nodes_of(each)) == 1 for each in groups.values()):
         return members
 
     # One node has failed with several peers. Testing all other peers would take a rebuild each.
@@ -314,9 +314,7 @@ def surviving_partition(
         return len(group & holders), len(group), -min(workers[name].seq for name in group)
 
     survivors = max(groups.values(), key=strength)
-    # If no node reaches another, the network is at fault. With two nodes, either one may be.
-    is_outage = len(nodes_of(groups)) > 2 and max(map(len, map(nodes_of, groups.values()))) == 1
-    if is_outage or (has_order and (tries < MAX_TRIES or len(survivors) == len(members))):
+    if has_order and (tries < MAX_TRIES or len(survivors) == len(members)):
         return members
 
     def weakness(name: str) -> tuple[bool, int, int]:

@@ -162,6 +162,14 @@ class SaveEnded(Struct, frozen=True):
     now: float
 
 
+class Waiting(Struct, frozen=True):
+    """A ring worker's heartbeat shows that it waits for a membership."""
+
+    worker: str
+    incarnation: int
+    now: float
+
+
 class ProcessSample(Struct, frozen=True):
     """The scheduling state of a process's main thread."""
 
@@ -193,6 +201,7 @@ Input = (
     | StartupCompleted
     | Forked
     | ForkFailed
+    | Waiting
     | Dying
     | Exited
     | Ticked

@@ -148,10 +148,10 @@ def test_one_worker_is_evicted_when_pair_in_ring_of_three_cannot_connect() -> No
     assert sorted(cluster.members) == ["a-0", "c-0"]
 
 
-def test_older_of_two_workers_continues_when_both_directions_fail() -> None:
-    cluster = ring_of("a-0", "b-0")
-    cluster.broken("a-0", "b-0")
-    play(cluster, cut(["a-0"], ["b-0"]), 2.5)
+def test_older_of_two_workers_on_one_node_continues_when_both_directions_fail() -> None:
+    cluster = ring_of("a-0", "a-1")
+    cluster.broken("a-0", "a-1")
+    play(cluster, cut(["a-0"], ["a-1"]), 5.5)
     assert cluster.members == ["a-0"]
 
 
@@ -312,9 +312,7 @@ def rebuild(cluster: FakeCluster, bad: set[Link], times: int = 5) -> bool:
 
 
 @pytest.mark.parametrize("direction", ["in", "out", "both"])
-@pytest.mark.parametrize(
-    ("nodes", "node"), [("ab", "b"), ("abc", "a"), ("abc", "c"), ("abcdefgh", "a")]
-)
+@pytest.mark.parametrize(("nodes", "node"), [("abc", "a"), ("abc", "c"), ("abcdefgh", "a")])
 def test_bad_node_is_evicted_within_five_rebuilds(nodes: str, node: str, direction: str) -> None:
     cluster = ring_of_nodes(nodes)
     incoming, outgoing = paths(nodes, node), paths(node, nodes)
@@ -345,6 +343,40 @@ def test_outage_of_all_links_evicts_only_the_node_that_does_not_recover(nodes: s
     assert sorted(cluster.members) == workers_on(nodes)
     assert rebuild(cluster, paths(nodes, "a") | paths("a", nodes))
     assert sorted(cluster.members) == workers_on(nodes[1:])
+
+
+def test_node_that_recovers_one_rebuild_after_an_outage_is_not_evicted() -> None:
+    cluster = ring_of_nodes("abc")
+    rebuild(cluster, paths("abc", "abc"))
+    rebuild(cluster, paths("abc", "a") | paths("a", "abc"), times=1)
+    assert sorted(cluster.members) == workers_on("abc")
+
+
+@pytest.mark.parametrize(
+    ("nodes", "bad_nodes", "min_nodes"), [("ab", "ab", 1), ("abc", "bc", 1), ("abc", "c", 3)]
+)
+def test_ring_that_cannot_be_repaired_evicts_no_node_and_times_out(
+    nodes: str, bad_nodes: str, min_nodes: int
+) -> None:
+    cluster = FakeCluster(min_nodes=min_nodes, max_nodes=len(nodes), join_timeout=10.0)
+    cluster.start_run(*(f"{node}-0" for node in nodes))
+    bad = paths(nodes, bad_nodes) | paths(bad_nodes, nodes)
+    rebuild(cluster, bad, times=MAX_TRIES + 2)
+    assert cluster.replay().log_state.stop_request is None
+    play(cluster, bad, 15.0)
+    assert not any(world.removed for world in cluster.worlds)
+    stop = cluster.replay().log_state.stop_request
+    assert stop is not None
+    assert stop.missing_nodes
+    assert "waiting for a working network" in stop.reason
+
+
+def test_long_step_after_an_outage_does_not_time_out() -> None:
+    cluster = FakeCluster(min_nodes=2, max_nodes=2, join_timeout=10.0)
+    cluster.start_run("a-0", "b-0")
+    rebuild(cluster, paths("ab", "ab"), times=MAX_TRIES + 2)
+    cluster.run(15.0)
+    assert cluster.replay().log_state.stop_request is None
 
 
 # Pure functions
