@@ -225,7 +225,9 @@ class MultiHostJob(Job):
         self.wait_until_training()
         removed = set(restarted)
         assert self.evicted(since) == removed
-        assert {worker for worker, pid in self.worker_pids().items() if pid != pids[worker]} == removed
+        assert {
+            worker for worker, pid in self.worker_pids().items() if pid != pids[worker]
+        } == removed
         assert all(self.incarnations()[worker] > incarnations[worker] for worker in removed)
 
     def assert_bitwise_identical(self) -> None:
