@@ -232,16 +232,21 @@ def test_checkpoint_fails_when_a_writer_has_another_state(ring: Ring) -> None:
 
 
 @pytest.mark.parametrize("piece", [0, 1, -1])
-def test_corrupted_copy_is_not_committed(ring: Ring, monkeypatch, piece: int) -> None:
+@pytest.mark.parametrize("name", ["a", "b"])
+def test_corrupted_copy_is_not_committed(ring: Ring, name: str, piece: int) -> None:
     def corrupt(tensors, pieces, buffer, copy=memory.copy_pieces) -> None:
         copy(tensors, pieces, buffer)
         buffer[pieces[piece].offset] ^= 1
 
-    monkeypatch.setattr(memory, "copy_pieces", corrupt)
-    workers = ring.start("ab", every=2)
-    ring.run(3)
-    for worker in workers:
-        assert "does not match the digest" in until(worker.failures, "the failure")[0]
+    ring.start("ab", every=2)
+    ring.run(2)
+    # Only one copy is corrupted. The first writer that fails removes the directory if it is empty,
+    # so a slower one may fail for that reason instead.
+    worker = ring.workers[name]
+    with mock.patch.object(memory, "copy_pieces", corrupt):
+        worker.saving.begin_step(ring.step)
+    ring.run(1)
+    assert "does not match the digest" in until(worker.failures, "the failure")[0]
     assert not ring.manifests()
 
 
