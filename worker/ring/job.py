@@ -86,7 +86,7 @@ class Job:
         self._steps = collections.deque[tuple[float, int]](maxlen=_MAX_STEPS)
         self._slot_seconds = collections.deque[float](maxlen=_MAX_SLOTS)
         self._unmeasured_slots = 0
-        self._computing_since: float | None = None
+        self._computing_since: float | None = None  # None until the first micro-batch.
         self._is_warm = False
         self._samples = 0
         self._loss: float | None = None

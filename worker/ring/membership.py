@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from .job import Job
 
 _POLL_INTERVAL = 0.5  # A leaving worker checks its grace period this often.
-_REMOVAL_TIMEOUT = 5.0
+_REMOVAL_TIMEOUT = 5.0  # Seconds for which a worker that has left keeps its links open.
 
 
 class Plan(NamedTuple):
@@ -251,7 +251,7 @@ class Membership:
             )
         self.up_to_date = self._latest.members
         self.close()
-        # The code also restarts the worker if its agent has not received the event in time.
+        # The exit code also restarts the worker if its agent has not received the event in time.
         raise Left(reason, os.EX_TEMPFAIL if restarts else 0)
 
     def close(self) -> None:

@@ -459,6 +459,6 @@ def remove_directory(path: StoragePath) -> None:
     """Remove a checkpoint's directory if it is empty."""
     if not isinstance(path, Path):
         return  # In an object store, a directory disappears with its last object.
-    with contextlib.suppress(OSError):  # The directory contains files that reknit did not write.
+    with contextlib.suppress(OSError):  # Another writer or the user still has files in it.
         path.rmdir()
         sync_directory(path.parent)
