@@ -87,7 +87,7 @@ class View:
         self.clock_offset = 0.0  # The broker's clock minus the monotonic clock.
         self.subscribed_at = math.inf  # The end of the replay, when heartbeats start to arrive.
         self.last_heartbeat = -math.inf  # From any worker or agent.
-        self.model_evaluated_at = -math.inf  # When a worker was last seen in an evaluation.
+        self.computed_at = -math.inf  # When a worker last evaluated or started a micro-batch.
         self.is_evaluation_deferred = False
 
         # `decide` sets these before it evaluates the rules.
@@ -227,7 +227,9 @@ class View:
         match heartbeat:
             case WorkerHeartbeat():
                 if heartbeat.phase == "evaluate":
-                    self.model_evaluated_at = now
+                    self.computed_at = now
+                elif heartbeat.phase == "compute":
+                    self.computed_at = max(self.computed_at, now - heartbeat.in_phase)
                 if heartbeat.current and heartbeat.phase not in ("starting", "sync"):
                     training = (heartbeat,)
             case NodeHeartbeat(progress=progress):

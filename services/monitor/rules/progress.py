@@ -66,8 +66,8 @@ def _hung_ring(view: View) -> Findings | None:
 
 
 def _blocking_workers(workers: list[WorkerHeartbeat], limit: float) -> Findings:
-    """Find the workers for which others wait in the all-reduce."""
-    waiting = [worker for worker in workers if worker.phase == "reduce"]
+    """Find the workers for which others wait in the all-reduce or in a recovery."""
+    waiting = [worker for worker in workers if worker.phase in ("reduce", "recover")]
     if not waiting:
         return
     limit -= min(1.0, limit / 8)  # The alert precedes the eviction of the worker.
@@ -111,6 +111,9 @@ def _missing_steps(view: View, limit: float) -> Findings:
     if status.progressed_at is None:
         limit = user_code_limit
         reason = f"the first step has not been committed for more than {limit:.0f} s"
+    elif any(worker.phase == "warmup" for worker in view.heartbeats):
+        limit = user_code_limit
+        reason = f"a worker's first micro-batch has taken more than {limit:.0f} s"
     elif {worker.phase for worker in view.heartbeats} == {"user"}:
         limit = user_code_limit
         alert = AlertType.SLOW_USER_CODE
@@ -121,8 +124,8 @@ def _missing_steps(view: View, limit: float) -> Findings:
         )
     else:
         reason = f"no step after step {step} has been committed for more than {limit:.0f} s"
-    # An evaluation counts as progress, so the following step gets the full time limit.
-    progressed_at = max(status.progressed_at or 0.0, view.model_evaluated_at)
+    # Evaluations and micro-batches count as progress, so a step may take longer than the limit.
+    progressed_at = max(status.progressed_at or 0.0, view.computed_at)
     since = max(progressed_at, status.running_since, view.subscribed_at)
     if view.now - since > limit and status.members:
         yield Finding(alert, view.job, reason, hint)

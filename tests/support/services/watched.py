@@ -70,6 +70,8 @@ class MonitoredJob(ReducerHarness[View]):
             silent: The workers and nodes that send no heartbeats.
             **overrides: For each heartbeat field to override, the values by worker.
         """
+        if not steps and "phase" not in overrides:  # The ring has stalled.
+            overrides["phase"] = dict.fromkeys(self.workers, "reduce")
         for _ in range(int(seconds * 4)):
             self.tick(0.25)
             for worker in self.workers:

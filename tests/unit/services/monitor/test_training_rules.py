@@ -178,6 +178,17 @@ def test_evaluation_batch_longer_than_stuck_after_raises_no_alert() -> None:
     assert job.alert_log("critical") == [("no-progress", "w2-0", "raised")]
 
 
+@pytest.mark.parametrize("phase", ["compute", "warmup"])
+def test_long_step_raises_an_alert_only_if_a_micro_batch_does_not_end(phase: str) -> None:
+    job = MonitoredJob("w1-0", "w2-0", stuck_after=20.0)
+    job.advance(11)
+    phases = dict.fromkeys(job.workers, phase)
+    job.advance(60, steps=0, phase=phases, in_phase=dict.fromkeys(job.workers, 3.0))
+    assert job.alert_log() == []
+    job.advance(45, steps=0, phase=phases, in_phase=dict.fromkeys(job.workers, 100.0))
+    assert job.alert_log() == [("no-progress", "j", "raised")]
+
+
 def test_no_progress_timer_restarts_after_evaluation() -> None:
     job = MonitoredJob("w1-0", "w2-0", stuck_after=20.0)
     job.advance(11)
