@@ -317,6 +317,7 @@ class Attempt(NamedTuple):
     batch: int
     gradient: int | None
     error: str | None = None  # What the script has caught instead of producing a gradient.
+    is_finite: bool = True
 
 
 class Report(msgspec.Struct, kw_only=True, omit_defaults=True):

@@ -259,7 +259,8 @@ class RingCore:
         slots = sorted(self.gradients.computed)
         # Hashing after the last slot also detects weights that have changed between two slots.
         digests, nonfinite = self._hash_state(with_optimizer=position.is_checkpointed)
-        if nonfinite and not self._has_retried:
+        is_finite = not nonfinite and all(attempt.is_finite for attempt in self.audit.attempts)
+        if not is_finite and not self._has_retried:
             # A transient fault disappears, whereas an overflow or a bad sample recurs and reaches
             # the script. The finite slots are dropped too, because they share the sums.
             self._has_retried = True

@@ -32,6 +32,7 @@ from reknit.worker.process import metrics, sigterm
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import Interrupted, Left
 from reknit.worker.process.script_misuse import print_notice
+from reknit.worker.state.checks.numerics import worst_level
 from reknit.worker.state.tensors import content_digest
 
 from .agreement import Attempt, Commit, SlotNote, ordered_means
@@ -337,7 +338,8 @@ class StepLoop:
             batch_digest = content_digest.digest(self._batches.fetch(index, slot).batch)
         if batch_digest is not None:
             digest = gradients.slot_digest(recorder.scale) if gradients.has_gradients() else None
-            core.audit.attempts.append(Attempt(slot, batch_digest, digest, error))
+            is_finite = not worst_level(parameter.grad for parameter in gradients.parameters)
+            core.audit.attempts.append(Attempt(slot, batch_digest, digest, error, is_finite))
 
         if is_redundant:
             gradients.drop_gradients()

@@ -291,6 +291,26 @@ def test_summary_shows_how_to_undo_wrong_gradients(sandbox: Sandbox) -> None:
     assert wrong != repeated == state_hash(start(sandbox, WRONG_GRADIENTS, 1, "--resume=never"))
 
 
+# Each worker owns one slot, so its second micro-batch serves the audit.
+NAN_IN_AUDIT = """
+with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
+    for step in ring.steps(data, micro_batch=10, slots=2, epochs=1, seed=0):
+        for call, (inputs, labels) in enumerate(step):
+            if (ring.id, step.index, call) == ("n-1", 4, 1):
+                print("injected a NaN", flush=True)
+                inputs = inputs * float("nan")
+            step.backward(F.cross_entropy(model(inputs), labels))
+        optimizer.step()
+"""
+
+
+def test_transient_nan_in_an_audit_does_not_disable_audits(sandbox: Sandbox) -> None:
+    run = start(sandbox, NAN_IN_AUDIT, 2)
+    assert run.wait(TIMEOUT) == 0, run.shown
+    assert "injected a NaN" in run.shown
+    assert not events(sandbox, "t", "job.inexact")
+
+
 BREAKPOINT = """
 with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
     for step in ring.steps(data, micro_batch=10, slots=4, epochs=1, seed=0):
