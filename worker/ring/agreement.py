@@ -52,7 +52,7 @@ class Position(msgspec.Struct):
     chain: int = 0
     owners: Owners = ()
     is_checkpointed: bool = False  # The state before `step` is being saved.
-    checks_for_nan: bool = False  # Reading all weights is too expensive for ordinary steps.
+    was_nonfinite: bool = False  # The previous step had a non-finite loss or gradient.
     ended_by: tuple[str, ...] = ()  # The workers whose scripts have ended the run with `break`.
     is_interrupted: bool = False  # The run ends only because its workers must leave.
 
@@ -88,7 +88,7 @@ class Position(msgspec.Struct):
         self.step += 1
         self.chain = commit.chain
         self.is_checkpointed = commit.checkpoint
-        self.checks_for_nan = commit.checkpoint or bool(commit.proposal.nonfinite)
+        self.was_nonfinite = bool(commit.proposal.nonfinite)
         self.contested_slot = None
         self.assign(commit.next_owners)
         if commit.compared:

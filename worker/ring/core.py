@@ -274,11 +274,13 @@ class RingCore:
         checksum = self.audit.checksum(position)
         plan = membership.plan
         is_new_plan = plan.generation == world.generation and plan.owners != position.owners
+        # Reading all weights is too expensive for ordinary steps.
+        checks_for_nan = position.is_checkpointed or position.was_nonfinite
         own = Proposal(
             digests=None if checksum is None else digests,
             sample_order=sample_order,
             audit_checksum=checksum or 0,
-            has_nan=position.checks_for_nan and bool(self.replica.find_nan_parameter()),
+            has_nan=checks_for_nan and bool(self.replica.find_nonfinite_parameter(position)),
             plan=plan.digest if is_new_plan else 0,
             switches=membership.is_outdated,
             negotiates=self._negotiates or self.transport.needs_negotiation,

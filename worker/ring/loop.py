@@ -534,11 +534,11 @@ class StepLoop:
         """Finish a run that has ended before the script's step, and return what to raise."""
         self._finish(can_continue=False)
         position = self.core.position
-        if name := self.core.replica.find_nan_parameter():
+        if name := self.core.replica.find_nonfinite_parameter(position):
             return NotFinite(
-                f"training has stopped, because {name} contains NaN before step {position.step}",
+                f"training has stopped: {name} contains NaN or Inf before step {position.step}",
                 hint="check the samples and the learning rate of the previous steps, or call "
-                "optimizer.step() only if step.nonfinite is empty",
+                "optimizer.step() only if step.nonfinite is empty; fill masks before ring.steps",
             )
         if self.core.membership.is_stopping:
             return Interrupted("the run was stopped")
@@ -574,7 +574,7 @@ class StepLoop:
             generation=self._job.generation,
             step=position.total,
             state_hash=f"{core.replica.state_digest(only_trained=True):016x}",
-            nan_parameter=core.replica.find_nan_parameter(),
+            nan_parameter=core.replica.find_nonfinite_parameter(position),
             interrupted=position.is_interrupted,
             save_error=core.save_error,
         )

@@ -37,6 +37,7 @@ from reknit.worker.state.tensors.tensor_bytes import (
     upload,
 )
 
+from .agreement import Position
 from .tracked import ACCUMULATION_KEY, Contents, Tracked
 
 if TYPE_CHECKING:
@@ -148,10 +149,14 @@ class Replica:
         # An optimizer's state refers to the parameters by their positions in the groups.
         return _digest(contents.tensors, contents.values | tracked.groups())
 
-    def find_nan_parameter(self) -> str:
-        """Return the name of a trained parameter with NaN, if any. An infinity may be a mask."""
-        trained = self.tracked.trained()
-        return next((name for name, weight in trained if worst_level([weight]) is Level.NAN), "")
+    def find_nonfinite_parameter(self, position: Position) -> str:
+        """Return the name of a trained parameter with NaN or a harmful infinity, if any."""
+        for name, weight in self.tracked.trained():
+            level = worst_level([weight])
+            # While the steps are finite, a new infinity may also be a mask.
+            if level is Level.NAN or (level and position.was_nonfinite and name not in self._masks):
+                return name
+        return ""
 
     def is_finite(self) -> bool:
         """Return whether the state is good to resume from. Buffers and masks may contain Inf."""

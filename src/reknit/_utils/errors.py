@@ -156,7 +156,7 @@ class ShardsFailed(ReknitError):
 
 
 class NotFinite(ReknitError, RuntimeError):
-    """Raised in ring mode when the weights contain NaN, or on request for non-finite gradients.
+    """Raised in ring mode for non-finite weights, or on request for non-finite gradients.
 
     As in PyTorch, this exception is a `RuntimeError`.
     """

@@ -239,7 +239,7 @@ class WorkerFinished(Event, frozen=True, tag="worker.finished"):
     generation: int
     step: int
     state_hash: str = ""
-    # The name of the first trained parameter that contains NaN, or empty if there is none.
+    # The name of the first trained parameter that contains NaN or Inf, or empty if there is none.
     nan_parameter: str = ""
     # The ring ended early, because its workers were requested to leave.
     interrupted: bool = False

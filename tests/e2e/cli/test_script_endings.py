@@ -224,7 +224,7 @@ def test_run_fails_when_final_weights_contain_nan(sandbox: Sandbox) -> None:
     run = start(sandbox, ENDS_WITH_NAN, 1)
     assert run.wait(TIMEOUT) == 1, run.shown
     assert "after the loop" in run.shown
-    assert re.search(r"failed: t .*the final weights contain NaN, first in \S*2.bias", run.shown)
+    assert re.search(r"failed: t .*weights contain NaN or Inf, first in \S*2.bias", run.shown)
     assert "checkpoints export" not in run.shown
     assert (
         sandbox.json("checkpoints", "ls", "--job", "t")[0]["problem"]

@@ -493,7 +493,7 @@ def test_launcher_fails_run_with_nan_weights_without_blaming_an_earlier_failure(
     found = status(exited("w2", -9), finished)
     assert derive(found) == (
         "failed",
-        "the final weights contain NaN, first in model.bias",
+        "the final weights contain NaN or Inf, first in model.bias",
     )
     assert found.failures.root is None
 

@@ -153,7 +153,7 @@ def is_stale_leave(
 
 def describe_nan_weights(parameter: str) -> str:
     """Return the reason for the failure of a run that finished with NaN in the given parameter."""
-    return f"the final weights contain NaN, first in {parameter}"
+    return f"the final weights contain NaN or Inf, first in {parameter}"
 
 
 def describe_unsaved_result(save_errors: Sequence[str | None]) -> str | None:

@@ -131,7 +131,7 @@ class Replica:
     def state_digest(self) -> int:
         return digest(self._worker.state.tobytes(), self._worker.counter)
 
-    def find_nan_parameter(self) -> str:
+    def find_nonfinite_parameter(self, position: object) -> str:
         return "weights" if np.isnan(self._worker.state[0]).any() else ""
 
     def send_state(self, send: Callable[[bytes], None]) -> None:

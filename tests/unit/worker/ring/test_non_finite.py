@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 from typing import Any
 
@@ -70,5 +71,20 @@ def test_nan_in_the_weights_stops_the_next_step() -> None:
                     step.backward(model(torch.tensor([math.nan if step.index == 3 else 1.0])))
                 optimizer.step()
 
-    with pytest.raises(NotFinite, match=r"model\.weight contains NaN before step 4"):
+    with pytest.raises(NotFinite, match=r"model\.weight contains NaN or Inf before step 4"):
         run()
+
+
+@pytest.mark.parametrize("is_mask", [False, True])
+def test_weight_that_becomes_infinite_stops_only_a_run_that_it_breaks(is_mask: bool) -> None:
+    model = nn.Linear(1, 2)
+    optimizer = torch.optim.SGD(model.parameters())
+    stops = pytest.raises(NotFinite, match=r"model\.bias contains NaN or Inf before step 2")
+    state = reknit.State(model=model, optimizer=optimizer)
+    with contextlib.nullcontext() if is_mask else stops, reknit.join(state) as ring:
+        for step in ring.steps(None, slots=1, steps=4):
+            for _ in step:
+                step.backward(model(torch.ones(1))[0])
+            if not step.nonfinite:
+                optimizer.step()
+            model.bias.data[1 if is_mask else 0] = -math.inf
