@@ -20,6 +20,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import urljoin
 
+import psutil
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
@@ -288,7 +289,9 @@ def test_worker_is_restarted_when_the_script_raises(job: RingJob) -> None:
 
 
 def test_flipped_bit_is_detected_and_the_worker_resyncs(job: RingJob) -> None:
-    workers = victim, *others = job.wait_for_ring(3)
+    workers = job.wait_for_ring(3)
+    # A flip in the only survivor of the earlier tests would cause a rollback instead.
+    *others, victim = sorted(workers, key=lambda worker: psutil.Process(worker.pid).create_time())
     since = job.mark()
     job.call("debug", "chaos", "flip-bit", "--worker", victim.name)
     divergence = job.wait_for_event("worker.diverged", since)

@@ -24,6 +24,7 @@ from reknit.events import (
     EvaluationFinished,
     WorkerFailed,
     WorkerFinished,
+    WorkerLeaving,
 )
 from support.scripts.examined import DATA, MICRO, SAMPLES
 from support.worker.declaration import declare
@@ -229,7 +230,7 @@ def test_result_is_identical_when_worker_is_killed_mid_evaluation(
 
 
 @pytest.mark.slow
-def test_worker_that_hangs_in_an_evaluation_is_evicted_and_rejoins(
+def test_worker_that_hangs_in_an_evaluation_is_evicted_and_restarts(
     reference: Any, endpoint: Endpoint, tmp_path: Path
 ) -> None:
     with WorkerGroup(endpoint, tmp_path, SCRIPT) as group:
@@ -248,7 +249,9 @@ def test_worker_that_hangs_in_an_evaluation_is_evicted_and_rejoins(
         group.until(lambda: group.registered("w1").incarnation == 2)
         group.kill("w2")
         group.world("w0", "w1")
-        assert group.finish("w0", "w1") == {"w0": reference, "w1": reference}
+        group.until(lambda: any(event.restarts for event in group.of(WorkerLeaving)))
+        group.world("w0")
+        assert group.finish("w0") == {"w0": reference}
 
 
 @pytest.mark.slow

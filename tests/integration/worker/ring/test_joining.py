@@ -20,6 +20,7 @@ from reknit.events import (
     WorkerDiverged,
     WorkerFailed,
     WorkerFinished,
+    WorkerLeaving,
     WorkerRefused,
 )
 from reknit.job.ledger.exactly_once import verify
@@ -115,7 +116,7 @@ def test_failure_names_the_step_of_the_received_state(group: WorkerGroup) -> Non
 
 
 @pytest.mark.slow
-def test_failure_names_the_step_to_which_an_evicted_worker_has_jumped(group: WorkerGroup) -> None:
+def test_evicted_worker_restarts_instead_of_continuing_its_old_step(group: WorkerGroup) -> None:
     group.start("w0", "w1", hold={"w1": (8, 0)})
     group.start("w2", hold={"w2": (HELD, 0)}, raises="after", raises_from=HELD)
     group.world("w0", "w1", "w2")
@@ -125,10 +126,10 @@ def test_failure_names_the_step_to_which_an_evicted_worker_has_jumped(group: Wor
     group.go("w2")
     group.until(lambda: group.registered("w2").incarnation == 2)
     replace_w1(group, "w2")
-    group.until(lambda: group.of(WorkerFailed))
-    (failed,) = group.of(WorkerFailed)
-    assert (failed.incarnation, failed.step, failed.error) == (2, 8, "ValueError: in step 8")
+    group.until(lambda: any(event.restarts for event in group.of(WorkerLeaving)))
     group.world("w0")
+    group.until(lambda: group.processes["w2"].exitcode is not None)
+    assert not group.of(WorkerFailed), "the rest of the step's body has run"
     finish(group, "w0")
 
 
