@@ -189,17 +189,7 @@ def _frozen(driver: FaultDriver) -> None:
     )
     if again is None:
         raise DidNotHappen("the frozen worker never rejoined")
-    before = {
-        m.pid
-        for w in driver.log.of(WorldChanged)
-        for m in w.members
-        if w.generation < world.generation
-    }
-    same = {m.pid for m in again.members} <= before
-    driver.happened.append(
-        f"{world.removed[0]} was frozen and evicted; it rejoined as "
-        f"{'the same' if same else 'a new'} process"
-    )
+    driver.happened.append(f"{world.removed[0]} was frozen and evicted, and has rejoined")
 
 
 def _kill_broker(driver: FaultDriver) -> None:
