@@ -300,8 +300,8 @@ def surviving_partition(  # noqa: PLR0911 - One return per rule.
             return only(set(groups) - evicted_before)
         return members
 
-    # If no node reaches another, nothing shows which of them is at fault.
-    if len(nodes_of(groups)) > 1 and all(len(nodes_of(each)) == 1 for each in groups.values()):
+    # If no node reaches another, nothing shows which is at fault. Two nodes are only a bad pair.
+    if len(nodes_of(groups)) > 2 and all(len(nodes_of(each)) == 1 for each in groups.values()):
         return members
 
     # One node has failed with several peers. Testing all other peers would take a rebuild each.

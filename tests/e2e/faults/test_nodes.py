@@ -49,7 +49,7 @@ def test_one_of_two_nodes_continues_when_the_path_between_them_is_cut(job: Multi
     finally:
         job.hosts.heal(job.host("a"), job.host("b"))
     job.wait_until_training()
-    assert job.worker_pids() == pids
+    assert {worker for worker, pid in job.worker_pids().items() if pid != pids[worker]} == {evicted}
 
 
 def test_ledger_is_complete_after_the_faults(job: MultiHostJob) -> None:

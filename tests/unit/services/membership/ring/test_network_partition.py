@@ -312,7 +312,9 @@ def rebuild(cluster: FakeCluster, bad: set[Link], times: int = 5) -> bool:
 
 
 @pytest.mark.parametrize("direction", ["in", "out", "both"])
-@pytest.mark.parametrize(("nodes", "node"), [("abc", "a"), ("abc", "c"), ("abcdefgh", "a")])
+@pytest.mark.parametrize(
+    ("nodes", "node"), [("ab", "b"), ("abc", "a"), ("abc", "c"), ("abcdefgh", "a")]
+)
 def test_bad_node_is_evicted_within_five_rebuilds(nodes: str, node: str, direction: str) -> None:
     cluster = ring_of_nodes(nodes)
     incoming, outgoing = paths(nodes, node), paths(node, nodes)
@@ -353,7 +355,7 @@ def test_node_that_recovers_one_rebuild_after_an_outage_is_not_evicted() -> None
 
 
 @pytest.mark.parametrize(
-    ("nodes", "bad_nodes", "min_nodes"), [("ab", "ab", 1), ("abc", "bc", 1), ("abc", "c", 3)]
+    ("nodes", "bad_nodes", "min_nodes"), [("ab", "ab", 2), ("abc", "bc", 1), ("abc", "c", 3)]
 )
 def test_ring_that_cannot_be_repaired_evicts_no_node_and_times_out(
     nodes: str, bad_nodes: str, min_nodes: int
