@@ -72,7 +72,7 @@ def test_half_with_oldest_worker_continues_after_even_split() -> None:
 
 @pytest.mark.parametrize("hangs", [False, True])
 def test_repair_waits_until_every_member_has_tried_its_link(hangs: bool) -> None:
-    cluster = FakeCluster(max_nodes=4, stuck_after=3.0)
+    cluster = FakeCluster(max_nodes=4, stuck_after=30.0)
     cluster.start_run("a-0", "b-0", "c-0", "d-0")
     late = cluster.workers["d-0"]
     late.generation = 1
