@@ -19,7 +19,7 @@ from typing import Any
 import wrapt
 
 from reknit._utils.errors import UsageError
-from reknit.worker.process import agent_channel
+from reknit.worker.process import agent_channel, script_misuse
 
 # For each module that defines a `Trainer`: its training method, and the module that implements
 # `train_attached` for it.
@@ -63,6 +63,7 @@ class AutoAttach:
             return original(*args, **kwargs)
 
         self._optimizer_hook.remove()
+        script_misuse.auto_attached.set()
         module = importlib.import_module(integration, __package__)
         self._is_training = True
         try:

@@ -1,14 +1,19 @@
-"""Reports a script's misuse of ring mode: as an error early in a run, and later as a warning.
+"""Prints a worker's notices and advice for the user.
 
-Failing early prevents a new run from training incorrectly. Warning later avoids aborting a run that
-has already trained for hours.
+A misuse of ring mode is an error early in a run, which prevents a new run from training
+incorrectly. Later it is a warning, which avoids aborting a run that has already trained for hours.
 """
 
 from __future__ import annotations
 
 import sys
+import threading
 
 from reknit._utils.errors import UnsupportedInRingMode
+
+auto_attached = threading.Event()
+"""Set once ``--attach`` has taken over a Trainer."""
+_OWN_RESUME = "replace --attach with --max-restarts N, and let the tool load its own checkpoints"
 
 EARLY = 10
 """Number of steps at the start of a run during which misuse raises an error instead of printing a
@@ -21,6 +26,11 @@ _warned: set[str] = set()
 def print_notice(text: str) -> None:
     """Print a line to the worker's log."""
     print(f"reknit: {text}", file=sys.stderr, flush=True)  # noqa: T201
+
+
+def advise(for_script: str, for_tool: str = _OWN_RESUME) -> str:
+    """Select the advice that its reader can follow. A user of ``--attach`` edits no code."""
+    return for_tool if auto_attached.is_set() else for_script
 
 
 def warn_once(key: str, text: str) -> None:

@@ -16,6 +16,7 @@ from torch.optim.lr_scheduler import LambdaLR
 from reknit._utils.formatting import format_count
 from reknit.events import UsableSizes
 from reknit.worker.process import agent_channel
+from reknit.worker.process.script_misuse import advise
 
 from . import batch_plan
 from .accumulation import declared_batch
@@ -40,11 +41,6 @@ _NOT_RESHARDABLE = (
 _INSIDE_ACCUMULATION = (
     "the latest state was saved inside a gradient accumulation, whose gradients are valid only "
     "at that world size; the job can be resized after the next optimizer step has been saved"
-)
-_INSIDE_EPOCH = (
-    "the position in its data cannot be transferred to another world size until the epoch ends "
-    "(pass resizable=True to state.loop() or attach() if the loader's state_dict() is valid at any "
-    'size, or resizable="approximate" to accept repeated or missed samples)'
 )
 _DEPENDS_ON_SIZE = (
     "a scheduler that Accelerate has prepared advances once for each process, so its schedule "
@@ -137,7 +133,7 @@ class EpochRestriction:
 
     def require(self, world_size: int) -> None:
         """Restrict the job to one world size until the epoch ends."""
-        self._report(UsableSizes((world_size,), _INSIDE_EPOCH, temporary=True))
+        self._report(UsableSizes((world_size,), _inside_epoch(), temporary=True))
 
     def advance(self, measured: Measurements) -> bool:
         """Update the restriction, and return whether the ranks must stop for a resize now."""
@@ -150,7 +146,9 @@ class EpochRestriction:
         elif measured.resize_window != ResizeWindow.ALWAYS:
             self.require(size)
             if measured.resize_deferred:
-                self._group.report_once(f"the job keeps world size {size}, because {_INSIDE_EPOCH}")
+                self._group.report_once(
+                    f"the job keeps world size {size}, because {_inside_epoch()}"
+                )
         elif self.is_active:
             self._report(None)
         return self.is_resizing
@@ -603,3 +601,15 @@ class BatchWatcher:
             self._resume_check.report_difference(
                 "the resumed epoch has missed its last optimizer step", _MISSED_LAST_UPDATE
             )
+
+
+def _inside_epoch() -> str:
+    remedy = advise(
+        " (pass resizable=True to state.loop() or attach() if the loader's state_dict() is valid "
+        'at any size, or resizable="approximate" to accept repeated or missed samples)',
+        for_tool="",
+    )
+    return (
+        "the position in its data cannot be transferred to another world size until the epoch "
+        f"ends{remedy}"
+    )

@@ -108,6 +108,7 @@ class Session:
         self.epoch_restriction = resizing.EpochRestriction(group, self._agent)
         self.batch_planner = resizing.BatchPlanner(group)
         self.resize_window: Callable[[], ResizeWindow] = lambda: ResizeWindow.ALWAYS
+        self.next_batch_digest: Callable[[], int] = lambda: 0
 
         self._items = Items({})
         self.optimizer_steps = OptimizerSteps()
@@ -612,11 +613,15 @@ class Session:
             )
         self._start_final_save(measured)
         self._save(locate, measured, plan)
-        # A script that handles the signal may run further steps differently than after a resume.
-        self._recorder.record = None
         message = f"saved step {self.step} before stopping" if plan.checkpoint else None
         is_committed = self._wait_for_saves(message)
         self._end_final_save(is_saved=plan.checkpoint and is_committed)
+        if plan.snapshot and plan.checkpoint and is_committed:
+            # Loading a batch can fail or take long, so it must follow the commit.
+            self._recorder.record_next_batch(self.step, self.next_batch_digest())
+            self.group.exit_barrier()
+        # A script that handles the signal may run further steps differently than after a resume.
+        self._recorder.record = None
         if measured.stop_requested:
             self._agent.wait_for_signal()
         else:

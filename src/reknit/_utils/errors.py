@@ -190,3 +190,9 @@ def parsing(subject: str) -> Iterator[None]:
         yield
     except MALFORMED as error:
         raise WireError(f"{subject} is malformed ({type(error).__name__}: {error})") from error
+
+
+# Tracebacks show the names under which a script can catch these exceptions.
+for _value in list(globals().values()):
+    if isinstance(_value, type) and issubclass(_value, ReknitError):
+        _value.__module__ = "reknit.errors"

@@ -78,11 +78,11 @@ def find(script: str, args: tuple[str, ...], *, module: bool, no_python: bool = 
         hint = f"the working directory is {Path.cwd()}"
         if path.suffix != ".py" and path.with_suffix(".py").exists():
             hint = f"did you mean {path.with_suffix('.py')}?"
-        elif shutil.which(script):
+        elif program := shutil.which(script):
             hint = (
                 f"{script!r} is a program on PATH. If it starts its own ranks, run its training "
-                "module with -m instead; see docs/how-to/training-tools.md. To run the program "
-                "itself in each rank, add --no-python"
+                "module with -m instead; see docs/how-to/training-tools.md. Otherwise, pass "
+                f"{program} if it is a Python script, or add --no-python if it is not"
             )
         raise UsageError(f"the script {script!r} does not exist", hint=hint)
 

@@ -174,7 +174,8 @@ def _check_combinations(settings: Settings, flags: TorchrunConfig) -> None:
     if job.attach and (flags.ranks.no_python or os.getenv("PYTHON_EXEC")):
         raise UsageError(
             "--attach cannot reach the Trainer of a program that --no-python or PYTHON_EXEC starts",
-            hint="run the program's training module with -m; see docs/how-to/training-tools.md",
+            hint="remove that setting, and pass the program's full path if it is a Python script, "
+            "or its training module with -m; see docs/how-to/training-tools.md",
         )
 
 

@@ -14,6 +14,7 @@ from reknit._utils.formatting import format_names
 from reknit.checkpoint.codec import leaves, tensor_index
 from reknit.checkpoint.description import Description, StoredTensor
 from reknit.worker.process import script_snapshot
+from reknit.worker.process.script_misuse import advise
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.capture import EncodedItem, capture
 from reknit.worker.state.items.items import Items, is_data_source, root_name
@@ -66,7 +67,7 @@ def check_restored(items: Items, saved: SavedState, names: Collection[str], grou
         name, difference = error
         raise StateError(
             f"{name} was not restored correctly: {difference}",
-            hint=(
+            hint=advise(
                 "make load_state_dict() load everything that state_dict() returns; if the "
                 f"difference is intended, pass skip_restore_check=[{root_name(name)!r}] to State"
             ),

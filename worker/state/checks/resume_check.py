@@ -34,6 +34,7 @@ from reknit.worker.process.agent_channel import (
     receive,
     send,
 )
+from reknit.worker.process.script_misuse import advise
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.snapshots.parts import StepDigests
@@ -42,7 +43,16 @@ from reknit.worker.state.snapshots.saved import SavedState
 from reknit.worker.state.steps import Steps
 
 from .step_digests import CheckpointRecord, of_step, of_value
-from .verdict import Comparison, Condition, Finding, Severity, Trace, by_severity, judge
+from .verdict import (
+    STATE_ADVICE,
+    Comparison,
+    Condition,
+    Finding,
+    Severity,
+    Trace,
+    by_severity,
+    judge,
+)
 
 _log = log.get("state")
 
@@ -96,6 +106,7 @@ class ResumeCheck:
         self._is_resized = False
         self._saved_conditions: dict[str, str] = {}
         self._last_recorded_step = 0  # On any rank.
+        self._next_batch = 0  # Its digest from a planned stop, until it has been compared.
 
         self._last_step: int | None = None  # The end of the open comparison or test, if any.
         self._earlier: list[Trace] = []  # The original steps, and then a test's first replay.
@@ -116,6 +127,8 @@ class ResumeCheck:
             self._is_resized = saved.resized
             self._saved_conditions = saved.description.conditions
             self._earlier = [original]
+            if saved.step in original:
+                self._next_batch = original[saved.step].batch
             (last_recorded,) = self._group.maximum([max(original, default=0)])
             self._last_recorded_step = int(last_recorded)
             # Without a trace, the verdict follows the first step. By then, the loops have skipped
@@ -149,6 +162,14 @@ class ResumeCheck:
         if executions:
             executions.append(digests)
             self._comparison.add(step, *executions)
+
+    def compare_first_batch(self, batch: object) -> None:
+        """Compare the first batch after the resume with the one that followed a planned stop."""
+        if self._next_batch:
+            self._comparison.is_next_batch_checked = True
+            if of_value(batch) != self._next_batch:
+                self._comparison.differing["next_batch"] = self._resumed_step + 1
+            self._next_batch = 0
 
     def note_change(self, condition: Condition) -> None:
         """Record a condition that the user has changed since the state was saved."""
@@ -242,7 +263,7 @@ class ResumeCheck:
             raise StateError(
                 f"the resume after step {self._resumed_step} differs, and {cause} stops the job "
                 "in that case",
-                hint="declare the missing state, and check the result with --test-resume",
+                hint=advise("declare the missing state, and check the result with --test-resume"),
             )
 
     def flush(self) -> None:
@@ -261,7 +282,12 @@ class ResumeCheck:
     def _judge(self, comparisons: Sequence[Comparison]) -> list[Finding]:
         # A test need not allow for nondeterministic kernels, as its second replay detects them.
         is_strict = self._restarted_for is not None or _has_deterministic_kernels(self.items)
-        return judge(comparisons, deterministic_kernels=is_strict, resized=self._is_resized)
+        return judge(
+            comparisons,
+            deterministic_kernels=is_strict,
+            resized=self._is_resized,
+            advice=advise(STATE_ADVICE),
+        )
 
     def _publish(self, findings: list[Finding], compared_steps: int, *, sends: bool) -> None:
         """Print the most serious finding unless the user has seen it, and send all of them."""
@@ -436,6 +462,12 @@ class StepRecorder:
             self._memory.journal.record(step, digests)
         if self.record and not self.record.is_complete:
             self.record.add(step, digests)
+
+    def record_next_batch(self, saved_step: int, digest: int) -> None:
+        """Store the digest of the batch after a planned stop. This is collective."""
+        self._memory.journal.record(saved_step, StepDigests(digest))
+        if self.record:
+            self.record.add_last(saved_step, StepDigests(digest))
 
     def _is_due(self, step: int) -> bool:
         return (step - self.snapshot_step - 1) % self.interval == 0

@@ -159,6 +159,10 @@ class CheckpointRecord:
         if self._group.rank == 0:
             in_background(self._write)
 
+    def add_last(self, step: int, digests: StepDigests) -> None:
+        """Like :meth:`add`, but wait briefly for the write."""
+        self.replace(self._steps | {step: dict(enumerate(self._group.gather(digests)))})
+
     def discard_after(self, last_step: int) -> None:
         """Remove later steps, so that a resume is not compared with faulty results."""
         self.replace({step: ranks for step, ranks in self._steps.items() if step <= last_step})

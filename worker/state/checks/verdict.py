@@ -44,6 +44,7 @@ class Condition(enum.StrEnum):
 
 # The compared fields of `StepDigests`. Within a step, causes precede effects.
 _FIELDS = {
+    "next_batch": (Severity.INPUT, "the next batch"),  # It is compared only after a planned stop.
     "batch": (Severity.INPUT, "the batch"),
     "learning_rates": (Severity.INPUT, "a learning rate"),
     "torch_generators": (Severity.GENERATOR, "torch's random number generator"),
@@ -53,23 +54,27 @@ _FIELDS = {
     "weights": (Severity.WEIGHTS, "a weight or a gradient"),
 }
 _UNDECLARED = (
-    "state that is not declared in State, such as an optimizer, a scheduler, a counter or a "
-    "random generator; or a data position that is not restored, as with next(iterator) on a "
-    "loader that State does not know"
+    "state that is not saved, such as an optimizer, a scheduler, a counter or a random generator; "
+    "or a data position that is not restored, as with next(iterator) on a further loader"
+)
+_OTHER_DATA = (
+    "an unseeded augmentation, which is harmless; a position, an option or a random generator "
+    "inside the dataset; a missing sampler.set_epoch(); or a stream that depends on the training, "
+    "which needs state_dict()"
+)
+STATE_ADVICE = (
+    "declare the missing state in State, or pass replay=True to state.loop() or attach() for a "
+    "generator in the worker processes of a loader"
 )
 _CAUSES = {
-    "batch": (
-        "a data position that is not restored, as with a missing sampler.set_epoch(); a stream "
-        "that depends on the training, which needs state_dict(); or a random "
-        "generator inside the dataset, which needs state.loop(loader, replay=True) if the loader "
-        "has worker processes"
-    ),
+    "next_batch": _OTHER_DATA,
+    "batch": _OTHER_DATA,
     "torch_generators": (
         f"{_UNDECLARED}; or, on a GPU, torch.compile with dropout inside activation checkpointing "
         '(see "Limits" in docs/how-to/resume-with-state.md)'
     ),
 }
-_UNPROVEN = "This comparison cannot show whether State is complete."
+_UNPROVEN = "This comparison cannot show whether the saved state is complete."
 
 
 class Finding(NamedTuple):
@@ -93,6 +98,7 @@ class Comparison(msgspec.Struct, array_like=True):
     changed: set[Condition] = set()
     # Whether the samples that the resume has skipped are known to be the consumed ones.
     is_data_order_checked: bool = False
+    is_next_batch_checked: bool = False
     reported: list[Finding] = []  # The findings of other components.
 
     def add(
@@ -105,7 +111,7 @@ class Comparison(msgspec.Struct, array_like=True):
         """Compare the executions of the next step. A second replay identifies nondeterminism."""
         self.compared += 1
         self.last_step = step
-        for field in _FIELDS:
+        for field in _FIELDS.keys() & StepDigests._fields:
             digest = getattr(replay, field)
             if digest != getattr(original, field):
                 self.differing.setdefault(field, step)
@@ -116,7 +122,11 @@ class Comparison(msgspec.Struct, array_like=True):
 
 
 def judge(
-    comparisons: Sequence[Comparison], *, deterministic_kernels: bool, resized: bool = False
+    comparisons: Sequence[Comparison],
+    *,
+    deterministic_kernels: bool,
+    resized: bool = False,
+    advice: str = STATE_ADVICE,
 ) -> list[Finding]:
     """Return at least one finding, starting with the most serious.
 
@@ -125,10 +135,13 @@ def judge(
         deterministic_kernels: Whether different weights prove a wrong resume, unless two replays
             also differ.
         resized: Whether the world size has changed since the state was saved.
+        advice: What the user can do about a difference.
     """
     findings = [finding for comparison in comparisons for finding in comparison.reported]
     if any(comparison.differing for comparison in comparisons):
-        findings += _judge_differences(comparisons, deterministic_kernels=deterministic_kernels)
+        findings += _judge_differences(
+            comparisons, advice, deterministic_kernels=deterministic_kernels
+        )
     else:
         findings.append(_describe_checks(comparisons, resized=resized))
     return by_severity(findings)
@@ -144,7 +157,7 @@ def by_severity(findings: Sequence[Finding]) -> list[Finding]:
 
 
 def _judge_differences(
-    comparisons: Sequence[Comparison], *, deterministic_kernels: bool
+    comparisons: Sequence[Comparison], advice: str, *, deterministic_kernels: bool
 ) -> list[Finding]:
     differences = sorted(
         (step, list(_FIELDS).index(field), rank, field)
@@ -165,7 +178,7 @@ def _judge_differences(
     elif changed:
         # Transforms of a batch compute with floats, and a GPU's generator advances by an amount
         # that depends on the model of the GPU.
-        explained |= {"batch", "torch_generators", "weights"}
+        explained |= {"next_batch", "batch", "torch_generators", "weights"}
     elif not deterministic_kernels:
         explained.add("weights")
 
@@ -173,10 +186,15 @@ def _judge_differences(
     for step, _, rank, field in differences:
         severity, subject = _FIELDS[field]
         summary = f"in step {step}, {subject} of rank {rank} is not the same as before the restart"
+        if field == "next_batch":
+            summary = (
+                f"the next batch of rank {rank} differs from the one before the stop, possibly "
+                "because of an unseeded augmentation or of state inside the dataset"
+            )
         if field not in explained:
             explanation = (
                 f"Likely cause: {_CAUSES.get(field, _UNDECLARED)}. If you have changed a library, "
-                "a configuration or the data, a difference is expected."
+                f"a configuration or the data, a difference is expected. Otherwise, {advice}."
             )
             findings.append(Finding(severity, "differs", summary, explanation))
         elif changed:
@@ -214,4 +232,6 @@ def _describe_checks(comparisons: Sequence[Comparison], *, resized: bool) -> Fin
 
     event = "a change of the world size" if resized else "a planned stop or a rollback"
     summary = f"batch contents and step results were not compared, as is normal after {event}"
+    if any(comparison.is_next_batch_checked for comparison in comparisons):
+        summary = "the next batch is identical; no step is repeated after a planned stop"
     return Finding(Severity.NONE, "not compared", summary, checked)

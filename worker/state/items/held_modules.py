@@ -23,6 +23,7 @@ from torch import nn
 
 from reknit._utils.imports import class_if_imported
 from reknit.checkpoint.codec import has_plain_data
+from reknit.worker.process.script_misuse import advise
 from reknit.worker.state.tensors.dtensors import is_dtensor, local
 from reknit.worker.state.tensors.tensor_bytes import checksums
 
@@ -168,7 +169,9 @@ class HeldModules:
             elif name in saved["transient"] and prefix in layers:  # A forward pass has created it.
                 set_buffer(layers[prefix], attribute, values, persistent=False)
             else:
-                self._warn(f"{path} has no tensor {name} yet; pass the module to State")
+                self._warn(
+                    f"{path} has no tensor {name} yet; " + advise("pass the module to State")
+                )
         # An expanded tensor is restored through its base. A replacement would no longer follow it.
         for name, values in expanded.items():
             if not torch.equal(_shard(tensors[name]).cpu(), local(values).cpu()):
@@ -184,7 +187,7 @@ class HeldModules:
             self._report_difference(
                 f"{path} has other initial weights than before the restart, and weights that "
                 "training has not changed are not saved; create it with the same weights at "
-                "every start, or pass it to State"
+                "every start, or " + advise("pass it to State")
             )
 
     def _reproducible(self, tensors: _Tensors) -> dict[str, int]:

@@ -30,6 +30,7 @@ from msgspec import DecodeError, msgpack
 from reknit._compat.torch_features import LOADER_ITERATOR
 from reknit._compat.torch_internals import persistent_iterator
 from reknit._utils.errors import StateError
+from reknit.worker.process.script_misuse import advise
 from reknit.worker.state.checks.step_digests import of_value
 from reknit.worker.state.checks.verdict import Condition, Severity
 from reknit.worker.state.items import random_state
@@ -54,9 +55,9 @@ _MAX_KEPT_BATCHES = 256
 _ENCODING_ERRORS = (TypeError, ValueError, OverflowError, RecursionError, DecodeError)
 
 _ONLY_WHILE_IN_USE = (
-    "the loader alternates with other loaders or is also iterated outside this loop, so State "
-    "cannot restore its random generators and epoch counters between epochs. Pass the generators "
-    "to State(), or derive the order from the epoch, as sampler.set_epoch(epoch) does"
+    "the loader alternates with other loaders or is also iterated outside this loop, so reknit "
+    "cannot restore its random generators and epoch counters between epochs. Derive the order from "
+    "the epoch, as sampler.set_epoch(epoch) does"
 )
 
 Marks = dict[int, dict[str, int]]
@@ -356,7 +357,7 @@ class DataOrder:
                 advice = "a stream that depends on the training needs state_dict()"
             self._session.resume_check.report_difference(
                 f"the data order of the {self._name} is not the one that was consumed before the "
-                f"restart; {advice}",
+                f"restart; {advise(advice)}",
                 "This epoch may repeat some samples and omit others. Likely cause: the data or the "
                 "batch size has changed, or the order depends on a value that State cannot find.",
             )
@@ -365,7 +366,7 @@ class DataOrder:
                 self._iterable,
                 "the data order is unchanged, but some fields of the batches differ from those "
                 "before the restart. If the dataset has its own random generator, for example for "
-                "augmentation, pass that generator to State()",
+                "augmentation, " + advise("pass that generator to State()"),
             )
         # Even equal marks cover only a few batches, and the draws may have changed the others.
         elif self.wrapped_loaders and self.digest.has_drawn_since_first_item():

@@ -75,6 +75,7 @@ class Loops:
         # so its start does not permit a resize. Deleting a loader must still stop its workers.
         self._unfinished_streams: WeakValueDictionary[int, Any] = WeakValueDictionary()
         session.resize_window = self._resize_window
+        session.next_batch_digest = self._next_batch_digest
 
     def is_looping_over(self, items: Items) -> bool:
         """Return whether a loop of the ``State`` with these items is running."""
@@ -311,8 +312,7 @@ class Loops:
         if frame.fetches_ahead and loop.resizable is True:
             # A resize discards the prefetched batch, so the stream must return to this position.
             loop.before_fetch = copy.deepcopy(loop.iterable.state_dict())
-        loop.items_fetched += 1
-        item = loop.fetch_and_check() if loop.items_fetched in (1, 2) else next(loop.iterator, END)
+        item = loop.fetch()
         if item is END:
             loop.is_exhausted = True
             if not frame.is_estimated:
@@ -327,6 +327,7 @@ class Loops:
             self.resume.enter_iteration(loop, self._stack.index(loop))
         else:
             session.restored()
+            session.resume_check.compare_first_batch(item)
         session.iteration_starts(item)
         if session.guard.replay is not None:  # The ranks repeat a step that was not finite.
             session.guard.record_batch(item, loop.order.digest.samples(frame.started))
@@ -419,6 +420,9 @@ class Loops:
             loop.resizable is not True or loop.frame.consumed > 0 or loop.frame.length == 1
         )
         return has_position and self._can_reenter()
+
+    def _next_batch_digest(self) -> int:
+        return self._stack[-1].next_batch_digest()
 
     def _resize_window(self) -> ResizeWindow:
         restricting = [loop.frame for loop in self._stack if not loop.transfer_method(loop.frame)]

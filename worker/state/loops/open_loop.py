@@ -5,12 +5,14 @@ from __future__ import annotations
 import dataclasses
 import enum
 from collections.abc import Iterator
+from concurrent.futures import Future
 from typing import Any, TypedDict
 
 import msgspec
 
 from reknit._utils.errors import UsageError
 from reknit._utils.imports import class_if_imported
+from reknit.worker.process.script_misuse import advise
 from reknit.worker.state.checks.step_digests import of_value
 from reknit.worker.state.items import _compat, random_state
 from reknit.worker.state.items.random_state import RandomState
@@ -41,6 +43,7 @@ from .loaders import (
     saves_position,
     source_of,
     with_sampler,
+    without_progress_bar,
 )
 
 Moment = tuple[bytes, dict[str, Any]]
@@ -117,6 +120,7 @@ class OpenLoop:
     iterator: Iterator[Any] = iter(())  # noqa: RUF009  # It stays empty if a finished loader resumes.
     loader_iterator: LoaderIterator | None = None  # `iterator`, or the source of Accelerate's.
     items_fetched: int = 0  # By this process, without the skipped ones.
+    peeked: Future[Any] | None = None  # The result of a fetch that the script has yet to receive.
     is_exhausted: bool = False
     resumes_litdata: bool = False  # The iterable is a loader of litdata that has loaded a position.
     before_fetch: Any = None  # The position of a resizable stream before a prefetched item.
@@ -138,9 +142,9 @@ class OpenLoop:
             self.warn(resume_warning(source_of(self.iterable), replay=self.replay))
         if not self.replay and is_replayed_stream(self.iterable):
             self.context.session.group.report_once(
-                "a stream that was passed to state.loop() cannot save its position, so a resume "
-                'must read all consumed items again; to avoid that, see "Resume a stream without '
-                'reading it again" in docs/how-to/state-recipes.md'
+                "the stream of batches cannot save its position, so a resume must read all "
+                'consumed items again; to avoid that, see "Resume a stream without reading it '
+                'again" in docs/how-to/state-recipes.md'
             )
         for loader in self.order.wrapped_loaders.values():
             self.warn(resume_warning(loader, replay=True))
@@ -234,7 +238,33 @@ class OpenLoop:
         else:
             advance(iterator, count)
 
-    def fetch_and_check(self) -> Any:
+    def fetch(self) -> Any:
+        """Return the next item, or ``END``."""
+        if peeked := self.peeked:
+            self.peeked = None
+            return peeked.result()
+        self.items_fetched += 1
+        return self._fetch_and_check() if self.items_fetched in (1, 2) else next(self.iterator, END)
+
+    def next_batch_digest(self) -> int:
+        """Load the next batch of a map-style loader early, and return its digest, or else 0.
+
+        A stream is not read, because it may block or lose the batch. If the script continues,
+        :meth:`fetch` delivers the batch, or the error from loading it.
+        """
+        has_next = self.frame.started < (self.frame.length or 0)
+        is_map_style = self.wrapped or is_indexed(without_progress_bar(self.iterable))
+        if not (has_next and is_map_style and self.order.has_dataset):
+            return 0
+        peeked = Future[Any]()
+        try:
+            peeked.set_result(self.fetch())
+        except Exception as error:  # noqa: BLE001
+            peeked.set_exception(error)
+        self.peeked = peeked
+        return 0 if peeked.exception() else of_value(peeked.result())
+
+    def _fetch_and_check(self) -> Any:
         """Return one of the first two items, and warn if it draws from a global generator."""
         iterable = self.iterable
         if (
@@ -262,8 +292,10 @@ class OpenLoop:
         if random_state.capture(None) != before:  # A replay omits the draws of the steps.
             self.warn(
                 "it draws from a global random generator, so replaying it may yield other items; "
-                "pass a DataLoader to state.loop() unwrapped, and give a stream its own generator "
-                "or a state_dict()"
+                + advise(
+                    "pass a DataLoader to state.loop() unwrapped, and give a stream its own "
+                    "generator or a state_dict()"
+                )
             )
         return item
 

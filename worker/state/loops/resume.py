@@ -346,8 +346,7 @@ class LoopResume:
         # A resize may change this rank's share of the iterable.
         if loop.frame.fingerprint != old.fingerprint and not self.saved.resized:
             raise StateError(
-                f"the {type(loop.iterable).__name__} that was passed to state.loop() differs from "
-                "the saved one",
+                f"the {type(loop.iterable).__name__} of the loop differs from the saved one",
                 hint="compute it only from constants, declared scalars and random generators that "
                 "State saves",
             )

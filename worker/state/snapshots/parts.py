@@ -102,16 +102,20 @@ class PartCopy(msgspec.Struct, frozen=True):
 
 
 class StepDigests(NamedTuple):
-    """The digests that a rank records for a step, to verify a resume that repeats this step."""
+    """The digests that a rank records for a step, to verify a resume that repeats this step.
+
+    No step is repeated after a planned stop. An entry for the saved step itself then has only the
+    digest of the next batch.
+    """
 
     batch: int  # The item that the innermost loop yielded.
-    learning_rates: int
-    torch_generators: int
-    numpy_generator: int
-    python_generator: int
-    declared_generators: int
-    weights: int  # The parameters and their gradients.
-    has_nan: int  # 1 if they contain NaN, and otherwise 0. Records consist only of integers.
+    learning_rates: int = 0
+    torch_generators: int = 0
+    numpy_generator: int = 0
+    python_generator: int = 0
+    declared_generators: int = 0
+    weights: int = 0  # The parameters and their gradients.
+    has_nan: int = 0  # 1 if they contain NaN. Records consist only of integers.
 
 
 def loss_history_of(parts: Sequence[Part]) -> LossHistory | None:

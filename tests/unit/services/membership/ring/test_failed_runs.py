@@ -112,10 +112,10 @@ def test_repeated_exception_at_same_step_fails_run() -> None:
 
 def test_usage_error_on_all_workers_is_not_retried() -> None:
     cluster = open_ring("a-0", "b-0")
-    cluster.failed("a-0", "reknit._utils.errors.UsageError: no", 5)
+    cluster.failed("a-0", "reknit.errors.UsageError: no", 5)
     cluster.run(0.5)
     assert cluster.end is None  # The error may be specific to this worker's files.
-    cluster.failed("b-0", "reknit._utils.errors.UsageError: no", 5)
+    cluster.failed("b-0", "reknit.errors.UsageError: no", 5)
     cluster.run(0.5)
     assert cluster.end is not None
     assert cluster.end.reason.endswith("no; not retrying, because the usage error would recur")
@@ -246,7 +246,7 @@ def test_root_cause_is_reported_instead_of_secondary_errors() -> None:
     for name, error in (
         ("a-0", "ConnectionResetError: [Errno 104] Connection reset by peer"),
         ("d-0", "ValueError: boom"),
-        ("b-0", "reknit._utils.errors.RunFailed: the run is over"),
+        ("b-0", "reknit.errors.RunFailed: the run is over"),
     ):
         cluster.failed(name, error, 0)
     cluster.run(0.5)
