@@ -254,7 +254,8 @@ class Contents:
         for name, item in items.items():
             try:
                 state = item.state_dict() if has_state_dict(item) else item
-                self.values.update(leaves(Encoder(add_tensor).encode(state, name), name))
+                encoder = Encoder(add_tensor, flatten=has_state_dict(item))
+                self.values.update(leaves(encoder.encode(state, name), name))
             except StateError as error:
                 self.problems[name] = str(error)
             except Exception as error:  # noqa: BLE001 - reknit's call must not fail the script.

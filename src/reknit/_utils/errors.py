@@ -41,6 +41,10 @@ RESTART_MODE_HINT = (
     "DistributedDataParallel instead of reknit.join()."
 )
 
+OWN_RESUME_HINT = (
+    "let the script resume from its own checkpoints: use --max-restarts N instead of --attach or "
+    "State"
+)
 NEW_RUN_HINT = (
     "start a new run whose script loads the weights with reknit.load, or from `reknit checkpoints "
     "export --format dcp` if the model is sharded (see 'Start from existing weights' in the "

@@ -81,7 +81,7 @@ def check_tensor(tensor: torch.Tensor, path: str) -> None:
             )
         if not _behaves_like_plain_tensor(tensor):
             raise StateError(
-                f"{path} is a {_type_name(tensor)}, but only plain tensors can be serialized",
+                f"{path} is a {_type_name(type(tensor))}, but only plain tensors can be serialized",
                 hint=_HINT,
             )
     if tensor.is_meta:
@@ -115,11 +115,30 @@ def _behaves_like_plain_tensor(tensor: torch.Tensor) -> bool:
     return not torch_internals.has_custom_storage(tensor)
 
 
-class Encoder:
-    """Encodes values. `store_tensor(tensor, path)` returns the index that replaces a tensor."""
+def _is_wrapper(kind: Any) -> bool:
+    """Return whether a class wraps other tensors, and may be created from untrusted data.
 
-    def __init__(self, store_tensor: Callable[[torch.Tensor, str], int]) -> None:
+    Its library declares the latter for `torch.load(weights_only=True)`, and has thus been imported.
+    """
+    return (
+        hasattr(kind, "__tensor_unflatten__")
+        and not kind.__module__.startswith("torch.")  # The caller stores a DTensor as a shard.
+        and kind in torch.serialization.get_safe_globals()
+    )
+
+
+class Encoder:
+    """Encodes values. `store_tensor(tensor, path)` returns the index that replaces a tensor.
+
+    With `flatten`, it receives the inner tensors of a wrapper subclass, such as the codes and the
+    scales of a quantized moment, instead of the wrapper.
+    """
+
+    def __init__(
+        self, store_tensor: Callable[[torch.Tensor, str], int], *, flatten: bool = False
+    ) -> None:
         self._store_tensor = store_tensor
+        self._flatten = flatten
         self._enclosing_ids: set[int] = set()  # The IDs of the containers that are being encoded.
 
     def encode(self, value: Any, path: str) -> Any:
@@ -132,7 +151,7 @@ class Encoder:
         if kind is str:
             return value if _is_utf8(value) else ["u", value.encode("utf-8", "surrogatepass")]
         if isinstance(value, torch.Tensor):
-            return ["T", self._store_tensor(value, path)]
+            return self._tensor(value, path)
         if isinstance(value, np.ndarray):
             return self._array(value, path)
 
@@ -146,9 +165,19 @@ class Encoder:
         finally:
             self._enclosing_ids.discard(id(value))
 
+    def _tensor(self, value: Any, path: str) -> list[Any]:
+        kind = type(value)
+        # The inner tensors are restored as contiguous ones, which other strides would contradict.
+        if not (self._flatten and _is_wrapper(kind) and value.is_contiguous()):
+            return ["T", self._store_tensor(value, path)]
+        names, context = value.__tensor_flatten__()
+        inner = {name: getattr(value, name) for name in names}
+        arguments = inner, context, value.shape, value.stride()
+        return ["w", _type_name(kind), self.encode(arguments, path)]
+
     def _array(self, value: np.ndarray[Any, Any], path: str) -> list[Any]:
         if type(value) is not np.ndarray or value.dtype.kind in _UNSUPPORTED_KINDS:
-            raise _unserializable(f"{path} is a {_type_name(value)} of dtype {value.dtype}")
+            raise _unserializable(f"{path} is a {_type_name(type(value))} of dtype {value.dtype}")
         if not value.flags.c_contiguous or not value.flags.writeable:
             value = value.copy(order="C")
         raw = value.reshape(-1).view(np.uint8) if value.nbytes else np.empty(0, np.uint8)
@@ -215,7 +244,7 @@ def _encode_atom(value: Any, path: str) -> list[Any]:  # noqa: PLR0911 - one ret
         names = (kind.__module__, kind.__qualname__, value.name)
         if _find_member(*names) is value:  # It is not if the class is local to a function.
             return ["enum", *names]
-    raise _unserializable(f"{path} is a {_type_name(value)}")
+    raise _unserializable(f"{path} is a {_type_name(kind)}")
 
 
 def decode(encoded: Any, load_tensor: Callable[[int], torch.Tensor]) -> Any:
@@ -239,6 +268,8 @@ def _decode(  # noqa: C901, PLR0911, PLR0912 - one case per type
     match encoded:
         case ["T", index]:
             return load_tensor(index)
+        case ["w", name, arguments]:
+            return _find_wrapper(name).__tensor_unflatten__(*decode(arguments, load_tensor))
         case ["d", *items]:
             return dict(_pairs(values(items)))
         case ["c", *items]:
@@ -292,7 +323,7 @@ def _decode(  # noqa: C901, PLR0911, PLR0912 - one case per type
 
 
 def leaves(encoded: Any, path: str) -> Iterator[tuple[str, Any]]:
-    """Yield the path and encoding of each nested value that is not a dict or a sequence."""
+    """Yield the path and encoding of each nested value that is not a dict, sequence or wrapper."""
     match encoded:
         case ["d" | "c", *items] | ["o" | "dd", _, *items]:
             for key, value in _pairs(items):
@@ -300,6 +331,8 @@ def leaves(encoded: Any, path: str) -> Iterator[tuple[str, Any]]:
         case ["l" | "t", *items] | ["q", _, *items]:
             for index, value in enumerate(items):
                 yield from leaves(value, f"{path}.{index}")
+        case ["w", _, arguments]:
+            yield from leaves(arguments, path)
         case _:
             yield path, encoded
 
@@ -337,6 +370,17 @@ def _find_member(module: str, qualified_class: str, name: str) -> Any:
     return scope.__members__.get(name) if isinstance(scope, enum.EnumType) else None
 
 
+def _find_wrapper(name: str) -> Any:
+    for kind in torch.serialization.get_safe_globals():
+        if _is_wrapper(kind) and _type_name(kind) == name:
+            return kind
+    raise StateError(
+        f"the state contains a tensor of type {name}, which is not registered in this process",
+        hint="use the same optimizer as the run that saved the state, or import its library before "
+        "loading the state",
+    )
+
+
 def _is_utf8(text: str) -> bool:
     if text.isascii():
         return True
@@ -347,8 +391,7 @@ def _is_utf8(text: str) -> bool:
     return True
 
 
-def _type_name(value: object) -> str:
-    kind = type(value)
+def _type_name(kind: Any) -> str:
     return f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
 
 

@@ -8,6 +8,7 @@ import enum
 import math
 import pathlib
 import struct
+import sys
 from typing import Any
 
 import hypothesis.strategies as st
@@ -19,6 +20,7 @@ from hypothesis import given
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import StateError, WireError
 from reknit.checkpoint.codec import Encoder, check_tensor, decode
+from support.torchrun_scripts.quantized_momentum import Quantized
 
 
 def round_trip(value: Any) -> Any:
@@ -305,3 +307,24 @@ def test_quantized_dtype_is_restored_as_a_value() -> None:
 def test_nested_tensor_is_rejected() -> None:
     with pytest.raises(StateError, match="nested tensor"):
         check_tensor(torch.nested.nested_tensor([torch.ones(1), torch.ones(2)]), "ragged")
+
+
+def test_wrapper_subclass_is_accepted_only_while_it_is_registered_as_safe() -> None:
+    class Custom(Quantized):
+        pass
+
+    tensor = Custom(torch.ones(2), torch.ones(()), 7)
+    encoder = Encoder(lambda inner, path: check_tensor(inner, path) or 0, flatten=True)
+    with torch.serialization.safe_globals([Custom]):
+        encoded = encoder.encode(tensor, "moment")
+        assert type(decode(encoded, torch.ones)) is Custom
+    with pytest.raises(StateError, match="Custom, which is not registered"):
+        decode(encoded, torch.ones)
+    with pytest.raises(StateError, match="only plain tensors"):
+        encoder.encode(tensor, "moment")
+
+
+def test_name_of_a_wrapper_subclass_is_never_imported() -> None:
+    with pytest.raises(StateError, match="not registered"):
+        decode(["w", "this.Tensor", ["t"]], torch.ones)
+    assert "this" not in sys.modules

@@ -11,11 +11,12 @@ import torch
 from transformers import TrainerCallback, trainer_callback
 
 from reknit._utils.errors import NEW_RUN_HINT, StateError, UsageError
-from reknit.checkpoint.codec import Encoder
+from reknit.checkpoint.codec import Encoder, check_tensor
 from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.held_modules import name_by_class
 from reknit.worker.state.items.items import accessors, has_state_dict, is_data_source
 from reknit.worker.state.loops.trainer_loops import TrainerLoops
+from reknit.worker.state.tensors.dtensors import local
 
 from . import _compat
 
@@ -63,8 +64,9 @@ class Position:
 class Progress:
     """A Trainer's counters, logs, running losses and gradient scaler."""
 
-    def __init__(self, trainer: Any, initial_path: str | None) -> None:
+    def __init__(self, trainer: Any, initial_path: str | None, warn: Callable[[str], None]) -> None:
         self._trainer = trainer
+        self._warn = warn
         self.initial_path = initial_path  # The Trainer's checkpoint from which the run started.
         self.position = Position()
         self.has_other_batch_size = False  # Than the saved state, per device.
@@ -74,13 +76,18 @@ class Progress:
         """Return the state, without copying tensors."""
         trainer = self._trainer
         omitted = _FROM_ARGUMENTS if self.initial_path else _FROM_ARGUMENTS | _INTERVALS
-        fields = {
-            field.name: getattr(trainer.state, field.name)
-            for field in dataclasses.fields(trainer.state)
-            if field.name not in omitted
-        }
+        fields = {}
+        # A subclass or a callback may add attributes, such as a count of tokens.
+        for name, value in vars(trainer.state).items():
+            if name in omitted or name == "log_history":
+                continue
+            if _serialization_problem(value, name):
+                # The problem's path may change in each step, which would repeat the warning.
+                self._warn(f"trainer.state.{name} is not saved, because it cannot be serialized")
+            else:
+                fields[name] = value
         # A long run logs millions of values, which would take seconds to serialize one at a time.
-        history = msgspec.msgpack.encode(fields.pop("log_history"), enc_hook=_to_plain)
+        history = msgspec.msgpack.encode(trainer.state.log_history, enc_hook=_to_plain)
         scaler = trainer.accelerator.scaler
         return {
             "initial_path": self.initial_path,
@@ -293,8 +300,12 @@ def stateful_attributes(
 
 
 def _serialization_problem(value: object, path: str) -> str | None:
+    def check(tensor: torch.Tensor, tensor_path: str) -> int:
+        check_tensor(local(tensor), tensor_path)
+        return 0
+
     try:
-        Encoder(lambda _tensor, _path: 0).encode(value, path)
+        Encoder(check, flatten=True).encode(value, path)
     except StateError as error:
         return str(error)
     return None

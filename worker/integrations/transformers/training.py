@@ -192,7 +192,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         trainer = self._trainer
         _compat.probe_attributes(trainer)
         path = self._requested.path
-        self._progress = Progress(trainer, path)
+        self._progress = Progress(trainer, path, self._warn)
         items = {
             "model": trainer.model_wrapped,
             "scheduler": trainer.lr_scheduler,
@@ -229,6 +229,9 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         if resumes and args.eval_on_start:
             self._until_first_epoch.callback(setattr, args, "eval_on_start", True)
             args.eval_on_start = False  # That evaluation has preceded the first snapshot.
+
+    def _warn(self, reason: str) -> None:
+        self._loops.warn(reason)  # The loops are created after the items that warn.
 
     def on_epoch_begin(self, *_: Any, **__: Any) -> None:
         if not self._has_run_epoch:  # The other callbacks have now run their `on_train_begin`.

@@ -14,7 +14,7 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
-from reknit._utils.errors import StateError
+from reknit._utils.errors import OWN_RESUME_HINT, StateError
 from reknit._utils.formatting import format_count, format_names
 from reknit.checkpoint.codec import Encoder, check_tensor, dtype_name, has_plain_data
 from reknit.checkpoint.description import Description, ShardGrid, StoredTensor
@@ -39,6 +39,16 @@ from .modules import config_files, is_parallel, read_extras
 # Applied gradients are reported from this share of a snapshot. With AdamW, they make up a quarter.
 _MIN_STALE_SHARE = 0.1
 _MIN_STALE_BYTES = 2**20  # Copying less takes no measurable time.
+# With `--attach`, the objects come from a Trainer, whose user may only be able to change settings.
+_OBJECT_HINT = (
+    "choose another optimizer, model or callback, whose state_dict() contains only plain tensors, "
+    f"arrays, numbers, strings, and containers of these; or {OWN_RESUME_HINT}"
+)
+_PLAIN_VALUE_HINT = (
+    "State accepts objects with state_dict() and load_state_dict(), random generators, tensors, "
+    "arrays, numbers, strings, and containers of these; add objects to a container before the "
+    "loop, and pass a parameter as a separate item"
+)
 
 
 class EncodedItem(NamedTuple):
@@ -70,7 +80,7 @@ def capture(items: Items, values: Mapping[str, Any], *, gradients: bool = True) 
             item = items.stand_in(values[name])
             reject_part_of_engine(name, item)
             first_index = len(collector.tensors)
-            with _reading(name):
+            with _reading(name, item):
                 encoded[name] = collector.encode(name, item, gradients=gradients)
             if isinstance(item, torch.optim.Optimizer):
                 optimizer_tensors += range(first_index, len(collector.tensors))
@@ -93,7 +103,7 @@ def capture(items: Items, values: Mapping[str, Any], *, gradients: bool = True) 
 
 
 @contextmanager
-def _reading(name: str) -> Iterator[None]:
+def _reading(name: str, item: object) -> Iterator[None]:
     """Name the item in errors, and reject a ``state_dict()`` that initializes an optimizer.
 
     ``get_optimizer_state_dict`` does that through ``step()``, which advances Adam's step count.
@@ -111,12 +121,8 @@ def _reading(name: str) -> Iterator[None]:
         ):
             yield
     except StateError as error:
-        raise StateError(
-            f"State cannot save {name}: {error}",
-            hint="State accepts objects with state_dict() and load_state_dict(), random "
-            "generators, tensors, arrays, numbers, strings, and containers of these; add objects "
-            "to a container before the loop, and pass a parameter as a separate item",
-        ) from None
+        hint = _OBJECT_HINT if needs_object(item) else _PLAIN_VALUE_HINT
+        raise StateError(f"reknit cannot save {name}: {error}", hint=hint) from None
     if any(len(seen) > 1 for seen in sizes.values()):
         raise StateError(
             f"{name}.state_dict() called step() on an optimizer that has not been used yet, which "
@@ -158,7 +164,10 @@ class _Collector:
             # Its `state_dict()` would create an iterator, which draws a seed and fixes the order.
             return ["unstarted loader", encode(_compat.pending_state(item))]
         if needs_object(item):
-            return ["generator" if is_rng(item) else "object", encode(accessors(item).read())]
+            # Only an object receives new tensors. Weights and plain values are restored in place
+            # and identified by their memory, which a wrapper subclass does not have.
+            state = Encoder(self._add, flatten=True).encode(accessors(item).read(), name)
+            return ["generator" if is_rng(item) else "object", state]
 
         originals = self._items.originals
         is_original = name in originals and originals[name] is item
@@ -252,5 +261,5 @@ def describe_unsaved(items: Items, captured: CapturedState) -> str | None:
     return (
         f"warning: an optimizer updates {format_count(len(unsaved), 'parameter')} that State does "
         f"not save, and that a restart would reset: {format_names(unsaved, 3)}; pass each such "
-        "parameter or its module to State"
+        f"parameter or its module to State, or {OWN_RESUME_HINT}"
     )

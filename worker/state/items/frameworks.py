@@ -11,7 +11,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from reknit._utils.errors import UsageError
+from reknit._utils.errors import OWN_RESUME_HINT, UsageError
 from reknit._utils.imports import class_if_imported
 
 from . import _compat, modules
@@ -225,9 +225,8 @@ class EngineState:
             raise UsageError(
                 f"State cannot save a DeepSpeed engine with {feature}",
                 hint=(
-                    "change the configuration, or use the engine's save_checkpoint() and "
-                    "load_checkpoint() instead of State; an engine that is not trained need not "
-                    "be declared"
+                    f"change the configuration, or {OWN_RESUME_HINT}; an engine that is not "
+                    "trained need not be declared"
                 ),
             )
         if problem := _compat.probe(self._engine):

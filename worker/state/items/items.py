@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from reknit._compat import torch_internals
-from reknit._utils.errors import StateError, UsageError
+from reknit._utils.errors import OWN_RESUME_HINT, StateError, UsageError
 from reknit._utils.imports import class_if_imported
 from reknit.checkpoint.codec import has_plain_data
 from reknit.worker.state.group import report
@@ -449,7 +449,8 @@ class Items:
         if missing := self.expand(self._required).union(required).difference(names):
             raise StateError(
                 f"the saved state has no {', '.join(sorted(missing))}",
-                hint="declare the same items as in the run that saved it, or start a new run",
+                hint="use the same items and settings as in the run that saved it, or start a new "
+                "run with --resume never",
             )
 
     def reject_fsdp1(self) -> None:
@@ -459,8 +460,7 @@ class Items:
                 raise UsageError(
                     f"State does not support FSDP1 (FullyShardedDataParallel), which {name} uses",
                     hint="shard the model with FSDP2 (torch.distributed.fsdp.fully_shard, or "
-                    "fsdp_version=2 in Accelerate); to keep FSDP1, remove State and let the "
-                    "script load its own checkpoints",
+                    f"fsdp_version=2 in Accelerate); to keep FSDP1, {OWN_RESUME_HINT}",
                 )
 
 

@@ -11,7 +11,9 @@ from torch import nn
 from torch.optim import Optimizer
 
 from reknit._utils.imports import class_if_imported
+from reknit.checkpoint.codec import has_plain_data
 from reknit.checkpoint.description import SavedOptimizer
+from reknit.worker.state.tensors.dtensors import local
 
 from .frameworks import is_engine, stand_in, unwrap_optimizer
 
@@ -143,7 +145,8 @@ def load(optimizer: Optimizer, state_dict: Any, *, moved: Collection[torch.Tenso
         device = tensor.device if tensor.is_cpu and parameter not in moved else loaded.device
         if loaded.dtype != tensor.dtype or loaded.device != device:
             loaded = tensor.to(device)
-        if loaded.shape == parameter.shape and not parameter.is_contiguous():
+        has_other_strides = loaded.shape == parameter.shape and not parameter.is_contiguous()
+        if has_other_strides and has_plain_data(local(loaded)):  # A copy would dequantize others.
             # A fused optimizer pairs elements by their position in memory.
             loaded = torch.empty_like(parameter, dtype=loaded.dtype, device=device).copy_(loaded)
         state[key] = saved[key] = loaded  # Free the saved tensor before the next is converted.

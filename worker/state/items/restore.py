@@ -166,7 +166,8 @@ class Restorer:
         if item is None:
             raise StateError(
                 f"the saved state contains {name}, but the script has not declared it",
-                hint="pass it to State() before the loop",
+                hint="pass it to State() before the loop, or with --attach, use the settings of "
+                "the run that saved it",
             )
         item = unwrap_optimizer(self._items.stand_in(item))
         return with_saved_names(item, self._encoded[name]) if self._saved.resized else item
@@ -184,7 +185,7 @@ class Restorer:
 
         try:
             with random_state.preserved(self._reader.accelerator):
-                encoded = Encoder(take).encode(read(), "")
+                encoded = Encoder(take, flatten=True).encode(read(), "")
         except Exception as error:
             if _is_transient(error):
                 raise

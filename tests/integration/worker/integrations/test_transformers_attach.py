@@ -117,7 +117,7 @@ def test_arguments_that_change_the_meaning_of_saved_steps_are_errors(tmp_path: P
             num_train_epochs=epochs,
         )
         trainer.state.max_steps = steps
-        return Progress(trainer, None)
+        return Progress(trainer, None, pytest.fail)
 
     saved = progress(6, 2, steps=100).state_dict()
     progress(6, 2, steps=200).load_state_dict(saved)

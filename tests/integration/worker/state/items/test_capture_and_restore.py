@@ -24,6 +24,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 import reknit
 from reknit._utils.errors import StateError, UsageError
 from reknit.checkpoint.codec import tensor_indices
+from reknit.worker.ring.tracked import Contents
 from reknit.worker.state.checks import step_digests
 from reknit.worker.state.checks.restore_check import check_restored
 from reknit.worker.state.group import Group
@@ -34,6 +35,7 @@ from reknit.worker.state.items.restore import Restorer, _Reader
 from reknit.worker.state.snapshots.contents import PartContents
 from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.snapshots.saved import SavedState
+from support.torchrun_scripts.quantized_momentum import Quantized, QuantizedMomentum
 
 
 class InMemory:
@@ -519,3 +521,35 @@ def test_optimizer_wrapper_without_groups_is_restored() -> None:
     target = Wrapper({})
     transfer({"optimizer": Wrapper({"steps": 3})}, {"optimizer": target})
     assert target.state == {"steps": 3}
+
+
+def stepped_quantized_optimizer(weight: nn.Parameter) -> QuantizedMomentum:
+    optimizer = QuantizedMomentum([weight])
+    weight.grad = torch.randn_like(weight)
+    optimizer.step()
+    return optimizer
+
+
+@pytest.mark.parametrize("dims", [(0, 1), (1, 0)], ids=["contiguous", "transposed"])
+def test_new_optimizer_receives_its_tensor_subclasses(dims: tuple[int, int]) -> None:
+    weight = nn.Parameter(torch.ones(3, 4).permute(dims))
+    old, new = stepped_quantized_optimizer(weight), QuantizedMomentum([weight])
+    transfer({"optimizer": old}, {"optimizer": new})
+    expected, actual = old.state[weight]["momentum"], new.state[weight]["momentum"]
+    assert type(actual) is Quantized
+    torch.testing.assert_close(vars(actual), vars(expected), rtol=0, atol=0)
+
+
+def test_comparisons_see_the_inner_tensors_of_a_subclass() -> None:
+    weight = nn.Parameter(torch.ones(3))
+    old, new = stepped_quantized_optimizer(weight), QuantizedMomentum([weight])
+    assert len(Contents({"optimizer": old}).tensors) == 2
+    new.register_load_state_dict_post_hook(lambda _: new.state[weight]["momentum"].codes.zero_())
+    with pytest.raises(StateError, match="codes does not have the saved values"):
+        transfer({"optimizer": old}, {"optimizer": new})
+
+
+def test_tensor_subclass_is_rejected_when_it_would_be_restored_in_place() -> None:
+    values = {"average": Quantized(torch.ones(2), torch.ones(()), 1)}
+    with pytest.raises(StateError, match="only plain tensors"):
+        InMemory(values)
