@@ -9,11 +9,10 @@ from __future__ import annotations
 import sys
 import threading
 
-from reknit._utils.errors import UnsupportedInRingMode
+from reknit._utils.errors import OWN_RESUME_HINT, UnsupportedInRingMode
 
 auto_attached = threading.Event()
 """Set once ``--attach`` has taken over a Trainer."""
-_OWN_RESUME = "replace --attach with --max-restarts N, and let the tool load its own checkpoints"
 
 EARLY = 10
 """Number of steps at the start of a run during which misuse raises an error instead of printing a
@@ -28,7 +27,7 @@ def print_notice(text: str) -> None:
     print(f"reknit: {text}", file=sys.stderr, flush=True)  # noqa: T201
 
 
-def advise(for_script: str, for_tool: str = _OWN_RESUME) -> str:
+def advise(for_script: str, for_tool: str = OWN_RESUME_HINT) -> str:
     """Select the advice that its reader can follow. A user of ``--attach`` edits no code."""
     return for_tool if auto_attached.is_set() else for_script
 

@@ -18,6 +18,7 @@ from typing import Any
 import torch
 
 from reknit._utils.errors import UsageError
+from reknit._utils.imports import class_if_imported
 
 # Each wrapper in `Fit`, and the path from the Trainer to the method that it wraps.
 WRAPPED_METHODS = {
@@ -35,6 +36,9 @@ WRAPPED_METHODS = {
     "_save_checkpoint": "save_checkpoint",
     "_end_training": "fit_loop.on_run_end",
 }
+FIT_METHOD = "_fit_impl"  # `Trainer.fit` looks it up in each call.
+# Lightning's copy of the arguments of the module's constructor, which training never uses.
+INITIAL_ARGUMENTS = "_hparams_initial"
 LINK_METHOD = "_link_checkpoint"  # It implements `ModelCheckpoint(save_last="link")`.
 
 # The state that Lightning's own checkpoints omit.
@@ -65,12 +69,12 @@ training_loaders = attrgetter("fit_loop._combined_loader.flattened")  # With the
 # The public `trainer.callback_metrics` may synchronize to compute more.
 computed_metrics = attrgetter("_logger_connector._callback_metrics")
 _results = attrgetter("fit_loop.epoch_loop._results")
-_methods_that_end_a_restart = attrgetter(
-    "fit_loop.on_iteration_done",
-    "fit_loop.epoch_loop.on_iteration_done",
-    "fit_loop.epoch_loop.val_loop.on_iteration_done",
-    "fit_loop.epoch_loop.automatic_optimization.on_iteration_done",
-    "fit_loop.epoch_loop.manual_optimization.on_iteration_done",
+_loops = attrgetter(
+    "fit_loop",
+    "fit_loop.epoch_loop",
+    "fit_loop.epoch_loop.val_loop",
+    "fit_loop.epoch_loop.automatic_optimization",
+    "fit_loop.epoch_loop.manual_optimization",
 )
 
 
@@ -82,12 +86,13 @@ def probe(trainer: Any) -> None:
         attrgetter(
             *WRAPPED_METHODS.values(),
             *TRAINER_ATTRIBUTES,
+            FIT_METHOD,
             "fit_loop._combined_loader",
             "fit_loop.epoch_loop.val_loop._combined_loader",
             "fit_loop.epoch_loop.val_loop.setup_data",
         )(trainer)
         attrgetter(*_CHECKPOINT_ATTRIBUTES, LINK_METHOD)(package.callbacks.ModelCheckpoint())
-        for read in (started_batches, total_started_batches, _results, _methods_that_end_a_restart):
+        for read in (started_batches, total_started_batches, _results, _loops):
             read(trainer)
         spawns_processes(trainer)
         scale_batches(before_epoch(read_counters(trainer)), 1, 1)
@@ -110,7 +115,7 @@ def probe(trainer: Any) -> None:
         raise UsageError(
             f"reknit.lightning does not support Lightning {package.__version__} "
             f"({type(error).__name__}: {error})",
-            hint="upgrade reknit, or install another version of Lightning, at least 2.5",
+            hint="upgrade reknit, or install another version of Lightning, at least 2.4",
         ) from error
 
 
@@ -251,8 +256,10 @@ def read_counters(trainer: Any) -> dict[str, Any]:
 def load_counters(trainer: Any, counters: Mapping[str, Any]) -> None:
     """Set the progress of the loops, without entering Lightning's own logic for restarts."""
     trainer.fit_loop.load_state_dict(counters)
-    for end_restart in _methods_that_end_a_restart(trainer):
-        end_restart()
+    for loop in _loops(trainer):
+        loop.restarting = False
+        if hasattr(loop, "on_iteration_done"):  # It resets the flags that Lightning 2.5 has added.
+            loop.on_iteration_done()
 
 
 def zeroed(counters: Any) -> Any:
@@ -287,6 +294,20 @@ def read_checkpoint_callback(callback: Any) -> dict[str, Any]:
     """Return the attributes of a ``ModelCheckpoint`` that ``load_state_dict()`` omits."""
     names = (*_CHECKPOINT_ATTRIBUTES, "_defer_save_until_validation")  # Lightning 2.5.0 lacks it.
     return {name: getattr(callback, name) for name in names if hasattr(callback, name)}
+
+
+def read_hyperparameters(owner: Any) -> dict[str, Any]:
+    """Return the entries of a checkpoint for the ``hparams`` of a module or a data module."""
+    entries = {}
+    if owner and (values := owner.hparams):
+        if hasattr(owner, "_hparams_name"):
+            entries[owner.CHECKPOINT_HYPER_PARAMS_NAME] = owner._hparams_name
+        if isinstance(values, class_if_imported("omegaconf", "Container")):
+            entries[owner.CHECKPOINT_HYPER_PARAMS_TYPE] = type(values)
+        else:
+            values = dict(values)
+        entries[owner.CHECKPOINT_HYPER_PARAMS_KEY] = values
+    return entries
 
 
 def read_metric(metric: Any) -> dict[str, Any]:

@@ -60,6 +60,12 @@ class CheckpointFiles:
     def _callbacks(self) -> list[Any]:
         return _compat.callbacks(self._trainer, "ModelCheckpoint")
 
+    @property
+    def _writes_plain_files(self) -> bool:
+        # Another plugin may write asynchronously, or to another place.
+        plugins = _compat.package_of(self._trainer).plugins
+        return type(self._trainer.strategy.checkpoint_io) is plugins.TorchCheckpointIO
+
     def _wrap(self, owner: object, method: str, wrapper: Callable[..., Any]) -> None:
         self._stack.enter_context(wrapped(owner, method, wrapper))
 
@@ -71,18 +77,14 @@ class CheckpointFiles:
         strategy = trainer.strategy
         self._wrap(strategy, "save_checkpoint", self._save)
         self._wrap(strategy, "remove_checkpoint", self._remove)
-        # Another plugin may write asynchronously, or to another place.
-        if type(strategy.checkpoint_io) is _compat.package_of(trainer).plugins.TorchCheckpointIO:
+        if self._writes_plain_files:
             self._wrap(strategy.checkpoint_io, "save_checkpoint", _save_atomically)
         if resumes:
             self._hide_untracked_files()
             return
         if trainer.is_global_zero:
             for callback in self._callbacks:
-                filesystem, directory = url_to_fs(os.fspath(callback.dirpath))
-                depth = 1 + (callback.filename or "").count("/")
-                found = filesystem.find(directory, maxdepth=depth, withdirs=True)
-                self._paths.update(path for path in found if path.endswith(callback.FILE_EXTENSION))
+                self._paths |= _find_files(callback, callback.dirpath)
         self._paths = strategy.broadcast(self._paths)
 
     def _hide_untracked_files(self) -> None:
@@ -116,7 +118,7 @@ class CheckpointFiles:
         return {"paths": self._paths, "attributes": attributes}
 
     def load_state_dict(self, saved: Mapping[str, Any], callback_states: Mapping[str, Any]) -> None:
-        """Restore the state, and check the paths in the states that the callbacks load next."""
+        """Restore the state, and check and adapt the states that the callbacks load next."""
         self._paths = set(saved["paths"])
         for callback in self._callbacks:
             key = callback.state_key
@@ -128,9 +130,25 @@ class CheckpointFiles:
                 check_url(str(path), trusted=[str(each.dirpath) for each in self._callbacks])
             for name in attributes.keys() & _compat.read_checkpoint_callback(callback):
                 # An implicit directory is restored, because a logger chooses a new version in each
-                # process, and the callback would then forget its scores.
+                # process.
                 if name != "dirpath" or key not in self._keys_with_explicit_directory:
                     setattr(callback, name, attributes[name])
+            # An explicit directory may contain the time. The callback would forget its scores if
+            # it noticed the change. Its earlier files stay where they are.
+            if "dirpath" in state:
+                state["dirpath"] = callback.dirpath
+
+    def check_best(self, loops: TrainerLoops, *, has_ended: bool) -> None:
+        """Report a missing best checkpoint, unless a repeated step is going to replace it."""
+        if not self._trainer.is_global_zero or not self._writes_plain_files:
+            return
+        for callback in self._callbacks:
+            best = callback.best_model_path
+            with suppress(OSError):
+                if callback.monitor and best and not _exists(best):
+                    directory = best.rsplit("/", _depth(callback))[0]
+                    if has_ended or _find_files(callback, directory) <= self._paths:
+                        loops.report_missing_best(best)
 
     def is_latest(self, path: str) -> bool:
         """Return whether a file is ``last.ckpt`` or the latest in a directory of the Trainer."""
@@ -282,6 +300,16 @@ def _save_atomically(
     save(checkpoint, partial if is_local else path, *args, **kwargs)
     if is_local:
         partial.replace(local)
+
+
+def _depth(callback: Any) -> int:
+    return 1 + (callback.filename or "").count("/")
+
+
+def _find_files(callback: Any, directory: Any) -> set[str]:
+    filesystem, local = url_to_fs(os.fspath(directory))
+    found = filesystem.find(local, maxdepth=_depth(callback), withdirs=True)
+    return {path for path in found if path.endswith(callback.FILE_EXTENSION)}
 
 
 def _normalized(path: Any) -> str:

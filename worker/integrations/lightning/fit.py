@@ -40,8 +40,7 @@ _REJECTED_CALLBACKS = {
 }
 
 _declared_world_sizes: weakref.WeakKeyDictionary[Any, int | None] = weakref.WeakKeyDictionary()
-_replacements: weakref.WeakSet[Any] = weakref.WeakSet()  # What `attach` has assigned to `fit`.
-_fitting: set[Any] = set()  # The Trainers that are in an attached call of `fit`.
+_replacements: weakref.WeakSet[Any] = weakref.WeakSet()  # The methods that `attach` has assigned.
 
 
 def attach(
@@ -78,8 +77,11 @@ def attach(
     handle = TrainerHandle(state, "reknit.lightning.attach", resizable=resizable)
     if not handle.saves:
         return
+    if trainer.state.status == "running":
+        report("warning: reknit.lightning.attach has no effect on a running fit; call it earlier")
     _prepare(trainer)
-    original = trainer.fit
+    # Replacing `fit` itself would have no effect if the script has already looked that method up.
+    original = getattr(trainer, _compat.FIT_METHOD)
     if original in _replacements:  # The script attaches again, perhaps with another State.
         original = original.__wrapped__
 
@@ -89,12 +91,12 @@ def attach(
             original(*args, **kwargs)
 
     _replacements.add(fit)
-    trainer.fit = fit
+    setattr(trainer, _compat.FIT_METHOD, fit)
 
 
 def train_attached(trainer: Any, fit: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Call the base class's ``fit`` for ``--attach``, and attach the Trainer if necessary."""
-    if trainer in _fitting or not _can_protect(trainer):
+    if getattr(trainer, _compat.FIT_METHOD, None) in _replacements or not _can_protect(trainer):
         return fit(*args, **kwargs)
     handle = TrainerHandle(None, "--attach")
     _prepare(trainer)
@@ -191,8 +193,6 @@ class Fit:
         """Wrap the Trainer's methods in this context."""
         trainer = self._trainer
         with self._stack as stack:
-            _fitting.add(trainer)
-            stack.callback(_fitting.discard, trainer)
             for wrapper, path in _compat.WRAPPED_METHODS.items():
                 stack.enter_context(wrapped(*_compat.locate(trainer, path), getattr(self, wrapper)))
             yield
@@ -350,6 +350,7 @@ class Fit:
                     state.initial_path, is_latest=is_latest, report=loops.report
                 )
             state.rewind_counters()
+            self._files.check_best(loops, has_ended=state.saved["has_ended"])
         else:
             self._requested.check_new_run()
         self._settings.start_training()
@@ -362,6 +363,7 @@ class Fit:
             self._handle.declared_items,
             loops.warn,
             loops.report_difference,
+            ignored=[_compat.INITIAL_ARGUMENTS],
         )
         self._handle.declare(held_modules=held_modules)
         self._handle.skip_restore_check("held_modules")  # It reports differences itself.
@@ -479,6 +481,8 @@ class Fit:
         self._state.fetcher = None
         self._report_metrics()
         self._files.end_training()
+        if self._has_saved_state:
+            self._files.check_best(self._loops, has_ended=True)
         if self._trainer.should_stop and self._has_run_batch:
             # A callback may have stopped for a time limit, and expect to continue later.
             self._loops.stop_early(has_uncounted_step=True)

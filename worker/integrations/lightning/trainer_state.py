@@ -14,6 +14,7 @@ import numpy as np
 
 from reknit._utils.errors import NEW_RUN_HINT, UsageError
 from reknit.worker.integrations.trainers import wrapped
+from reknit.worker.state.items.capture import serialization_problem
 from reknit.worker.state.items.held_modules import name_by_class
 from reknit.worker.state.items.random_state import preserved
 
@@ -73,7 +74,16 @@ class TrainerState:
             "precision": trainer.precision_plugin.state_dict(),
             "datamodule": {} if trainer.datamodule is None else trainer.datamodule.state_dict(),
         }
-        return state | {"hooks": self._call_save_hooks(state)}
+        hooks = self._call_save_hooks(state)
+        unsaved = [key for key in hooks if serialization_problem(hooks[key], key)]
+        if unsaved:
+            self._warn(
+                f"the entries {unsaved} of on_save_checkpoint cannot be saved without pickle, so a "
+                "resume takes them from the restarted script; that is exact unless they change"
+            )
+        for key in unsaved:
+            del hooks[key]
+        return state | {"hooks": hooks, "unsaved_hooks": unsaved}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Keep a state for the following methods."""
@@ -207,40 +217,56 @@ class TrainerState:
     def _standard_checkpoint(self, state: Mapping[str, Any]) -> dict[str, Any]:
         """Return the entries of ``Trainer.save_checkpoint``, without copying any tensor."""
         trainer = self._trainer
-        return {
+        loops = {
+            name: getattr(trainer, name).state_dict()
+            for name in ("validate_loop", "test_loop", "predict_loop")
+        }
+        checkpoint = {
             "epoch": trainer.current_epoch,
             "global_step": trainer.global_step,
             "pytorch-lightning_version": self._package.__version__,
             "state_dict": trainer.lightning_module.state_dict(),
             "optimizer_states": [optimizer.state_dict() for optimizer in trainer.optimizers],
-            "loops": {"fit_loop": copy.deepcopy(state["counters"])},
+            "loops": {"fit_loop": copy.deepcopy(state["counters"]), **loops},
             "callbacks": dict(state["callbacks"]),
             "lr_schedulers": list(state["lr_schedulers"]),
+            **_compat.read_hyperparameters(trainer.lightning_module),
+            **_compat.read_hyperparameters(trainer.datamodule),
         }
+        owners = {"precision": trainer.precision_plugin, "datamodule": trainer.datamodule}
+        for name, owner in owners.items():
+            if state[name]:
+                checkpoint[type(owner).__qualname__] = copy.copy(state[name])
+        return checkpoint
 
     def _call_save_hooks(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the entries that ``on_save_checkpoint`` adds, and the weights that it replaces."""
+        """Return what ``on_save_checkpoint`` adds, or assigns inside the standard dictionaries."""
         hooks = self._hooks("on_save_checkpoint")
         if not hooks:
             return {}
         checkpoint = self._standard_checkpoint(state)
-        standard_keys = set(checkpoint)
-        weights = dict(checkpoint["state_dict"])
+        standard = {key: copy.copy(value) for key, value in checkpoint.items()}
         for hook in hooks:
             hook(checkpoint)
-        added = {key: value for key, value in checkpoint.items() if key not in standard_keys}
-        added["state_dict"] = {
-            key: tensor
-            for key, tensor in checkpoint.get("state_dict", {}).items()
-            if tensor is not weights.get(key)
-        }
+        added = {}
+        for key, value in checkpoint.items():
+            if key not in standard:
+                added[key] = value
+            elif isinstance(value, dict) and isinstance(before := standard[key], dict):
+                added[key] = {
+                    name: item
+                    for name, item in value.items()
+                    if name not in before or item is not before[name]
+                }
         return added
 
     def _call_load_hooks(self) -> None:
         if added := self.saved["hooks"]:
-            standard = self._standard_checkpoint(self.saved)
-            checkpoint = standard | added
-            checkpoint["state_dict"] = standard["state_dict"] | added["state_dict"]
+            if self.saved.get("unsaved_hooks"):
+                added = self._call_save_hooks(self.saved) | added
+            checkpoint = self._standard_checkpoint(self.saved)
+            for key, value in added.items():
+                checkpoint[key] = checkpoint[key] | value if key in checkpoint else value
             for hook in self._hooks("on_load_checkpoint"):
                 hook(checkpoint)
 

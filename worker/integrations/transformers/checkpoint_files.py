@@ -16,6 +16,7 @@ from transformers.trainer import TRAINER_STATE_NAME
 
 from reknit._utils.errors import UsageError
 from reknit.worker.integrations.trainers import report_later_checkpoint
+from reknit.worker.state.loops.trainer_loops import TrainerLoops
 
 # The directories from which the trainings of this process load their best models. A Trainer loads
 # that model again when a restart skips its finished training.
@@ -44,7 +45,7 @@ class CheckpointFiles:
 
         Such a search may sort by step or by time, and may skip incomplete checkpoints.
         """
-        steps = self._steps()
+        steps = _steps(self._directory)
         path = Path(name).resolve()
         step = steps.pop(path, None)
         if step is None:
@@ -68,7 +69,7 @@ class CheckpointFiles:
         """
         start = self._trainer.state.global_step
         with suppress(OSError):
-            later = {path: step for path, step in self._steps().items() if step > start}
+            later = {path: step for path, step in _steps(self._directory).items() if step > start}
             self._later_steps = later
             if complete := list(filter(_is_complete, later)):
                 latest = max(complete, key=lambda path: later[path])
@@ -129,12 +130,30 @@ class CheckpointFiles:
             )
         return digest
 
-    def _steps(self) -> dict[Path, int]:
-        return {
-            path.resolve(): int(suffix)
-            for path in self._directory.glob("checkpoint-*")
-            if (suffix := path.name.removeprefix("checkpoint-")).isdecimal()
-        }
+    def check_best(self, loops: TrainerLoops, *, has_ended: bool) -> bool:
+        """Report a missing best checkpoint, unless a repeated step is going to replace it.
+
+        Returns:
+            Whether this rank had nothing to report.
+        """
+        state = self._trainer.state
+        best = state.best_model_checkpoint
+        with suppress(OSError):
+            if state.is_world_process_zero and best and not Path(best).exists():
+                # The directory is not the current `output_dir` if its name contains the time.
+                steps = _steps(Path(best).parent).values()
+                if has_ended or max(steps, default=0) <= state.global_step:
+                    loops.report_missing_best(best)
+                    return False
+        return True
+
+
+def _steps(directory: Path) -> dict[Path, int]:
+    return {
+        path.resolve(): int(suffix)
+        for path in directory.glob("checkpoint-*")
+        if (suffix := path.name.removeprefix("checkpoint-")).isdecimal()
+    }
 
 
 def _is_complete(checkpoint: Path) -> bool:

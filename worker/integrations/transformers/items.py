@@ -10,13 +10,12 @@ import msgspec
 import torch
 from transformers import TrainerCallback, trainer_callback
 
-from reknit._utils.errors import NEW_RUN_HINT, StateError, UsageError
-from reknit.checkpoint.codec import Encoder, check_tensor
+from reknit._utils.errors import NEW_RUN_HINT, UsageError
+from reknit.worker.state.items.capture import serialization_problem
 from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.held_modules import name_by_class
 from reknit.worker.state.items.items import accessors, has_state_dict, is_data_source
 from reknit.worker.state.loops.trainer_loops import TrainerLoops
-from reknit.worker.state.tensors.dtensors import local
 
 from . import _compat
 
@@ -81,7 +80,7 @@ class Progress:
         for name, value in vars(trainer.state).items():
             if name in omitted or name == "log_history":
                 continue
-            if _serialization_problem(value, name):
+            if serialization_problem(value, name):
                 # The problem's path may change in each step, which would repeat the warning.
                 self._warn(f"trainer.state.{name} is not saved, because it cannot be serialized")
             else:
@@ -232,7 +231,7 @@ class BufferedGenerations:
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's buffers, and the position in them."""
         buffers = _compat.generation_buffers(self._trainer)
-        if problem := _serialization_problem(buffers, "trainer"):
+        if problem := serialization_problem(buffers, "trainer"):
             self._loops.warn(
                 f"a resume generates the buffered completions again, because {problem}"
             )
@@ -289,7 +288,7 @@ def stateful_attributes(
         seen.add(id(item))
 
         try:
-            problem = _serialization_problem(accessors(item).read(), name)
+            problem = serialization_problem(accessors(item).read(), name)
         except Exception as error:  # noqa: BLE001 - The script itself may never call this method.
             problem = f"its state_dict() raised {error!r}"
         if problem:
@@ -297,15 +296,3 @@ def stateful_attributes(
         else:
             items[f"trainer_{name}"] = item
     return items
-
-
-def _serialization_problem(value: object, path: str) -> str | None:
-    def check(tensor: torch.Tensor, tensor_path: str) -> int:
-        check_tensor(local(tensor), tensor_path)
-        return 0
-
-    try:
-        Encoder(check, flatten=True).encode(value, path)
-    except StateError as error:
-        return str(error)
-    return None

@@ -221,6 +221,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
 
         if resumes and args.should_save:
             files.remove_temporary_files()
+            files.check_best(loops, has_ended=False)
         # After the loss of all state, a restart at step 0 cannot be distinguished from a new run.
         may_repeat_steps = (resumes or loops.is_first) and not loops.is_skipped
         if args.should_save and may_repeat_steps and not loops.follows_rollback:
@@ -370,6 +371,11 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             # After a skipped training, the script must continue with the same weights as before.
             expected = position.best_checkpoint if self._loops.is_skipped else None
             position.best_checkpoint = self._files.identify_best(expected)
+        if self._resumes:
+            is_intact = self._files.check_best(self._loops, has_ended=True)
+            if not self._loops.is_true_on_all(is_intact):
+                # The Trainer's own resume does the same. Its final cleanup would otherwise fail.
+                state.best_model_checkpoint = None
         if has_trained:
             position.seconds = time.time() - self._start_time
 

@@ -102,6 +102,20 @@ def capture(items: Items, values: Mapping[str, Any], *, gradients: bool = True) 
     return CapturedState(description, collector.tensors, optimizer_tensors, indices)
 
 
+def serialization_problem(value: object, path: str) -> str | None:
+    """Return why a value cannot be part of an object's saved state, or None."""
+
+    def check(tensor: torch.Tensor, tensor_path: str) -> int:
+        check_tensor(local(tensor), tensor_path)
+        return 0
+
+    try:
+        Encoder(check, flatten=True).encode(value, path)
+    except StateError as error:
+        return str(error)
+    return None
+
+
 @contextmanager
 def _reading(name: str, item: object) -> Iterator[None]:
     """Name the item in errors, and reject a ``state_dict()`` that initializes an optimizer.

@@ -53,8 +53,10 @@ class HeldModules:
         declared: Mapping[str, Any],
         warn: Callable[[str], None],
         report_difference: Callable[[str], None],
+        ignored: Container[str] = (),
     ) -> None:
         self._owners = owners
+        self._ignored = ignored  # Names of attributes.
         self._declared = declared
         self._warn = warn
         self._report_difference = report_difference
@@ -73,7 +75,7 @@ class HeldModules:
         for owner_name, owner in self._owners.items():
             for name, value in list(getattr(owner, "__dict__", {}).items()):
                 for path, module in _find_modules(f"{owner_name}.{name}", value):
-                    if id(module) not in seen:
+                    if id(module) not in seen and name not in self._ignored:
                         seen.update(map(id, module.modules()))
                         modules[path] = module
         return modules

@@ -64,6 +64,14 @@ class TrainerLoops:
         """Print a reason why a resume may not be exact, once and on rank 0."""
         self._session.group.report_once(f"warning: the Trainer may not resume exactly: {reason}")
 
+    def report_missing_best(self, path: str) -> None:
+        """Add to the verdict of the resume that the best model is lost. One rank may call this."""
+        if not self.is_skipped:  # A later training may have deleted the file on purpose.
+            self.report_difference(
+                f"the best checkpoint {path} is missing, so the best model may be lost; keep the "
+                "script from clearing that directory when it starts, and use shared storage"
+            )
+
     def has_saved_state(self) -> bool:
         """Return whether the loops have yet to return to a saved position."""
         return self._loops.resume is not None

@@ -22,6 +22,7 @@ import reknit.lightning
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.integrations.lightning import _compat, batches, fit
 from reknit.worker.integrations.lightning.files import CheckpointFiles
+from reknit.worker.integrations.lightning.trainer_state import TrainerState
 from reknit.worker.state.group import Group
 from reknit.worker.state.loops.pipeline import Histories, Pipeline
 from reknit.worker.state.resizing import BatchPlanner
@@ -81,8 +82,8 @@ def test_lightning_builds_its_mesh_from_the_changed_size(
 
 def test_validation_by_time_is_detected_and_probed(package: Any) -> None:
     assert not _compat.validates_by_time(package.Trainer(accelerator="cpu", val_check_interval=3))
-    if package.__version__.startswith("2.5."):
-        return  # Lightning 2.5 has no such intervals.
+    if package.__version__.startswith(("2.4.", "2.5.")):
+        return  # These versions have no such intervals.
 
     trainer = package.Trainer(accelerator="cpu", val_check_interval={"minutes": 1})
     _compat.probe(trainer)
@@ -136,10 +137,56 @@ def test_unsupported_settings_are_rejected(package: Any) -> None:
 @pytest.mark.usefixtures("in_job")
 def test_second_attach_replaces_the_first(package: Any) -> None:
     trainer = package.Trainer(accelerator="cpu")
-    original = trainer.fit
+    original = trainer._fit_impl
     reknit.lightning.attach(trainer)
     reknit.lightning.attach(trainer)
-    assert trainer.fit.__wrapped__ == original
+    assert trainer._fit_impl.__wrapped__ == original
+
+
+@pytest.mark.usefixtures("in_job")
+def test_attach_warns_when_the_fit_is_running(
+    package: Any, capfd: pytest.CaptureFixture[str]
+) -> None:
+    late = package.callbacks.LambdaCallback(
+        on_fit_start=lambda trainer, _: reknit.lightning.attach(trainer)
+    )
+    trainer = package.Trainer(accelerator="cpu", max_steps=1, logger=False, callbacks=[late])
+    trainer.fit(_compat.submodule(trainer, "demos.boring_classes").BoringModel())
+    assert "has no effect" in capfd.readouterr().err
+    reknit.lightning.attach(trainer)
+    assert "has no effect" not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("hyperparameters", ["none", "dict", "omegaconf"])
+def test_hooks_find_the_entries_of_a_real_checkpoint(package: Any, hyperparameters: str) -> None:
+    demos = importlib.import_module(f"{package.__name__}.demos.boring_classes")
+    module, data = demos.BoringModel(), demos.BoringDataModule()
+    precision = package.plugins.Precision()
+    if hyperparameters != "none":
+        create = dict if hyperparameters == "dict" else pytest.importorskip("omegaconf").DictConfig
+        module.save_hyperparameters(create({"rate": 0.1}))
+        data.save_hyperparameters(create({"size": 2}))
+        data.state_dict = lambda: {"position": 3}
+        precision.state_dict = lambda: {"scale": 4}
+    trainer = package.Trainer(accelerator="cpu", max_steps=2, logger=False, plugins=[precision])
+    trainer.fit(module, data)
+
+    received: list[dict[str, Any]] = []
+    module.on_save_checkpoint = module.on_load_checkpoint = received.append
+    trainer.save_checkpoint("real.ckpt")
+    state = TrainerState(trainer, CheckpointFiles(trainer, ExitStack()), pytest.fail)
+    state.load_state_dict(state.state_dict())
+    state.load_objects()
+
+    real, saved, loaded = received
+    for imitation in (saved, loaded):
+        assert imitation.keys() == real.keys()
+        for key, value in real.items():
+            assert type(imitation[key]) is type(value), key
+            if key == "state_dict":
+                torch.testing.assert_close(imitation[key], value, rtol=0, atol=0)
+            else:
+                assert imitation[key] == value, key
 
 
 def test_only_the_last_and_the_newest_checkpoint_are_the_latest(
