@@ -87,6 +87,7 @@ def probe(trainer: Any) -> None:
             *WRAPPED_METHODS.values(),
             *TRAINER_ATTRIBUTES,
             FIT_METHOD,
+            "fit_loop._restarting",
             "fit_loop._combined_loader",
             "fit_loop.epoch_loop.val_loop._combined_loader",
             "fit_loop.epoch_loop.val_loop.setup_data",
@@ -257,9 +258,10 @@ def load_counters(trainer: Any, counters: Mapping[str, Any]) -> None:
     """Set the progress of the loops, without entering Lightning's own logic for restarts."""
     trainer.fit_loop.load_state_dict(counters)
     for loop in _loops(trainer):
-        loop.restarting = False
-        if hasattr(loop, "on_iteration_done"):  # It resets the flags that Lightning 2.5 has added.
+        if hasattr(loop, "on_iteration_done"):
             loop.on_iteration_done()
+        else:  # Lightning 2.4. With `max_steps`, its public setter would ignore the value.
+            loop._restarting = False
 
 
 def zeroed(counters: Any) -> Any:
