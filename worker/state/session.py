@@ -617,9 +617,13 @@ class Session:
         is_committed = self._wait_for_saves(message)
         self._end_final_save(is_saved=plan.checkpoint and is_committed)
         if plan.snapshot and plan.checkpoint and is_committed:
-            # Loading a batch can fail or take long, so it must follow the commit.
-            self._recorder.record_next_batch(self.step, self.next_batch_digest())
-            self.group.exit_barrier()
+            # Loading a batch can fail or take long, so it must follow the commit. The loss of a
+            # rank meanwhile must not turn the stop into a failure.
+            with suppress(RuntimeError):
+                # A script's handler could save a loader that is one batch ahead, or run too late.
+                if self.group.is_true_on_all(self._agent.sigterm.replaces_default):
+                    self._recorder.record_next_batch(self.step, self.next_batch_digest())
+                self.group.barrier()
         # A script that handles the signal may run further steps differently than after a resume.
         self._recorder.record = None
         if measured.stop_requested:

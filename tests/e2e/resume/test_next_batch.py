@@ -35,9 +35,17 @@ class Data:
         return (self.position if KIND == "cursor" else index) + torch.rand(1)
 
 
+def exit_with_position(*_):
+    print(f"handled at position {data.position}", flush=True)
+    os._exit(128 + signal.SIGTERM)
+
+
+data = Data()
+if KIND == "handler" and os.environ["RANK"] == "1":
+    signal.signal(signal.SIGTERM, exit_with_position)
 torch.distributed.init_process_group("gloo")
 state = reknit.State(step=0, snapshot_every=1)
-for batch in state.loop(DataLoader(Data(), shuffle=True, num_workers=2 * (KIND == "workers"))):
+for batch in state.loop(DataLoader(data, shuffle=True, num_workers=2 * (KIND == "workers"))):
     state.step += 1
     torch.distributed.barrier()
     if state.step == 7:
@@ -54,6 +62,7 @@ torch.distributed.destroy_process_group()
         ("cursor", "resume differs: the next batch of rank 0 differs"),
         ("random", "the next batch is identical"),
         ("workers", "the next batch is identical"),
+        ("handler", "batch contents and step results were not compared"),
         ("failing", "batch contents and step results were not compared"),
         ("hanging", "batch contents and step results were not compared"),
     ],
@@ -70,6 +79,7 @@ def test_next_batch_is_compared_and_cannot_endanger_the_save(
     assert first.wait() == 128 + signal.SIGTERM, first.shown
     assert "saved step 7 before stopping" in first.shown
     assert "Traceback" not in first.shown
+    assert kind != "handler" or "handled at position 7" in first.shown
 
     second = sandbox.start(*command, env=env)
     assert second.wait() == 0, second.shown
