@@ -45,6 +45,8 @@ OWN_RESUME_HINT = (
     "let the script resume from its own checkpoints: use --max-restarts N instead of --attach or "
     "State"
 )
+"""The advice for a script that reknit cannot resume exactly."""
+
 NEW_RUN_HINT = (
     "start a new run whose script loads the weights with reknit.load, or from `reknit checkpoints "
     "export --format dcp` if the model is sharded (see 'Start from existing weights' in the "
@@ -196,7 +198,8 @@ def parsing(subject: str) -> Iterator[None]:
         raise WireError(f"{subject} is malformed ({type(error).__name__}: {error})") from error
 
 
-# Tracebacks show the names under which a script can catch these exceptions.
+# Tracebacks show the names under which a script can catch these exceptions. Pickle looks them up
+# there too, so `reknit.errors` must export all of them.
 for _value in list(globals().values()):
     if isinstance(_value, type) and issubclass(_value, ReknitError):
         _value.__module__ = "reknit.errors"

@@ -363,7 +363,7 @@ class Fit:
             self._handle.declared_items,
             loops.warn,
             loops.report_difference,
-            ignored=[_compat.INITIAL_ARGUMENTS],
+            ignored_attributes=[_compat.INITIAL_ARGUMENTS],
         )
         self._handle.declare(held_modules=held_modules)
         self._handle.skip_restore_check("held_modules")  # It reports differences itself.

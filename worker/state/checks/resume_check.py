@@ -106,7 +106,7 @@ class ResumeCheck:
         self._is_resized = False
         self._saved_conditions: dict[str, str] = {}
         self._last_recorded_step = 0  # On any rank.
-        self._next_batch = 0  # Its digest from a planned stop, until it has been compared.
+        self._next_batch_digest = 0  # From a planned stop, until it has been compared.
 
         self._last_step: int | None = None  # The end of the open comparison or test, if any.
         self._earlier: list[Trace] = []  # The original steps, and then a test's first replay.
@@ -128,7 +128,7 @@ class ResumeCheck:
             self._saved_conditions = saved.description.conditions
             self._earlier = [original]
             if saved.step in original:
-                self._next_batch = original[saved.step].batch
+                self._next_batch_digest = original[saved.step].batch
             (last_recorded,) = self._group.maximum([max(original, default=0)])
             self._last_recorded_step = int(last_recorded)
             # Without a trace, the verdict follows the first step. By then, the loops have skipped
@@ -163,13 +163,13 @@ class ResumeCheck:
             executions.append(digests)
             self._comparison.add(step, *executions)
 
-    def compare_first_batch(self, batch: object) -> None:
+    def compare_next_batch(self, batch: object) -> None:
         """Compare the first batch after the resume with the one that followed a planned stop."""
-        if self._next_batch:
+        if self._next_batch_digest:
             self._comparison.is_next_batch_checked = True
-            if of_value(batch) != self._next_batch:
+            if of_value(batch) != self._next_batch_digest:
                 self._comparison.differing["next_batch"] = self._resumed_step + 1
-            self._next_batch = 0
+            self._next_batch_digest = 0
 
     def note_change(self, condition: Condition) -> None:
         """Record a condition that the user has changed since the state was saved."""
@@ -465,9 +465,10 @@ class StepRecorder:
 
     def record_next_batch(self, saved_step: int, digest: int) -> None:
         """Store the digest of the batch after a planned stop. This is collective."""
-        self._memory.journal.record(saved_step, StepDigests(digest))
+        if self._memory.fits:  # Otherwise, the journal belongs to an earlier snapshot.
+            self._memory.journal.record(saved_step, StepDigests(digest))
         if self.record:
-            self.record.add_last(saved_step, StepDigests(digest))
+            self.record.add_and_wait(saved_step, StepDigests(digest))
 
     def _is_due(self, step: int) -> bool:
         return (step - self.snapshot_step - 1) % self.interval == 0

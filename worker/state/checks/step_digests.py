@@ -159,7 +159,7 @@ class CheckpointRecord:
         if self._group.rank == 0:
             in_background(self._write)
 
-    def add_last(self, step: int, digests: StepDigests) -> None:
+    def add_and_wait(self, step: int, digests: StepDigests) -> None:
         """Like :meth:`add`, but wait briefly for the write."""
         self.replace(self._steps | {step: dict(enumerate(self._group.gather(digests)))})
 

@@ -42,9 +42,9 @@ class Condition(enum.StrEnum):
     THREADS = "thread count"
 
 
-# The compared fields of `StepDigests`. Within a step, causes precede effects.
+# The batch after a planned stop, and the compared fields of `StepDigests`. Causes precede effects.
 _FIELDS = {
-    "next_batch": (Severity.INPUT, "the next batch"),  # It is compared only after a planned stop.
+    "next_batch": (Severity.INPUT, "the next batch"),
     "batch": (Severity.INPUT, "the batch"),
     "learning_rates": (Severity.INPUT, "a learning rate"),
     "torch_generators": (Severity.GENERATOR, "torch's random number generator"),
@@ -58,9 +58,9 @@ _UNDECLARED = (
     "or a data position that is not restored, as with next(iterator) on a further loader"
 )
 _OTHER_DATA = (
-    "an unseeded augmentation, which is harmless; a position, an option or a random generator "
-    "inside the dataset; a missing sampler.set_epoch(); or a stream that depends on the training, "
-    "which needs state_dict()"
+    "an unseeded augmentation, which is harmless; a data position, an option or a random "
+    "generator inside the dataset; a missing sampler.set_epoch(); or a stream that depends on the "
+    "training, which needs state_dict()"
 )
 STATE_ADVICE = (
     "declare the missing state in State, or pass replay=True to state.loop() or attach() for a "

@@ -53,10 +53,10 @@ class HeldModules:
         declared: Mapping[str, Any],
         warn: Callable[[str], None],
         report_difference: Callable[[str], None],
-        ignored: Container[str] = (),
+        ignored_attributes: Container[str] = (),
     ) -> None:
         self._owners = owners
-        self._ignored = ignored  # Names of attributes.
+        self._ignored_attributes = ignored_attributes
         self._declared = declared
         self._warn = warn
         self._report_difference = report_difference
@@ -75,7 +75,7 @@ class HeldModules:
         for owner_name, owner in self._owners.items():
             for name, value in list(getattr(owner, "__dict__", {}).items()):
                 for path, module in _find_modules(f"{owner_name}.{name}", value):
-                    if id(module) not in seen and name not in self._ignored:
+                    if id(module) not in seen and name not in self._ignored_attributes:
                         seen.update(map(id, module.modules()))
                         modules[path] = module
         return modules

@@ -38,7 +38,8 @@ _AMBIGUOUS = (
     "persistent_workers=False"
 )
 _UNTRACKED = (
-    "its persistent workers are also used outside state.loop(); use a separate loader there"
+    "its persistent workers are also used outside the loop; use a separate loader there, or set "
+    "persistent_workers=False"
 )
 
 Observe = Callable[[Iterator[Any]], Iterator[Any]]

@@ -327,7 +327,7 @@ class Loops:
             self.resume.enter_iteration(loop, self._stack.index(loop))
         else:
             session.restored()
-            session.resume_check.compare_first_batch(item)
+            session.resume_check.compare_next_batch(item)
         session.iteration_starts(item)
         if session.guard.replay is not None:  # The ranks repeat a step that was not finite.
             session.guard.record_batch(item, loop.order.digest.samples(frame.started))

@@ -249,8 +249,8 @@ class OpenLoop:
     def next_batch_digest(self) -> int:
         """Load the next batch of a map-style loader early, and return its digest, or else 0.
 
-        A stream is not read, because it may block or lose the batch. If the script continues,
-        :meth:`fetch` delivers the batch, or the error from loading it.
+        A stream is not read, because it may block or lose the batch. If the script continues, as
+        after a SIGINT that it handles, :meth:`fetch` delivers the batch or raises its error.
         """
         has_next = self.frame.started < (self.frame.length or 0)
         is_map_style = self.wrapped or is_indexed(without_progress_bar(self.iterable))
@@ -259,7 +259,7 @@ class OpenLoop:
         peeked = Future[Any]()
         try:
             peeked.set_result(self.fetch())
-        except Exception as error:  # noqa: BLE001
+        except Exception as error:  # noqa: BLE001 - `fetch` raises it.
             peeked.set_exception(error)
         self.peeked = peeked
         return 0 if peeked.exception() else of_value(peeked.result())

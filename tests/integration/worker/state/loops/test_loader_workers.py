@@ -266,7 +266,7 @@ def test_persistent_workers_that_cannot_be_saved_are_reported() -> None:
     assert "cannot tell them apart" in attempt.warnings.pop()
     next(iter(started))
     assert attempt.loaders.start_epoch(started) is None
-    assert "outside state.loop()" in attempt.warnings.pop()
+    assert "outside the loop" in attempt.warnings.pop()
 
 
 @pytest.mark.filterwarnings("ignore:.*set_vital")

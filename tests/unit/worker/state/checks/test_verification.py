@@ -44,6 +44,31 @@ def test_verdict_claims_only_what_was_compared() -> None:
     assert "2 compared steps (up to step 6) on 1 of 2 ranks" in found.summary
 
 
+def test_identical_next_batch_does_not_verify_the_resume() -> None:
+    found = verdict([Comparison(is_next_batch_checked=True)])
+    assert found.outcome == "not compared"
+    assert "the next batch is identical" in found.summary
+
+
+@pytest.mark.parametrize(
+    ("changed", "expected"),
+    [
+        (set(), "differs"),
+        ({Condition.DATASET}, "inconclusive"),
+        ({Condition.HARDWARE}, "inconclusive"),
+    ],
+)
+def test_other_next_batch_is_excused_only_by_a_changed_condition(
+    changed: set[Condition], expected: str
+) -> None:
+    same = Comparison(is_next_batch_checked=True)
+    other = replace(same, differing={"next_batch": 8}, changed=changed)
+    found = verdict([same, other], deterministic_kernels=False)
+    assert found.outcome == expected
+    assert "the next batch of rank 1 differs" in found.summary
+    assert "unseeded augmentation" in found.summary
+
+
 def test_most_serious_difference_precedes_earlier_ones() -> None:
     comparison = Comparison(differing={"torch_generators": 5, "weights": 6})
     comparison.reported += [
@@ -67,7 +92,7 @@ def test_verdict_names_the_earliest_cause() -> None:
     comparisons = [compare(trace(), trace(weights=1)), compare(trace(), trace(weights=1, batch=1))]
     _, _, summary, detail = verdict(comparisons)
     assert "in step 6, the batch of rank 1" in summary
-    assert "state.loop(loader, replay=True)" in detail
+    assert "replay=True" in detail
     assert "data position" in detail
 
 
