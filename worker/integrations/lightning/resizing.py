@@ -25,6 +25,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from reknit.checkpoint.policy import passed_multiple
+from reknit.worker.process.script_misuse import advise
 from reknit.worker.state.accumulation import declared_batch
 from reknit.worker.state.api import TrainerHandle
 from reknit.worker.state.batch_plan import BatchPlan, Constraints
@@ -283,8 +284,12 @@ class BatchSettings:
         if self._first_batch_size is None and declared_batch() is None:
             return (
                 "the training loader has no batch_size, so reknit cannot determine the global "
-                "batch (to declare it, pass the result of reknit.accumulation_steps() as "
-                "accumulate_grad_batches)"
+                "batch"
+                + advise(
+                    " (to declare it, pass the result of reknit.accumulation_steps() as "
+                    "accumulate_grad_batches)",
+                    for_tool="",
+                )
             )
         for config in self._trainer.lr_scheduler_configs:
             if config.interval == "step" and config.frequency != 1:

@@ -262,7 +262,9 @@ class TrainerState:
 
     def _call_load_hooks(self) -> None:
         if added := self.saved["hooks"]:
-            if self.saved.get("unsaved_hooks"):
+            # A hook may run a collective, and add an object on rank 0 only.
+            has_unsaved = bool(self.saved.get("unsaved_hooks"))
+            if self._trainer.strategy.reduce_boolean_decision(has_unsaved, all=False):
                 added = self._call_save_hooks(self.saved) | added
             checkpoint = self._standard_checkpoint(self.saved)
             for key, value in added.items():

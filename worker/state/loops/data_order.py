@@ -284,8 +284,8 @@ class DataOrder:
             if site.used is None:
                 self._session.group.report_once(
                     "two state.loop() calls share a loader's random generator or epoch counter. If "
-                    "the job resumes between these loops, earlier shuffles may repeat. Pass the "
-                    "generator to State(), or create a separate loader for each loop"
+                    "the job resumes between these loops, earlier shuffles may repeat; "
+                    + advise("pass the generator to State(), or use one loader for each loop")
                 )
             else:  # The site has switched loaders, as with `loaders[epoch % 2]`.
                 self._warn(_ONLY_WHILE_IN_USE)
