@@ -168,7 +168,9 @@ def test_worker_that_waits_for_admission_joins_after_the_event_log_is_lost(
     with control_plane_killed(job):
         delete_event_log(job)
     job.wait_until_training()
-    assert job.incarnations()["c-0"] == waiting["incarnation"]
+    # After its admission, the worker restarts, because it is inside an old step.
+    admitted = [each for world in job.events("world.changed", since) for each in world["members"]]
+    assert waiting["incarnation"] in {member["incarnation"] for member in admitted}
 
 
 def test_all_steps_are_bitwise_identical_to_a_run_without_failures(job: MultiHostJob) -> None:

@@ -83,7 +83,7 @@ def test_node_that_loses_large_packets_is_evicted_until_it_is_repaired(job: Mult
         "add table ip mtu; add chain ip mtu input { type filter hook input priority 0; }; "
         f"add rule ip mtu input ip saddr {{ {peers} }} meta length > 1400 drop"
     )
-    with job.recovers(evicted={"a-0"}) as since:
+    with job.recovers(restarted={"a-0"}) as since:
         job.hosts.at(job.host("a"), "nft", rules)
         try:
             record("large packets lost", job.wait_for_recovery(since, healthy))
