@@ -230,7 +230,7 @@ class DataOrder:
             if path in site.assumed:
                 self._session.resume_check.report_difference(
                     "one epoch may have had a different data order",
-                    f"State restored {self._describe(saved)} to its value at the end of the "
+                    f"reknit restored {self._describe(saved)} to its value at the end of the "
                     "previous epoch, but the script changes it between epochs; derive the order "
                     "from the epoch.",
                 )
@@ -359,7 +359,7 @@ class DataOrder:
                 f"the data order of the {self._name} is not the one that was consumed before the "
                 f"restart; {advise(advice)}",
                 "This epoch may repeat some samples and omit others. Likely cause: the data or the "
-                "batch size has changed, or the order depends on a value that State cannot find.",
+                "batch size has changed, or the order depends on a value that reknit cannot find.",
             )
         elif outcome == "partly equal":
             self._context.warn_inexact(
@@ -371,7 +371,7 @@ class DataOrder:
         # Even equal marks cover only a few batches, and the draws may have changed the others.
         elif self.wrapped_loaders and self.digest.has_drawn_since_first_item():
             self._warn(
-                "State could not verify the whole data order, because the loader draws from a "
+                "reknit could not verify the whole data order, because the loader draws from a "
                 "global or declared random generator during the epoch. If the sampler and the "
                 "training step use the same generator, give the sampler a separate one. Random "
                 "augmentation does not affect the order"

@@ -416,11 +416,11 @@ class AlertType(enum.Enum):
         "resume-differs",
         "critical",
         description=(
-            "The steps that `reknit.State` repeated after a restart gave different results than "
-            "before."
+            "After a resume, a repeated step or the next batch differed from the original one, or "
+            "the best checkpoint was missing."
         ),
         action=(
-            "Pass the missing state to `reknit.State`, and check the script with "
+            "Follow the advice in `reknit report`, and check the result with "
             "`--test-resume`. To stop such a job automatically, set `--on-resume-mismatch stop`."
         ),
     )

@@ -144,7 +144,7 @@ def _advise(status: Status, costs: Costs, wall: float) -> Iterator[str]:
     if costs.first_differing:
         yield (
             f"The steps after incident {costs.first_differing} differed from the original ones, so "
-            "State is probably incomplete. That incident lists the differences, and "
+            "the saved state is probably incomplete. That incident lists the differences, and "
             "`--test-resume` verifies a correction."
         )
     if costs.incident_count and not status.timeline.counts_steps:
@@ -208,7 +208,7 @@ def _avoidable_costs(status: Status, costs: Costs, wall: float) -> Iterator[tupl
     )
     remedy = "Lower `--checkpoint-every`."
     if status.mode == "restart":
-        remedy = "Take snapshots more often with `--snapshot-every` or `State(snapshot_every=...)`."
+        remedy = "Take snapshots more often with `--snapshot-every`."
         yield (
             seconds("setup", {*FAILURES, "resize"}),
             (
