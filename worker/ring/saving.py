@@ -24,7 +24,7 @@ from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.chunks import MIN_CHUNK_BYTES
 from reknit.checkpoint.description import aligned, pieces_of
 from reknit.checkpoint.manifest import INDEX_NUMBER, checkpoint_id, run_of
-from reknit.checkpoint.policy import CheckpointSchedule, snapshot_interval
+from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import (
     CheckpointCommitted,
@@ -351,7 +351,8 @@ class Saving:
             with suppress(StateError, torch.OutOfMemoryError):
                 contents, _ = self._capture(after.step + 1, after.chain, after.generation)
                 started += self._snapshots.write(contents)
-            interval = max(interval, snapshot_interval(time.thread_time() - started))
+            cost = time.thread_time() - started
+            interval = max(interval, self._schedule.snapshot_interval(cost, 0.0))
         self._snapshot_due_at = time.monotonic() + interval
 
     def _take_checkpoint(self, after: Commit) -> None:

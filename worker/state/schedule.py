@@ -14,9 +14,9 @@ from collections.abc import Sequence
 from typing import NamedTuple, get_type_hints
 
 from reknit._utils.errors import UsageError
-from reknit.checkpoint.policy import CheckpointSchedule, passed_multiple, snapshot_interval
+from reknit.checkpoint.policy import SNAPSHOT_SHARE, CheckpointSchedule, passed_multiple
 
-# The fraction of the training time that digests may take.
+# The fraction of the training time that digests take in a new job.
 _DIGEST_SHARE = 0.003
 # Prevents a division by zero before the first measurement.
 _MIN_STEP_SECONDS = 1e-9
@@ -61,6 +61,7 @@ class Measurements:
     digest_seconds: float = 0.0  # To hash the weights, with which a resume is verified.
     since_snapshot: float = 0.0
     since_checkpoint: float = 0.0
+    uptime: float = 0.0  # Since the latest failure, without the pauses after planned stops.
 
     # Obstacles to a save.
     must_postpone_save: bool = False  # The script could not resume from this point.
@@ -117,12 +118,6 @@ class Measurements:
             return False
         return self.resize_deferred and self.resize_window != ResizeWindow.LATER
 
-    @property
-    def digest_interval(self) -> int:
-        """The steps between two digests. The ranks hash together, so that the delays overlap."""
-        budget = max(self.step_seconds, _MIN_STEP_SECONDS) * _DIGEST_SHARE
-        return max(1, math.ceil(self.digest_seconds / budget))
-
     def check_steps_are_equal(self) -> None:
         """Raise ``UsageError`` unless all ranks have completed the same number of steps."""
         if self.step != self.lowest_step:
@@ -167,6 +162,7 @@ class Schedule:
 
     Attributes:
         next_point: The step after which the next regular coordination point follows.
+        stable_since: The time from which ``Measurements.uptime`` counts.
         in_memory: Whether snapshots fit into memory, so that they are taken between checkpoints.
         trainer_saved: Whether this rank's Trainer has saved a checkpoint since the latest snapshot.
     """
@@ -175,6 +171,7 @@ class Schedule:
         self._checkpoints = checkpoints
         self.in_memory = True
         self.trainer_saved = False
+        self.stable_since = now
         self.snapshot_time = now
         self.checkpoint_time = now
         self.start_at(0)
@@ -224,6 +221,14 @@ class Schedule:
     def is_checkpoint_step(self, step: int) -> bool:
         """Return whether ``--checkpoint-every-steps`` makes a checkpoint due."""
         return self._checkpoints.is_due_by_steps(step, self.checkpoint_step)
+
+    def digest_interval(self, measured: Measurements) -> int:
+        """Return the steps between two digests, whose cost falls with that of the snapshots."""
+        share = _DIGEST_SHARE
+        if measured.snapshot_seconds:
+            share *= measured.snapshot_seconds / SNAPSHOT_SHARE / self._snapshot_interval(measured)
+        budget = max(measured.step_seconds, _MIN_STEP_SECONDS) * share
+        return max(1, math.ceil(measured.digest_seconds / budget))
 
     def plan(self, measured: Measurements, *, is_test_due: bool = False) -> SavePlan:
         """Decide what the ranks do now, and set :attr:`next_point`."""
@@ -280,7 +285,10 @@ class Schedule:
             return passed_multiple(measured.step, self.snapshot_step, self.snapshot_steps)
         if len(self._durations) == 1:
             return True  # The first snapshot has one-time costs, so it must not set the interval.
-        return measured.since_snapshot >= snapshot_interval(measured.snapshot_seconds)
+        return measured.since_snapshot >= self._snapshot_interval(measured)
+
+    def _snapshot_interval(self, measured: Measurements) -> float:
+        return self._checkpoints.snapshot_interval(measured.snapshot_seconds, measured.uptime)
 
     def _steps_until_next_point(self, measured: Measurements) -> int:
         steps = max(1, int(_COORDINATION_SECONDS / max(measured.step_seconds, _MIN_STEP_SECONDS)))

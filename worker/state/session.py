@@ -221,6 +221,7 @@ class Session:
             self._steps.skip_to(saved.step)
             return
         self._count_from(saved.step)
+        self._schedule.stable_since = time.monotonic() - saved.header.uptime
         self.guard.resume(saved.description)
 
         # A trace has the digests of the steps that will be repeated. A resize changes them all.
@@ -403,6 +404,7 @@ class Session:
             digest_seconds=self._recorder.seconds,
             since_snapshot=now - schedule.snapshot_time,
             since_checkpoint=now - schedule.checkpoint_time,
+            uptime=now - schedule.stable_since,
             must_postpone_save=postpone or has_unreduced_gradients,
             is_snapshot_pinned=self.resume_check.test is not None or self.guard.is_replaying(step),
             incomplete_update=self.batches.meter.is_unconfirmed,
@@ -444,7 +446,7 @@ class Session:
         plan = self._schedule.plan(measured, is_test_due=self.resume_check.is_test_due(self.step))
         if plan.snapshot and measured.accumulating and not self.guard.has_finite_gradients():
             plan = self._schedule.plan_for_non_finite_gradients(plan, measured)
-        self._recorder.interval = measured.digest_interval
+        self._recorder.interval = self._schedule.digest_interval(measured)
         self._recorder.has_accelerator = measured.has_accelerator
 
         if plan.snapshot or plan.starts_test:
@@ -525,6 +527,7 @@ class Session:
             rank=self.group.rank,
             world_size=self.group.size,
             seconds_since_previous=start_time - schedule.snapshot_time,
+            uptime=measured.uptime if measured.is_stopping else 0.0,
             inside_accumulation=measured.accumulating,
             planned=planned,
             loop_ended=is_result and not planned,

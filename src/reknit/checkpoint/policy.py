@@ -34,13 +34,8 @@ from .manifest import Manifest
 if TYPE_CHECKING:
     from .storage import StoragePath
 
-SNAPSHOT_SHARE = 0.015  # The fraction of the training time that in-memory snapshots may take.
+SNAPSHOT_SHARE = 0.015  # The fraction of the training time that a new job's snapshots take.
 DEFAULT_INTERVAL = 300.0  # The seconds between two checkpoints if no interval is set.
-
-
-def snapshot_interval(cost: float) -> float:
-    """Return the seconds between snapshots if each one blocks training for ``cost`` seconds."""
-    return cost / SNAPSHOT_SHARE
 
 
 def passed_multiple(step: int, previous: int, interval: int) -> bool:
@@ -64,6 +59,20 @@ class CheckpointSchedule:
         if self.every_seconds:
             return self.every_seconds
         return math.inf if self.every_steps else DEFAULT_INTERVAL
+
+    def snapshot_interval(self, cost: float, uptime: float) -> float:
+        """Return the seconds between snapshots, which is Young's interval (Young, 1974).
+
+        Args:
+            cost: The seconds for which a snapshot blocks training.
+            uptime: The seconds of training since the latest failure. They estimate the time between
+                failures. Unlike a mean, they adapt at once if a job becomes unstable.
+        """
+        interval = math.sqrt(2 * cost * uptime)
+        if interval and math.isfinite(self.seconds):
+            # Each checkpoint is also a snapshot, so the others divide its interval evenly.
+            interval = self.seconds / max(1, round(self.seconds / interval))
+        return max(interval, cost / SNAPSHOT_SHARE)
 
     def is_due_by_steps(self, step: int, previous_step: int) -> bool:
         """Return whether an interval in steps has ended since the previous checkpoint."""

@@ -480,7 +480,7 @@ class CheckpointSettings:
     snapshot_every: NonNegativeInt = _setting(
         0,
         "Take a snapshot in memory every N steps, unless the script sets its own interval. With 0, "
-        "snapshots take about 1.5% of the training time.",
+        "snapshots take about 1.5% of the training time at first, and less without failures.",
         modes=RESTART,
     )
     checkpoint_every_steps: NonNegativeInt = _setting(

@@ -56,6 +56,7 @@ class Part(StoredPart, frozen=True, kw_only=True):
     snapshot: SnapshotId = (0, 0)
     previous: SnapshotId | None = None  # The one that the ranks had last written or resumed from.
     seconds_since_previous: float = 0.0
+    uptime: float = 0.0  # The seconds without a failure. Only a planned stop passes them on.
 
     shard_table_size: int = 0  # The table follows the description.
     shard_table_digest: int = 0

@@ -16,7 +16,7 @@ from .model import Status
 MAX_LISTED_INCIDENTS = 500
 # The share of the wall time that a cause must have cost to be worth a suggestion.
 MIN_SHARE = 0.02
-# Saving has a higher threshold, because snapshots alone take about 1.5 % of the time by design.
+# Saving has a higher threshold, because snapshots alone take up to 1.5 % of the time by design.
 MIN_SAVING_SHARE = 0.05
 # Fewer failures on one node may be a coincidence.
 MIN_NODE_FAILURES = 3

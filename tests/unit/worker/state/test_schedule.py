@@ -86,7 +86,8 @@ def test_resume_test_suspends_snapshots_but_not_a_stop() -> None:
 
 @pytest.mark.parametrize(("digest_seconds", "interval"), [(0.0, 1), (0.00001, 1), (0.001, 34)])
 def test_digest_interval_grows_with_the_cost_of_a_digest(digest_seconds, interval):
-    assert dataclasses.replace(MEASURED, digest_seconds=digest_seconds).digest_interval == interval
+    measured = dataclasses.replace(MEASURED, digest_seconds=digest_seconds)
+    assert create().digest_interval(measured) == interval
 
 
 def test_checkpoint_by_steps_is_postponed_while_storage_is_busy() -> None:
