@@ -1,15 +1,19 @@
-"""Attacks the snapshots that a running job keeps in memory."""
+"""Attacks and inspects the snapshots of a job."""
 
 from __future__ import annotations
 
 import os
 from pathlib import Path
 
+from reknit._utils import msgpack_codec
+from reknit.checkpoint.directory import list_manifests
+from reknit.checkpoint.manifest import INDEX_NUMBER
 from reknit.config.hosts import join
 from reknit.network.links.listener import Identity, connect
 from reknit.network.links.peer_connection import Refused
 from reknit.security.key_file import key_path, read_key
 from reknit.worker.state.snapshots import protocol
+from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.snapshots.protocol import DATA_OFFSET
 
 
@@ -45,3 +49,10 @@ def damage_snapshots(pid: int, steps: set[int]) -> None:
                 )
                 damaged.add(part.step)
     assert damaged == steps
+
+
+def saved_uptime(directory: Path, job: str) -> float:
+    """Return the seconds without a failure that the latest checkpoint passes on."""
+    latest = max(list_manifests(directory, job), key=lambda item: item.manifest.step)
+    (index,) = (stored for stored in latest.manifest.files if stored.number == INDEX_NUMBER)
+    return msgpack_codec.decode((latest.path / index.file).read_bytes(), list[Part])[0].uptime

@@ -120,6 +120,7 @@ class SaveStatus(msgspec.Struct, frozen=True, array_like=True):
     is_due: bool = False
     activity: SaveActivity = SaveActivity.IDLE
     delays_snapshot: bool = False  # All nodes pause for a snapshot together, when none delays it.
+    uptime: float = 0.0  # Seconds since the latest failure that needed a restore.
 
     def merge(self, other: SaveStatus) -> SaveStatus:
         """Combine two statuses. A worker that has missed a checkpoint cannot make the next due."""
@@ -131,6 +132,7 @@ class SaveStatus(msgspec.Struct, frozen=True, array_like=True):
             is_due,
             max(self.activity, other.activity),
             self.delays_snapshot or other.delays_snapshot,
+            max(self.uptime, other.uptime),
         )
 
 

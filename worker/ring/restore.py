@@ -83,8 +83,11 @@ class SavedStates:
 
     def restore(
         self, world: WorldChanged, *, has_initial_weights: bool, inside_step: int | None
-    ) -> CheckpointRestored:
-        """Load the latest intact state with its data position, and publish which one it was."""
+    ) -> tuple[CheckpointRestored, float]:
+        """Load the latest intact state with its data position, and publish which one it was.
+
+        Returns that event, and the uptime that a planned stop has passed on.
+        """
         context = self._context
         if inside_step is not None and self.latest_step() >= 0:
             raise StateError(
@@ -122,7 +125,7 @@ class SavedStates:
                 assert part.ring
                 position, records = msgpack_codec.unpack(saved.description.position)
                 self._ledger.merge(records)  # The previous workers may not have published them.
-                return resume(part.step, position, chain=part.ring.chain, memory=True)
+                return resume(part.step, position, chain=part.ring.chain, memory=True), 0.0
 
         if context.checkpoint_dir:
             self._job.store_error = store_error  # The next attempt can take minutes to fail.
@@ -137,7 +140,7 @@ class SavedStates:
                 self._through_outages(lambda: self._replica.load(state))
                 self._warn_about_changes(manifest, step)
                 position, _ = msgpack_codec.unpack(state.description.position)
-                return resume(
+                event = resume(
                     step,
                     position,
                     manifest.checkpoint,
@@ -146,6 +149,7 @@ class SavedStates:
                     # The checkpoint may have counted steps of a different batch size.
                     counted=manifest.step if manifest.step != step else -1,
                 )
+                return event, state.header.uptime
 
         if not has_initial_weights:
             raise StateError(
@@ -154,7 +158,7 @@ class SavedStates:
                 hint="this worker restarts, and the run starts again at step 0; enable "
                 "checkpoints to avoid this",
             )
-        return resume(preloaded_steps, None)
+        return resume(preloaded_steps, None), 0.0
 
     def _latest_manifest(self) -> tuple[Manifest | None, str | None]:
         """Return the latest manifest, and the error if the storage does not respond promptly."""

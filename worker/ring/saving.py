@@ -109,6 +109,7 @@ class Saving:
         self._periodic: PendingCheckpoint | None = None  # The latest one that this worker started.
         self._checkpoint_seconds: float | None = None
         self._snapshot_due_at = 0.0
+        self._stable_since = math.inf  # Unknown until a restore or a commit.
         self._is_unshared = False
         self._leaving_since = math.inf
         self._awaited_steps: int | None = None  # What a leaving worker needs to have saved.
@@ -139,10 +140,11 @@ class Saving:
     ) -> tuple[int, int]:
         """Load a saved state because no member has the state, and return its step and chain."""
         self._drop_unconfirmed()
-        restored = self._sources.restore(
+        restored, uptime = self._sources.restore(
             world, has_initial_weights=has_initial_weights, inside_step=inside_step
         )
         self._in_progress = None
+        self._stable_since = time.monotonic() - uptime
         self._record_taken(restored.step)
         if not restored.memory:
             self.saved_steps = restored.step
@@ -164,7 +166,7 @@ class Saving:
         # A copy delays the whole ring, so all nodes take their snapshots before the same step.
         delays_snapshot = now < self._snapshot_due_at
         if not self._context.checkpoint_dir:
-            return SaveStatus(delays_snapshot=delays_snapshot)
+            return SaveStatus(delays_snapshot=delays_snapshot, uptime=self._uptime())
 
         if max(self.saved_steps, self._taken_steps) > step:  # A peer has restored an earlier state.
             self._in_progress = None
@@ -183,12 +185,14 @@ class Saving:
             is_due=is_requested or step + 1 >= self._due_steps or now >= self._due_at,
             activity=activity,
             delays_snapshot=delays_snapshot,
+            uptime=self._uptime(),
         )
 
     def commit(self, commit: Commit) -> None:
         """Confirm the copies from before a step, and follow what the ring has decided in it."""
         self._previous = commit
         status = commit.proposal.saving
+        self._stable_since = min(self._stable_since, time.monotonic() - status.uptime)
         if self._snapshots.unconfirmed:
             self._snapshots.confirm()
         for pending in self._committer.unfinished:
@@ -214,6 +218,7 @@ class Saving:
             reason = f"the state of {self._context.worker} differed from that of its peers"
             self._committer.fail(self._periodic, reason)
         self._previous = None
+        self._stable_since = math.inf  # The new state may come from a peer's restore.
         if self._snapshots.is_writer:
             self.delete_snapshots()
 
@@ -245,7 +250,7 @@ class Saving:
             return None
         self._drop_unconfirmed()  # The script has left its loop in the step that would confirm it.
         try:
-            contents, common_size = self._capture(step, chain, generation)
+            contents, common_size = self._capture(step, chain, generation, is_planned=True)
         except StateError:  # `ScriptChecks` has warned that this run cannot have checkpoints.
             return None
         try:
@@ -274,6 +279,9 @@ class Saving:
         for pending in self._committer.unfinished:
             self._committer.cancel(pending)
         self._memory.drop()
+
+    def _uptime(self) -> float:
+        return max(0.0, time.monotonic() - self._stable_since)
 
     def _record_taken(self, steps: int) -> None:
         interval = self._schedule.every_steps
@@ -314,7 +322,9 @@ class Saving:
             current_stream(device).synchronize()
         return time.thread_time()
 
-    def _capture(self, step: int, chain: int, generation: int) -> tuple[PartContents, int]:
+    def _capture(
+        self, step: int, chain: int, generation: int, *, is_planned: bool = False
+    ) -> tuple[PartContents, int]:
         """Lay out the state, and return how many of its leading bytes are equal on all members."""
         captured = self._replica.capture()
         stored = captured.with_checksums()
@@ -336,6 +346,7 @@ class Saving:
             rank=0,
             world_size=1,
             snapshot=(generation, step),
+            uptime=self._uptime() if is_planned else 0.0,
             replicated_digest=digest([(entry.size, entry.checksum) for entry in leading]),
             ring=RingHeader(self._job.terms, chain, self._preloaded_steps, is_recorded),
         )
@@ -352,7 +363,7 @@ class Saving:
                 contents, _ = self._capture(after.step + 1, after.chain, after.generation)
                 started += self._snapshots.write(contents)
             cost = time.thread_time() - started
-            interval = max(interval, self._schedule.snapshot_interval(cost, 0.0))
+            interval = max(interval, self._schedule.snapshot_interval(cost, self._uptime()))
         self._snapshot_due_at = time.monotonic() + interval
 
     def _take_checkpoint(self, after: Commit) -> None:
@@ -363,7 +374,10 @@ class Saving:
         step = after.step + 1
         started = self._start_timer()
         try:
-            pending = self._copy_share(*self._capture(step, after.chain, after.generation), owners)
+            contents, common_size = self._capture(
+                step, after.chain, after.generation, is_planned=bool(after.proposal.leaving)
+            )
+            pending = self._copy_share(contents, common_size, owners)
         except (StateError, RuntimeError) as error:  # For example, the device has no free memory.
             name = checkpoint_id(self._context.run, after.generation, step)
             self._announce(

@@ -14,7 +14,7 @@ from harness.checkpoints import saved_checkpoints
 from harness.events import job_events
 from harness.job import reknit_run
 from harness.sandbox import REKNIT, WITH_TORCH, Command, Sandbox
-from harness.snapshots import damage_snapshots
+from harness.snapshots import damage_snapshots, saved_uptime
 from harness.waiting import TIMEOUT, until
 from support.framework_jobs import preloading
 from support.launcher_comparison import (
@@ -27,6 +27,20 @@ from support.launcher_comparison import (
 )
 
 JOB = "snapshots"
+SCRIPT_THAT_SKIPS_A_DAY = """
+import os, time
+import reknit
+event, monotonic = os.environ["EVENT"], time.monotonic
+if event == "day":
+    time.monotonic = lambda: monotonic() - 86400
+for count, _ in enumerate(reknit.State(notes=[], snapshot_every=1).loop(range(10**6))):
+    time.monotonic = monotonic
+    time.sleep(0.05)
+    if count == 5:
+        if event == "kill" and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+            os.kill(os.getpid(), 9)
+        open(event, "w").close()
+"""
 
 
 @pytest.fixture(scope="module")
@@ -69,6 +83,20 @@ def test_resume_uses_the_latest_intact_state(
     assert source in shown
     assert shown.count("is damaged") == len(damaged)
     assert result_line(job.out) == under_torchrun["state_snapshots"].result
+
+
+def test_uptime_survives_a_planned_stop_but_not_a_failure(sandbox: Sandbox) -> None:
+    sandbox.script("train.py", SCRIPT_THAT_SKIPS_A_DAY)
+    directory = sandbox.directory / "checkpoints"
+    launcher = reknit_run(1, f"--job={JOB}", f"--checkpoint-dir={directory}")
+    days = []
+    for event in ("day", "nothing", "kill"):
+        job = sandbox.spawn([*launcher, "train.py"], variables={"EVENT": event, **WITH_TORCH})
+        until((sandbox.directory / event).exists, "the steps", TIMEOUT)
+        os.kill(job.pid, signal.SIGTERM)
+        job.wait(TIMEOUT)
+        days.append(saved_uptime(directory, JOB) // 86400)
+    assert days == [1, 1, 0]
 
 
 def test_damaged_snapshot_is_read_from_its_replica(sandbox: Sandbox, under_torchrun: dict) -> None:

@@ -25,6 +25,7 @@ from reknit._utils.errors import CheckpointError, StoreUnreachable
 from reknit.checkpoint.commit import RunRecords
 from reknit.checkpoint.directory import list_manifests
 from reknit.checkpoint.manifest import Manifest
+from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import AgentContext, Endpoint, WorkerContext
 from reknit.events import CheckpointFailed, CheckpointRequested
 from reknit.job.sampling.micro_batch_assignment import split
@@ -430,13 +431,49 @@ def test_new_worker_restores_the_latest_confirmed_snapshot(ring: Ring) -> None:
 
 def test_slowest_node_sets_the_interval_of_all_snapshots(ring: Ring, monkeypatch) -> None:
     intervals = itertools.cycle([2.0, 5.0])
-    monkeypatch.setattr(saving, "snapshot_interval", lambda _: next(intervals))
+    monkeypatch.setattr(CheckpointSchedule, "snapshot_interval", lambda *_: next(intervals))
     other = SnapshotStore(ring.agent)
     ring.start("a")
     ring.start("b", memory=tuple(other.paths().values()))
     ring.run(14)
     for store in (ring.store, other):
         assert {part.step for part in store.parts().values()} == {6, 11}
+
+
+@pytest.mark.parametrize(
+    ("event", "expected"),
+    [("replacement", 1000), ("stop", 1000), ("drain", 1000), ("crash", 0), ("rollback", 0)],
+)
+def test_only_a_restore_after_a_failure_resets_the_uptime(ring: Ring, event, expected) -> None:
+    node = SnapshotStore(ring.agent)
+    a, *_ = ring.start("ac" if event == "drain" else "a")
+    ring.run(1)
+    ring.now += 1000
+    if event == "drain":  # Too few nodes remain, so the ring takes a checkpoint.
+        ring.leaving = ("a",)
+        a.saving.request_leave(1)
+    ring.run(1)
+    if event == "stop":
+        ring.finish()
+    else:
+        ring.run(1)
+    until(ring.manifests, "the commit")
+    ring.leaving = ()
+
+    *_, b = ring.start("b", memory=tuple(node.paths().values()))
+    if event == "rollback":
+        a.saving.discard()
+    elif event != "replacement":
+        ring.workers = {"b": b}
+        ring.now += 5000
+    if event != "replacement":
+        ring.step = b.restore()
+    ring.run(1)
+    ring.workers = {"b": b}
+    with mock.patch.object(CheckpointSchedule, "snapshot_interval", return_value=0) as interval:
+        ring.run(3)
+    _, uptime = interval.call_args.args
+    assert expected < uptime < expected + 10
 
 
 @pytest.mark.parametrize("in_description", [False, True])
