@@ -2,7 +2,8 @@
 
 Memory is the proportional set size (PSS) of the whole process tree, including the launcher and the
 control plane. Both systems train for a few steps and save a checkpoint. The block size is the
-number of slots per worker of a job with two workers. The model is downloaded from Hugging Face.
+number of slots per worker of a job with two workers, except in one run with the default. The model
+is downloaded from Hugging Face.
 
 The exit status is 1 if ring mode needs more than 1.5 times the memory of DDP, or if a worker needs
 more than two further gradient sizes with 32 slots or as the only worker.
@@ -27,12 +28,13 @@ MAX_RATIO = 1.5
 MAX_GROWTH = 2.0
 SCRIPT = str(SCRIPTS / "fine_tune.py")
 RING_RUNS = {
-    "ring": (2, 8),
-    "ring_32_slots": (2, 32),
-    "ring_1_worker": (1, 8),
-    "ring_3_workers": (3, 8),
+    "ring": (2, 8, 4),
+    "ring_default_block_size": (2, 8, None),
+    "ring_32_slots": (2, 32, 16),
+    "ring_1_worker": (1, 8, 4),
+    "ring_3_workers": (3, 8, 4),
 }
-"""The number of workers and of slots of each run."""
+"""The number of workers, the number of slots and the block size of each run."""
 
 
 def peak_memory(command: list[str]) -> dict[str, float]:
@@ -61,14 +63,15 @@ def measure() -> dict[str, Any]:
             ["torch.distributed.run", "--standalone", "--nproc-per-node=2", SCRIPT, "ddp"]
         )
     }
-    for name, (workers, slots) in RING_RUNS.items():
+    for name, (workers, slots, block_size) in RING_RUNS.items():
         flags = [
             "--ring",
             "--standalone",
             f"--nproc-per-node={workers}",
-            f"--block-size={slots // 2}",
             "--threads=1",
         ]
+        if block_size:
+            flags.append(f"--block-size={block_size}")
         runs[name] = peak_memory(
             ["reknit.cli", "run", *flags, "--last-call=120", SCRIPT, "ring", f"--slots={slots}"]
         )

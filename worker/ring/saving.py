@@ -22,7 +22,7 @@ from reknit._utils import log, msgpack_codec
 from reknit._utils.errors import CheckpointError, StateError
 from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.chunks import MIN_CHUNK_BYTES
-from reknit.checkpoint.description import aligned, pieces_of
+from reknit.checkpoint.description import Piece, aligned, pieces_of
 from reknit.checkpoint.manifest import INDEX_NUMBER, checkpoint_id, run_of
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import WorkerContext
@@ -96,7 +96,7 @@ class Saving:
         self._committer = Committer(
             context.worker, context, announce=self._announce, event_log=lambda: job.event_log
         )
-        self._memory = memory.SnapshotMemory()  # For this worker's share of a checkpoint.
+        self._memory = memory.SnapshotMemory()  # For a share that no snapshot provides.
         self._schedule = CheckpointSchedule(
             context.checkpoint_every_steps, context.checkpoint_every_seconds
         )
@@ -261,6 +261,7 @@ class Saving:
             return f"{context.worker}: {error}"
         if pending is None:
             return None
+        self._snapshots.unconfirmed = None  # No step follows that could confirm it.
         pending.checkpoint += "end"
         pending.retries_errors = True
         try:
@@ -355,7 +356,7 @@ class Saving:
         return contents, sum(aligned(entry.size) for entry in leading)
 
     def _take_snapshot(self, after: Commit) -> None:
-        interval = _MIN_SNAPSHOT_INTERVAL
+        cost = 0.0
         if self._snapshots.try_to_lock():
             started = self._start_timer()
             # `ScriptChecks` reports an unserializable state. Checksums need device memory.
@@ -363,8 +364,11 @@ class Saving:
                 contents, _ = self._capture(after.step + 1, after.chain, after.generation)
                 started += self._snapshots.write(contents)
             cost = time.thread_time() - started
-            interval = max(interval, self._schedule.snapshot_interval(cost, self._uptime()))
-        self._snapshot_due_at = time.monotonic() + interval
+        self._schedule_snapshot(cost)
+
+    def _schedule_snapshot(self, cost: float) -> None:
+        interval = self._schedule.snapshot_interval(cost, self._uptime())
+        self._snapshot_due_at = time.monotonic() + max(interval, _MIN_SNAPSHOT_INTERVAL)
 
     def _take_checkpoint(self, after: Commit) -> None:
         worker = self._context.worker
@@ -386,6 +390,8 @@ class Saving:
             return
         if pending:
             pending.cost = time.thread_time() - started
+            if self._snapshots.is_being_read:
+                self._schedule_snapshot(pending.cost)
             pending.awaits_verification = True
             self._periodic = pending
             self._committer.start(pending)
@@ -406,12 +412,27 @@ class Saving:
         share_size = common_size // len(writers) // _SHARE_ALIGNMENT * _SHARE_ALIGNMENT
         start = number * share_size
         size = part.size - start if is_first else share_size
-        if self._committer.unfinished:  # An earlier checkpoint may still need the pages.
+        wanted = replace(part.slices[0], start=start, size=size)
+        pieces = list(pieces_of(contents.description.tensors, [wanted]))
+        pending = PendingCheckpoint(
+            checkpoint=checkpoint_id(context.run, *part.snapshot),
+            step=part.step,
+            generation=part.generation,
+            writers=writers,
+            fingerprint=part.replicated_digest,
+            workers=len(candidates),
+            ring=part.ring,
+        )
+        if file := self._snapshots.write_for(pending, contents):
             self._memory.drop()
-        buffer = self._memory.reserve(size)
-        if self._snapshots.describe_shortage(part.size):  # Otherwise reuse avoids page faults.
-            self._memory.drop()
-        check = _copy_range(contents, start, buffer)
+            buffer = file.allocate(part.size)[start : start + size]
+        else:
+            if self._committer.unfinished:  # An earlier checkpoint may still need the pages.
+                self._memory.drop()
+            buffer = self._memory.reserve(size)
+            if self._snapshots.describe_shortage(part.size):  # Otherwise reuse avoids page faults.
+                self._memory.drop()
+            memory.copy_pieces(contents.tensors, pieces, buffer)
 
         chunk_bytes = self._committer.writer.chunk_bytes
         offsets = range(0, size, chunk_bytes(size))
@@ -421,16 +442,8 @@ class Saving:
             metadata = contents.metadata
             buffer.data[part.description_offset - start :][: len(metadata)] = metadata
             files[INDEX_NUMBER] = memoryview(msgpack_codec.encode([part]))
-        return PendingCheckpoint(
-            checkpoint=checkpoint_id(context.run, *part.snapshot),
-            step=part.step,
-            generation=part.generation,
-            writers=writers,
-            shares=[Share(files, check)],
-            fingerprint=part.replicated_digest,
-            workers=len(candidates),
-            ring=part.ring,
-        )
+        pending.shares = [Share(files, _make_check(contents, pieces, buffer))]
+        return pending
 
     def _write_final(self, pending: PendingCheckpoint, check: Callable[[], object]) -> str | None:
         committer = self._committer
@@ -485,12 +498,11 @@ class Saving:
         return None
 
 
-def _copy_range(contents: PartContents, start: int, buffer: Buffer) -> Callable[[], bool]:
-    """Fill a buffer with the tensors' bytes from ``start`` on, and return its `Share.is_finite`."""
+def _make_check(
+    contents: PartContents, pieces: Sequence[Piece], buffer: Buffer
+) -> Callable[[], bool]:
+    """Return the `Share.is_finite` of a buffer that holds these pieces of the tensors."""
     description = contents.description
-    wanted = replace(contents.part.slices[0], start=start, size=len(buffer))
-    pieces = list(pieces_of(description.tensors, [wanted]))
-    memory.copy_pieces(contents.tensors, pieces, buffer)
     expected = [stored.checksum for stored in description.tensors]
     for index, first, size, _ in pieces:
         if size < description.tensors[index].size:  # The range cuts through at most two tensors.
@@ -513,7 +525,11 @@ def _copy_range(contents: PartContents, start: int, buffer: Buffer) -> Callable[
 
 
 class _NodeSnapshots:
-    """The two files that the node's agent holds. The worker that locks them writes them in turn."""
+    """The two files that the node's agent holds. The worker that locks them writes them in turn.
+
+    While a checkpoint reads one file, all snapshots go to the other, so that neither training nor
+    snapshots wait for the storage.
+    """
 
     def __init__(self, context: WorkerContext) -> None:
         self._context = context
@@ -523,6 +539,13 @@ class _NodeSnapshots:
         self.is_writer = False
         self.unconfirmed: tuple[memory.SnapshotFile, Part] | None = None
         self._checked_size = 0
+        self._reader: PendingCheckpoint | None = None
+        self._file_of_reader: memory.SnapshotFile | None = None
+
+    @property
+    def is_being_read(self) -> bool:
+        """Whether a checkpoint still needs the data of a file."""
+        return bool(self._reader and self._reader.shares)
 
     def try_to_lock(self) -> bool:
         """Return whether this worker writes the snapshots, which it then does until it exits."""
@@ -552,8 +575,10 @@ class _NodeSnapshots:
             return part.snapshot if part else ()
 
         started = time.thread_time()
-        file = min(self.files, key=recency)
+        reserved = self._file_of_reader if self.is_being_read else None
+        file = min((each for each in self.files if each is not reserved), key=recency)
         file.invalidate()
+        self.unconfirmed = None
         size = contents.part.size
         try:
             if shortage := self.describe_shortage(size):
@@ -562,12 +587,26 @@ class _NodeSnapshots:
             for each in self.files:
                 each.allocate(size, pin_for=memory.pinning_device(contents.tensors))
         except (StateError, OSError) as error:
-            self._disable(error)
+            if not reserved:  # Otherwise a later attempt frees the files.
+                self._disable(error)
             return 0.0
         seconds = time.thread_time() - started
         contents.write(file.allocate(size))
         self.unconfirmed = file, contents.part
         return seconds
+
+    def write_for(
+        self, reader: PendingCheckpoint, contents: PartContents
+    ) -> memory.SnapshotFile | None:
+        """Try to write a snapshot, whose file then stays unchanged while ``reader`` has shares."""
+        if not self.is_writer or self.is_being_read:
+            return None
+        self.write(contents)
+        if not self.unconfirmed:
+            return None
+        self._reader = reader
+        self._file_of_reader, _ = self.unconfirmed
+        return self._file_of_reader
 
     def confirm(self) -> None:
         """Make the snapshot from the last `write` usable."""

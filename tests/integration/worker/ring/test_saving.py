@@ -6,6 +6,7 @@ import functools
 import itertools
 import os
 import tempfile
+import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -45,9 +46,10 @@ from reknit.worker.ring.ledger import Ledger
 from reknit.worker.ring.replica import Replica
 from reknit.worker.ring.tracked import Tracked
 from reknit.worker.state.checkpoints import claim
+from reknit.worker.state.checkpoints.writer import Writer
 from reknit.worker.state.save_requests import GroupSave, SaverGroup
 from reknit.worker.state.saver import save_with_group
-from reknit.worker.state.snapshots import memory
+from reknit.worker.state.snapshots import contents, memory
 from reknit.worker.state.snapshots.protocol import DATA_OFFSET
 from support.checkpoints import JOB, RUN, TERMS
 
@@ -219,8 +221,49 @@ def test_writers_share_a_checkpoint_that_the_next_step_confirms(ring: Ring, name
     ring.run(1)
     (manifest,) = until(ring.manifests, "the commit")
     assert {chunk.worker for chunk in manifest.chunks} == set(names)
-    restored = ring.assert_resumes(2)
+    restored = ring.assert_resumes(2, memory=())
     assert (restored.checkpoint, restored.verified_steps) == (manifest.checkpoint, 2)
+
+
+def test_worker_with_snapshots_needs_no_further_copy(ring: Ring) -> None:
+    ring.start("a", every=2)
+    with mock.patch.object(memory.SnapshotMemory, "reserve", side_effect=AssertionError):
+        ring.run(3)
+        until(ring.manifests, "the commit")
+        assert ring.assert_resumes(2).memory
+        assert ring.finish() == [None]
+    ring.assert_resumes(3, memory=())
+
+
+@pytest.mark.parametrize("then", ["nothing", "growth", "stop"])
+def test_snapshots_continue_while_a_stalled_checkpoint_reads_one(
+    ring: Ring, monkeypatch, then: str
+) -> None:
+    responds = threading.Event()
+    ring.cleanup.callback(responds.set)
+
+    def stall(*args: Any, write=Writer.write) -> Any:
+        responds.wait()
+        return write(*args)
+
+    monkeypatch.setattr(Writer, "write", stall)
+    (a,) = ring.start("a", snapshot_memory=1)
+    a.saving.on_event(CheckpointRequested(at_step=2))
+    ring.run(8)
+    if then == "stop":
+        with pytest.raises(ConnectionError):
+            a.saving.save_final(8, CHAIN, 1, "a", mock.Mock(side_effect=ConnectionError))
+    assert {part.step for part in ring.store.parts().values()} == {2, 7}
+    if then == "growth":  # The snapshots exceed their budget, and must be freed.
+        a.notes.append(torch.zeros(100_000))
+        ring.run(1)
+
+    responds.set()
+    until(lambda: a.events, "the end of the checkpoint")
+    ring.assert_resumes(2, memory=())
+    ring.run(3)
+    steps = {part.step for part in ring.store.parts().values()}
+    assert steps == (set() if then == "growth" else {9, 10})
 
 
 def test_checkpoint_fails_when_a_writer_has_another_state(ring: Ring) -> None:
@@ -237,14 +280,16 @@ def test_checkpoint_fails_when_a_writer_has_another_state(ring: Ring) -> None:
 def test_corrupted_copy_is_not_committed(ring: Ring, name: str, piece: int) -> None:
     def corrupt(tensors, pieces, buffer, copy=memory.copy_pieces) -> None:
         copy(tensors, pieces, buffer)
-        buffer[pieces[piece].offset] ^= 1
+        # Worker a copies a whole snapshot, but its share has only the last pieces.
+        share = pieces[-3:] if name == "a" else pieces
+        buffer[share[piece].offset] ^= 1
 
     ring.start("ab", every=2)
     ring.run(2)
     # Only one copy is corrupted. The first writer that fails removes the directory if it is empty,
     # so a slower one may fail for that reason instead.
     worker = ring.workers[name]
-    with mock.patch.object(memory, "copy_pieces", corrupt):
+    with mock.patch.object(contents if name == "a" else memory, "copy_pieces", corrupt):
         worker.saving.begin_step(ring.step)
     ring.run(1)
     assert "does not match the digest" in until(worker.failures, "the failure")[0]
