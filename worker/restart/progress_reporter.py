@@ -35,6 +35,9 @@ _STACK_DEPTH = 25
 _STARTUP_ACTIVE_OBSERVATIONS = 2
 # Time without new imports after which a script that runs no collectives has started up.
 _STARTUP_IDLE_SECONDS = 10.0
+# A setup can look like either, so only a step of `State` proves that the script trains. Without
+# `State`, this many such observations, which take at least a minute, end the recording of imports.
+_TRAINING_ACTIVE_OBSERVATIONS = 240
 
 
 def process_group_exists() -> bool:
@@ -81,6 +84,7 @@ class ProgressReporter:
         self._module_count = 0
         self._imported_at = 0.0
         self._active_observations = 0
+        self._step: int | None = None
 
     def start(self) -> None:
         """Start the progress reporting thread.
@@ -206,16 +210,22 @@ class ProgressReporter:
         self._watch_imports(now, is_active=active and initialized)
 
     def _watch_imports(self, now: float, *, is_active: bool) -> None:
-        """End the recording of imports once the script trains or idles without new modules."""
+        """Report each pause in the script's imports, and end their recording once it trains."""
+        previous_step, self._step = self._step, metrics.recorder.step
         if len(sys.modules) != self._module_count:
             self._module_count = len(sys.modules)
             self._imported_at = now
             self._active_observations = 0
+        elif (
+            previous_step not in (None, self._step)
+            or self._active_observations >= _TRAINING_ACTIVE_OBSERVATIONS
+        ):
+            import_recorder.finish()
         elif is_active:
             self._active_observations += 1
-        is_training = self._active_observations >= _STARTUP_ACTIVE_OBSERVATIONS
-        if is_training or now - self._imported_at >= _STARTUP_IDLE_SECONDS:
-            import_recorder.finish()
+        may_be_training = self._active_observations >= _STARTUP_ACTIVE_OBSERVATIONS
+        if may_be_training or now - self._imported_at >= _STARTUP_IDLE_SECONDS:
+            import_recorder.report_startup()
         # A rank that connects to no peer can train without any collective.
         is_alone = not (self._has_peers and self._has_reported_connecting)
         if (

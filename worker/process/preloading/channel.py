@@ -33,7 +33,7 @@ class Imported(msgspec.Struct, frozen=True, tag=True):
 
 
 class StartedUp(msgspec.Struct, frozen=True, tag=True):
-    """The script has started to train, and the recording has ended."""
+    """The script's imports have paused or ended. This is sent again after further imports."""
 
 
 class Ready(msgspec.Struct, frozen=True, tag=True):

@@ -1,8 +1,8 @@
 """Records a script's imports while it starts, with a meta path finder that is removed afterward.
 
 The agent passes the recorded imports to a *standby*, an idle process that repeats them so that it
-can replace this worker quickly. A worker calls `start` before the script, and `finish` once the
-script has started up.
+can replace this worker quickly. A worker calls `start` before the script, `report_startup` whenever
+the script seems to have started up, and `finish` once it trains.
 
 The finder leaves the search to the other finders. It only notes when an outermost import of an
 installed module starts and ends, which separates the effects of that import from those of the
@@ -63,6 +63,13 @@ def start(agent: socket.socket, script_directory: str, inherited: tuple[str, ...
     _recorder = _Recorder(agent, script_directory)
     channel.send(agent, channel.ModulesInherited(inherited))
     sys.meta_path.insert(0, _recorder)
+
+
+def report_startup() -> None:
+    """Like :func:`finish`, but continue to record, because the script may import more."""
+    recorder = _recorder
+    if recorder and not recorder.is_importing:
+        recorder.report_startup()
 
 
 def finish() -> None:
@@ -153,6 +160,7 @@ class _Recorder:
         self._latest = dataclasses.replace(self._initial, path=[script_directory, *sys.path])
         self.is_importing = False
         self._has_stopped = False
+        self._has_reported_startup = False  # Since the latest recorded import.
         self._script_changes = _ScriptChanges()
         # The modules of `SHARED` that a forkserver would have loaded in the same way.
         self._shareable: set[str] = set()
@@ -161,7 +169,11 @@ class _Recorder:
 
     def finish(self) -> None:
         self._has_stopped = True
-        if os.getpid() == self._pid:
+        self.report_startup()
+
+    def report_startup(self) -> None:
+        if os.getpid() == self._pid and not self._has_reported_startup:
+            self._has_reported_startup = True
             channel.send(self._agent, channel.StartedUp())
 
     def find_spec(
@@ -309,6 +321,7 @@ class _Recorder:
         )
         if not channel.send(self._agent, channel.Imported(recorded)):
             self._has_stopped = True
+        self._has_reported_startup = False
 
     def _can_be_repeated(
         self, before: _ProcessState, after: _ProcessState, loaded: set[str]

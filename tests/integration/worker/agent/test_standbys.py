@@ -113,3 +113,24 @@ async def test_standbys_leave_a_reserve_of_memory(
         node.free = amount
         await node.maintain()
     assert (node.standbys.status == "off") == is_off
+
+
+@pytest.mark.parametrize("is_resizing", [False, True])
+async def test_standby_is_replaced_once_further_imports_have_ended(
+    node: Node, is_resizing: bool
+) -> None:
+    async def send(*messages: channel.Message) -> None:
+        for message in messages:
+            channel.send(theirs, message)
+        await until(lambda: not agent_channel.has_message(ours), "the messages")
+        await node.maintain()
+
+    ours, theirs = map(node.sockets.enter_context, agent_channel.pair())
+    node.standbys.record(mock.Mock(worker="a-0", imports=ours), Role())
+    await send(*STARTUP)
+    (standby,) = node.forked
+    node.standbys.plan_roles({"a-0": Role()} if is_resizing else None)
+    await send(channel.Imported(Import("rich")))
+    assert not standby.kill.called
+    await send(channel.StartedUp())
+    assert standby.kill.called is not is_resizing

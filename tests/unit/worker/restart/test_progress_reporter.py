@@ -1,12 +1,16 @@
-"""When the setup of a rank without collectives ends."""
+"""When the setup of a rank without collectives ends, and when the recording of imports does."""
 
+import importlib
 import socket
 import sys
 import time
+from pathlib import Path
 
 import pytest
 
-from reknit.worker.process.agent_channel import Start
+from reknit.worker.process import metrics
+from reknit.worker.process.agent_channel import Start, has_message
+from reknit.worker.process.preloading import channel, recorder
 from reknit.worker.restart import progress_reporter
 
 
@@ -27,3 +31,32 @@ def test_long_setup_ends_only_if_the_rank_may_be_training_alone(
             reporter._sample(time.monotonic() + seconds)
             reporter._report(time.monotonic() + seconds)
     assert reporter._is_in_setup == expected
+
+
+@pytest.mark.parametrize("has_state", [False, True])
+@pytest.mark.parametrize("setup_has_collectives", [False, True])
+def test_imports_are_recorded_until_the_script_trains(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, setup_has_collectives: bool, has_state: bool
+) -> None:
+    (installed := tmp_path / "site-packages").mkdir()
+    (installed / "compiler.py").touch()
+    monkeypatch.syspath_prepend(installed)
+    finders = sys.meta_path
+    monkeypatch.setattr(sys, "meta_path", list(finders))
+    monkeypatch.setattr(metrics.recorder, "step", None)
+    agent, rank = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    with agent, rank:
+        reporter = progress_reporter.ProgressReporter(rank, Start({}, 0, (), 30))
+        recorder.start(rank, str(tmp_path))
+        for seconds in range(9 if setup_has_collectives else 30):
+            reporter._watch_imports(seconds, is_active=setup_has_collectives)
+        importlib.import_module("compiler")
+        for step in range(2 if has_state else 250):
+            metrics.recorder.step = step if has_state else None
+            reporter._watch_imports(30, is_active=not has_state)
+        del sys.modules["compiler"]
+        messages = []
+        while has_message(agent):
+            messages.append(type(channel.receive(agent)))
+    assert messages[1:] == [channel.StartedUp, channel.Imported, channel.StartedUp]
+    assert sys.meta_path == finders
