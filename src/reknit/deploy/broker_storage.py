@@ -86,7 +86,8 @@ class BrokerStorage:
 
     def maintain(self) -> None:
         """Start to copy new events and to replace a missing reserve, unless that is under way."""
-        if self._writer.idle:
+        has_work = self._copy or self.copy_error or time.monotonic() >= self._reserve_due_at
+        if has_work and self._writer.idle:
             self._writer.submit(self._copy_events)
             self._writer.submit(self._replace_reserve)
 

@@ -19,7 +19,7 @@ import msgspec
 
 from reknit._utils import output, state_files
 from reknit._utils.atomic_file import own_directory
-from reknit._utils.background_tasks import Tasks, wait_for_event
+from reknit._utils.background_tasks import Tasks, until_next_period, wait_for_event
 from reknit._utils.background_writer import BackgroundWriter
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError
 from reknit._utils.processes import with_parent_death_signal
@@ -244,7 +244,7 @@ class ControlPlane:
         pause = MIN_PAUSE
         while True:
             interval = _CHECK_INTERVAL if bus.connected else _DISCONNECTED_CHECK_INTERVAL
-            await wait_for_event(disconnected, interval)
+            await wait_for_event(disconnected, until_next_period(time.monotonic(), interval))
             disconnected.clear()
             if self._supervisor.stopping():
                 return
@@ -312,7 +312,8 @@ class ControlPlane:
         missed_pings: dict[str, int] = {}  # A service counts as starting until its first reply.
         while True:
             are_healthy = all(missed_pings.get(name) == 0 for name in SERVICES)
-            await asyncio.sleep(CHECK_SECONDS if are_healthy else _CHECK_INTERVAL)
+            until_check = until_next_period(time.monotonic(), CHECK_SECONDS)
+            await asyncio.sleep(until_check if are_healthy else _CHECK_INTERVAL)
             # A broker whose storage hangs may not deliver the pings.
             can_ping = bus.connected and self._checker.blocked_seconds <= _CHECK_INTERVAL
             if not can_ping:

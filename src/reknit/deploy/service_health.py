@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import time
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 
+from reknit._utils.background_tasks import until_next_period
 from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus import Bus
 from reknit.bus.service import PING
@@ -85,7 +87,8 @@ class ServiceWatcher:
             self.record(await check_services(bus))
             if on_change and self.health != previous:
                 on_change(self.health)
-            await asyncio.sleep(CHECK_SECONDS)
+            # The launcher pings at the same times, so each service wakes up once for both.
+            await asyncio.sleep(until_next_period(time.monotonic(), CHECK_SECONDS))
 
     def record(self, replies: Mapping[str, bool]) -> None:
         """Update `health` with one result of `check_services`."""
