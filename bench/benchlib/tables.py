@@ -192,11 +192,15 @@ def join(report: Report) -> Rows:
 
 def memory(report: Report) -> Rows:
     runs = report["runs"]
-    yield {
-        "Ring mode (peak PSS, GB)": f"{runs['ring']['total_gb']:.2f}",
-        "DDP (peak PSS, GB)": f"{runs['ddp']['total_gb']:.2f}",
-        "reknit / DDP": f"{report['ratio']:.2f}",
-    }
+    ddp = runs["ddp"]["total_gb"]
+    for block_size, name in (("4", "ring"), ("1 (default)", "ring_default_block_size")):
+        ring = runs[name]["total_gb"]
+        yield {
+            "Block size": block_size,
+            "Ring mode (peak PSS, GB)": f"{ring:.2f}",
+            "DDP (peak PSS, GB)": f"{ddp:.2f}",
+            "reknit / DDP": f"{ring / ddp:.2f}",
+        }
 
 
 def throughput(report: Report) -> Rows:
