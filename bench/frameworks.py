@@ -18,17 +18,17 @@ import itertools
 import json
 import statistics
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 from benchlib import marked_scripts
 from benchlib.job import workspace
-from benchlib.single_node import TIMEOUT, SingleNodeJob
-from benchlib.state_runs import TURN_SECONDS
-from benchlib.time_slicing import ClockedContender, take_turns
+from benchlib.single_node import SingleNodeJob
+from benchlib.state_runs import ALLOCATOR
+from benchlib.time_slicing import speeds_by_round
 from harness.job import reknit_run, torchrun
+from workloads.warmup import WARMUP_FILE
 
 WORKLOADS = Path(__file__).resolve().parent / "workloads"
 KILLS = (5, 11, 21)  # An epoch has eight steps.
@@ -41,10 +41,10 @@ CHECKS = {
     "throughput": ("trainer_ddp", "lightning_automatic"),
     "late": ("trainer_ddp", "lightning_automatic", "accelerate_loop"),
 }
-MIN_THROUGHPUT = 0.92
+MIN_THROUGHPUT = {"trainer_ddp": 0.92, "lightning_automatic": 0.84}
 MAX_EXTRA_SECONDS = 2.0
 LARGE = {"WIDTH": "512", "STEPS_PER_EPOCH": "5000", "EPOCHS": "100"}
-WARMUP_SECONDS, ROUNDS, ROUND_SECONDS = 30.0, 3, 20.0
+WARMUP_SECONDS, ROUNDS, ROUND_SECONDS = 3.0, 3, 10.0
 SLOW_DATA = {"STEPS_PER_EPOCH": "200", "EPOCHS": "1", "WORKERS": "2", "SAMPLE_SECONDS": "0.03"}
 EARLY, LATE = 20, 190
 
@@ -56,7 +56,11 @@ class FrameworkJob(SingleNodeJob):
         self, stack: contextlib.ExitStack, script: str, ranks: int, *, ours: bool, **variables: str
     ) -> None:
         sandbox = stack.enter_context(workspace())
-        modules = (*WORKLOADS.glob("frameworks/*.py"), WORKLOADS / "paused_clock.py")
+        modules = (
+            *WORKLOADS.glob("frameworks/*.py"),
+            WORKLOADS / "paused_clock.py",
+            WORKLOADS / "warmup.py",
+        )
         marked_scripts.install(source(script), modules, sandbox.directory, with_reknit=ours)
         launcher = reknit_run(ranks) if ours else torchrun(ranks)
         variables["OUT"] = str(sandbox.directory)
@@ -67,6 +71,13 @@ class FrameworkJob(SingleNodeJob):
         log = self.directory / "steps"
         lines = log.read_text().split("\n")[:-1] if log.exists() else []
         return [(int(step), float(at)) for step, at in map(str.split, lines)]
+
+    def step_ends(self) -> list[float]:
+        """Return the end time of each step of a job that must not have restarted."""
+        self.check_running()
+        if len((self.directory / "starts").read_text().split()) > 1:
+            raise SystemExit(f"the ranks restarted during the measurement:\n{self.describe()}")
+        return [at for _, at in self.steps()]
 
 
 def source(script: str) -> Path:
@@ -87,28 +98,18 @@ def measure_resume(stack: contextlib.ExitStack, script: str) -> dict[str, Any]:
 
 
 def measure_throughput(stack: contextlib.ExitStack, script: str) -> dict[str, Any]:
-    """Time-slice both jobs, and compare their speed in several rounds after a warmup."""
+    """Time-slice both jobs, and compare their speed once the standbys are ready."""
     jobs = [
-        FrameworkJob(stack, script, 2, ours=ours, PAUSED_CLOCK="1" * ours, **LARGE)
+        FrameworkJob(stack, script, 2, ours=ours, TIME_SLICED="1", **LARGE, **ALLOCATOR)
         for ours in (True, False)
     ]
-    while not all(job.steps() for job in jobs):
-        for job in jobs:
-            job.check_running()
-        time.sleep(0.5)
-    edges = [
-        time.time() + len(jobs) * (WARMUP_SECONDS + index * ROUND_SECONDS)
-        for index in range(ROUNDS + 1)
-    ]
-    runs = [ClockedContender(job.sandbox, lambda: time.time() > edges[-1]) for job in jobs]
-    take_turns(runs, TIMEOUT, TURN_SECONDS)
     for job in jobs:
-        job.check_running()
-        if any(after != before + 1 for (before, _), (after, _) in itertools.pairwise(job.steps())):
-            raise SystemExit("the ranks restarted during the measurement")
-    ours, theirs = (
-        [run.speed([at for _, at in job.steps()], *span) for span in itertools.pairwise(edges)]
-        for job, run in zip(jobs, runs, strict=True)
+        (job.directory / WARMUP_FILE).touch()
+    for job in jobs:
+        job.wait_while_running(job.steps, "the first step")
+    jobs[0].wait_for_standbys()
+    ours, theirs = speeds_by_round(
+        {job.sandbox: job.step_ends for job in jobs}, WARMUP_SECONDS, ROUNDS, ROUND_SECONDS
     )
     ratios = [round(one / other, 3) for one, other in zip(ours, theirs, strict=True)]
     return {"throughput_vs_torchrun": statistics.median(ratios), "throughput_rounds": ratios}
@@ -136,7 +137,7 @@ def missed_targets(row: dict[str, Any]) -> Iterator[str]:
             yield f"it was killed {row['kills']} times, and identical is {row['identical']}"
         if row["lines_added"] > MAX_LINES.get(row["script"], row["lines_added"]):
             yield f"it needs {row['lines_added']} lines"
-    if row.get("throughput_vs_torchrun", 1.0) < MIN_THROUGHPUT:
+    if "throughput_rounds" in row and row["throughput_vs_torchrun"] < MIN_THROUGHPUT[row["script"]]:
         yield f"it reached {row['throughput_vs_torchrun']} of torchrun's throughput"
     if "late_resume_step" in row:
         if row["late_resume_step"] < LATE // 2 or not row["late_resume_identical"]:

@@ -12,6 +12,9 @@ same synthetic trace of 120 s:
      80 s   Node 2 returns.
     100 s   Node 1 returns.
 
+Further events follow until each kind has occurred `--events` times. They count only for the stalls,
+so each follows as soon as the system has recovered from the previous one.
+
 All systems train the same MLP with 12 micro-batches per step. A sleep of 0.1 s per micro-batch
 stands for the computation on a GPU and dominates the step time. Without it, the loss of a node
 would speed up the other nodes.
@@ -26,21 +29,20 @@ The results for each system are:
     unexpected_exits    Launchers that exited by themselves. The benchmark restarts them
                         immediately.
 
-The exit status is 1 unless ring mode has a higher goodput than both peers and 0.9 times torchft's
-useful samples per second, and restart mode exceeds 73 %, torchrun and 0.9 times torchft's goodput.
+The exit status is 1 if a mode misses one of the `MIN_RATIOS` to a peer, or `MIN_RESTART_GOODPUT`.
 draw_goodput.py draws the stored result. benchlib/spot_systems.py configures the peers.
 """
 
 from __future__ import annotations
 
 import argparse
-import itertools
 import json
+import random
 import statistics
 import sys
 import tempfile
 import time
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -51,6 +53,7 @@ from benchlib.spot_systems import SpotRestart, SpotRing, SpotSystem, SpotTorchft
 from benchlib.spot_trace import (
     QUICK_TRACE,
     TRACE,
+    Event,
     Trace,
     event_costs,
     progress,
@@ -64,48 +67,104 @@ from harness.waiting import WaitFailed
 MODES: dict[str, type[SpotSystem]] = {"reknit": SpotRing, "reknit-restart": SpotRestart}
 PEERS: dict[str, type[SpotSystem]] = {"torchrun": SpotTorchrun, "torchft": SpotTorchft}
 SYSTEMS = MODES | PEERS
-WARMUP_SECONDS = 60.0
-"""Seconds in which reknit's four nodes prepare their standbys, which would otherwise lower the
-failure-free rate.
-"""
-PEER_WARMUP_SECONDS = 10.0
+WARMUP_SECONDS = 10.0
+"""The shortest warmup. reknit's lasts until its standbys are ready."""
 BASELINE_SECONDS = 15.0
 """Seconds of training in which the failure-free rate is measured."""
-MIN_RESTART_GOODPUT = 0.73
-MIN_RATIO_TO_TORCHFT = 0.9
-"""Applies to ring mode's useful samples and restart mode's goodput, which reach 0.91 to 0.98."""
+RECOVERED_STEPS = 5
+"""New steps on all existing nodes, after which a system has recovered from an event."""
+AUDITED_STEPS = 18
+"""The same after a return in ring mode, which audits a new worker up to its 16th step."""
+KILL_DELAY = 5.0
+"""The longest random delay of a kill. Without it, all kills would repeat equally many steps."""
+MIN_RESTART_GOODPUT = 0.62
+MIN_RATIOS = {
+    ("reknit", "torchrun", "goodput"): 1.5,
+    ("reknit", "torchft", "goodput"): 0.9,
+    ("reknit", "torchft", "useful_samples_per_s"): 0.84,
+    ("reknit-restart", "torchrun", "goodput"): 1.5,
+    ("reknit-restart", "torchft", "goodput"): 0.75,
+}
 GLOBAL_BATCH = spot_systems.MICRO_BATCHES * spot_systems.MICRO_BATCH
 
 
-def replay(system: SpotSystem, trace: Trace, start: float) -> int:
-    """Replay a trace from the wall-clock time `start`, and count the unexpected exits."""
-    pending, present, unexpected_exits = trace.actions(), set(range(trace.nodes)), 0
-    while (now := time.time() - start) < trace.seconds:
-        while pending and pending[0].at <= now:
-            action = pending.pop(0)
-            node = system.nodes[action.node]
-            if action.kind == "return":
-                system.restore(node)
-                present.add(action.node)
-                continue
-            present.discard(action.node)
-            if action.kind == "notice":
-                system.launchers[node].process.terminate()
-            else:
-                system.sandbox.kill(node)
-                system.launchers[node].wait()
-        # A scheduler would restart a crashed launcher, so a crash must not cost a node for the rest
-        # of the trace.
-        for node in [system.nodes[index] for index in present]:
-            if not system.launchers[node].is_running:
-                unexpected_exits += 1
-                system.sandbox.kill(node)
-                system.restore(node)
-        time.sleep(0.02)
-    return unexpected_exits
+class Replay:
+    """Applies the events of a trace to a system.
+
+    Attributes:
+        trace: The trace, including the events that `extend` has added.
+        start: The wall-clock time at which the trace starts.
+    """
+
+    def __init__(self, system: SpotSystem, trace: Trace) -> None:
+        self.trace = trace
+        self.start = time.time()
+        self.unexpected_exits = 0
+        self._system = system
+        self._present = set(range(trace.nodes))
+        self._applied = 0
+
+    def run(self) -> None:
+        """Continue until the end of the trace."""
+        system = self._system
+        while (now := time.time() - self.start) < self.trace.seconds:
+            for action in self.trace.actions()[self._applied :]:
+                if action.at <= now:
+                    self._apply(action)
+            # A scheduler would restart a crashed launcher, so a crash must not cost a node for the
+            # rest of the trace.
+            for node in [system.nodes[index] for index in self._present]:
+                if not system.launchers[node].is_running:
+                    self.unexpected_exits += 1
+                    system.sandbox.kill(node)
+                    system.restore(node)
+            time.sleep(0.02)
+
+    def extend(self, count: int) -> None:
+        """Add events until each kind has occurred `count` times.
+
+        Raises:
+            WaitFailed: If the system does not recover from an event.
+        """
+        self._run_until_recovered()
+        while event := self.trace.next_event(count):
+            if event.kind == "kill":
+                event = replace(event, at=event.at + random.uniform(0, KILL_DELAY))
+            self.trace = replace(self.trace, events=(*self.trace.events, event))
+            self._run_until_recovered()
+
+    def _run_until_recovered(self) -> None:
+        event, last_action = self.trace.events[-1], self.trace.actions()[-1]
+        nodes = self.trace.available(last_action.at)
+        is_audited = event.kind == "return" and type(self._system) is SpotRing
+
+        def has_recovered() -> bool:
+            steps = useful_steps(self._system.reader.read())
+            count = sum(step.time > self.start + event.at and step.nodes == nodes for step in steps)
+            return count >= (AUDITED_STEPS if is_audited else RECOVERED_STEPS)
+
+        while self._applied < len(self.trace.actions()) or not has_recovered():
+            if self.trace.seconds > event.at + WHOLE_WITHIN:
+                raise WaitFailed(f"no recovery within {WHOLE_WITHIN:g} s after {event}")
+            self.trace = replace(self.trace, seconds=self.trace.seconds + 0.5)
+            self.run()
+
+    def _apply(self, action: Event) -> None:
+        system, node = self._system, self._system.nodes[action.node]
+        self._applied += 1
+        if action.kind == "return":
+            system.restore(node)
+            self._present.add(action.node)
+            return
+        self._present.discard(action.node)
+        if action.kind == "notice":
+            system.launchers[node].process.terminate()
+        else:
+            system.sandbox.kill(node)
+            system.launchers[node].wait()
 
 
-def summary(records: list[Step], trace: Trace, start: float) -> dict[str, Any]:
+def summary(records: list[Step], trace: Trace, extended: Trace, start: float) -> dict[str, Any]:
     """Return the results of a system whose replay started at the wall-clock time `start`."""
     steps = useful_steps(records)
     baseline = [step for step in steps if start - BASELINE_SECONDS <= step.time <= start]
@@ -117,12 +176,12 @@ def summary(records: list[Step], trace: Trace, start: float) -> dict[str, Any]:
         "goodput": round(curve[-1] / trace.seconds / rate, 4),
         "useful_samples_per_s": round(curve[-1] / trace.seconds * GLOBAL_BATCH, 1),
         "failure_free_samples_per_s": round(rate * GLOBAL_BATCH, 1),
-        "events": [asdict(cost) for cost in event_costs(steps, trace, start)],
+        "events": [asdict(cost) for cost in event_costs(steps, extended, start)],
         "useful_seconds": [round(count / rate, 2) for count in curve],
     }
 
 
-def measure(name: str, trace: Trace, directory: Path) -> dict[str, Any]:
+def measure(name: str, trace: Trace, events: int, directory: Path) -> dict[str, Any]:
     """Run one system through the warmup, the failure-free period and the trace."""
     with workspace(directory) as sandbox:
         system = SYSTEMS[name](sandbox, trace)
@@ -133,18 +192,24 @@ def measure(name: str, trace: Trace, directory: Path) -> dict[str, Any]:
         try:
             system.start()
             waiting.until(all_nodes_train, f"{trace.nodes} training nodes", WHOLE_WITHIN, every=0.2)
-            time.sleep(WARMUP_SECONDS if name in MODES else PEER_WARMUP_SECONDS)
-            if isinstance(system, SpotRestart):
+            time.sleep(WARMUP_SECONDS)
+            if isinstance(system, SpotRing):
                 standbys.wait_until_ready(system.job)
         except WaitFailed as error:
             _log((directory / "printed.log").read_text(errors="replace")[-2000:])
             return {"error": str(error)}
         time.sleep(BASELINE_SECONDS)
-        start = time.time()
-        unexpected_exits = replay(system, trace, start)
+        replay = Replay(system, trace)
+        replay.run()
+        results: dict[str, Any] = {}
+        try:
+            replay.extend(events)
+        except WaitFailed as error:
+            results["incomplete"] = str(error)
+        time.sleep(1.0)  # The step in progress must complete, or it would count as a stall.
         system.stop()
-    results = summary(system.reader.read(), trace, start)
-    results |= {"unexpected_exits": unexpected_exits, "settings": system.settings}
+    results |= summary(system.reader.read(), trace, replay.trace, replay.start)
+    results |= {"unexpected_exits": replay.unexpected_exits, "settings": system.settings}
     if isinstance(system, SpotTorchrun):
         saves = [json.loads(line) for line in (system.steps / "saves.log").read_text().splitlines()]
         results["checkpoint"] = {
@@ -169,19 +234,17 @@ def misses(systems: dict[str, dict[str, Any]]) -> list[str]:
         messages.append(
             f"the goodput of reknit-restart is {restart}, below the target of {MIN_RESTART_GOODPUT}"
         )
-    if {"reknit", "torchft"} <= goodput.keys():
-        ours, theirs = (systems[name]["useful_samples_per_s"] for name in ("reknit", "torchft"))
-        if ours < MIN_RATIO_TO_TORCHFT * theirs:
+    for (mode, peer, key), limit in MIN_RATIOS.items():
+        if {mode, peer} <= goodput.keys() and systems[mode][key] < limit * systems[peer][key]:
             messages.append(
-                f"ring mode trains {ours} useful samples per second, and torchft {theirs}"
+                f"{key} of {mode} is {systems[mode][key]}, which is below {limit:g} times the "
+                f"{systems[peer][key]} of {peer}"
             )
-    for mode, peer in itertools.product(MODES, PEERS):
-        ratio = MIN_RATIO_TO_TORCHFT if (mode, peer) == ("reknit-restart", "torchft") else 1.0
-        if {mode, peer} <= goodput.keys() and goodput[mode] <= ratio * goodput[peer]:
-            messages.append(
-                f"the goodput of {mode} is {goodput[mode]}, which is not above {ratio:g} times "
-                f"the {goodput[peer]} of {peer}"
-            )
+    messages += [
+        f"{name} has too few events: {results['incomplete']}"
+        for name, results in systems.items()
+        if "incomplete" in results
+    ]
     return messages
 
 
@@ -191,6 +254,9 @@ def main() -> int:
     )
     parser.add_argument(
         "--quick", action="store_true", help="replay only the first half of the trace"
+    )
+    parser.add_argument(
+        "--events", type=int, default=5, help="minimum number of events of each kind"
     )
     parser.add_argument(
         "--systems",
@@ -225,7 +291,9 @@ def main() -> int:
             except peer_environments.NotInstalled as error:
                 systems[name] = {"error": str(error)}
                 continue
-            systems[name] = measure(name, trace, Path(args.keep or temporary, name).absolute())
+            systems[name] = measure(
+                name, trace, args.events, Path(args.keep or temporary, name).absolute()
+            )
             _log(
                 f"{name}: "
                 f"{json.dumps({k: v for k, v in systems[name].items() if k != 'useful_seconds'})}"

@@ -22,6 +22,7 @@ import contextlib
 import itertools
 import json
 import socket
+import statistics
 import sys
 import threading
 import time
@@ -58,7 +59,14 @@ RUN = "r1"
 SLOTS = 8000
 WORKERS_PER_NODE = 8
 """Number of workers per simulated node."""
-MAX_DELIVERY_MS = 100.0
+MAX_DELIVERY_RATIO = 1.7
+"""The time from an exit to the p99 of the deliveries, relative to the broker's part of it."""
+MAX_BYTES_PER_WORKER = 90
+"""The size of a membership, which determines the broker's part."""
+TARGETS = (
+    f"a delivery takes at most {MAX_DELIVERY_RATIO} times the broker's part of it, and a "
+    f"membership has at most {MAX_BYTES_PER_WORKER} bytes per worker"
+)
 STEPS = 20
 """Number of steps that are reported as committed between two worker exits."""
 SETTLE_SECONDS = 3.0
@@ -371,27 +379,30 @@ def memory(parts: dict[str, list[int]]) -> dict[str, int]:
 
 
 def misses(document: dict[str, Any]) -> list[str]:
-    """Return a message if the delivery latency misses its target."""
-    took = document["delivered_ms"]["p99"]
-    return (
-        []
-        if took is not None and took <= MAX_DELIVERY_MS
-        else [
-            (
-                f"the p99 delivery time of a membership is {took} ms; the limit is "
-                f"{MAX_DELIVERY_MS:g} ms"
-            )
-        ]
-    )
+    """Return a message for each of the `TARGETS` that a report misses."""
+    ratios = []
+    for event in document["events"]:
+        _, published_ms, _ = event["stages_ms"]
+        ratios.append(event["p99_ms"] / (event["p99_ms"] - published_ms))
+    messages = []
+    if (ratio := statistics.median(ratios)) > MAX_DELIVERY_RATIO:
+        messages.append(
+            f"a delivery takes {ratio:.2f} times the broker's part; the limit is "
+            f"{MAX_DELIVERY_RATIO}"
+        )
+    if (size := document["world_bytes"] / document["workers"]) > MAX_BYTES_PER_WORKER:
+        messages.append(
+            f"a membership has {size:.0f} bytes per worker; the limit is {MAX_BYTES_PER_WORKER}"
+        )
+    return messages
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(
         description=(__doc__ or "").splitlines()[0],
         epilog=(
-            f"Exits with 1 if the p99 of delivered_ms exceeds {MAX_DELIVERY_MS:g} ms or an "
-            "unexpected membership change occurs. The limit assumes 1,000 workers on an "
-            "otherwise idle 2-core machine."
+            f"Exits with 1 after an unexpected membership change, or unless {TARGETS}. The limits "
+            "assume 1,000 workers."
         ),
     )
     parser.add_argument(
@@ -423,7 +434,7 @@ def main() -> int:
     document = measured(
         args.workers, args.events, args.seconds, args.processes, args.keep and args.keep.absolute()
     )
-    document["bar"] = f"delivered to all within {MAX_DELIVERY_MS:g} ms (p99)"
+    document["bar"] = TARGETS
     document["misses"] = misses(document)
     short = {name: document[name] for name in ("cpu", "memory_mib", "first_ms", "delivered_ms")}
     print(json.dumps(document if args.json else short, indent=2))

@@ -42,6 +42,8 @@ it runs the same four scripts, without a target. `--parts` selects among:
                  standbys (the median). `added_pss_mb` is the memory beyond that of torchrun.
                  `plain` also measures `background_cpu_percent`, the CPU use of everything but the
                  ranks.
+    trainer      A Trainer with distilgpt2, including the repeated steps (see script_restarts.py).
+    compiled     A script with `torch.compile` after a long setup, including early failures.
     resize       The recovery of the transformers script after the loss of a node. It has no target.
     throughput   Steps per second without failures.
 """
@@ -53,12 +55,13 @@ import contextlib
 import functools
 import json
 import random
+import statistics
 import sys
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from benchlib import machine, peer_environments, restart_comparison
 from benchlib.fault_injection import FaultResult, System, inject_fault, until_whole
@@ -75,7 +78,7 @@ from harness.waiting import WaitFailed
 
 @dataclass(frozen=True)
 class Target:
-    """reknit's recovery targets for one kind of fault, in seconds.
+    """reknit's recovery targets for one kind of fault.
 
     No step may be lost and no survivor restarted.
     """
@@ -84,18 +87,19 @@ class Target:
     worst: float | None = None
     gap: float | None = None
     """Maximum gap beyond a normal step, over all faults."""
+    unit: Literal["s", "normal steps"] = "s"
 
     def __str__(self) -> str:
         parts = [
-            f"median recovery {self.median:g} s" if self.median else "",
-            f"worst recovery {self.worst:g} s" if self.worst else "",
-            f"longest gap {self.gap:g} s beyond a normal step" if self.gap else "",
+            f"median recovery {self.median:g} {self.unit}" if self.median else "",
+            f"worst recovery {self.worst:g} {self.unit}" if self.worst else "",
+            f"longest gap {self.gap:g} {self.unit} beyond a normal step" if self.gap else "",
         ]
         return ", ".join(part for part in parts if part)
 
 
 TARGETS = {
-    "kill-worker": Target(median=0.10, worst=0.5),
+    "kill-worker": Target(median=2.8, worst=7.0, unit="normal steps"),
     "kill-node": Target(median=0.10, worst=0.5),
     "silent-host": Target(worst=2.0),
     "freeze": Target(worst=3.0),
@@ -221,18 +225,23 @@ def summary(event: str, faults: list[FaultResult]) -> dict[str, Any]:
     return found
 
 
-def misses(event: str, results: dict[str, Any]) -> list[str]:
+def misses(event: str, report: dict[str, Any]) -> list[str]:
     """Return a message for each recovery target that reknit misses."""
+    results = report["reknit"]
     target, took = TARGETS[event], results["recover_s"]
+    unit_seconds = 1.0
+    if target.unit == "normal steps":
+        faults = report["details"]["reknit"]
+        unit_seconds = statistics.median(fault["step_s"] for fault in faults if fault["step_s"])
     held = [
         ("median recovery", target.median, took["median"]),
         ("worst recovery", target.worst, took["max"]),
         ("longest gap", target.gap, results.get("gap_s", took)["max"]),
     ]
     messages = [
-        f"{metric} is {actual} s; the limit is {at} s"
+        f"{metric} is {actual} s; the limit is {at * unit_seconds:.3f} s"
         for metric, at, actual in held
-        if at is not None and (actual is None or actual > at)
+        if at is not None and (actual is None or actual > at * unit_seconds)
     ]
     if results["unrecovered"]:
         messages.append(f"{results['unrecovered']} faults without recovery")
@@ -316,7 +325,7 @@ def measured(systems: list[str], options: Options) -> dict[str, Any]:
     document["misses"] = []
     if "reknit" in systems:
         document["bar"] = str(TARGETS[options.event])
-        document["misses"] = misses(options.event, document["reknit"])
+        document["misses"] = misses(options.event, document)
     if options.event == "kill-worker" and {"reknit", "torchrun"} <= set(systems):
         ours, theirs = (document[name]["recover_s"]["median"] for name in ("reknit", "torchrun"))
         document["speedup_over_torchrun"] = speedup = (

@@ -53,7 +53,7 @@ from benchlib.system import WorkerProcesses
 from harness import waiting
 from harness.hosts import Hosts, NoHosts, enter_private_network
 from harness.sandbox import Sandbox
-from harness.step_log import Step
+from harness.step_log import Step, StepLog
 from harness.waiting import WaitFailed
 from reknit.events import JobFinished, ReductionSelected
 from workloads.reduce_peer import filled
@@ -72,6 +72,7 @@ count.
 ALL_REDUCES = 2
 """The number of all-reduces in each measurement."""
 WARMUP_ATTEMPTS = 5
+DDP_WARMUP_SECONDS, DDP_SECONDS = 2.0, 5.0
 MODEL = "language"
 TRAINING_FLAGS = {
     "ring": (),
@@ -308,11 +309,14 @@ def train_ddp(system: str, args: argparse.Namespace) -> float:
         for rank, host in enumerate([network.add() for _ in range(WORKERS)]):
             on_host = [*host.wrap, *command, f"--rank={rank}"]
             sandbox.spawn(on_host, variables=env)
-        waiting.until(
-            lambda: len(list(directory.glob("*.metered"))) == WORKERS, "DDP", TIMEOUT, every=0.5
-        )
-        metered = [json.loads(file.read_text()) for file in directory.glob("*.metered")]
-    return float(statistics.median(entry["step_ms_median"] for entry in metered)) / 1e3
+        log = StepLog(directory)
+        waiting.until(log.read, "the first step of DDP", TIMEOUT, every=0.5)
+        since = time.time() + DDP_WARMUP_SECONDS
+        time.sleep(DDP_WARMUP_SECONDS + DDP_SECONDS)
+        done = log.read()
+    seconds = step_metrics.step_seconds(done, {record.pid for record in done}, since, math.inf)
+    assert seconds is not None
+    return seconds
 
 
 def measure_training(args: argparse.Namespace) -> dict[str, Any]:

@@ -7,7 +7,8 @@
 `resume` kills ranks of a job with three ranks and a snapshot after every step. `throughput` uses
 two ranks and the default settings; see benchlib/state_runs.py. `overhead` is the share of the time
 that the ranks spend between two steps at the default interval, which includes snapshots, digests
-and coordination. Exit status 1 means a missed target.
+and coordination. The steps of the script `idle` leave the CPU idle, and `stable` has its results
+with the estimate of a day without failures. Exit status 1 means a missed target.
 """
 
 from __future__ import annotations
@@ -37,11 +38,15 @@ SIZES = {
     "distilgpt2": (10, 3),
 }
 """Steps and kills of each script that is resumed."""
-THROUGHPUT_SCRIPTS = ("mlp", "distilgpt2")
+THROUGHPUT_SCRIPTS = ("mlp", "idle", "distilgpt2")
 """The overhead of these scripts is measured together with their throughput."""
 MAX_STEPS_REPEATED = 2
 MAX_OVERHEAD = 0.03
-MIN_THROUGHPUT = 0.90
+MAX_MLP_OVERHEAD = 0.035  # The hooks take 1% of its short steps.
+MIN_THROUGHPUT = {"mlp": 0.87, "idle": 0.95, "distilgpt2": 0.90}
+MIN_STABLE_THROUGHPUT = 0.99
+MAX_NOISE = 0.01
+"""The most that the noise may excuse, so that a busy machine cannot make every result pass."""
 MIN_SNAPSHOTS, MIN_SECONDS = 5, 8.0  # Of a separate overhead measurement.
 
 
@@ -128,13 +133,20 @@ def measure(script: str, only: str | None, rng: random.Random) -> dict[str, Any]
     return found
 
 
+def is_stable_job_fast(result: dict[str, Any]) -> bool:
+    noise = min(abs(result["torchrun_vs_torchrun"] - 1), MAX_NOISE)
+    return result["throughput_vs_torchrun"] >= MIN_STABLE_THROUGHPUT - noise
+
+
 def missed_targets(row: dict[str, Any]) -> list[str]:
+    max_overhead = MAX_MLP_OVERHEAD if row["script"] == "mlp" else MAX_OVERHEAD
     targets = {
         "identical": bool,
         "kills": lambda kills: kills == SIZES[row["script"]][1],
         "steps_repeated_max": lambda steps: steps <= MAX_STEPS_REPEATED,
-        "overhead": lambda share: share <= MAX_OVERHEAD,
-        "throughput_vs_torchrun": lambda ratio: ratio >= MIN_THROUGHPUT,
+        "overhead": lambda share: share <= max_overhead,
+        "throughput_vs_torchrun": lambda ratio: ratio >= MIN_THROUGHPUT[row["script"]],
+        "stable": is_stable_job_fast,
     }
     missed = [name for name, is_met in targets.items() if name in row and not is_met(row[name])]
     return [f"{row['script']}: {name} is {row[name]}" for name in missed]

@@ -6,13 +6,12 @@ thread per worker. DDP runs as a static process group and uses `no_sync` for gra
 reknit's agent tunes glibc's allocator, which also helps DDP, so DDP gets the same settings. With
 `--tcp`, reknit's workers use no shared memory, as if they were on different hosts.
 
-The systems alternate, each time in new processes and excluding warmup. Each run waits for an idle
-machine and records the CPU use of other processes. A ratio is the median over the undisturbed
-rounds, or over all rounds if fewer than two were undisturbed.
+Both systems start once. When reknit's standbys are ready, the systems take turns of half a second
+(benchlib/time_slicing.py). A ratio is the median over the rounds. Beside the samples per second,
+`rounds` has the share of the CPU time that other processes used during the whole measurement.
 
-The warmup excludes the preparation of reknit's standby processes, and most redundant computations
-of the first steps. The transformer's steps are so long that its measurement includes some of them,
-such as those of steps 32 and 64.
+The warmup excludes most redundant computations of the first steps. The transformer's steps are so
+long that its measurement includes some of them, such as that of step 32.
 
     ratio_vs_ddp    For each worker count, reknit's samples per second divided by DDP's, with one
                     micro-batch per worker. This is the lowest ratio over all measured models.
@@ -22,36 +21,35 @@ such as those of steps 32 and 64.
 from __future__ import annotations
 
 import argparse
+import functools
 import json
 import statistics
 import sys
-from collections.abc import Iterator
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
-from benchlib import machine
+from benchlib import machine, standbys
 from benchlib.job import SCRIPTS, BenchJob, workspace
+from benchlib.time_slicing import create_clock, speeds_by_round
 from harness import waiting
+from harness.sandbox import Sandbox
+from harness.step_log import StepLog
 from harness.waiting import WaitFailed
+from workloads.warmup import WARMUP_FILE
 
 MIN_RATIO = {"mlp": 1.1, "conv": 0.9, "transformer": 0.9}
 MIN_RATIO_OVER_TCP = MIN_RATIO | {"mlp": 0.9}
 """Minimum required throughput relative to DDP, with one micro-batch per worker."""
-SECONDS = {"mlp": 5.0, "conv": 5.0, "transformer": 20.0}
-"""Seconds measured per run, chosen so that each model completes enough steps."""
-WARM = 10.0
+SECONDS = {"mlp": 5.0, "conv": 5.0, "transformer": 12.0}
+"""Seconds measured per round, chosen so that each model completes enough steps."""
+WARM = 4.0
 START = 120.0
-IDLE_TIMEOUT = 20.0
-"""Maximum seconds that a run waits for an idle machine."""
 ALLOCATOR = {
     "MALLOC_MMAP_THRESHOLD_": str(32 << 20),
     "MALLOC_TRIM_THRESHOLD_": str(4 << 30),
     "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
 }
 """The glibc allocator settings that reknit applies to its workers."""
-SYSTEMS = ("reknit", "ddp")
-Metered = dict[str, float]
 
 
 @dataclass(frozen=True)
@@ -60,7 +58,7 @@ class Setting:
 
     Attributes:
         slots: Micro-batches per step. The global batch size does not depend on it.
-        warm, seconds: The duration of the warmup and of the measurement in each run.
+        warm, seconds: The duration of the warmup and of each round, for each system.
     """
 
     model: str
@@ -73,106 +71,59 @@ class Setting:
     @property
     def args(self) -> list[str]:
         """The command-line arguments for the training scripts."""
-        return [
-            f"--model={self.model}",
-            f"--slots={self.slots}",
-            f"--warm={self.warm}",
-            f"--seconds={self.seconds}",
-        ]
+        return [f"--model={self.model}", f"--slots={self.slots}"]
 
 
-def turn(system: str, setting: Setting) -> Metered:
-    """Train with one system, and return the mean of its workers' measurements.
-
-    Raises:
-        WaitFailed: If the workers do not finish the measurement in time.
-    """
-    machine.wait_until_quiet(IDLE_TIMEOUT)
-    with workspace() as sandbox:
-        directory = sandbox.directory
-        log = directory / "printed.log"
-        args = [str(directory), *setting.args]
-        if system == "reknit":
-            flags = ["--no-shared-memory"] if setting.tcp else []
-            BenchJob(sandbox, "speed_reknit.py", args, workers=setting.workers, flags=flags).start()
-        else:
-            command = [
-                sys.executable,
-                str(SCRIPTS / "speed_ddp.py"),
-                *args,
-                "--workers",
-                str(setting.workers),
-            ]
-            env = {"OMP_NUM_THREADS": "1"} | ALLOCATOR
-            sandbox.spawn(command, variables=env)
-
-        def result_files(suffix: str) -> list[Path] | None:
-            found = list(directory.glob(f"*.{suffix}"))
-            return found if len(found) == setting.workers else None
-
+def start(ring: Sandbox, ddp: Sandbox, setting: Setting) -> None:
+    """Start both systems, and wait until they train and reknit's standbys are ready."""
+    for sandbox in (ring, ddp):
+        create_clock(sandbox)
+        (sandbox.directory / WARMUP_FILE).touch()
+    flags = ["--no-shared-memory"] if setting.tcp else []
+    args = [str(ring.directory), *setting.args]
+    job = BenchJob(ring, "speed_reknit.py", args, workers=setting.workers, flags=flags)
+    job.start()
+    args = [str(ddp.directory), *setting.args, f"--workers={setting.workers}"]
+    variables = {"OMP_NUM_THREADS": "1"} | ALLOCATOR
+    ddp.spawn([sys.executable, SCRIPTS / "speed_ddp.py", *args], variables=variables)
+    for sandbox in (ring, ddp):
         try:
-            waiting.until(
-                lambda: result_files("began"), "the warm-up", START + setting.warm, every=0.1
-            )
-            before = machine.Busy.now(sandbox)
-            files = waiting.until(
-                lambda: result_files("metered"),
-                "the measurement",
-                START + setting.seconds,
-                every=0.1,
-            )
-            others = machine.Busy.now(sandbox).others_since(before)
+            waiting.until(StepLog(sandbox.directory).read, "the first step", START, every=0.2)
         except WaitFailed:
-            print(log.read_text(errors="replace")[-2000:], file=sys.stderr)
+            print(output_of(sandbox), file=sys.stderr)
             raise
-        metered = [json.loads(file.read_text()) for file in files]
-    return {name: statistics.mean(entry[name] for entry in metered) for name in metered[0]} | {
-        "others": others
-    }
+    standbys.wait_until_ready(job)
 
 
-def rounds(setting: Setting, count: int) -> Iterator[dict[str, Metered]]:
-    """Yield rounds in which each system is measured once, in alternating order."""
-    for number in range(count):
-        yield {
-            system: turn(system, setting)
-            for system in (SYSTEMS if number % 2 == 0 else SYSTEMS[::-1])
-        }
+def output_of(sandbox: Sandbox) -> str:
+    return (sandbox.directory / "printed.log").read_text(errors="replace")[-2000:]
 
 
-def compare(measured: list[dict[str, Metered]]) -> dict[str, Any]:
-    """Return the ratios and each system's measurements, as medians over the undisturbed rounds."""
-    quiet = [
-        entry
-        for entry in measured
-        if max(turn["others"] for turn in entry.values()) < machine.QUIET
-    ]
-    counted = quiet if len(quiet) >= 2 else measured
+def step_ends(sandbox: Sandbox) -> list[float]:
+    """Return the end time of each step of one worker."""
+    steps = StepLog(sandbox.directory).read()
+    if len({step.generation for step in steps}) > 1:
+        raise SystemExit(f"the membership changed during the measurement:\n{output_of(sandbox)}")
+    return [step.time for step in steps if step.pid == steps[0].pid]
 
-    def ratio(name: str) -> float:
-        return round(
-            statistics.median(entry["reknit"][name] / entry["ddp"][name] for entry in counted), 3
-        )
 
-    medians = {
-        system: {
-            name: round(statistics.median(entry[system][name] for entry in counted), 2)
-            for name in counted[0][system]
-        }
-        for system in SYSTEMS
-    }
+def compare(setting: Setting, rounds: int) -> dict[str, Any]:
+    """Return the median ratio, and the samples per second of both systems in each round."""
+    from workloads.models import WORKLOADS
+
+    with workspace() as ring, workspace() as ddp:
+        start(ring, ddp, setting)
+        before = machine.Busy.now(ring, ddp)
+        jobs = {sandbox: functools.partial(step_ends, sandbox) for sandbox in (ring, ddp)}
+        speeds = speeds_by_round(jobs, setting.warm, rounds, setting.seconds)
+        others = round(machine.Busy.now(ring, ddp).others_since(before), 2)
+    batch = WORKLOADS[setting.model].batch
+    pairs = list(zip(*speeds, strict=True))
     return {
-        "ratio": ratio("samples_per_s"),
-        "ratio_of_median_steps": round(1 / ratio("step_ms_median"), 3),
-        "ratio_of_cpu": ratio("cpu_ms_a_step"),
-        **medians,
-        "quiet_rounds": len(quiet),
+        "ratio": round(statistics.median(ours / theirs for ours, theirs in pairs), 3),
         "rounds": [
-            {
-                system: [round(turn["samples_per_s"], 1), round(turn["others"], 2)]
-                for system, turn in entry.items()
-            }
-            for entry in measured
+            {"reknit": [round(batch * ours, 2), others], "ddp": [round(batch * theirs, 2), others]}
+            for ours, theirs in pairs
         ],
     }
 
@@ -188,13 +139,13 @@ def measured_model(
     tcp: bool,
 ) -> dict[str, Any]:
     """Measure one model at each worker count, and return its part of the JSON report."""
-    found: dict[str, Any] = {"seconds_a_turn": seconds, "warmup_seconds": warm}
+    found: dict[str, Any] = {"seconds_per_round": seconds, "warmup_seconds": warm}
     for factor in (1, 2) if twice else (1,):
         name = "slots_are_workers" if factor == 1 else "slots_are_twice_workers"
         found[name] = {}
         for number in workers:
             setting = Setting(model, number, factor * number, warm, seconds, tcp)
-            found[name][str(number)] = compared = compare(list(rounds(setting, count)))
+            found[name][str(number)] = compared = compare(setting, count)
             print(
                 f"{model}, {number} workers, {setting.slots} slots: {compared}",
                 file=sys.stderr,
@@ -270,9 +221,9 @@ def main() -> int:
     parser.add_argument("--workers", default="2,4", help="comma-separated worker counts")
     parser.add_argument("--model", choices=("all", *SECONDS), default="all")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--warm", type=float, default=WARM, help="seconds of warmup in each run")
+    parser.add_argument("--warm", type=float, default=WARM, help="seconds of warmup per system")
     parser.add_argument(
-        "--seconds", type=float, help="seconds measured in each run (default: depends on the model)"
+        "--seconds", type=float, help="seconds per system and round (default: depends on the model)"
     )
     parser.add_argument("--tcp", action="store_true", help="do not let reknit use shared memory")
     parser.add_argument(

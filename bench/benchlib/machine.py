@@ -56,11 +56,11 @@ class Busy:
     ours: dict[int, float]
 
     @classmethod
-    def now(cls, sandbox: Sandbox | None = None) -> Busy:
+    def now(cls, *sandboxes: Sandbox) -> Busy:
         """Sample the CPU time counters."""
         times = psutil.cpu_times()
         ours: dict[int, float] = {}
-        for pid in sandbox.alive() if sandbox is not None else []:
+        for pid in (pid for sandbox in sandboxes for pid in sandbox.alive()):
             try:
                 used = psutil.Process(pid).cpu_times()
             except psutil.NoSuchProcess:

@@ -44,7 +44,13 @@ BENCHMARKS = {
     "restart": Benchmark(
         "recovery.py --systems reknit-restart,torchrun,ft_launcher --parts plain", tables.restart
     ),
-    "state": Benchmark("state.py --only throughput --scripts mlp", tables.state),
+    "restart_trainer": Benchmark(
+        "recovery.py --systems reknit-restart,torchrun --parts trainer", tables.restart_trainer
+    ),
+    "restart_compiled": Benchmark(
+        "recovery.py --systems reknit-restart,torchrun --parts compiled", tables.restart_compiled
+    ),
+    "state": Benchmark("state.py --only throughput --scripts mlp idle", tables.state),
     "frameworks": Benchmark(
         "frameworks.py --only throughput --scripts lightning_automatic", tables.frameworks
     ),

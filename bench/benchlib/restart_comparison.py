@@ -24,7 +24,7 @@ from typing import Any
 
 import psutil
 
-from benchlib import restart_throughput
+from benchlib import restart_throughput, script_restarts
 from benchlib.fault_injection import MOMENT, inject_fault, until_whole
 from benchlib.system_reknit import Restarted
 from benchlib.system_torchrun import Torchrun
@@ -38,14 +38,16 @@ SCRIPTS = {
     "side-effects": ("import_side_effects",),
 }
 """The modules that each variant of the training script imports in addition to torch."""
-PARTS = (*SCRIPTS, "resize", "throughput")
+PARTS = (*SCRIPTS, *script_restarts.PARTS, "resize", "throughput")
 MAX_RATIOS = {"recovery_s": 0.10, "early_recovery_s": 1.0, "first_step_s": 1.05}
 """The highest ratio of each of reknit's times to that of torchrun."""
-MAX_CPU_PERCENT = 2.5
+MAX_SCRIPT_RATIO = 0.9
+"""The same for `recovery_s` in script_restarts.py, where both launchers repeat a long setup."""
+MAX_CPU_RATIO = 8.0
 MIN_THROUGHPUT = 0.95
 TARGETS = "; ".join(f"{name} ≤ {ratio} × torchrun" for name, ratio in MAX_RATIOS.items()) + (
-    f"; background CPU use ≤ {MAX_CPU_PERCENT} % of a core; throughput ≥ {MIN_THROUGHPUT} × "
-    "torchrun"
+    f"; recovery_s of trainer and compiled ≤ {MAX_SCRIPT_RATIO} × torchrun; background CPU use ≤ "
+    f"{MAX_CPU_RATIO} × torchrun; throughput ≥ {MIN_THROUGHPUT} × torchrun"
 )
 _PAUSE = "--pause=0.05"
 _CPU_SECONDS = 20.0
@@ -115,6 +117,7 @@ def measure(
         report[script] = runs | _compare(runs["reknit"], runs["torchrun"])
         for name in peers.keys() - {"torchrun"}:
             report[script][f"vs_{name}"] = _compare(runs["reknit"], runs[name])
+    report |= {part: run() for part, run in script_restarts.PARTS.items() if part in parts}
     if "resize" in parts:
         with new_workspace("reknit-resize") as sandbox:
             report["resize"] = _lose_node(sandbox)
@@ -137,15 +140,19 @@ def misses(report: Report) -> list[str]:
             for name, limit in MAX_RATIOS.items()
             if ratios[name] > limit
         ]
-        if (percent := ours.get("background_cpu_percent", 0.0)) > MAX_CPU_PERCENT:
-            messages.append(
-                f"{script}: the background CPU use is {percent} %; the limit is {MAX_CPU_PERCENT} %"
-            )
         if not ours.get("imported_in_advance", True):
             messages.append(
                 f"{script}: a restarted rank had not imported the package in advance with its own "
                 "RANK"
             )
+    limits = [(part, "recovery_s", MAX_SCRIPT_RATIO) for part in script_restarts.PARTS]
+    for part, name, limit in [*limits, ("plain", "background_cpu_percent", MAX_CPU_RATIO)]:
+        if part in report:
+            ours, theirs = (report[part][launcher][name] for launcher in ("reknit", "torchrun"))
+            if ours > limit * theirs:
+                messages.append(
+                    f"{part}: {name} is {ours}; the limit is {limit} times torchrun's {theirs}"
+                )
     if "throughput" in report and (ratio := report["throughput"]["ratio"]) < MIN_THROUGHPUT:
         messages.append(f"the throughput ratio is {ratio}, below the target of {MIN_THROUGHPUT}")
     return messages

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-import struct
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from typing import TypeVar
 
+from benchlib import standbys
 from benchlib.job import NAME
+from benchlib.time_slicing import create_clock
 from harness.job import Job
 from harness.sandbox import Sandbox
 
+T = TypeVar("T")
 TIMEOUT = 900.0
 
 
@@ -20,7 +23,7 @@ class SingleNodeJob(Job):
     ) -> None:
         super().__init__(sandbox, NAME)
         self.directory = sandbox.directory
-        (self.directory / "paused").write_bytes(struct.pack("d", 0.0))  # See `ClockedContender`.
+        create_clock(sandbox)
         self.launcher = sandbox.spawn(
             command, variables={"OMP_NUM_THREADS": "1", **(variables or {})}
         )
@@ -30,6 +33,21 @@ class SingleNodeJob(Job):
         """End the benchmark if the launcher has exited."""
         if self.has_ended():
             raise SystemExit(f"the job ended early:\n{self.describe()}")
+
+    def wait_while_running(self, condition: Callable[[], T | None], what: str) -> T:
+        """Return the value of a condition once it holds. End the benchmark if the job exits."""
+
+        def value() -> T | None:
+            self.check_running()
+            return condition()
+
+        return self.wait_for(value, what, TIMEOUT)
+
+    def wait_for_standbys(self) -> None:
+        """Wait until the first standbys of a job under reknit are ready."""
+        self.wait_while_running(
+            lambda: standbys.have_announced(self.launcher.shown), "ready standbys"
+        )
 
     def results(self) -> list[str]:
         """Wait for the job, and return the content of each rank's file `result-*`."""

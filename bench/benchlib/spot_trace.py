@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import itertools
 import statistics
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, get_args
 
 from harness.step_log import Step
 
@@ -63,6 +63,24 @@ class Trace:
         """
         change = {"kill": -1, "notice": 0, "return": 1}
         return self.nodes + sum(change[action.kind] for action in self.actions() if action.at <= at)
+
+    def next_event(self, count: int) -> Event | None:
+        """Return an event for the end of the trace, unless each kind has occurred `count` times.
+
+        A missing node returns first. Otherwise the node that has been present the longest leaves.
+        """
+        counts = Counter(event.kind for event in self.events)
+        if all(counts[kind] >= count for kind in get_args(Kind)):
+            return None
+        latest = {node: Event(-1.0, "return", node) for node in range(1, self.nodes)}
+        latest |= {event.node: event for event in self.events}
+        for event in latest.values():
+            if event.kind != "return":
+                return Event(self.seconds, "return", event.node)
+        oldest = min(latest.values(), key=lambda event: event.at).node
+        return Event(
+            self.seconds, "kill" if counts["kill"] <= counts["notice"] else "notice", oldest
+        )
 
     def capacity(self, until: float) -> float:
         """Return the seconds of training that the existing nodes could complete by a time."""

@@ -16,10 +16,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from benchlib import standbys
 from benchlib.job import workspace
 from benchlib.single_node import TIMEOUT, SingleNodeJob
-from benchlib.time_slicing import ClockedContender, take_turns
+from benchlib.time_slicing import SHORT_TURN, ClockedContender, take_turns
 from harness.job import reknit_run, torchrun
 from harness.sandbox import Sandbox
 from harness.step_log import JsonLines
@@ -27,7 +26,7 @@ from harness.step_log import JsonLines
 SCRIPT = str(Path(__file__).resolve().parents[1] / "workloads" / "state_workloads.py")
 ENDLESS = 10**9
 THROUGHPUT_RANKS = 2
-ROUNDS, ROUND_SECONDS, TURN_SECONDS = 3, 5.0, 0.5
+ROUNDS, ROUND_SECONDS = 3, 5.0
 WARMUP = "until the standbys are ready and two snapshots have allocated their memory"
 # By default, glibc adapts these thresholds to the first allocations of each process. The speeds of
 # two identical jobs can then differ by much more than the cost of `State`.
@@ -69,9 +68,7 @@ class Run(SingleNodeJob):
 
     def warm_up(self) -> int:
         """Wait for the snapshot that ends the `WARMUP`, and return the next step's index."""
-        self.wait_for(
-            lambda: standbys.have_announced(self.launcher.shown), "ready standbys", TIMEOUT, 0.2
-        )
+        self.wait_for_standbys()
         count = max(1, len(self.snapshots()))
         self.wait_for(lambda: len(self.snapshots()) > count, "a snapshot", TIMEOUT)
         return self.snapshots()[-1]
@@ -108,66 +105,101 @@ def round_boundaries(snapshots: Sequence[tuple[int, float]]) -> list[int]:
     return [step for step, _ in boundaries[: ROUNDS + 1]]
 
 
-def measure_throughput(script: str) -> dict[str, Any]:
-    """Compare a script with `State` under reknit with the plain script under torchrun."""
-    with contextlib.ExitStack() as stack:
+class Comparison:
+    """A script with `State` under reknit, and the plain script twice under torchrun."""
 
+    def __init__(self, stack: contextlib.ExitStack, script: str) -> None:
         def start(launcher: Callable[..., list[str]], mode: str) -> Run:
             sandbox = stack.enter_context(workspace())
             return Run(sandbox, launcher, THROUGHPUT_RANKS, script, mode, ENDLESS)
 
-        peers = [start(torchrun, "peer") for _ in range(2)]
+        peers = {name: start(torchrun, "peer") for name in ("torchrun", "noise")}
         # They wait after their own warmup, so that they do not slow down the first snapshots.
-        for peer in peers:
-            peer.wait_for((peer.directory / "waiting").exists, "the warmup", TIMEOUT, 0.2)
-        run = start(reknit_run, "default")
-        first = run.warm_up()
-        boundaries: list[int] = []
-
-        def ended() -> bool:
-            return len(boundaries) > ROUNDS
-
-        def update() -> None:
-            for one in (run, *peers):
-                one.check_running()
-            steps = run.steps(0)
-            if steps[-1]["attempt"]:
-                raise SystemExit(
-                    f"reknit restarted the ranks during the measurement:\n{run.describe()}"
-                )
-            taken = [
-                (index, ours.own_time(steps[index]["time"]))
-                for index in run.snapshots()
-                if index >= first
-            ]
-            boundaries[:] = round_boundaries(taken)
-
-        runs = (run, *peers)
-        ours, theirs, noise = (ClockedContender(one.sandbox, ended) for one in runs)
-        for peer in peers:
+        for peer in peers.values():
+            peer.wait_while_running((peer.directory / "waiting").exists, "the warmup")
+        self._run = start(reknit_run, "default")
+        self._first = self._run.warm_up()
+        self._runs = {"reknit": self._run, **peers}
+        self._has_ended = False
+        self._contenders = {
+            name: ClockedContender(run.sandbox, lambda: self._has_ended)
+            for name, run in self._runs.items()
+        }
+        self._own_time = self._contenders["reknit"].own_time
+        for peer in peers.values():
             (peer.directory / "waiting").unlink()
-        take_turns([ours, theirs, noise], TIMEOUT, TURN_SECONDS, between_turns=update)
-        times = [run.steps(0)[index]["time"] for index in boundaries]
-        ends = [[record["time"] for record in one.steps(0)] for one in runs]
+
+    def measure_new_job(self) -> Record:
+        """Measure several rounds, each of which consists of whole snapshot intervals."""
+
+        def boundaries() -> list[int]:
+            steps = self._run.steps(0)
+            taken = [index for index in self._run.snapshots() if index >= self._first]
+            return round_boundaries([(at, self._own_time(steps[at]["time"])) for at in taken])
+
+        self._take_turns_until(lambda: len(boundaries()) > ROUNDS)
+        return self._summarize(boundaries()) | {"warmup": WARMUP}
+
+    def measure_stable_job(self) -> Record:
+        """Measure one whole snapshot interval after a day without failures.
+
+        The interval starts with a snapshot that is also written as a checkpoint, so it has more
+        than its share of checkpoints. A median of shorter rounds would omit both costs.
+        """
+        step = self._run.steps(0)[-1]["step"] + 10  # All ranks must find the file in time.
+        (self._run.directory / f"stable-at-{step}").touch()
+
+        def boundaries() -> list[int]:
+            return [index - 1 for index in self._run.snapshots() if index >= step][:2]
+
+        self._take_turns_until(lambda: len(boundaries()) == 2)
+        if not any(self._run.sandbox.home.rglob("step-*/manifest*")):
+            raise SystemExit(f"the interval contains no checkpoint:\n{self._run.describe()}")
+        return self._summarize(boundaries())
+
+    def _take_turns_until(self, condition: Callable[[], bool]) -> None:
+        def update() -> None:
+            for run in self._runs.values():
+                run.check_running()
+            if self._run.steps(0)[-1]["attempt"]:
+                raise SystemExit(
+                    f"reknit restarted the ranks during the measurement:\n{self._run.describe()}"
+                )
+            self._has_ended = condition()
+
+        self._has_ended = False
+        take_turns(list(self._contenders.values()), TIMEOUT, SHORT_TURN, between_turns=update)
+
+    def _summarize(self, boundaries: Sequence[int]) -> Record:
+        """Return the results of the rounds between these indices of reknit's steps."""
+        ends = {name: [step["time"] for step in run.steps(0)] for name, run in self._runs.items()}
+        times = [ends["reknit"][index] for index in boundaries]
         rounds = [
-            [one.speed(its, *span) for one, its in zip((ours, theirs, noise), ends, strict=True)]
+            {name: round(one.speed(ends[name], *span), 4) for name, one in self._contenders.items()}
             for span in itertools.pairwise(times)
         ]
-        snapshots = sum(first < index <= boundaries[-1] for index in run.snapshots())
+
+        def ratio(name: str) -> float:
+            return round(statistics.median(rates[name] / rates["torchrun"] for rates in rounds), 4)
+
+        first, last = boundaries[0], boundaries[-1]
+        snapshots = sum(first < index <= last for index in self._run.snapshots())
+        seconds = self._own_time(times[-1]) - self._own_time(times[0])
         return {
-            "throughput_vs_torchrun": round(statistics.median(a / b for a, b, _ in rounds), 3),
-            "torchrun_vs_torchrun": round(statistics.median(c / b for _, b, c in rounds), 3),
-            "steps_per_second": [
-                {
-                    name: round(speed, 3)
-                    for name, speed in zip(("reknit", "torchrun", "noise"), one, strict=True)
-                }
-                for one in rounds
-            ],
-            "snapshot_interval_s": round(
-                (ours.own_time(times[-1]) - ours.own_time(times[0])) / snapshots, 2
-            ),
-            "overhead": blocked_share(run, first, boundaries[-1], ours.own_time),
+            "throughput_vs_torchrun": ratio("reknit"),
+            "torchrun_vs_torchrun": ratio("noise"),
+            "steps_per_second": rounds,
+            "snapshot_interval_s": round(seconds / snapshots, 2),
+            "overhead": blocked_share(self._run, first, last, self._own_time),
             "snapshots": snapshots,
-            "warmup": WARMUP,
         }
+
+
+def measure_throughput(script: str) -> Record:
+    """Compare a script with `State` under reknit with the plain script under torchrun."""
+    with contextlib.ExitStack() as stack:
+        comparison = Comparison(stack, script)
+        found = comparison.measure_new_job()
+        if script == "idle":
+            found["stable"] = comparison.measure_stable_job()
+        return found

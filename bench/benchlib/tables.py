@@ -25,6 +25,7 @@ _NAMES = {
     "torchft-tuned": "torchft with short timeouts",
     "dcp": "`dcp.async_save`",
     "mlp": "MLP",
+    "idle": "Steps of 200 ms with an idle CPU",
     "conv": "CNN",
     "transformer": "Transformer",
     "ddp": "DDP",
@@ -76,16 +77,46 @@ def restart(report: Report) -> Rows:
         }
 
 
-def state(report: list[Report]) -> Rows:
-    for row in report:
-        rounds = row["steps_per_second"]
+def restart_trainer(report: Report) -> Rows:
+    for launcher in ("reknit", "torchrun"):
+        run = report["restart_mode"]["trainer"][launcher]
         yield {
-            "Model": _name(row["script"]),
-            "reknit / torchrun": spread(rates["reknit"] / rates["torchrun"] for rates in rounds),
-            "torchrun / torchrun": spread(rates["noise"] / rates["torchrun"] for rates in rounds),
-            "Snapshot interval (s)": f"{row['snapshot_interval_s']:.1f}",
-            "Time blocked in `State`": f"{row['overhead']:.1%}",
+            "Launcher": launcher,
+            "Restart (s)": f"{run['recovery_s']:.1f}",
+            "Repeated steps": str(run["steps_repeated"]),
+            "Restart with the repeated steps (s)": f"{run['caught_up_s']:.1f}",
         }
+
+
+def restart_compiled(report: Report) -> Rows:
+    runs = report["restart_mode"]["compiled"]
+    for moment, prefix in (("With ready standbys", ""), ("Right after the first step", "early_")):
+        first, second = (
+            runs["reknit"][prefix + key] for key in ("recovery_s", "second_recovery_s")
+        )
+        yield {
+            "First failure": moment,
+            "Restart (s)": f"{first:.1f}",
+            "Restart after an early second failure (s)": f"{second:.1f}",
+            "A restart under torchrun (s)": f"{runs['torchrun']['recovery_s']:.1f}",
+        }
+
+
+def state(report: list[Report]) -> Rows:
+    def ratios(result: Report, name: str) -> str:
+        return spread((rates[name] / rates["torchrun"] for rates in result["steps_per_second"]), 3)
+
+    for row in report:
+        for job, result in (("new", row), ("stable for a day", row.get("stable"))):
+            if result:
+                yield {
+                    "Workload": _name(row["script"]),
+                    "Job": job,
+                    "reknit / torchrun": ratios(result, "reknit"),
+                    "torchrun / torchrun": ratios(result, "noise"),
+                    "Snapshot interval (s)": f"{result['snapshot_interval_s']:.1f}",
+                    "Time blocked in `State`": f"{result['overhead']:.1%}",
+                }
 
 
 def frameworks(report: list[Report]) -> Rows:
@@ -129,7 +160,8 @@ def goodput(report: Report) -> Rows:
             cells["Useful samples per second"] = f"{result['useful_samples_per_s']:.0f}"
             for kind in ("kill", "notice", "return"):
                 stalls = [event["stall_s"] for event in result["events"] if event["kind"] == kind]
-                cells[f"Stall after a {kind} (s)"] = spread(stalls, 1)
+                mean = f"{statistics.mean(stalls):.1f} (n = {len(stalls)})"
+                cells[f"Mean stall after a {kind} (s)"] = mean
         yield cells
 
 

@@ -9,17 +9,21 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
+import math
 import signal
 import struct
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from harness.processes import send_signal
 from harness.sandbox import Sandbox
 from harness.waiting import WaitFailed
+from workloads.warmup import WARMUP_FILE
 
 TURN = 1.0
 """Length of a time slice in seconds."""
+SHORT_TURN = 0.5
+"""The same for jobs with a `ClockedContender`. reknit does not take such a pause for a failure."""
 
 
 @dataclasses.dataclass
@@ -57,6 +61,11 @@ class Contender:
             self.before_resume()
             send_signal(signal.SIGCONT, *self._stopped)
             self._stopped = []
+
+
+def create_clock(sandbox: Sandbox) -> None:
+    """Create the file of a `ClockedContender`, before its ranks start."""
+    (sandbox.directory / "paused").write_bytes(struct.pack("d", 0.0))
 
 
 class ClockedContender(Contender):
@@ -103,3 +112,29 @@ def take_turns(
     finally:
         for run in runs:
             run.resume()
+
+
+def speeds_by_round(
+    step_ends: Mapping[Sandbox, Callable[[], Sequence[float]]],
+    warmup: float,
+    rounds: int,
+    seconds: float,
+) -> list[list[float]]:
+    """Time-slice jobs at full speed, and return the steps per second of each job in each round.
+
+    Args:
+        step_ends: For each job, a function that returns the wall-clock ends of its steps.
+        warmup: The seconds for which each job runs before the first round.
+        rounds: The number of rounds.
+        seconds: The seconds for which each job runs in a round.
+    """
+    for sandbox in step_ends:
+        (sandbox.directory / WARMUP_FILE).unlink()
+    start = time.time()
+    edges = [start + len(step_ends) * (warmup + index * seconds) for index in range(rounds + 1)]
+    runs = [ClockedContender(sandbox, lambda: time.time() > edges[-1]) for sandbox in step_ends]
+    take_turns(runs, math.inf, SHORT_TURN)
+    return [
+        [run.speed(step_ends[run.sandbox](), *span) for span in itertools.pairwise(edges)]
+        for run in runs
+    ]

@@ -18,3 +18,10 @@ def exclude_pauses_from_clock():
                 return now - before
 
     time.monotonic = monotonic
+
+
+def sleep_without_pauses(seconds):
+    """Sleep by the clock of `exclude_pauses_from_clock`. `time.sleep` would elapse in a pause."""
+    end = time.monotonic() + seconds
+    while (remaining := end - time.monotonic()) > 0:
+        time.sleep(remaining)

@@ -8,18 +8,20 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import itertools
 import os
 from collections.abc import Iterator
 
 import torch
 import torch.distributed as dist
 import torch.multiprocessing as mp
-from meter import Meter
 from models import WORKLOADS
+from step_log import StepLog
 from torch import Tensor
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
+from warmup import leave_cpu_to_standbys
 
 
 def endless(
@@ -49,9 +51,9 @@ def work(rank: int, args: argparse.Namespace) -> None:
         model.register_comm_hook(None, fp16_compress_hook)
     batch = args.batch or workload.batch
     batches = endless(workload.data(), batch // args.slots, rank, args.workers)
-    meter = Meter(args.directory, f"rank{rank}", args.warm, args.seconds)
+    step_log = StepLog(args.directory, f"rank{rank}")
     each = args.slots // args.workers
-    while True:
+    for step in itertools.count():
         optimizer.zero_grad()
         for number in range(each):
             last = number == each - 1
@@ -59,7 +61,8 @@ def work(rank: int, args: argparse.Namespace) -> None:
                 x, y = next(batches)
                 (workload.loss(model(x), y) / each).backward()
         optimizer.step()
-        meter.completed(batch)
+        step_log.completed(step, 0, each)
+        leave_cpu_to_standbys()
 
 
 def main() -> None:
@@ -71,8 +74,6 @@ def main() -> None:
     parser.add_argument("--rank", type=int, help="run only this rank, instead of all ranks")
     parser.add_argument("--batch", type=int, help="global batch size (default: that of the model)")
     parser.add_argument("--fp16-hook", action="store_true", help="send the gradients in fp16")
-    parser.add_argument("--warm", type=float, default=2.0)
-    parser.add_argument("--seconds", type=float, default=5.0)
     args = parser.parse_args()
     os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
     if args.rank is not None:

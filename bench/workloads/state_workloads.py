@@ -4,8 +4,12 @@ The MODEs `reference` and `peer` train without `reknit.State`. A peer waits afte
 the benchmark removes the file `waiting`. `kills` takes a snapshot after every step. `default` and
 `overhead` use the default interval, and `overhead` aligns the ranks after each step. Each rank
 appends its steps to `steps-RANK.jsonl`.
+
+Each step of the WORKLOAD `idle` also sleeps, as if it waited for a GPU. If the file `stable-at-N`
+exists, the job continues after step N as if it had trained for a day without a failure.
 """
 
+import gc
 import hashlib
 import json
 import os
@@ -19,12 +23,14 @@ import torch
 import torch.distributed as dist
 import torch.distributed.nn
 import torch.nn.functional as F
-from paused_clock import exclude_pauses_from_clock
+from paused_clock import exclude_pauses_from_clock, sleep_without_pauses
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 PEER_WARMUP_STEPS = 3  # DDP rebuilds its buckets in the second step.
+IDLE_SECONDS = 0.2
+DAY = 86_400.0
 
 workload, mode, steps = sys.argv[1], sys.argv[2], int(sys.argv[3])
 dist.init_process_group("gloo")
@@ -48,6 +54,15 @@ class Trap:
         if trap.exists():
             trap.unlink()
             os.kill(os.getpid(), signal.SIGKILL)
+
+
+def skip_a_day():
+    """Give `State` the uptime of a day. A checkpoint is then due."""
+    from reknit.worker.state.schedule import Schedule
+
+    (schedule,) = (item for item in gc.get_objects() if type(item) is Schedule)
+    schedule.stable_since -= DAY
+    schedule.checkpoint_time -= DAY
 
 
 def language_model():
@@ -113,6 +128,10 @@ def small_model():
         optimizer.zero_grad()
         if workload == "ema" and number % 10 == 0 and rank == 0:
             ema.update_parameters(net)
+        if workload == "idle":
+            sleep_without_pauses(IDLE_SECONDS)
+            if Path(f"stable-at-{number}").exists():
+                skip_a_day()
 
     items = {"model": model, "optimizer": optimizer}
     return items | {"ema": {"ema": ema}, "gan": {"critic": critic, "other": critic_optimizer}}.get(
@@ -162,7 +181,7 @@ def train():
     return [tensor.to_local() if hasattr(tensor, "to_local") else tensor for tensor in tensors]
 
 
-if mode == "default":
+if mode in ("default", "peer"):
     exclude_pauses_from_clock()
 weights = train()
 digest = hashlib.sha256()

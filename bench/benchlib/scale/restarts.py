@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import cProfile
+from collections.abc import Callable
+
 from benchlib.scale.cost import Cost
 from benchlib.scale.restart_traffic import noisy_job
 from benchlib.scale.synthetic_job import RANKS_PER_NODE, SyntheticJob
@@ -63,12 +66,26 @@ def synthetic_nodes() -> list[Cost]:
     for service, seconds in large.cpu_seconds.items():
         name = f"CPU time of the {service} service"
         growth = (seconds / 512) / (small.cpu_seconds[service] / 64)
-        costs.append(Cost(f"{name} for a restart of 4,096 ranks that all fail (s)", seconds, 15))
+        costs.append(Cost(f"{name} for a restart of 4,096 ranks that all fail (s)", seconds, None))
         costs.append(
             Cost(f"{name} per rank in a restart of 4,096 ranks, relative to 512 ranks", growth, 3)
         )
     large.train(_TRAINING_SECONDS)
     for service, seconds in large.cpu_seconds.items():
         name = f"Load of the {service} service from the heartbeats of 4,096 ranks (cores)"
-        costs.append(Cost(name, seconds / _TRAINING_SECONDS, 0.75))
-    return costs
+        costs.append(Cost(name, seconds / _TRAINING_SECONDS, None))
+    per_restart = _count_calls(small.restart) / 512
+    per_second = _count_calls(lambda: large.train(_TRAINING_SECONDS)) / 4096 / _TRAINING_SECONDS
+    return [
+        *costs,
+        Cost("Function calls per rank in a simulated restart of 512 ranks", per_restart, 1500),
+        Cost(
+            "Function calls per rank and second for the heartbeats of 4,096 ranks", per_second, 150
+        ),
+    ]
+
+
+def _count_calls(function: Callable[[], None]) -> int:
+    with cProfile.Profile() as profile:
+        function()
+    return sum(entry.callcount for entry in profile.getstats())

@@ -15,6 +15,8 @@ import torch
 import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 
+_IS_TIME_SLICED = bool(os.environ.get("TIME_SLICED"))
+
 
 def step_done(step: int) -> None:
     """Record that an optimizer step has ended. The first step is number 1."""
@@ -22,6 +24,8 @@ def step_done(step: int) -> None:
     if rank == 0:
         with (out / "steps").open("a") as log:
             print(step, time.time(), file=log)
+    if _IS_TIME_SLICED:
+        leave_cpu_to_standbys()
     kills = [int(word) for word in os.environ.get("KILL_AT", "").split(",") if word]
     if step in kills and rank == kills.index(step) % int(os.environ["WORLD_SIZE"]):
         marker = out / f"killed-{step}"
@@ -53,7 +57,8 @@ def _out() -> Path:
 if os.environ.get("RANK") == "0":
     with (_out() / "starts").open("a") as starts:
         print(time.time(), file=starts)
-if os.environ.get("PAUSED_CLOCK"):
+if _IS_TIME_SLICED:
     from paused_clock import exclude_pauses_from_clock
+    from warmup import leave_cpu_to_standbys
 
     exclude_pauses_from_clock()

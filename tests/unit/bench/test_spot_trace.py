@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from dataclasses import replace
+
 import pytest
 
 from benchlib.spot_trace import (
@@ -40,6 +43,17 @@ def test_trace_has_every_kind_of_event_and_spares_the_first_node(trace: Trace) -
     assert all(
         0 < action.node < trace.nodes and action.at < trace.seconds for action in trace.actions()
     )
+
+
+@pytest.mark.parametrize("trace", [TRACE, QUICK_TRACE])
+def test_further_events_are_possible_and_end_at_five_of_each_kind(trace: Trace) -> None:
+    while event := trace.next_event(5):
+        trace = replace(trace, events=(*trace.events, event), seconds=trace.seconds + 10)
+    assert Counter(event.kind for event in trace.events) == {"kill": 5, "notice": 5, "return": 9}
+    present = set(range(1, trace.nodes))
+    for event in trace.events:
+        assert (event.node in present) == (event.kind != "return")
+        present ^= {event.node}
 
 
 def test_capacity_includes_the_notice_period() -> None:
