@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import math
 
 import numpy as np
 import numpy.typing as npt
@@ -57,15 +58,25 @@ def test_cost_is_close_to_that_of_the_best_fixed_interval(
     assert actual <= 1.5 * best
 
 
-@pytest.mark.parametrize("cost", [0.02, 0.1, 0.5, 1.0])
-@pytest.mark.parametrize(("uptime", "least", "most"), [(10, 0.017, 0.0181), (DAY, 0, 0.005)])
-def test_share_of_snapshots_and_digests(
-    cost: float, uptime: float, least: float, most: float
-) -> None:
+def intervals(cost: float, digest_cost: float, uptime: float) -> tuple[float, float]:
+    """Return the seconds between two snapshots, and between two digests."""
     checkpoints = CheckpointSchedule()
     measured = Measurements(
-        step_seconds=0.01, snapshot_seconds=cost, digest_seconds=cost / 5, uptime=uptime
+        step_seconds=0.01, snapshot_seconds=cost, digest_seconds=digest_cost, uptime=uptime
     )
     steps = Schedule(checkpoints, now=0.0).digest_interval(measured)
-    digests = measured.digest_seconds / (steps * measured.step_seconds)
-    assert least < cost / checkpoints.snapshot_interval(cost, uptime) + digests < most
+    return checkpoints.snapshot_interval(cost, uptime), steps * measured.step_seconds
+
+
+@pytest.mark.parametrize("cost", [0.02, 0.1, 0.5, 1.0])
+def test_new_job_spends_fixed_shares_on_snapshots_and_digests(cost: float) -> None:
+    snapshots, digests = intervals(cost, cost / 3, uptime=10)
+    assert (cost / snapshots, cost / 3 / digests) == pytest.approx((0.015, 0.003), rel=0.01)
+
+
+@pytest.mark.parametrize("cost", [0.02, 0.1, 0.5, 1.0])
+def test_stable_job_spends_under_half_a_percent(cost: float) -> None:
+    """A digest reads the weights, which are a third of a snapshot with Adam."""
+    snapshots, digests = intervals(cost, cost / 3, uptime=DAY)
+    count = math.ceil(snapshots / digests)  # The step after a snapshot always has a digest.
+    assert (cost + count * cost / 3) / snapshots < 0.005

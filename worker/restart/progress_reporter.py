@@ -38,6 +38,8 @@ _STARTUP_IDLE_SECONDS = 10.0
 # A setup can look like either, so only a step of `State` proves that the script trains. Without
 # `State`, this many such observations, which take at least a minute, end the recording of imports.
 _TRAINING_ACTIVE_OBSERVATIONS = 240
+# Time without new imports that ends the recording in a script with neither `State` nor collectives.
+_TRAINING_IDLE_SECONDS = 600.0
 
 
 def process_group_exists() -> bool:
@@ -219,6 +221,7 @@ class ProgressReporter:
         elif (
             previous_step not in (None, self._step)
             or self._active_observations >= _TRAINING_ACTIVE_OBSERVATIONS
+            or now - self._imported_at >= _TRAINING_IDLE_SECONDS
         ):
             import_recorder.finish()
         elif is_active:

@@ -145,6 +145,7 @@ class Saving:
         )
         self._in_progress = None
         self._stable_since = time.monotonic() - uptime
+        self._snapshot_due_at = 0.0
         self._record_taken(restored.step)
         if not restored.memory:
             self.saved_steps = restored.step
@@ -599,7 +600,7 @@ class _NodeSnapshots:
         self, reader: PendingCheckpoint, contents: PartContents
     ) -> memory.SnapshotFile | None:
         """Try to write a snapshot, whose file then stays unchanged while ``reader`` has shares."""
-        if not self.is_writer or self.is_being_read:
+        if not self.try_to_lock() or self.is_being_read:
             return None
         self.write(contents)
         if not self.unconfirmed:

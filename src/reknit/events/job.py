@@ -205,6 +205,7 @@ class ImportsRecorded(Event, frozen=True, tag="job.imports"):
 
     run: str
     imports: bytes  # An encoded `worker.process.preloading.record.ImportRecord`.
+    node: str = ""  # A later record of this node replaces its earlier one.
 
 
 class ListedHost(Record, frozen=True):

@@ -169,6 +169,7 @@ class ReplicatedSnapshots:
             leaving: Whether this node is leaving the job, so that it must not be given replicas.
             in_use: The snapshots that checkpoints are reading, which must not be overwritten.
         """
+        self.allocation_seconds = 0.0
         self.fits = self.fits and self.prepare(contents.part.size, leaving=leaving)
         return self._write(contents, in_use) if self.fits else None
 

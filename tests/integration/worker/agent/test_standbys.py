@@ -7,13 +7,15 @@ from unittest import mock
 
 import pytest
 
+from reknit._utils import msgpack_codec
 from reknit.config.child_process_env import AgentContext, Endpoint
+from reknit.events import ImportsRecorded
 from reknit.worker.agent.decision.actions import Fork
 from reknit.worker.agent.processes import Process, Processes
 from reknit.worker.agent.standbys import Role, Standbys
 from reknit.worker.process import agent_channel
 from reknit.worker.process.preloading import channel
-from reknit.worker.process.preloading.record import Import
+from reknit.worker.process.preloading.record import SHARED, TORCH, Import, ImportRecord
 from reknit.worker.process.script_runner import WorkerSpec
 from support.buses import until
 
@@ -41,6 +43,9 @@ class Node(Processes):
         self.free = 100
         self.forked: list[mock.Mock] = []
         self.during_fork = mock.AsyncMock()
+
+    def share(self, modules: object) -> None:
+        pass
 
     def available_memory(self) -> int:
         return self.free
@@ -82,6 +87,25 @@ async def test_attempt_that_is_stopped_during_its_imports_publishes_no_record(no
     await node.run_script("a-0", *STARTUP)
     assert node.standbys.take_publication()
     assert not node.standbys.take_publication()
+
+
+async def test_imports_after_a_long_setup_reach_the_forkservers_of_all_nodes(node: Node) -> None:
+    spare = Node().standbys
+    for shared in (TORCH, SHARED):
+        imported = channel.Imported(Import(shared[-1], shared=shared))
+        await node.run_script("a-0", imported, channel.StartedUp())
+        publication = node.standbys.take_publication()
+        assert publication
+        for standbys in (node.standbys, spare):
+            standbys.on_event(publication)
+            assert standbys.shared_modules == shared
+
+
+async def test_only_imports_of_all_publishing_nodes_are_preloaded(node: Node) -> None:
+    for name, shared in (("first", SHARED), ("last", TORCH), ("first", SHARED)):
+        imports = msgpack_codec.encode(ImportRecord(shared=shared))
+        node.standbys.on_event(ImportsRecorded(run="r", node=name, imports=imports))
+    assert node.standbys.shared_modules == TORCH
 
 
 async def test_worker_that_is_replaced_during_a_fork_gets_no_standby(node: Node) -> None:

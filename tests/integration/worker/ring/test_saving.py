@@ -521,6 +521,28 @@ def test_only_a_restore_after_a_failure_resets_the_uptime(ring: Ring, event, exp
     assert expected < uptime < expected + 10
 
 
+def test_new_node_takes_snapshots_when_only_checkpoints_remain(ring: Ring, monkeypatch) -> None:
+    monkeypatch.setattr(CheckpointSchedule, "snapshot_interval", lambda *_: 1000)
+    (a,) = ring.start("a")
+    ring.run(3)
+    node = SnapshotStore(ring.agent)
+    ring.workers["b"] = b = ring.new_worker("b", memory=tuple(node.paths().values()))
+    for step in (1, 2, 3):
+        b.train(step)
+    a.saving.on_event(CheckpointRequested(at_step=5))
+    ring.run(3)
+    assert {part.step for part in node.parts().values()} == {5}
+
+
+def test_snapshots_resume_at_once_after_a_restore(ring: Ring, monkeypatch) -> None:
+    monkeypatch.setattr(CheckpointSchedule, "snapshot_interval", lambda *_: 1000)
+    (a,) = ring.start("a")
+    ring.run(5)
+    ring.step = restored = a.restore()
+    ring.run(3)
+    assert restored + 1 in {part.step for part in ring.store.parts().values()}
+
+
 @pytest.mark.parametrize("in_description", [False, True])
 def test_previous_snapshot_replaces_a_damaged_one(ring: Ring, in_description: bool) -> None:
     ring.start("a")

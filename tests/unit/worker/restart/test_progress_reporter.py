@@ -33,10 +33,10 @@ def test_long_setup_ends_only_if_the_rank_may_be_training_alone(
     assert reporter._is_in_setup == expected
 
 
-@pytest.mark.parametrize("has_state", [False, True])
+@pytest.mark.parametrize("training", ["state", "collectives", "alone"])
 @pytest.mark.parametrize("setup_has_collectives", [False, True])
 def test_imports_are_recorded_until_the_script_trains(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, setup_has_collectives: bool, has_state: bool
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, setup_has_collectives: bool, training: str
 ) -> None:
     (installed := tmp_path / "site-packages").mkdir()
     (installed / "compiler.py").touch()
@@ -45,15 +45,16 @@ def test_imports_are_recorded_until_the_script_trains(
     monkeypatch.setattr(sys, "meta_path", list(finders))
     monkeypatch.setattr(metrics.recorder, "step", None)
     agent, rank = socket.socketpair(type=socket.SOCK_SEQPACKET)
-    with agent, rank:
-        reporter = progress_reporter.ProgressReporter(rank, Start({}, 0, (), 30))
+    reports, reporting = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    with agent, rank, reports, reporting:
+        reporter = progress_reporter.ProgressReporter(reporting, Start({}, 0, (), 30))
         recorder.start(rank, str(tmp_path))
         for seconds in range(9 if setup_has_collectives else 30):
             reporter._watch_imports(seconds, is_active=setup_has_collectives)
         importlib.import_module("compiler")
-        for step in range(2 if has_state else 250):
-            metrics.recorder.step = step if has_state else None
-            reporter._watch_imports(30, is_active=not has_state)
+        for step in range({"state": 2, "collectives": 250, "alone": 2500}[training]):
+            metrics.recorder.step = step if training == "state" else None
+            reporter._watch_imports(30 + step / 4, is_active=training == "collectives")
         del sys.modules["compiler"]
         messages = []
         while has_message(agent):

@@ -104,6 +104,7 @@ def test_no_snapshot_is_stored_once_the_budget_is_exceeded(memory: ReplicatedSna
     assert take(memory, 2, 2**21) is None
     assert take(memory, 3) is None
     assert (memory.latest, memory.fits) == ((1, 1), False)
+    assert memory.allocation_seconds == 0  # Otherwise, the snapshot's cost would be negative.
 
 
 def test_saver_replaces_a_copy_with_damaged_metadata(memory: ReplicatedSnapshots) -> None:
