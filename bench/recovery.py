@@ -40,8 +40,7 @@ it runs the same four scripts, without a target. `--parts` selects among:
                  ranks have completed a step: `first_step_s` from the launch, `early_recovery_s`
                  from a kill right after the first step, and `recovery_s` from a kill with ready
                  standbys (the median). `added_pss_mb` is the memory beyond that of torchrun.
-                 `plain` also measures `background_cpu_percent`, the CPU use of everything but the
-                 ranks.
+                 `plain` also measures the CPU use and the wakeups of everything but the ranks.
     trainer      A Trainer with distilgpt2, including the repeated steps (see script_restarts.py).
     compiled     A script with `torch.compile` after a long setup, including early failures.
     resize       The recovery of the transformers script after the loss of a node. It has no target.

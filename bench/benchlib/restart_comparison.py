@@ -190,7 +190,7 @@ def _run(
         sum(psutil.Process(pid).memory_full_info().pss for pid in system.sandbox.alive()) / 1e6
     )
     if script == "plain":
-        results["background_cpu_percent"] = _background_cpu_percent(system)
+        results |= _background_activity(system)
     while len(recoveries) < kills:
         _wait_for_standbys(system)
         recoveries.append(kill(MOMENT))
@@ -213,12 +213,26 @@ def _compare(ours: Report, theirs: Report) -> Report:
     return {"ratios": ratios, "added_pss_mb": ours["pss_mb"] - theirs["pss_mb"]}
 
 
-def _background_cpu_percent(system: Restarted | Torchrun) -> float:
-    """Return the CPU use of all processes except the ranks, in percent of a core."""
+def _background_activity(system: Restarted | Torchrun) -> Report:
+    """Return the CPU use (in percent of a core) and the wakeups of everything but the ranks."""
     pids = set(system.sandbox.alive()).difference(*system.workers().values())
-    started_at, before = time.monotonic(), sum(map(_cpu_seconds, pids))
+
+    def totals() -> tuple[float, float, int]:
+        return time.monotonic(), sum(map(_cpu_seconds, pids)), sum(map(_wakeups, pids))
+
+    before = totals()
     time.sleep(_CPU_SECONDS)
-    return round(100 * (sum(map(_cpu_seconds, pids)) - before) / (time.monotonic() - started_at), 2)
+    seconds, cpu_seconds, wakeups = (new - old for old, new in zip(before, totals(), strict=True))
+    return {
+        "background_cpu_percent": round(100 * cpu_seconds / seconds, 2),
+        "background_wakeups_per_s": round(wakeups / seconds, 1),
+    }
+
+
+def _wakeups(pid: int) -> int:
+    """Return how often the threads of a process have slept."""
+    threads = psutil.Process(pid).threads()
+    return sum(psutil.Process(thread.id).num_ctx_switches().voluntary for thread in threads)
 
 
 def _cpu_seconds(pid: int) -> float:

@@ -73,6 +73,7 @@ def restart(report: Report) -> Rows:
             "Restart right after the first step (s)": f"{run['early_recovery_s']:.2f}",
             "Time to the first step (s)": spread(run["first_steps_s"], 1),
             "CPU use without the ranks (% of a core)": f"{run['background_cpu_percent']:.1f}",
+            "Wakeups per second without the ranks": f"{run['background_wakeups_per_s']:.0f}",
             "Memory of the job (PSS, MB)": f"{run['pss_mb']:,}",
         }
 
