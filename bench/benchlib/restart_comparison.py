@@ -51,6 +51,7 @@ TARGETS = "; ".join(f"{name} ≤ {ratio} × torchrun" for name, ratio in MAX_RAT
 )
 _PAUSE = "--pause=0.05"
 _CPU_SECONDS = 20.0
+_CPU_ATTEMPTS = 3
 _STARTS = 3
 _PACKAGE = """\
 import os
@@ -215,14 +216,24 @@ def _compare(ours: Report, theirs: Report) -> Report:
 
 def _background_activity(system: Restarted | Torchrun) -> Report:
     """Return the CPU use (in percent of a core) and the wakeups of everything but the ranks."""
-    pids = set(system.sandbox.alive()).difference(*system.workers().values())
 
-    def totals() -> tuple[float, float, int]:
+    def processes() -> set[int]:
+        return set(system.sandbox.alive()).difference(*system.workers().values())
+
+    def totals(pids: set[int]) -> tuple[float, float, int]:
         return time.monotonic(), sum(map(_cpu_seconds, pids)), sum(map(_wakeups, pids))
 
-    before = totals()
-    time.sleep(_CPU_SECONDS)
-    seconds, cpu_seconds, wakeups = (new - old for old, new in zip(before, totals(), strict=True))
+    # A late import, such as that of the first `torch.save`, replaces a standby once.
+    for _ in range(_CPU_ATTEMPTS):
+        _wait_for_standbys(system)
+        before = totals(pids := processes())
+        time.sleep(_CPU_SECONDS)
+        if processes() == pids:
+            break
+    else:
+        raise SystemExit("the launcher keeps starting or stopping processes")
+    after = totals(pids)
+    seconds, cpu_seconds, wakeups = (new - old for old, new in zip(before, after, strict=True))
     return {
         "background_cpu_percent": round(100 * cpu_seconds / seconds, 2),
         "background_wakeups_per_s": round(wakeups / seconds, 1),
