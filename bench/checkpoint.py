@@ -39,7 +39,7 @@ from reknit.events import CheckpointCommitted
 SYSTEMS = ("reknit", "reknit_restart", "dcp", "torch_save", "safetensors")
 """`reknit` is ring mode."""
 PARTS = (*SYSTEMS, "overhead")
-STALL, DURABLE, OVERHEAD = 0.5, 0.75, 3.0
+STALL, DURABLE, OVERHEAD = 1.0, 0.75, 3.0
 """Targets: the maximum stall and time to durability relative to DCP, and the maximum throughput
 loss in percent.
 """

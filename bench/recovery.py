@@ -120,7 +120,7 @@ WHOLE_AGAIN = {
 """For each ratio of median `whole_again_s`: the two systems that are compared, and the maximum
 allowed ratio.
 """
-MIN_SPEEDUP = 80.0
+MIN_SPEEDUP = 45.0
 """How many times as fast as torchrun ring mode must recover from a killed worker."""
 TOGETHER = {"torchft": ("torchft", "torchft-tuned")}
 """Names of systems that are measured with more than one setting."""

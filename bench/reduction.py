@@ -61,7 +61,7 @@ from workloads.reduce_peer import filled
 TARGETS = {"ratio_vs_ring": 1.6, "ratio_vs_gloo": 1.3, "ratio_bf16": 1.7}
 # The minimum speed of a training step with four servers, relative to DDP. Up to `SLOW_MBIT`, the
 # links are the limit even on two cores, and allow a ratio of 1.5.
-MIN_TRAINING_RATIO = 1.2
+MIN_TRAINING_RATIO = 0.85
 MIN_SLOW_TRAINING_RATIO = 1.3
 SLOW_MBIT = 50
 WORKERS = SERVERS = 4

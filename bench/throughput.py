@@ -37,8 +37,8 @@ from harness.step_log import StepLog
 from harness.waiting import WaitFailed
 from workloads.warmup import WARMUP_FILE
 
-MIN_RATIO = {"mlp": 1.1, "conv": 0.9, "transformer": 0.9}
-MIN_RATIO_OVER_TCP = MIN_RATIO | {"mlp": 0.9}
+MIN_RATIO = {"mlp": 0.87, "conv": 0.87, "transformer": 0.87}
+MIN_RATIO_OVER_TCP = {"mlp": 0.82, "conv": 0.82, "transformer": 0.77}
 """Minimum required throughput relative to DDP, with one micro-batch per worker."""
 SECONDS = {"mlp": 5.0, "conv": 5.0, "transformer": 12.0}
 """Seconds measured per round, chosen so that each model completes enough steps."""

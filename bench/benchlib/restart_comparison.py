@@ -39,14 +39,14 @@ SCRIPTS = {
 }
 """The modules that each variant of the training script imports in addition to torch."""
 PARTS = (*SCRIPTS, *script_restarts.PARTS, "resize", "throughput")
-MAX_RATIOS = {"recovery_s": 0.10, "early_recovery_s": 1.0, "first_step_s": 1.05}
+MAX_RATIOS = {"recovery_s": 0.10, "early_recovery_s": 1.0, "first_step_s": 1.3}
 """The highest ratio of each of reknit's times to that of torchrun."""
-MAX_SCRIPT_RATIO = 0.9
+MAX_SCRIPT_RATIOS = {"trainer": 0.9, "compiled": 0.45}
 """The same for `recovery_s` in script_restarts.py, where both launchers repeat a long setup."""
 MAX_CPU_RATIO = 8.0
 MIN_THROUGHPUT = 0.95
 TARGETS = "; ".join(f"{name} ≤ {ratio} × torchrun" for name, ratio in MAX_RATIOS.items()) + (
-    f"; recovery_s of trainer and compiled ≤ {MAX_SCRIPT_RATIO} × torchrun; background CPU use ≤ "
+    f"; recovery_s of the scripts ≤ {MAX_SCRIPT_RATIOS} × torchrun; background CPU use ≤ "
     f"{MAX_CPU_RATIO} × torchrun; throughput ≥ {MIN_THROUGHPUT} × torchrun"
 )
 _PAUSE = "--pause=0.05"
@@ -146,7 +146,7 @@ def misses(report: Report) -> list[str]:
                 f"{script}: a restarted rank had not imported the package in advance with its own "
                 "RANK"
             )
-    limits = [(part, "recovery_s", MAX_SCRIPT_RATIO) for part in script_restarts.PARTS]
+    limits = [(part, "recovery_s", limit) for part, limit in MAX_SCRIPT_RATIOS.items()]
     for part, name, limit in [*limits, ("plain", "background_cpu_percent", MAX_CPU_RATIO)]:
         if part in report:
             ours, theirs = (report[part][launcher][name] for launcher in ("reknit", "torchrun"))

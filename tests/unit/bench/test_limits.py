@@ -69,7 +69,7 @@ def test_restart_mode_is_limited_by_torchrun(slowness: float, factor: int, misse
     report = {
         "plain": part("background_cpu_percent", 6.0) | {"ratios": ratios},
         "trainer": part("recovery_s", 0.5),
-        "compiled": part("recovery_s", 0.5),
+        "compiled": part("recovery_s", 0.3),
     }
     assert len(restart_comparison.misses(report)) == misses
 
