@@ -165,3 +165,11 @@ def test_measurements_in_readme_are_on_the_generated_benchmark_page() -> None:
     published = set(re.findall(r"\| (\d+\.\d+)", (ROOT / "docs/benchmarks.md").read_text()))
     assert quoted
     assert quoted <= published
+
+
+def test_each_kind_of_trouble_names_a_test() -> None:
+    page = (ROOT / "docs/what-happens-when.md").read_text()
+    tested = re.findall(r"^(\[\^[\w-]+\]): `tests/[\w/]+\.py::\w+`$", page, re.MULTILINE)
+    troubles = re.findall(r"^\| (?!Trouble \|)(.*?) \|", page, re.MULTILINE)
+    assert troubles
+    assert [trouble for trouble in troubles if not trouble.endswith(tuple(tested))] == []
