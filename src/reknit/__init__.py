@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from .worker.state.accumulation import accumulation_steps
     from .worker.state.api import State
 
+    __version__: str
+
 __all__ = [
     "GradientNoise",
     "Ring",
@@ -56,4 +58,12 @@ def __getattr__(name: str) -> Any:
         import importlib  # noqa: PLC0415
 
         return getattr(importlib.import_module(_LAZY_IMPORTS[name]), name)
+    if name == "__version__":
+        from importlib.metadata import version  # noqa: PLC0415
+
+        return version("reknit")
     raise AttributeError(f"module 'reknit' has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return [*__all__, "open", "__version__"]

@@ -15,6 +15,7 @@ import pytest
 from typer.main import get_command
 from typer.testing import CliRunner, Result
 
+import reknit
 from reknit.cli.app import application
 from reknit.config.home import Home
 from reknit.launcher import doctor
@@ -349,7 +350,7 @@ def test_doctor_reports_unwritable_state_directory(monkeypatch: pytest.MonkeyPat
 
 def test_help_and_version() -> None:
     assert "Training:" in call("--help").stdout
-    assert call("--version").stdout.startswith("reknit ")
+    assert call("--version").stdout == f"reknit {reknit.__version__}\n"
     for subcommand in ("run", "up", "checkpoints", "events"):
         assert call(subcommand, "-h").exit_code == 0
 
