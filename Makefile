@@ -171,7 +171,7 @@ format: setup  ## Apply ruff's fixes and formatting
 	$(BIN)/ruff check --fix
 	$(BIN)/ruff format
 
-reference: $(READY)  ## Regenerate the pages in docs/reference from the code
+reference: setup  ## Regenerate the pages in docs/reference from the code
 	$(BIN)/python tools/reference.py
 
 $(VENV)/.docs: $(READY)

@@ -1,13 +1,14 @@
 """Generates the pages in docs/reference from the code. `make reference` runs this file.
 
-The text above a page's `MARKER` is written by hand. The Python API is read from its source, because
-importing it would import torch, transformers and Lightning.
+The text above a page's `MARKER` is written by hand. griffe reads the Python API from its source,
+because importing it would import torch, transformers and Lightning.
 """
 
 from __future__ import annotations
 
 import ast
 import dataclasses
+import functools
 import inspect
 import re
 import textwrap
@@ -15,6 +16,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+import griffe
 import typer.main
 
 from reknit import errors, events
@@ -24,29 +26,30 @@ from reknit.config import settings
 from reknit.job.status.alerts import AlertType
 from reknit.services.monitor import metrics
 
-Function = ast.FunctionDef | ast.AsyncFunctionDef
-
 ROOT = Path(__file__).parents[1]
 MARKER = "<!-- `make reference` generates the rest of this page. -->"
+SIGNATURE_WIDTH = 88
 
-API = {
-    "reknit.State": "worker/state/api.py",
-    "reknit.accumulation_steps": "worker/state/accumulation.py",
-    "reknit.transformers.attach": "worker/integrations/transformers/training.py",
-    "reknit.lightning.attach": "worker/integrations/lightning/fit.py",
-    "reknit.log": "worker/process/metrics.py",
-    "reknit.load": "src/reknit/checkpoint/export.py",
-    "reknit.subscribe": "src/reknit/launcher/subscription.py",
-    "reknit.join": "worker/ring/api.py",
-    "reknit.Ring": "worker/ring/api.py",
-    "reknit.Step": "worker/ring/step.py",
-    "reknit.GradientNoise": "worker/ring/gradients/accumulation.py",
-    "reknit.lease": "worker/leases/api.py",
-    "Lease": "worker/leases/api.py",
-    "Shard": "worker/leases/api.py",
-    "reknit.open": "worker/leases/file_cache.py",
-}
-INTERNAL_METHODS = {"Step.check_finished"}
+# Only the last part of a name in `reknit.worker` is shown, because scripts do not import it.
+API = (
+    "reknit.State",
+    "reknit.worker.state.api.Loop",
+    "reknit.accumulation_steps",
+    "reknit.transformers.attach",
+    "reknit.lightning.attach",
+    "reknit.log",
+    "reknit.load",
+    "reknit.subscribe",
+    "reknit.join",
+    "reknit.Ring",
+    "reknit.Step",
+    "reknit.GradientNoise",
+    "reknit.lease",
+    "reknit.worker.leases.api.Lease",
+    "reknit.worker.leases.api.Shard",
+    "reknit.open",
+)
+INTERNAL_MEMBERS = {"State.__dict__", "Step.check_finished"}
 
 
 def _prose(text: str) -> str:
@@ -72,69 +75,128 @@ def _list(items: Iterable[str]) -> str:
 
 
 def _python_api() -> Iterator[str]:
-    for name, file in API.items():
-        module = ast.parse((ROOT / file).read_text(encoding="utf-8"))
-        node = _definitions(module)[name.rpartition(".")[2]]
-        yield f"## {name}"
-        yield from _describe(node)
-        if isinstance(node, ast.ClassDef):
-            for method in _members(node, properties=False):
-                yield f"### {node.name}.{method.name}"
-                yield from _describe(method)
+    for path in API:
+        definition = _find(path)
+        yield f"## {definition.name if path.startswith('reknit.worker.') else path}"
+        yield from _describe(definition)
+        for name, member in definition.members.items():
+            is_private = name.startswith("_") and not name.endswith("__")
+            qualified_name = f"{definition.name}.{name}"
+            if member.docstring and not is_private and qualified_name not in INTERNAL_MEMBERS:
+                yield f"### `{qualified_name}`"
+                yield from _describe(member)
     yield "## reknit.errors"
-    yield _list(f"`{name}`: {_summary(getattr(errors, name).__doc__)}" for name in errors.__all__)
+    for name in errors.__all__:
+        yield f"### `{name}`"
+        yield from _describe(_find(f"reknit.errors.{name}"))
 
 
-def _definitions(parent: ast.Module | ast.ClassDef) -> dict[str, Any]:
-    kinds = (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
-    return {node.name: node for node in parent.body if isinstance(node, kinds)}
+@functools.cache
+def _module(path: str) -> griffe.Module:
+    """Parse one module. `griffe.load` would parse the whole package, which takes seconds."""
+    package, _, name = path.rpartition(".")
+    stem = ROOT.joinpath("src", *path.split("."))
+    file = stem / "__init__.py" if stem.is_dir() else stem.with_suffix(".py")
+    parent = _module(package) if package else None
+    module = griffe.visit(name, file, file.read_text(encoding="utf-8"), parent=parent)
+    griffe.DataclassesExtension().on_package(pkg=module)
+    return module
 
 
-def _members(owner: ast.ClassDef, *, properties: bool) -> Iterator[Function]:
-    for name, node in _definitions(owner).items():
-        is_public = not name.startswith("_") and f"{owner.name}.{name}" not in INTERNAL_METHODS
-        is_property = "property" in map(ast.unparse, node.decorator_list)
-        if is_public and is_property == properties:
-            yield node
+def _find(path: str) -> Any:
+    """Return the definition of a name in a module, following imports."""
+    module, _, name = path.rpartition(".")
+    member = _module(module).members[name]
+    return _find(member.target_path) if member.is_alias else member
 
 
-def _describe(node: ast.ClassDef | Function) -> Iterator[str]:
-    """Yield the signature, summary, arguments, attributes, result and exceptions."""
-    docstring = ast.get_docstring(node) or ""
-    arguments = _section(docstring, "Args")
-    if not isinstance(node, ast.ClassDef):
-        yield _signature(node.name, node)
-    elif arguments and (constructor := _definitions(node).get("__init__")):
-        yield _signature(node.name, constructor)
-    yield _summary(docstring)
-
-    entries = _split_entries(arguments + _section(docstring, "Attributes"))
-    if isinstance(node, ast.ClassDef):
-        entries += [(one.name, ast.get_docstring(one)) for one in _members(node, properties=True)]
-    yield _list(f"`{name}`: {_summary(text)}" for name, text in entries)
-    if result := _section(docstring, "Returns"):
-        yield f"*Returns:* {_prose(result)}"
-    for name, condition in _split_entries(_section(docstring, "Raises")):
-        yield f"*Raises* `{name}`: {_prose(condition)}"
+def _describe(definition: Any) -> Iterator[str]:
+    """Yield the declaration of a function, class or property, and its whole docstring."""
+    sections = definition.docstring.parse("google", returns_multiple_items=False, warnings=False)
+    if definition.is_function:
+        yield _python(_signature(definition))
+    elif definition.is_attribute:
+        yield f"Property of type `{_code(definition.annotation)}`."
+    elif any(isinstance(section, griffe.DocstringSectionParameters) for section in sections):
+        constructor = _signature(definition.members["__init__"], indent="    ")
+        yield _python(f"class {definition.name}:\n{constructor}")
+    elif definition.bases:  # Scripts do not call the constructor of such a class.
+        yield f"Bases: {_names(map(_code, definition.bases))}."
+    for section in sections:
+        yield from _section(section)
 
 
-def _section(docstring: str, title: str) -> str:
-    match = re.search(rf"^{title}:\n((?: .*\n)+)", docstring + "\n", re.MULTILINE)
-    return textwrap.dedent(match[1]) if match else ""
+def _section(section: griffe.DocstringSection) -> Iterator[str]:
+    match section:
+        case griffe.DocstringSectionText():
+            text, _, example = section.value.partition("Example::\n")
+            yield from map(_paragraph, text.split("\n\n"))
+            if example:
+                yield "**Example**"
+                yield _python(textwrap.dedent(example).strip())
+        case griffe.DocstringSectionParameters():
+            yield "**Arguments**"
+            yield _list(f"`{one.name}`: {_paragraph(one.description)}" for one in section.value)
+        case griffe.DocstringSectionAttributes():
+            yield "**Attributes**"
+            yield _list(
+                f"`{one.name}` (`{_code(one.annotation)}`): {_paragraph(one.description)}"
+                for one in section.value
+            )
+        case griffe.DocstringSectionRaises():
+            yield "**Raises**"
+            yield _list(
+                f"`{one.annotation}`: {_paragraph(one.description)}" for one in section.value
+            )
+        case griffe.DocstringSectionReturns() | griffe.DocstringSectionYields():
+            [result] = section.value
+            yield f"**{section.kind.value.capitalize()}:** {_paragraph(result.description)}"
+        case _:
+            raise NotImplementedError(f"cannot render a docstring's {section.kind.value} section")
 
 
-def _split_entries(section: str) -> list[Any]:
-    """Return the name and the text of each entry in a section of a docstring."""
-    return re.findall(r"^(\S[^:]*):(.*(?:\n .*)*)", section, re.MULTILINE)
+def _paragraph(text: str) -> str:
+    """Convert a paragraph of a docstring to Markdown. Unlike help text, it can have emphasis."""
+    markdown = _prose(text).replace(r"\*", "*")
+    return re.sub(r"\bdocs/([\w/-]+\.md)", r"[\g<0>](../\1)", markdown)
 
 
-def _signature(name: str, function: Function) -> str:
-    for node in ast.walk(function.args):
-        if isinstance(node, ast.arg):
-            node.annotation = None
-    parameters = re.sub(r"^self(, /)?(, )?", "", ast.unparse(function.args))
-    prefix = "async " if isinstance(function, ast.AsyncFunctionDef) else ""
-    return f"`{prefix}{name}({parameters})`"
+def _python(code: str) -> str:
+    return f"```python\n{code}\n```"
+
+
+def _signature(function: griffe.Function, indent: str = "") -> str:
+    kinds = griffe.ParameterKind
+    parameters: list[str] = []
+    for parameter in function.parameters:
+        has_star = any(one.startswith("*") for one in parameters)
+        if parameter.kind is kinds.keyword_only and not has_star:
+            parameters.append("*")
+        stars = {kinds.var_positional: "*", kinds.var_keyword: "**"}.get(parameter.kind, "")
+        annotation = f": {_code(parameter.annotation)}" if parameter.annotation else ""
+        default = f" = {_code(parameter.default)}" if parameter.default and not stars else ""
+        parameters.append(f"{stars}{parameter.name}{annotation}{default}")
+
+    start = f"{indent}{'async ' if 'async' in function.labels else ''}def {function.name}("
+    end = f") -> {_code(function.returns)}: ..."
+    line = start + ", ".join(parameters) + end
+    if len(line) <= SIGNATURE_WIDTH:
+        return line
+    return "\n".join([start, *(f"{indent}    {one}," for one in parameters), indent + end])
+
+
+def _code(expression: griffe.Expr | str) -> str:
+    """Return a type or a default, with the values of reknit's constants and type aliases."""
+    if isinstance(expression, str):
+        return expression.replace("'", '"')
+    if not isinstance(expression, griffe.ExprName):
+        return "".join(map(_code, expression.iterate(flat=True)))
+    if expression.canonical_path.startswith("reknit."):
+        definition = _find(expression.canonical_path)
+        # The value of a type variable is a call.
+        if definition.is_attribute and not isinstance(definition.value, griffe.ExprCall):
+            return _code(definition.value)
+    return expression.name
 
 
 def _cli() -> Iterator[str]:

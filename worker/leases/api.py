@@ -52,11 +52,11 @@ class Shard(list[Any]):
 
     def __init__(self, items: Sequence[Any], number: int, epoch: int, indices: range) -> None:
         super().__init__(items)
-        self.number = number
-        self.epoch = epoch
-        self.indices = indices
+        self.number: int = number
+        self.epoch: int = epoch
+        self.indices: range = indices
         self.result: Any = None
-        self.failure = ""
+        self.failure: str = ""
 
     def __setattr__(self, name: str, value: Any) -> None:
         if self.closed and name in {"result", "failure"}:

@@ -67,7 +67,7 @@ def open(  # noqa: A001 - the same name as in fsspec and PIL
         address: A path, for example on a slow network mount, or a URL that fsspec supports, such as
             ``s3://…``.
         mode: Must be ``"rb"``.
-        options: Options for the file system, as for ``fsspec.open``.
+        **options: Options for the file system, as for ``fsspec.open``.
 
     Raises:
         UsageError: If ``mode`` is not ``"rb"``.
@@ -75,11 +75,10 @@ def open(  # noqa: A001 - the same name as in fsspec and PIL
             unchanged.
         ImportError: If the fsspec package for the URL's protocol is not installed.
 
-    Example:
-        ```python
+    Example::
+
         with reknit.open("s3://bucket/images/0001.jpg") as file:
             image = PIL.Image.open(file).convert("RGB")
-        ```
     """
     if mode != "rb":
         raise UsageError(

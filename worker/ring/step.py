@@ -80,16 +80,16 @@ class Step:
     """
 
     def __init__(self, loop: StepLoop, index: int) -> None:
-        self.index = index
-        self.complete = False
-        self.rounds = 1
-        self.batch = 0
-        self.noise = 0.0
+        self.index: int = index
+        self.complete: bool = False
+        self.rounds: int = 1
+        self.batch: int = 0
+        self.noise: float = 0.0
         self.metrics: dict[str, float] = {}
         self.nonfinite: tuple[tuple[int, tuple[int, ...]], ...] = ()
-        self.generation = 0
-        self.passes = 0
-        self.broken = False
+        self.generation: int = 0
+        self.passes: int = 0
+        self.broken: bool = False
         self.summary: StepSummary | None = None
         self._loop = loop
         self._iterator: weakref.ref[Generator[Any]] | None = None

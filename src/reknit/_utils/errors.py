@@ -60,13 +60,14 @@ class ReknitError(Exception):
 
     Attributes:
         exit_code: The exit code of the CLI for this error.
+        hint: One sentence with the user's next step, or empty.
     """
 
-    exit_code = 1
+    exit_code: int = 1
 
     def __init__(self, message: str, *, hint: str = "") -> None:
         super().__init__(message)
-        self.hint = hint  # One sentence with the user's next step, or empty.
+        self.hint: str = hint
         if hint:
             self.add_note(f"hint: {hint}")  # Makes the hint appear in tracebacks.
 

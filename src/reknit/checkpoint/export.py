@@ -64,7 +64,7 @@ _LOADABLE_TYPES = (
 
 
 def load(path: str | os.PathLike[str] = "latest", *, rank: int | None = None) -> dict[str, Any]:
-    """Load a checkpoint, and return the state dict or value of each named item of the `State`.
+    """Load the items of a `State` from a checkpoint.
 
     Parameter names have no `torch.compile` or DistributedDataParallel prefixes, and all tensors are
     whole and on the CPU. `state["reknit"]` contains the job, run, checkpoint ID, step and epoch.
@@ -76,6 +76,9 @@ def load(path: str | os.PathLike[str] = "latest", *, rank: int | None = None) ->
         rank: The rank whose state is loaded. It is required if the ranks train different models,
             such as their own experts. By default, buffers and plain values are those of rank 0,
             and an optimizer or an untrained module that differs is skipped with a warning.
+
+    Returns:
+        The state dict or value of each item, by its name in the `State`.
 
     Raises:
         UsageError: If no checkpoint is found, or `rank` is required or does not exist.

@@ -51,8 +51,12 @@ async def subscribe(
 
     Example::
 
-        async for alert in reknit.subscribe("monitor.alert", job="demo", nats="viewer.json"):
-            print(alert.state, alert.alert, alert.reason)
+        async def print_alerts():
+            async for alert in reknit.subscribe("monitor.alert", job="demo", nats="viewer.json"):
+                print(alert.state, alert.alert, alert.reason)
+
+
+        asyncio.run(print_alerts())
     """
     for kind in kinds:
         if kind not in _STABLE_KINDS:

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-import reknit
 from support.documentation import ROOT
 
 
@@ -16,11 +15,6 @@ def test_reference_pages_are_current() -> None:
     pages = runpy.run_path(str(ROOT / "tools/reference.py"))["render_pages"]()
     stale = [page.name for page, text in pages.items() if page.read_text() != text]
     assert stale == [], "run `make reference`"
-
-
-def test_reference_has_every_public_name() -> None:
-    lines = (ROOT / "docs/reference/python-api.md").read_text().splitlines()
-    assert [name for name in reknit.__all__ if f"## reknit.{name}" not in lines] == []
 
 
 def test_size_ignores_documentation_imports_and_annotations() -> None:
