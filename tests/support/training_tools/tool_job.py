@@ -52,6 +52,10 @@ class ToolJob:
             "OMP_NUM_THREADS": "1",
         } | variables
 
+    def kill_at(self, step: int, rank: int) -> None:
+        """Make a rank kill itself when it first starts a step."""
+        (self._records / f"kill-{step}-{rank}").touch()
+
     def run(self, command: Sequence[str]) -> Command:
         """Run a command to its successful end."""
         job = self._sandbox.spawn(command, variables=self._variables)
@@ -73,7 +77,7 @@ class ToolJob:
     def run_with_faults(self, command: Sequence[str]) -> None:
         """Kill two ranks, stop the job, and repeat the command. Check where each resume starts."""
         for rank, step in enumerate(_KILL_STEPS):
-            (self._records / f"kill-{step}-{rank}").touch()
+            self.kill_at(step, rank)
         output = self.run_until(_STOP_STEP, command).shown
         resumes = sorted(set(map(int, re.findall(r"after step (\d+) from memory", output))))
         assert len(resumes) == len(_KILL_STEPS), output
