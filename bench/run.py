@@ -22,13 +22,8 @@ from typing import Any
 from benchlib import machine, published, regressions, tables
 from benchlib.published import BENCHMARKS, ROOT
 
-WITHIN = 3600.0
-"""Timeout in seconds for each benchmark."""
 
-
-def run_benchmark(
-    args: tuple[str, ...], source: Path = ROOT, within: float = WITHIN
-) -> tuple[Any, str]:
+def run_benchmark(args: tuple[str, ...], source: Path, within: float) -> tuple[Any, str]:
     """Run one benchmark.
 
     Returns its JSON report (None if it printed none) and an error message (empty on success).
@@ -84,7 +79,7 @@ def run_published(names: list[str], *, store: bool) -> int:
         benchmark = BENCHMARKS[name]
         print(f"--- {benchmark.command}", file=sys.stderr, flush=True)
         description = machine.describe()
-        report, problem = run_benchmark(tuple(benchmark.arguments.split()))
+        report, problem = run_benchmark(tuple(benchmark.arguments.split()), ROOT, benchmark.timeout)
         if problem:
             problems[name] = problem
         if report is not None:

@@ -9,6 +9,14 @@ again when a replacement arrives.
 With `--control-plane rendezvous`, there are only the nodes and the object store. The first node
 runs the broker and the services, and is replaced like any other.
 
+With `--unattended`, such a cluster runs a job in restart mode on two nodes, with one spare and
+default settings. There are 29 small bursts at even intervals, and no node is replaced. Halfway
+through, the device of one node breaks for good, and the job must leave that node and no other. The
+reference is the same script without reknit's lines under torchrun.
+
+In all cases, the memory, descriptors and threads of each process must level off, and so must the
+files. The median of the last third of each series may exceed that of the first third only slightly.
+
 A seed always gives the same sequence of faults. Their timing depends on the machine, so reproducing
 a failure may take several runs. The exit status is 1 if any check fails, in which case the logs and
 the state directories are kept.
@@ -40,14 +48,14 @@ from benchlib.soak.commands import Timeline, holds_within, run
 from benchlib.soak.observer import Observer
 from benchlib.soak.records import Records
 from benchlib.soak.rendezvous import RendezvousCluster
-from benchlib.soak.resources import Resources
+from benchlib.soak.resources import Resources, evaluate
 from benchlib.soak.scenario import RunFailed, Scenario, Stalled
+from benchlib.soak.unattended import UnattendedCluster, UnattendedScenario
 from harness.hosts import NoHosts, enter_private_network
+from harness.waiting import WaitFailed
 from workloads.soak_records import SAMPLES, STEPS_PER_EPOCH
 
 MIN_FAULTS_PER_MINUTE = 5
-MAX_RSS_GROWTH_MB = 50.0
-MAX_FD_GROWTH = 16
 CLUSTERS = {"separate": Cluster, "rendezvous": RendezvousCluster}
 
 
@@ -79,13 +87,17 @@ async def train(
 
 async def measure(cluster: Cluster, timeline: Timeline, args: argparse.Namespace) -> dict[str, Any]:
     """Run the soak test on a cluster that has not started yet, and return the report."""
-    scenario, resources = Scenario(cluster, timeline, args.seed, args.kinds), Resources(cluster)
+    scenario_class = UnattendedScenario if args.unattended else Scenario
+    scenario = scenario_class(cluster, timeline, args.seed, args.kinds)
+    resources = Resources(cluster, args.minutes * 60)
     error = await train(cluster, scenario, resources, args.minutes * 60)
     seconds = time.monotonic() - scenario.start_time
     records = cluster.observer.records
     records.update()
     steps = records.steps if error else cluster.observer.length
     timeline.log(f"{error or 'the run has completed'}; checking the result")
+    (cluster.directory / "resources.json").write_text(json.dumps(resources.series))
+    misses = [str(error)] if error else []
 
     sample_problems = []
     if cluster.mode == "ring" and cluster.keeps_ledger and not error:
@@ -94,7 +106,11 @@ async def measure(cluster: Cluster, timeline: Timeline, args: argparse.Namespace
     await holds_within(10.0, lambda: not leftovers.find(cluster))
     remaining = leftovers.find(cluster)
     records.update()  # After an error, the workers may have continued until the shutdown.
-    expected = await reference.failure_free_records(cluster, records.steps if error else steps)
+    try:
+        expected = await reference.failure_free_records(cluster, records.steps if error else steps)
+    except (OSError, WaitFailed) as failure:  # The other results of a long run are still valuable.
+        misses.append(str(failure))
+        expected = Records(cluster.directory / "reference")
     weight_problems = checks.weight_problems(records.digests, expected.digests, steps)
     resizes = None
     if cluster.mode == "ring":
@@ -107,26 +123,19 @@ async def measure(cluster: Cluster, timeline: Timeline, args: argparse.Namespace
             before.size != after.size for before, after in itertools.pairwise(records.attempts)
         )
 
-    rss_growth, rss_problems = growth(resources.rss_mb, MAX_RSS_GROWTH_MB, "resident memory in MB")
-    fd_growth, fd_problems = growth(
-        resources.descriptors, MAX_FD_GROWTH, "number of file descriptors"
-    )
-    misses = [str(error)] if error else []
-    if (
-        not error
-        and not args.only
-        and len(scenario.delivered) < MIN_FAULTS_PER_MINUTE * args.minutes
-    ):
-        misses.append(f"fewer than {MIN_FAULTS_PER_MINUTE} faults per minute were delivered")
-    if not error and not args.only and resizes == 0:
-        misses.append("the world size never changed")
-    misses += [
-        *weight_problems,
-        *sample_problems,
-        *rss_problems,
-        *fd_problems,
-        *cluster.observer.crashes,
-    ]
+    incidents = len(scenario.delivered) + cluster.observer.checkpoints
+    history_kb = max(resources.history_kb.values(), default=0.0) / max(1, incidents)
+    growths, growth_problems = evaluate(resources.series, history_kb, is_unattended=args.unattended)
+    unattended_results = {}
+    if isinstance(scenario, UnattendedScenario):
+        unattended_results, problems = scenario.results(args.minutes * 60)
+        misses += problems
+    elif not error and not args.only:
+        if len(scenario.delivered) < MIN_FAULTS_PER_MINUTE * args.minutes:
+            misses.append(f"fewer than {MIN_FAULTS_PER_MINUTE} faults per minute were delivered")
+        if resizes == 0:
+            misses.append("the world size never changed")
+    misses += [*weight_problems, *sample_problems, *growth_problems, *cluster.observer.crashes]
     misses += [f"left behind: {leftover}" for leftover in remaining]
     return {
         "faults": len(scenario.delivered),
@@ -137,30 +146,20 @@ async def measure(cluster: Cluster, timeline: Timeline, args: argparse.Namespace
         "goodput": round(steps / seconds / scenario.failure_free_rate, 3)
         if scenario.failure_free_rate
         else None,
-        "rss_growth_mb": rss_growth,
-        "fd_growth": fd_growth,
+        **unattended_results,
+        **growths,
         "leftovers": len(remaining),
         "mode": args.mode,
         "control_plane": args.control_plane,
         "seed": args.seed,
         "steps": steps,
+        "checkpoints": cluster.observer.checkpoints,
         "seconds": round(seconds),
         "faults_by_kind": dict(sorted(Counter(fault.kind for fault in scenario.delivered).items())),
         "faults_by_moment": dict(Counter(fault.moment for fault in scenario.delivered)),
         "unexpected_exits": cluster.unexpected_exits,
         "misses": misses,
     }
-
-
-def growth(
-    series: dict[str, list[float]], limit: float, what: str
-) -> tuple[float | None, list[str]]:
-    """Return the largest growth of any series, and a problem if it is too large or unknown."""
-    largest = checks.largest_growth(series)
-    if largest is None:
-        return None, [f"the run was too short to measure the growth of the {what}"]
-    value, name = largest
-    return round(value, 1), [f"the {what} of {name} grew by {value:.0f}"] if value > limit else []
 
 
 async def soak(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
@@ -179,7 +178,12 @@ async def soak(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             asyncio.get_running_loop().add_signal_handler(number, task.cancel)
         observer = Observer(Records(directory), timeline)
-        cluster = CLUSTERS[args.control_plane](args.mode, sandbox, directory, observer, timeline)
+        parts = (args.mode, sandbox, directory, observer, timeline)
+        cluster = (
+            UnattendedCluster(*parts, seconds=args.minutes * 60)
+            if args.unattended
+            else CLUSTERS[args.control_plane](*parts)
+        )
         cleanup.callback(cluster.destroy)
         return await measure(cluster, timeline, args)
 
@@ -198,6 +202,11 @@ def parse_arguments() -> argparse.Namespace:
         help="where the broker runs (default: separate)",
     )
     parser.add_argument(
+        "--unattended",
+        action="store_true",
+        help="run a job with a spare and a bad node; overrides --mode and --control-plane",
+    )
+    parser.add_argument(
         "--minutes", type=float, default=10.0, help="duration of the faults (default: 10)"
     )
     parser.add_argument(
@@ -214,6 +223,10 @@ def parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
+    if args.unattended:
+        if args.only:
+            parser.error("--unattended has its own faults, and cannot be combined with --only")
+        args.mode, args.control_plane = "restart", "rendezvous"
     targets = CLUSTERS[args.control_plane].targets
     if args.mode != "ring":
         targets -= {"reduction"}
@@ -249,6 +262,7 @@ def main() -> int:
     )
     replay += f" --control-plane {args.control_plane}"
     replay += f" --only {args.only}" if args.only else ""
+    replay += " --unattended" if args.unattended else ""
     keep = True
     try:
         report = asyncio.run(soak(args, directory))
@@ -262,7 +276,7 @@ def main() -> int:
         keep = bool(report["misses"])
         return 1 if keep else 0
     except (asyncio.CancelledError, KeyboardInterrupt):
-        keep = False
+        keep = args.unattended  # Such a run takes hours to repeat.
         return 130
     finally:
         if keep:

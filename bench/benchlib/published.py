@@ -29,11 +29,13 @@ class Benchmark:
         arguments: The script in `bench/` and its arguments.
         table: Converts the script's JSON report into rows.
         is_long: Whether the benchmark only runs if it is selected by name.
+        timeout: The seconds after which the benchmark is stopped.
     """
 
     arguments: str
     table: Callable[[Any], tables.Rows]
     is_long: bool = False
+    timeout: float = 3600.0
 
     @property
     def command(self) -> str:
@@ -76,6 +78,9 @@ BENCHMARKS = {
     "scale": Benchmark("scale.py --only checkpoints restarts", tables.scale),
     "soak_restart": Benchmark("soak.py --mode restart --minutes 15", tables.soak, is_long=True),
     "soak_ring": Benchmark("soak.py --mode ring --minutes 15", tables.soak, is_long=True),
+    "soak_unattended": Benchmark(
+        "soak.py --unattended --minutes 120", tables.soak_unattended, is_long=True, timeout=4 * 3600
+    ),
     "slurm": Benchmark("slurm.py", tables.slurm, is_long=True),
 }
 

@@ -291,6 +291,34 @@ def soak(report: Report) -> Rows:
     }
 
 
+def soak_unattended(report: Report) -> Rows:
+    def growth(*keys: str, digits: int = 0) -> str:
+        values = [report[key] for key in keys]
+        return "not measured" if None in values else f"{max(values):,.{digits}f}"
+
+    has_replaced_node = report["only_broken_node_left"] and report["spare_took_over"]
+    results = {
+        "Minutes": f"{report['seconds'] / 60:.0f}",
+        "Steps": f"{report['steps']:,}",
+        "Faults": str(report["faults"]),
+        "Restarts": str(report["restarts"]),
+        "The spare replaced the broken node, and no other node was blamed": _yes_or_no(
+            has_replaced_node
+        ),
+        "Weights identical to torchrun's after every step": _yes_or_no(report["identical"]),
+        "Longest life of a rank (minutes)": f"{report['longest_rank_seconds'] / 60:.0f}",
+        "Largest growth of a process's memory (MB)": growth("rss_growth_mb", digits=1),
+        "Largest growth of its descriptors": growth("fd_growth"),
+        "Largest growth of its threads": growth("thread_growth"),
+        "Largest growth of a directory (files)": growth("file_growth", "checkpoint_file_growth"),
+        "Largest growth of a directory (kB)": growth("file_growth_kb", "checkpoint_growth_kb"),
+        "History for each fault or checkpoint (kB)": growth("history_kb_per_incident"),
+        "All checks passed": _yes_or_no(not report["misses"]),
+    }
+    for measure, value in results.items():
+        yield {f"Unattended job with seed {report['seed']}": measure, "Result": value}
+
+
 def slurm(report: list[Report]) -> Rows:
     def cell(job: Report | None) -> str:
         if not job:

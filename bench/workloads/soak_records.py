@@ -74,6 +74,11 @@ class Recorder:
         os.write(self._descriptor, json.dumps({"kind": kind, **origin, **fields}).encode() + b"\n")
 
 
+def broken_device_file(directory: Path, node: str) -> Path:
+    """Return the file whose existence makes each step on a node raise a device error."""
+    return directory / f"broken-{node}"
+
+
 def write_length(directory: Path, steps: int) -> None:
     """Atomically set the number of steps after which the run ends."""
     new = directory / f"{LENGTH_FILE}.new"

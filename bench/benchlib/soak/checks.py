@@ -5,6 +5,8 @@ from __future__ import annotations
 import statistics
 from collections.abc import Collection, Mapping, Sequence
 
+from reknit.events import NodeJudged
+
 MIN_SAMPLES = 12
 """The number of measurements that a series needs before its growth is evaluated."""
 
@@ -54,6 +56,19 @@ def sample_problems(
         if repeated or skipped:
             return [f"epoch {epoch} repeated {repeated} samples and skipped {skipped}"]
     return [] if steps else ["no step was completed"]
+
+
+def bad_node_problems(judgments: Sequence[NodeJudged], broken: str) -> list[str]:
+    """Check that the job has left the broken node for good, and has never blamed another one."""
+    problems = [
+        f"{each.node} was wrongly judged bad: {each.evidence}"
+        for each in judgments
+        if each.is_bad and each.node != broken
+    ]
+    states = [each.state for each in judgments if each.node == broken]
+    if states[-1:] != ["left"]:
+        problems.append(f"the job has not left the broken node; its verdicts are {states}")
+    return problems
 
 
 def largest_growth(series: Mapping[str, Sequence[float]]) -> tuple[float, str] | None:

@@ -61,6 +61,8 @@ class Cluster:
     Attributes:
         targets: The targets of faults that this kind of cluster has.
         keeps_ledger: Whether the sample ledger survives all faults.
+        training_nodes: The number of nodes that train after a recovery.
+        checkpoint_seconds: The interval of the checkpoints, or 0 if they follow the steps.
         node_hosts: The hosts of the nodes.
         machines: The current machines. A new node takes the position of the node that it replaces.
         secure: The directory with the certificate authority and the credentials.
@@ -70,6 +72,8 @@ class Cluster:
 
     targets = TARGETS - {"rendezvous"}
     keeps_ledger = True
+    training_nodes = NODES
+    checkpoint_seconds = 0.0
 
     def __init__(
         self,
@@ -169,6 +173,10 @@ class Cluster:
     def _control_plane_env(self) -> dict[str, str]:
         return {"REKNIT_NATS_REPLICAS": str(brokers.COUNT)}
 
+    def _job_arguments(self) -> tuple[str, ...]:
+        script = (str(SCRIPTS / f"soak_{self.mode}.py"), str(self.directory), str(PACE))
+        return *_RUN_FLAGS, *_MODE_FLAGS[self.mode], *script
+
     def _needs_replacement(self, _node: Machine) -> bool:
         return not self.observer.finished
 
@@ -218,8 +226,7 @@ class Cluster:
             self.sandbox, self.directory, "node", f"node{next(self._node_numbers)}", host
         )
         flags = (*self._control_plane_flags(), f"--node={node.name}", f"--host={host.address}")
-        script = (str(SCRIPTS / f"soak_{self.mode}.py"), str(self.directory), str(PACE))
-        node.command = (*REKNIT, "run", *flags, *_RUN_FLAGS, *_MODE_FLAGS[self.mode], *script)
+        node.command = (*REKNIT, "run", *flags, *self._job_arguments())
         node.env = self._env | {NODE_VARIABLE: node.name}
         node.start()
         return node

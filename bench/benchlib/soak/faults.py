@@ -20,6 +20,7 @@ from benchlib.soak.cluster import Cluster
 from benchlib.soak.commands import holds_within
 from benchlib.soak.machine import Machine
 from benchlib.soak.schedule import SERVICES, Fault
+from workloads.soak_records import broken_device_file
 
 _RESTART_TIMEOUT = 20.0
 
@@ -175,6 +176,15 @@ async def _corrupt_checkpoint(cluster: Cluster, fault: Fault) -> AsyncIterator[s
 
 
 @contextlib.asynccontextmanager
+async def _break_device(cluster: Cluster, fault: Fault) -> AsyncIterator[str]:
+    """Make each further step on a node raise a device error. This fault is never healed."""
+    nodes = cluster.with_role("node")
+    node = nodes[fault.pick % len(nodes)]
+    broken_device_file(cluster.directory, node.name).touch()
+    yield node.name
+
+
+@contextlib.asynccontextmanager
 async def _rolling_restart(cluster: Cluster, _fault: Fault) -> AsyncIterator[str]:
     restarted = [
         machine.name
@@ -209,5 +219,6 @@ ACTIONS: dict[str, Callable[[Cluster, Fault], contextlib.AbstractAsyncContextMan
     "full-disk": _full_disk,
     "garbage": _garbage,
     "corrupt": _corrupt_checkpoint,
+    "break": _break_device,
     "rolling-restart": _rolling_restart,
 }

@@ -9,10 +9,12 @@ from __future__ import annotations
 import os
 import socket
 import sys
-from pathlib import Path
+from pathlib import Path, PurePath
+from typing import Any
 
 from benchlib.job import NAME, SCRIPTS
 from benchlib.soak.commands import wait_for
+from benchlib.soak.files import File
 from benchlib.soak.machine import Machine
 from harness.hosts import LOCAL_ADDRESS
 from harness.sandbox import Sandbox
@@ -47,6 +49,7 @@ class ObjectStore:
         )
         self.client_env = _CLIENT_ENV | {"AWS_ENDPOINT_URL": f"http://{relay.host.address}:{_PORT}"}
         self._corrupted: set[str] = set()
+        self._client: Any = None
 
     async def start(self, sandbox: Sandbox, directory: Path) -> None:
         """Start the server and create the bucket."""
@@ -65,9 +68,16 @@ class ObjectStore:
         )
         sandbox.spawn(command, tag=TAG, log=directory / "logs" / f"{TAG}.log", cwd=directory)
         await wait_for("the S3 server", _is_listening)
-        boto3.client("s3").create_bucket(Bucket=_BUCKET)
+        self._client = boto3.client("s3")
+        self._client.create_bucket(Bucket=_BUCKET)
         # Loads the S3 client now, which would otherwise delay a fault.
         list_manifests(storage_path(URL), NAME)
+
+    def files(self) -> list[File]:
+        """Return all objects of the bucket."""
+        pages = self._client.get_paginator("list_objects_v2").paginate(Bucket=_BUCKET)
+        objects = [each for page in pages for each in page.get("Contents", ())]
+        return [(PurePath(each["Key"]), each["Size"]) for each in objects]
 
     def corrupt_latest_checkpoint(self, pick: int) -> str:
         """Flip a bit in the latest checkpoint, and return the file's path, or an empty string.

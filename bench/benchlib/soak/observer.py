@@ -14,6 +14,7 @@ from reknit.events import (
     AgentJoined,
     CheckpointCommitted,
     JobFinished,
+    NodeJudged,
     NodeQuarantined,
     NodeReady,
     WorkerDying,
@@ -35,6 +36,8 @@ class Observer:
         quarantined: The nodes that have been quarantined.
         crashes: Descriptions of the workers that died of an invalid memory access, which no fault
             should cause.
+        judgments: The verdicts on nodes, in their order.
+        checkpoints: The number of checkpoints that have been committed.
         checkpoint_at: The time at which the latest checkpoint was committed.
     """
 
@@ -44,6 +47,8 @@ class Observer:
         self.finished: JobFinished | None = None
         self.quarantined: set[str] = set()
         self.crashes: list[str] = []
+        self.judgments: list[NodeJudged] = []
+        self.checkpoints = 0
         self.checkpoint_at = 0.0
         self._timeline = timeline
         self._forked: dict[str, set[int]] = defaultdict(set)
@@ -99,7 +104,10 @@ class Observer:
             ):
                 self._announce("recovery")
             case CheckpointCommitted():
+                self.checkpoints += 1
                 self.checkpoint_at = time.time()
+            case NodeJudged():
+                self.judgments.append(event)
             case NodeQuarantined():
                 self.quarantined.add(event.node)
             # In restart mode, a run is stopped and replaced with a new one if all of its nodes were

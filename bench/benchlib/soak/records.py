@@ -25,6 +25,7 @@ class Records:
         executions: In restart mode, the records of each step at each world size.
         attempts: In restart mode, the attempts in which rank 0 has completed a step.
         rank_pids: In restart mode, the latest process of each rank that has completed a step.
+        training_seconds: The time from the first to the latest completed step of each process.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -40,6 +41,8 @@ class Records:
         )
         self.attempts: list[Attempt] = []
         self.rank_pids: dict[int, int] = {}
+        self.training_seconds: dict[int, float] = {}
+        self._first_step_at: dict[int, float] = {}
 
     def samples(self) -> dict[int, set[int]]:
         """Return the samples of each step."""
@@ -71,3 +74,5 @@ class Records:
                 self.attempts.append(Attempt(record["size"]))
             self.attempts[-1].steps.append(step)
         self.rank_pids[record["rank"]] = record["pid"]
+        first_step_at = self._first_step_at.setdefault(record["pid"], record["time"])
+        self.training_seconds[record["pid"]] = record["time"] - first_step_at

@@ -7,20 +7,31 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from benchlib import marked_scripts
 from benchlib.job import NAME, SCRIPTS
+from benchlib.soak import unattended
 from benchlib.soak.cluster import Cluster
 from benchlib.soak.commands import wait_for
 from benchlib.soak.records import Records
+from harness.job import torchrun
 from harness.sandbox import REKNIT
 from workloads.soak_records import HISTORY_FILE, write_length
 
 
 async def failure_free_records(cluster: Cluster, steps: int) -> Records:
-    """Train `steps` steps in a plain loop in one process, and return its records."""
+    """Train `steps` steps without reknit, and return the records.
+
+    The script of an unattended job runs under torchrun. The others have a loop in one process.
+    """
     directory = cluster.directory / "reference"
     directory.mkdir()
     records = Records(directory)
-    if cluster.mode == "ring":
+    if isinstance(cluster, unattended.UnattendedCluster):
+        write_length(directory, steps)
+        modules = (SCRIPTS / "soak_model.py", SCRIPTS / "soak_records.py")
+        script = marked_scripts.install(unattended.SCRIPT, modules, directory, with_reknit=False)
+        command = [*torchrun(cluster.training_nodes), str(script), str(directory), "0"]
+    elif cluster.mode == "ring":
         write_length(directory, steps)
         command = [sys.executable, str(SCRIPTS / "soak_plain_loop.py"), str(directory)]
     else:

@@ -20,7 +20,7 @@ STALL_SECONDS = 240.0
 It is twice reknit's longest retry timeout.
 """
 _CHECKPOINT_AGE = 60.0
-"""A job has not recovered while its latest checkpoint is older than this many seconds."""
+"""A job has not recovered while a checkpoint is overdue by more than this many seconds."""
 _BASELINE_SECONDS = 15.0
 _PAUSE_SECONDS = 2.0
 _MOMENT_TIMEOUTS: dict[Moment, float] = {"startup": 60.0, "end": 60.0}
@@ -65,7 +65,7 @@ class Scenario:
         self.start_time = time.monotonic()
         await self._inject_burst(schedule.edge_burst(self._seed, self._kinds, "startup"))
         await self._wait_for_recovery()
-        await self._measure_failure_free_rate()
+        await self._measure_failure_free_rate(_BASELINE_SECONDS)
         for number, burst in enumerate(schedule.bursts(self._seed, self._kinds), start=1):
             if time.monotonic() - self.start_time > seconds:
                 break
@@ -76,13 +76,16 @@ class Scenario:
             await self._inject_burst(burst)
             await self._wait_for_recovery()
             await asyncio.sleep(_PAUSE_SECONDS)
+        self._set_length()
+        await self._inject_burst(schedule.edge_burst(self._seed, self._kinds, "end"))
+        await self._wait_until_done(self._pending_for_end)
+
+    def _set_length(self) -> None:
         # The margin of at least one epoch ensures that all workers see the length before any of
         # them reaches it.
         self._observer.length = (self._records.steps // STEPS_PER_EPOCH + 2) * STEPS_PER_EPOCH
         write_length(self._cluster.directory, self._observer.length)
         self._timeline.log(f"the run ends after {self._observer.length} steps")
-        await self._inject_burst(schedule.edge_burst(self._seed, self._kinds, "end"))
-        await self._wait_until_done(self._pending_for_end)
 
     async def _inject_burst(self, burst: Burst) -> None:
         async with asyncio.TaskGroup() as tasks:
@@ -112,9 +115,9 @@ class Scenario:
         else:
             self._timeline.log(f"healed {fault.kind}: {description}", show=False)
 
-    async def _measure_failure_free_rate(self) -> None:
+    async def _measure_failure_free_rate(self, seconds: float) -> None:
         steps, start_time = self._records.steps, time.monotonic()
-        await asyncio.sleep(_BASELINE_SECONDS)
+        await asyncio.sleep(seconds)
         self.failure_free_rate = (self._records.steps - steps) / (time.monotonic() - start_time)
 
     async def _wait_for_recovery(self) -> None:
@@ -131,10 +134,13 @@ class Scenario:
             for node in nodes
             if self._records.computed_at[node] < healed_at
         ]
+        if len(nodes) - len(pending) >= self._cluster.training_nodes:
+            pending = []  # The remaining nodes are spares.
         # One more step could have been in flight when the faults were healed.
         if self._records.steps < steps + 2:
             pending.append(f"step {steps + 1}")
-        if self._observer.checkpoint_at < healed_at - _CHECKPOINT_AGE:
+        due_at = self._observer.checkpoint_at + self._cluster.checkpoint_seconds
+        if due_at < healed_at - _CHECKPOINT_AGE:
             pending.append("a checkpoint")
         return pending + self._pending_for_infrastructure()
 

@@ -55,6 +55,15 @@ _PEERS = {
 """The groups of machines from which a network fault can separate each target."""
 _CAUSE_RECOVERY = frozenset({"kill:worker", "kill:agent", "kill:node", "kill:rendezvous"})
 """The kinds of faults after which the job always recovers and a new worker joins."""
+_SURVIVED_BY_RANKS = (
+    "stop",
+    *_NETWORK_FAULTS,
+    "full-disk",
+    "garbage",
+    "kill:standby",
+    "kill:store",
+)
+"""The faults that do not restart the ranks of a job with the default timeouts."""
 
 
 @dataclass(frozen=True)
@@ -125,6 +134,27 @@ def bursts(seed: int, kinds: Sequence[str]) -> Iterator[Burst]:
                 moments += ["recovery", "join"] * 3
             burst.append(_draw(rng, kinds, rng.choice(moments)))
         yield tuple(burst)
+
+
+def unattended_bursts(seed: int) -> list[Burst]:
+    """Return the bursts of an unattended run of any length, which they divide into 30 periods.
+
+    A device breaks after half of the run. The ranks survive all faults of the 12 periods before
+    that, so that their leaks can show. Otherwise, every second burst kills a process, and disturbs
+    the recovery. Only an early burst kills an agent, so that the agents see most of the restarts.
+    """
+    rng = random.Random(seed)
+    mild = select_kinds(_SURVIVED_BY_RANKS, ("worker", "standby", "agent", "node", "store"))
+
+    def burst(period: int) -> Burst:
+        if period == 15:
+            return (Fault("break", "device", "step", 0.0, seconds=2.0, pick=rng.getrandbits(32)),)
+        if period % 2 == 0 or 3 < period < 15:
+            return (_draw(rng, mild, "step"),)
+        cause = "kill:agent" if period == 1 else "kill:worker"
+        return _draw(rng, [cause], "step"), _draw(rng, mild, "recovery")
+
+    return [burst(period) for period in range(1, 30)]
 
 
 def _draw(rng: random.Random, kinds: Sequence[str], moment: Moment) -> Fault:

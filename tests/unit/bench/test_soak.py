@@ -8,6 +8,7 @@ from typing import Any, get_args
 import pytest
 
 from benchlib.soak import checks, schedule
+from reknit.events import NodeJudged
 
 
 def faults(seed: int, *only: str) -> list[Any]:
@@ -33,6 +34,31 @@ def test_schedule_covers_all_kinds_and_moments() -> None:
 def test_schedule_contains_only_the_selected_faults() -> None:
     kinds = {fault.kind for fault in faults(0, "corrupt", "agent", "kill:broker")}
     assert kinds == {"corrupt:store", "kill:agent", "stop:agent", "term:agent", "kill:broker"}
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_unattended_schedule_breaks_one_device_and_removes_no_node(seed: int) -> None:
+    kinds = [fault.kind for burst in schedule.unattended_bursts(seed) for fault in burst]
+    assert kinds.count("break:device") == 1
+    assert not {"kill:node", "corrupt:store", *schedule.select_kinds(["term"])}.intersection(kinds)
+
+
+@pytest.mark.parametrize(
+    ("verdicts", "passes"),
+    [
+        ([("a", "left")], True),
+        ([("a", "left"), ("a", "needed"), ("a", "left")], True),
+        ([], False),
+        ([("a", "needed")], False),
+        ([("a", "left"), ("a", "cleared")], False),
+        ([("b", "left"), ("b", "cleared"), ("a", "left")], False),
+    ],
+)
+def test_bad_node_check_requires_that_only_the_broken_node_is_left(
+    verdicts: list[tuple[str, Any]], passes: bool
+) -> None:
+    judgments = [NodeJudged(node, "run", state) for node, state in verdicts]
+    assert (checks.bad_node_problems(judgments, "a") == []) is passes
 
 
 def test_selection_rejects_an_unknown_fault() -> None:
