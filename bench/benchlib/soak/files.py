@@ -102,6 +102,8 @@ def _place(path: PurePath) -> str | None:
 
     if is_below(LEDGER.prefix):
         return None  # It gains a record with each step of a ring, up to the broker's limit.
+    if path.name == "reserve":
+        return None  # A broker deletes this file when its disk is full, and restores it later.
     is_event_log = is_below(f"{EVENT_LOG.prefix}-") and is_below("msgs")
     if is_event_log or is_below("traces", "attempt_"):
         return HISTORY

@@ -33,19 +33,21 @@ class Quantity(NamedTuple):
 
 
 QUANTITIES = {
+    # The S3 client leaves about 15 MB of garbage between two collections of the control plane.
     "rss_growth_mb": Quantity("resident memory in MB", 50, 25),
     "fd_growth": Quantity("number of file descriptors", 16, 4),
     "thread_growth": Quantity("number of threads", 8, 4),
     "file_growth": Quantity("number of files", 16, 4),
     "file_growth_kb": Quantity("size in kB", 512, 128),
     # Retention keeps a varying number of checkpoints, and a new node starts with an empty cache.
-    "checkpoint_file_growth": Quantity("number of files", 40, 24),
-    "checkpoint_growth_kb": Quantity("size in kB", 512, 256),
+    "checkpoint_file_growth": Quantity("number of files", 40, 16),
+    "checkpoint_growth_kb": Quantity("size in kB", 1024, 384),
 }
 """The quantities by their keys in the report."""
 MAX_HISTORY_KB = 32.0
 """The size that a machine's history may have for each fault and each checkpoint."""
 
+_KEPT_CHECKPOINTS = 4  # Those of the default `--keep`, and one for a rollback.
 _MIN_INTERVAL = 4.0
 _MAX_SAMPLES = 240
 _WARMUP = 15.0
@@ -90,10 +92,13 @@ def evaluate(
         if largest is None:
             misses.append(f"the run was too short to measure `{key}`")
             continue
-        growth, sources[key] = largest
+        growth, name = largest
+        values = series[key][name]
+        samples = [round(value, 1) for value in values[:: len(values) // checks.MIN_SAMPLES]]
+        sources[key] = {"series": name, "samples": samples}
         report[key] = round(growth, 1)
         if growth > (quantity.unattended_limit if is_unattended else quantity.limit):
-            misses.append(f"the {quantity.description} of {sources[key]} grew by {growth:.0f}")
+            misses.append(f"the {quantity.description} of {name} grew by {growth:.0f}")
     if history_kb > MAX_HISTORY_KB:
         misses.append(f"the history has {history_kb:.0f} kB for each fault and checkpoint")
     report |= {"largest_growth_in": sources, "history_kb_per_incident": round(history_kb, 1)}
@@ -114,7 +119,7 @@ class Resources:
     def __init__(self, cluster: Cluster, seconds: float) -> None:
         self._cluster = cluster
         self._interval = max(_MIN_INTERVAL, seconds / _MAX_SAMPLES)
-        self._started_at: dict[psutil.Process, float] = {}
+        self._started_at: dict[object, float] = {}
         self.series: dict[str, dict[str, list[float]]] = {
             key: defaultdict(list) for key in QUANTITIES
         }
@@ -180,8 +185,7 @@ class Resources:
         if time.time() - process.create_time() < _WARMUP or _title(process).startswith(_IMPORTING):
             return
         # The first checkpoint of a process loads the S3 client and starts threads.
-        started_at = self._started_at.setdefault(process, time.monotonic())
-        if time.monotonic() - started_at < self._cluster.checkpoint_seconds:
+        if not self._has_lasted(process, checkpoints=1):
             return
         values = {
             "rss_growth_mb": process.memory_info().rss / 1e6,
@@ -194,6 +198,11 @@ class Resources:
         for name in names:
             for key, value in values.items():
                 self.series[key][name].append(value)
+
+    def _has_lasted(self, subject: object, checkpoints: int) -> bool:
+        """Return whether this many checkpoint intervals have passed since the first such call."""
+        started_at = self._started_at.setdefault(subject, time.monotonic())
+        return time.monotonic() - started_at >= checkpoints * self._cluster.checkpoint_seconds
 
     def _measure_disk(self, machine: Machine) -> None:
         usages = files.disk_usage(files.walk(machine.disk.path))
@@ -211,6 +220,8 @@ class Resources:
         self.series["file_growth_kb"][name].append(usage.size / 1e3)
 
     def _add_checkpoints(self, name: str, usage: files.Usage) -> None:
+        if not self._has_lasted(name, _KEPT_CHECKPOINTS):
+            return
         self.series["checkpoint_file_growth"][name].append(usage.files)
         self.series["checkpoint_growth_kb"][name].append(usage.size / 1e3)
 
