@@ -106,6 +106,12 @@ class Cluster:
         """Return the current machines that have one of the roles."""
         return [machine for machine in self.machines if machine.role in roles]
 
+    def spares(self) -> list[Machine]:
+        """Return the nodes beyond `training_nodes` that have computed least recently."""
+        computed_at = self.observer.records.computed_at
+        nodes = sorted(self.with_role("node"), key=lambda node: -computed_at[node.name])
+        return nodes[self.training_nodes :]
+
     def workers(self, node: Machine) -> list[int]:
         """Return the running worker processes of a node."""
         return sorted(self.observer.worker_pids(node.name).intersection(node.pids()))

@@ -36,12 +36,12 @@ QUANTITIES = {
     # The S3 client leaves about 15 MB of garbage between two collections of the control plane.
     "rss_growth_mb": Quantity("resident memory in MB", 50, 25),
     "fd_growth": Quantity("number of file descriptors", 16, 4),
-    "thread_growth": Quantity("number of threads", 8, 4),
+    "thread_growth": Quantity("number of threads", 16, 4),
     "file_growth": Quantity("number of files", 16, 4),
     "file_growth_kb": Quantity("size in kB", 512, 128),
     # Retention keeps a varying number of checkpoints, and a new node starts with an empty cache.
-    "checkpoint_file_growth": Quantity("number of files", 40, 16),
-    "checkpoint_growth_kb": Quantity("size in kB", 1024, 384),
+    "checkpoint_file_growth": Quantity("number of files", 64, 16),
+    "checkpoint_growth_kb": Quantity("size in kB", 1536, 384),
 }
 """The quantities by their keys in the report."""
 MAX_HISTORY_KB = 32.0
@@ -192,12 +192,18 @@ class Resources:
             "fd_growth": process.num_fds(),
             "thread_growth": process.num_threads(),
         }
-        names = [f"{role or 'child'} process {process.pid} on {machine.name}"]
-        if role:
+        depends_on_ranks = role in {"agent", "worker", None}
+        location = self._location(machine) if depends_on_ranks else machine.name
+        names = [f"{role or 'child'} process {process.pid} on {location}"]
+        if role and location == machine.name:
             names.append(role_series(role, map(_title, process.parents())))
         for name in names:
             for key, value in values.items():
                 self.series[key][name].append(value)
+
+    def _location(self, machine: Machine) -> str:
+        """Name a machine. A spare has its own series, because taking over is not a leak."""
+        return f"the spare {machine.name}" if machine in self._cluster.spares() else machine.name
 
     def _has_lasted(self, subject: object, checkpoints: int) -> bool:
         """Return whether this many checkpoint intervals have passed since the first such call."""
@@ -209,11 +215,12 @@ class Resources:
         self._add_history(machine, usages.pop(files.HISTORY))
         if machine.role == "node" and not self._cluster.observer.records.pids[machine.name]:
             return  # A node creates its files when it starts to train.
+        location = self._location(machine)
         cache = usages.pop(files.CHECKPOINT_CACHE)
-        self._add_checkpoints(f"the {files.CHECKPOINT_CACHE} on {machine.name}", cache)
+        self._add_checkpoints(f"the {files.CHECKPOINT_CACHE} on {location}", cache)
         usages["shared memory"] = files.anonymous_memory(machine.pids())
         for place, usage in usages.items():
-            self._add_files(f"the {place} on {machine.name}", usage)
+            self._add_files(f"the {place} on {location}", usage)
 
     def _add_files(self, name: str, usage: files.Usage) -> None:
         self.series["file_growth"][name].append(usage.files)

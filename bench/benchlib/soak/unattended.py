@@ -105,11 +105,12 @@ class UnattendedScenario(Scenario):
         """Direct a fault of a worker or a device at a node that trains."""
         if fault.target not in {"worker", "device"}:
             return fault
-        nodes = [node.name for node in self._cluster.with_role("node")]
-        spare, *training = sorted(nodes, key=self._records.computed_at.__getitem__)
-        node = sorted(training)[fault.pick % len(training)]
+        nodes = self._cluster.with_role("node")
+        (spare,) = self._cluster.spares()
+        training = [node for node in nodes if node is not spare]
+        node = training[fault.pick % len(training)]
         if fault.target == "device":
-            self._broken, self._spare = node, spare
+            self._broken, self._spare = node.name, spare.name
         return dataclasses.replace(fault, pick=nodes.index(node))
 
     def _pending_for_exit(self) -> list[str]:
