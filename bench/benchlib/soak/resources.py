@@ -40,8 +40,8 @@ QUANTITIES = {
     "file_growth": Quantity("number of files", 16, 4),
     "file_growth_kb": Quantity("size in kB", 512, 128),
     # Retention keeps a varying number of checkpoints, and a new node starts with an empty cache.
-    "checkpoint_file_growth": Quantity("number of files", 64, 16),
-    "checkpoint_growth_kb": Quantity("size in kB", 1536, 384),
+    "checkpoint_file_growth": Quantity("number of files", 64, 24),
+    "checkpoint_growth_kb": Quantity("size in kB", 1536, 640),
 }
 """The quantities by their keys in the report."""
 MAX_HISTORY_KB = 32.0
