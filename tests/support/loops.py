@@ -1,65 +1,94 @@
-"""Runs the loops of `State` in the test's own process, without an agent."""
+"""Runs the `Session` of a job's only rank in the test's own process."""
 
 from __future__ import annotations
 
+import contextlib
+import os
+import signal
+import socket
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
-from unittest import mock
 
-import numpy as np
+import pytest
 
-from reknit.checkpoint.description import LOOP_STATE_KEY
-from reknit.events import StepRanges
-from reknit.worker.state.group import Group
-from reknit.worker.state.items.capture import capture
+from reknit.events import History, StepRanges
+from reknit.worker.process import agent_channel
 from reknit.worker.state.items.items import Items, Options
 from reknit.worker.state.loops.nested_loops import Loops
-from reknit.worker.state.snapshots.contents import PartContents
-from reknit.worker.state.snapshots.parts import Part
-from reknit.worker.state.snapshots.saved import SavedState
-from reknit.worker.state.stopping import DeferredSigterm
+from reknit.worker.state.session import Session
+from support.forked_job import Node, node_context, remove_time_limits, reset_process_state
+
+_cleanup: list[contextlib.ExitStack] = []
 
 
-def unsaved_session(skipped_steps: str = "none") -> Any:
-    """Return a stand-in for `Session` that counts the steps, and saves nothing."""
-    session = mock.MagicMock(step=0, group=Group())
-    session.protecting_workers = DeferredSigterm(lambda: False).protecting_workers
-    session.start_training.return_value = None
-    session.trainings.is_skipped = False
-    session.trainings.number = 1
-    session.guard.replay = None
-    session.attached.allow_dataset_change = False
-    session.attached.history.skipped_steps = StepRanges.parse(skipped_steps)
-
-    def count_step(*_: object, **__: object) -> None:
-        session.step += 1
-
-    session.step_completed = count_step
-    return session
+@pytest.fixture
+def local_ranks() -> Iterator[None]:
+    """Allow a test to start ranks in its process, and undo their effects on it afterward."""
+    with contextlib.ExitStack() as stack:
+        _cleanup.append(stack)
+        stack.callback(_cleanup.pop)
+        stack.callback(signal.signal, signal.SIGTERM, signal.getsignal(signal.SIGTERM))
+        remove_time_limits(stack.enter_context(pytest.MonkeyPatch.context()))
+        yield
 
 
-def start_training(skipped_steps: str = "none", saved: SavedState | None = None) -> Loops:
-    session = unsaved_session(skipped_steps)
-    loops = Loops(session)
-    session.start_training.return_value = saved
-    session.step = saved.step if saved else 0
-    loops.start_training(Items({}), Options())
-    return loops
+class LocalJob:
+    """A job with one node. Each of its attempts can resume from the earlier ones."""
+
+    def __init__(self) -> None:
+        assert _cleanup, "the test needs the fixture `local_ranks`"
+        self._stack = stack = _cleanup[-1]
+        # A checkpoint may still be being written.
+        directory = stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
+        self.node = Node(node_context("a", Path(directory)))
+        self._agent_ends: list[socket.socket] = []
+        stack.callback(self.node.close)
+
+    def connect(self, **settings: Any) -> socket.socket:
+        """Make this process a new rank, and return its socket, at which `Attached` is waiting."""
+        self._receive()
+        patch = self._stack.enter_context(pytest.MonkeyPatch.context())
+        reset_process_state(patch)
+        for name, value in self.node.environment(0, "a").items():
+            patch.setenv(name, value)
+        agent_end, rank_end = map(self._stack.enter_context, agent_channel.pair())
+        self._agent_ends.append(agent_end)
+        agent_channel.send(agent_end, self.node.attachment(len(self._agent_ends), **settings))
+        return rank_end
+
+    def create_session(self, skipped_steps: str = "none") -> Session:
+        history = History(skipped_steps=StepRanges.parse(skipped_steps))
+        session = Session(self.connect(history=history), is_trainer=False)
+        self._stack.callback(os.close, session._steps.counter.descriptor)
+        return session
+
+    def start_training(self, skipped_steps: str = "none") -> Loops:
+        loops = Loops(self.create_session(skipped_steps))
+        loops.start_training(Items({}), Options())
+        return loops
+
+    def _receive(self) -> None:
+        for agent_end in self._agent_ends:
+            while agent_channel.has_message(agent_end):
+                message, descriptors = agent_channel.receive(agent_end)
+                self.node.handle(message, descriptors)
+                if isinstance(message, agent_channel.Attach):
+                    os.close(descriptors[0])
 
 
-def snapshot(loops: Loops) -> SavedState:
-    """Save the position of the open loops, from which `start_training` can resume."""
-    session: Any = loops.session
-    session.batches.state_dict.return_value = session.bucket_orders.read.return_value = None
-    with mock.patch.object(session, "step_completed") as step_completed:
-        loops.complete_step(irregular=False, resumable=True)
-    (locate,) = step_completed.call_args.args
-    position, values = locate()
-    captured = capture(Items({}), {LOOP_STATE_KEY: values})
-    header = Part(step=session.step, rank=0, world_size=1)
-    contents = PartContents.agree(captured, position, header, session.group)
-    written, _ = contents.write(np.zeros(contents.part.size, np.uint8))
+def create_session() -> Session:
+    """Return the session of a new job."""
+    return LocalJob().create_session()
 
-    def read_into(_rank: int, offset: int, target: Any, _copy: int) -> None:
-        target[:] = written.data[offset : offset + len(target)]
 
-    return SavedState(mock.Mock(parts=[written.part], max_copies=1, read_into=read_into), 0, 1)
+def start_training(skipped_steps: str = "none") -> Loops:
+    """Return the loops of a new job, whose first training has no items."""
+    return LocalJob().start_training(skipped_steps)
+
+
+def snapshot(loops: Loops) -> None:
+    """Complete a step, and save the position of the open loops for the job's next attempt."""
+    loops.session.mark_trainer_save()
+    loops.complete_step(irregular=True, resumable=True)

@@ -18,7 +18,7 @@ from reknit.worker.state.group import Group
 from reknit.worker.state.items.items import Items, OptimizerSteps
 from reknit.worker.state.loops.loaders import WrappedLoader, find_wrapped
 from reknit.worker.state.resizing import BatchWatcher, convert
-from support.loops import unsaved_session
+from support.loops import create_session
 
 SAMPLES: Any = range(100)
 
@@ -68,11 +68,12 @@ def test_unknown_wrapper_may_reorder_batches() -> None:
 
 
 @pytest.mark.parametrize("form", ["restarted index", "restored index", "running counter"])
+@pytest.mark.usefixtures("local_ranks")
 def test_missed_last_update_is_reported_only_when_index_restarts(form: str) -> None:
     """The first of four epochs resumes after 4 of its 10 batches."""
     weight = torch.zeros(1, requires_grad=True)
     optimizer = torch.optim.SGD([weight], 1.0)
-    check = unsaved_session().resume_check
+    check = create_session().resume_check
     differences: list[str] = []
     check.report_difference = lambda *texts: differences.extend(texts)
     watcher = BatchWatcher(Items({"optimizer": optimizer}), OptimizerSteps(), Group(), check)

@@ -78,6 +78,7 @@ class Recording:
         {"batch_size": 4, "sampler": WeightedRandomSampler([1.0] * 23, 20), "drop_last": True},
     ],
 )
+@pytest.mark.usefixtures("local_ranks")
 def test_batches_are_skipped_without_loading_them(options: dict) -> None:
     loader = DataLoader(dataset := Recording(), **options)
     torch.manual_seed(0)

@@ -48,6 +48,7 @@ def test_stateful_loader_reproduces_prefetched_batch(consumed: int) -> None:
     assert torch.equal(next(resumed), expected)
 
 
+@pytest.mark.usefixtures("local_ranks")
 def test_old_accelerate_is_rejected_only_on_several_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
     loader = stateful_loader()
     monkeypatch.setattr("accelerate.__version__", "1.12.0")

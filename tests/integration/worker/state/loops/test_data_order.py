@@ -35,9 +35,12 @@ from reknit.worker.state.loops.data_order import Context, DataOrder
 from reknit.worker.state.loops.loaders import length
 from reknit.worker.state.loops.open_loop import Frame, OpenLoop
 from reknit.worker.state.loops.pipeline import Histories, Pipeline
-from support.loops import start_training, unsaved_session
+from support.loops import create_session, start_training
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+pytestmark = [
+    pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning"),
+    pytest.mark.usefixtures("local_ranks"),
+]
 
 SAMPLES: Any = range(24)
 
@@ -51,7 +54,7 @@ class Attempt:
         self.warnings: list[str] = []
         self.is_checked = False
         self.saved = copy.deepcopy(saved or {})
-        session = unsaved_session()
+        session = create_session()
         session.resume_check.report_difference = lambda *parts: self.differences.append(
             ". ".join(map(str, parts))
         )

@@ -270,6 +270,7 @@ def test_persistent_workers_that_cannot_be_saved_are_reported() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:.*set_vital")
+@pytest.mark.usefixtures("local_ranks")
 def test_subclass_keeps_its_own_iterator() -> None:
     loop = start_training().enter(StatefulDataLoader(Augmented(), num_workers=1))
     assert type(loop.iterator).__module__ == StatefulDataLoader.__module__

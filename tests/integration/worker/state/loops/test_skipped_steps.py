@@ -6,7 +6,9 @@ import pytest
 from torch.utils.data import DataLoader
 
 from reknit._utils.errors import UsageError
-from support.loops import snapshot, start_training
+from support.loops import LocalJob, snapshot, start_training
+
+pytestmark = pytest.mark.usefixtures("local_ranks")
 
 
 def test_loop_never_skips_after_it_has_contained_another_loop() -> None:
@@ -28,12 +30,14 @@ def test_inner_loop_after_a_skip_is_an_error() -> None:
 
 
 def test_error_persists_after_a_resume_until_the_skips_are_cleared() -> None:
-    original = start_training("2")
+    job = LocalJob()
+    original = job.start_training("2")
     epochs = original.run(range(4))
     assert [next(epochs), next(epochs)] == [0, 2]
+    snapshot(original)
 
     def resume(skipped_steps: str) -> list[int]:
-        loops = start_training(skipped_steps, snapshot(original))
+        loops = job.start_training(skipped_steps)
         return [epoch for epoch in loops.run(range(4)) for _ in loops.run(range(1))]
 
     with pytest.raises(UsageError, match="whole epoch as step 2"):

@@ -15,7 +15,9 @@ from reknit._utils.errors import UsageError
 from reknit.worker.state.loops.open_loop import TransferMethod
 from reknit.worker.state.loops.resume import convert_count
 from reknit.worker.state.schedule import Measurements, ResizeWindow
-from support.loops import snapshot, start_training
+from support.loops import LocalJob, snapshot, start_training
+
+pytestmark = pytest.mark.usefixtures("local_ranks")
 
 
 def transfer(
@@ -88,12 +90,14 @@ def test_continued_stream_is_still_inside_its_epoch_even_after_a_resume() -> Non
     class Stream(itertools.count):
         state_dict = load_state_dict = dict
 
-    loops = start_training()
+    job = LocalJob()
+    loops = job.start_training()
     stream = Stream()
     for window in ResizeWindow.NOW, ResizeWindow.LATER:
         loop = loops.enter(stream)
         assert loops.session.resize_window() == window
-        resumed = start_training(saved=snapshot(loops))
+        snapshot(loops)
+        resumed = job.start_training()
         resumed.enter(Stream())
         assert resumed.session.resize_window() == window
         loops.advance(loop)
