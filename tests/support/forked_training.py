@@ -179,7 +179,7 @@ def restored_step(job: ForkedJob, nodes: str = "a", **settings: Any) -> int:
 
 def verdicts(attempt: Attempt) -> list[str]:
     """Return what the ranks have reported about their resume."""
-    return [message.event.outcome for message in attempt.sent(ResumeCompared)]
+    return [message.event.verdict for message in attempt.sent(ResumeCompared)]
 
 
 # Faults

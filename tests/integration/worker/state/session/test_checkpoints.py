@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import shutil
 from typing import Any
@@ -197,9 +198,12 @@ def test_io_error_does_not_select_an_older_checkpoint(job: ForkedJob, method: st
     def fail_once(rank: Rank) -> None:
         original = getattr(StoredData, method)
 
-        def fail(*_: Any, **__: Any) -> None:
-            rank.patch.setattr(StoredData, method, original)
-            raise OSError(errno.EIO, "Input/output error")
+        errors = [OSError(errno.EIO, "Input/output error")]
+
+        def fail(*arguments: Any, **options: Any) -> Any:
+            with contextlib.suppress(IndexError):
+                raise errors.pop()
+            return original(*arguments, **options)
 
         rank.patch.setattr(StoredData, method, fail)
         rank.patch.setattr("reknit.checkpoint.storage.RETRY_PAUSE", 0.0)

@@ -263,6 +263,7 @@ def test_interval_of_the_launcher_applies_unless_the_script_has_one(job: ForkedJ
     job.requeue()
     job.context["resume"] = False
     job.run(train({8: Rank.crash}), snapshot_steps=3)
+    assert job.nodes["a"].parts == [(4, 0), (6, 0)]
 
 
 def test_ranks_at_different_steps_save_nothing(job: ForkedJob) -> None:

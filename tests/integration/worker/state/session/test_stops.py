@@ -44,7 +44,7 @@ def test_all_ranks_save_the_step_at_which_one_is_asked_to_stop(job: ForkedJob) -
 
     assert steps_of(resumed) == [5, 6, 7, 8, 9, 10]
     assert "after step 4 from checkpoint" in resumed.output
-    assert "next batch" in resumed.sent(channel.ResumeCompared)[0].event.summary
+    assert "next batch" in resumed.sent(channel.ResumeCompared)[0].event.detail
     assert job.checkpoints[-1].parent == job.checkpoints[0].checkpoint
 
 
