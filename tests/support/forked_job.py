@@ -384,6 +384,7 @@ class ForkedJob:
             case channel.HistoryDecided(event):
                 self._history = history.with_event(self._history, self.run_id, event)
             case channel.ReadyToStop():
+                channel.send(process.agent_end, channel.Terminating())
                 os.kill(process.pid, signal.SIGTERM)
                 with contextlib.suppress(OSError):
                     channel.send(process.agent_end, channel.SignalSent())

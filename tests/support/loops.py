@@ -18,7 +18,7 @@ from reknit.worker.process import agent_channel
 from reknit.worker.state.items.items import Items, Options
 from reknit.worker.state.loops.nested_loops import Loops
 from reknit.worker.state.session import Session
-from support.forked_job import Node, node_context, remove_time_limits, reset_process_state
+from support.forked_job import M, Node, node_context, remove_time_limits, reset_process_state
 
 _cleanup: list[contextlib.ExitStack] = []
 
@@ -44,6 +44,7 @@ class LocalJob:
         directory = stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
         self.node = Node(node_context("a", Path(directory)))
         self._agent_ends: list[socket.socket] = []
+        self._messages: list[agent_channel.Message] = []
         stack.callback(self.node.close)
 
     def connect(self, **settings: Any) -> socket.socket:
@@ -55,7 +56,8 @@ class LocalJob:
             patch.setenv(name, value)
         agent_end, rank_end = map(self._stack.enter_context, agent_channel.pair())
         self._agent_ends.append(agent_end)
-        agent_channel.send(agent_end, self.node.attachment(len(self._agent_ends), **settings))
+        settings.setdefault("generation", len(self._agent_ends))
+        agent_channel.send(agent_end, self.node.attachment(**settings))
         return rank_end
 
     def create_session(self, skipped_steps: str = "none") -> Session:
@@ -69,10 +71,16 @@ class LocalJob:
         loops.start_training(Items({}), Options())
         return loops
 
+    def sent(self, kind: type[M]) -> list[M]:
+        """Return the messages of one type that the attempts have sent so far."""
+        self._receive()
+        return [message for message in self._messages if isinstance(message, kind)]
+
     def _receive(self) -> None:
         for agent_end in self._agent_ends:
             while agent_channel.has_message(agent_end):
                 message, descriptors = agent_channel.receive(agent_end)
+                self._messages.append(message)
                 self.node.handle(message, descriptors)
                 if isinstance(message, agent_channel.Attach):
                     os.close(descriptors[0])

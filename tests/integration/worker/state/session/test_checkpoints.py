@@ -212,3 +212,14 @@ def test_io_error_does_not_select_an_older_checkpoint(job: ForkedJob, method: st
     job.requeue()
 
     assert steps_of(job.run(train({0: fail_once}))) == [9, 10]
+
+
+@pytest.mark.parametrize(("requested_step", "steps"), [(2, [2, 10]), (0, [7, 10])])
+def test_checkpoint_interval_counts_from_the_latest_checkpoint_after_a_restart(
+    job: ForkedJob, requested_step: int, steps: list[int]
+) -> None:
+    """If it counted from the restart, frequent failures would prevent all checkpoints."""
+    job.run(train({2: request_checkpoint(requested_step), 8: Rank.crash}))
+    finish(job)
+
+    assert job.checkpoint_steps == steps

@@ -6,6 +6,7 @@ import itertools
 import signal
 from typing import Any
 
+import pytest
 import torch
 from torch.utils.data import DataLoader, DistributedSampler
 
@@ -123,3 +124,21 @@ def test_resize_of_a_stream_waits_for_the_end_of_its_epoch(job: ForkedJob) -> No
     assert usable_sizes(before) == {}
     trained = sorted(itertools.chain(*before.notes, *after.notes))
     assert trained == list(itertools.product(range(2), range(8)))
+
+
+@pytest.mark.parametrize("is_divided", [False, True])
+def test_resize_warns_only_when_the_items_of_a_list_have_changed(
+    job: ForkedJob, is_divided: bool
+) -> None:
+    def script(rank: Rank) -> None:
+        items = [index * (rank.size if is_divided else 1) for index in range(6)]
+        for item in reknit.State(snapshot_every=2).loop(items):
+            if item == items[3] and is_first(rank):
+                rank.crash()
+            rank.note(item)
+
+    job.run(script, "aa")
+    attempt = job.run(script, "a")
+
+    assert attempt.notes == [[2, 3, 4, 5]]
+    assert ("repeats or omits samples" in attempt.output) == is_divided

@@ -71,8 +71,6 @@ def test_ranks_resume_from_memory_and_verify_the_repeated_step(job: ForkedJob, n
         ("repeated_steps", 7, 0),
     ]
     assert job.nodes["a"].parts == [(8, 0), (8, 1), (10, 0), (10, 1)], "old files were not freed"
-    # With frequent failures, an interval that counted from each restart would never end.
-    assert job.checkpoint_steps == [7, 10]
 
 
 class LazySender:

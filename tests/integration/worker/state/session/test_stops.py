@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 import time
 from typing import Any
 
@@ -12,11 +13,18 @@ import pytest
 from harness.waiting import TIMEOUT
 from reknit.events import CheckpointFailed
 from reknit.worker.process import agent_channel as channel
+from reknit.worker.process import script_runner
+from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints
+from reknit.worker.state.group import Group
+from reknit.worker.state.stopping import AgentLink
+from support.checkpoints import run_context
 from support.forked_job import ForkedJob, Rank
 from support.forked_training import (
     Samples,
     Storage,
+    leave_loops,
     on_rank,
+    poison,
     restored_step,
     steps_of,
     stop,
@@ -159,3 +167,32 @@ def test_nothing_is_saved_when_the_script_continues_after_a_stop(job: ForkedJob)
     assert (attempt.exit_codes, steps_of(attempt)) == ([0], list(range(1, 21)))
     assert job.checkpoint_steps == [4]
     assert job.nodes["a"].parts == [(2, 0), (4, 0)]
+
+
+def test_state_is_not_examined_when_the_handler_of_the_script_ends_the_loop(job: ForkedJob) -> None:
+    """The signal can interrupt a step anywhere, and the script has little time to exit."""
+
+    def terminate(rank: Rank) -> None:
+        rank.receive(channel.Terminating())
+        signal.raise_signal(signal.SIGTERM)
+
+    def install_handler(rank: Rank) -> None:
+        signal.signal(signal.SIGTERM, lambda *_: leave_loops(rank))
+
+    attempt = job.run(train({0: install_handler, 4: together(poison, terminate)}))
+
+    assert (attempt.exit_codes, attempt.sent(channel.FaultFound)) == ([0], [])
+
+
+def test_rank_waits_until_the_signal_has_been_sent(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(script_runner, "stop_signal_expected", threading.Event())
+    agent_end, rank_end = channel.pair()
+    with agent_end, rank_end:
+        for message in channel.Terminating(), channel.SignalSent():
+            channel.send(agent_end, message)
+        checkpoints = Checkpoints(Group(), rank_end, run_context("unused"))
+
+        AgentLink(rank_end, checkpoints, grace=TIMEOUT).wait_for_signal()
+
+        assert channel.receive(agent_end)[0] == channel.ReadyToStop()
+        assert not channel.has_message(rank_end)
