@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import importlib
 import os
 import pickle
 import resource
@@ -140,6 +139,8 @@ def remove_time_limits(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(list_within, "__defaults__", (TIMEOUT,))
     patch.setattr("reknit.worker.state.checkpoints.committer.RETRY_PAUSE", 0.01)
     patch.setattr("reknit.job.run.lifecycle._HASH_ITERATIONS", 1)
+    # The script is not a file, and searching all modules for its sources takes a long time.
+    patch.setattr("reknit.worker.process.script_snapshot.read_loaded_sources", dict)
 
 
 class Rank:
@@ -223,7 +224,6 @@ class ForkedJob:
     """
 
     def __init__(self, directory: Path) -> None:
-        importlib.import_module("torch._dynamo")  # Each rank would import it for its optimizer.
         self.checkpoint_dir = directory / "checkpoints"
         self.checkpoint_dir.mkdir()
         self.context: dict[str, Any] = {"min_nodes": 2, "max_nodes": 2}

@@ -23,8 +23,8 @@ from support.forked_job import M, Node, node_context, remove_time_limits, reset_
 _cleanup: list[contextlib.ExitStack] = []
 
 
-@pytest.fixture
-def local_ranks() -> Iterator[None]:
+@contextlib.contextmanager
+def allowing_local_ranks() -> Iterator[None]:
     """Allow a test to start ranks in its process, and undo their effects on it afterward."""
     with contextlib.ExitStack() as stack:
         _cleanup.append(stack)
