@@ -43,6 +43,7 @@ def result_error(attempt: Attempt) -> str | None:
     return [None, *(message.error for message in attempt.sent(channel.ResultChanged))][-1]
 
 
+@pytest.mark.slow
 def test_request_to_one_rank_causes_one_checkpoint(job: ForkedJob) -> None:
     attempt = job.run(train({2: on_rank(1, request_checkpoint(4))}), "ab")
 
@@ -50,6 +51,7 @@ def test_request_to_one_rank_causes_one_checkpoint(job: ForkedJob) -> None:
     assert not attempt.sent(channel.CheckpointEnded, rank=1)
 
 
+@pytest.mark.slow
 def test_new_run_resumes_from_the_latest_checkpoint(job: ForkedJob) -> None:
     job.run(train({10: Rank.crash}), checkpoint_steps=3)
     job.requeue()
@@ -87,6 +89,7 @@ def test_periodic_checkpoints_are_postponed_while_the_storage_hangs(job: ForkedJ
     assert job.checkpoint_steps == [2]
 
 
+@pytest.mark.slow
 def test_training_continues_while_the_storage_fails(job: ForkedJob) -> None:
     storage = Storage(job)
     faults = {
@@ -104,6 +107,7 @@ def test_training_continues_while_the_storage_fails(job: ForkedJob) -> None:
     assert result_error(attempt) is None
 
 
+@pytest.mark.slow
 def test_checkpoint_fails_when_only_another_rank_cannot_write(job: ForkedJob) -> None:
     attempt = job.run(train({0: on_rank(1, fill_disk), 7: Rank.crash}), "ab", checkpoint_steps=4)
 
@@ -175,6 +179,7 @@ def test_empty_mount_point_does_not_restart_the_training(job: ForkedJob) -> None
     assert "this run has saved step 4, but" in attempt.output
 
 
+@pytest.mark.slow
 def test_checkpoint_takes_precedence_over_an_older_snapshot(job: ForkedJob) -> None:
     job.run(train({4: Rank.crash}), "a")
     job.run(train({10: Rank.crash}), "b", checkpoint_steps=4, snapshot_spares=())
@@ -184,6 +189,7 @@ def test_checkpoint_takes_precedence_over_an_older_snapshot(job: ForkedJob) -> N
     assert restored_step(job, "a") == 8
 
 
+@pytest.mark.slow
 def test_snapshot_is_restored_during_an_outage_of_the_storage(job: ForkedJob) -> None:
     job.run(train({8: Rank.crash}), checkpoint_steps=4)
     manifest = job.path_of(job.checkpoints[-1]) / MANIFEST
@@ -193,7 +199,14 @@ def test_snapshot_is_restored_during_an_outage_of_the_storage(job: ForkedJob) ->
     assert restored_step(job) == 6
 
 
-@pytest.mark.parametrize("method", ["__init__", "read_index_file", "read_unverified"])
+@pytest.mark.parametrize(
+    "method",
+    [
+        pytest.param("__init__", marks=pytest.mark.slow),
+        pytest.param("read_index_file", marks=pytest.mark.slow),
+        "read_unverified",
+    ],
+)
 def test_io_error_does_not_select_an_older_checkpoint(job: ForkedJob, method: str) -> None:
     def fail_once(rank: Rank) -> None:
         original = getattr(StoredData, method)

@@ -86,6 +86,7 @@ def test_ranks_at_an_unusable_size_wait_to_be_killed(job: ForkedJob) -> None:
     assert usable_sizes(attempt) == {"partitions": (2,)}
 
 
+@pytest.mark.slow
 def test_gradients_of_an_endless_accumulation_are_saved_and_fix_the_size(job: ForkedJob) -> None:
     def script(rank: Rank) -> None:
         weight = torch.nn.Parameter(torch.zeros(1))
@@ -107,6 +108,7 @@ def test_gradients_of_an_endless_accumulation_are_saved_and_fix_the_size(job: Fo
     assert usable_sizes(attempt) == {}
 
 
+@pytest.mark.slow
 def test_resize_of_a_stream_waits_for_the_end_of_its_epoch(job: ForkedJob) -> None:
     def script(rank: Rank) -> None:
         state = reknit.State(snapshot_every=1)
@@ -126,7 +128,7 @@ def test_resize_of_a_stream_waits_for_the_end_of_its_epoch(job: ForkedJob) -> No
     assert trained == list(itertools.product(range(2), range(8)))
 
 
-@pytest.mark.parametrize("is_divided", [False, True])
+@pytest.mark.parametrize("is_divided", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_resize_warns_only_when_the_items_of_a_list_have_changed(
     job: ForkedJob, is_divided: bool
 ) -> None:

@@ -66,6 +66,7 @@ def test_transient_nan_on_one_rank_is_not_saved(job: ForkedJob) -> None:
     assert "differs" not in verdicts(replay), "the replay was compared with the suspect steps"
 
 
+@pytest.mark.slow
 def test_digests_of_suspect_steps_are_removed_from_the_checkpoint(job: ForkedJob) -> None:
     job.run(train({7: poison}), checkpoint_steps=6)
     job.requeue()
@@ -76,6 +77,7 @@ def test_digests_of_suspect_steps_are_removed_from_the_checkpoint(job: ForkedJob
     assert "differs" not in verdicts(attempt)
 
 
+@pytest.mark.slow
 def test_replay_finds_the_first_step_of_a_reproducible_nan(job: ForkedJob) -> None:
     failed = job.run(train({7: poison}))
     replay = job.run(train({7: poison}), numerical_checks=replay_of(failed))
@@ -146,6 +148,7 @@ def test_diverged_replica_is_not_saved_until_it_proves_reproducible(job: ForkedJ
     assert (replay.exit_codes, job.checkpoint_steps[-1]) == ([0, 0], 8)
 
 
+@pytest.mark.slow
 def test_manifest_protects_the_checkpoint_before_a_loss_spike(job: ForkedJob) -> None:
     def script(rank: Rank) -> None:
         for step in reknit.State(snapshot_every=50).loop(range(1, 121)):
@@ -199,6 +202,7 @@ def test_rollback_to_a_damaged_checkpoint_is_refused(job: ForkedJob) -> None:
     assert read_changes(job.checkpoint_dir / JOB) == []
 
 
+@pytest.mark.slow
 def test_refused_rollback_of_a_submission_fails_before_any_step(job: ForkedJob) -> None:
     job.run(train({7: Rank.crash}), checkpoint_steps=4)
     job.request(HistoryRequest("request", rollback_to=3, resume="latest"))
@@ -209,6 +213,7 @@ def test_refused_rollback_of_a_submission_fails_before_any_step(job: ForkedJob) 
     assert "no usable checkpoint of step 3" in attempt.output
 
 
+@pytest.mark.slow
 def test_recorded_rollback_is_not_applied_twice(job: ForkedJob) -> None:
     """The request is still pending if rank 0 has failed before it published the outcome."""
     request = HistoryRequest("request", rollback_to=4)
@@ -223,6 +228,7 @@ def test_recorded_rollback_is_not_applied_twice(job: ForkedJob) -> None:
     assert len(read_changes(job.checkpoint_dir / JOB)) == 1
 
 
+@pytest.mark.slow
 def test_skipped_step_keeps_the_data_order_and_is_no_difference(job: ForkedJob) -> None:
     def script(rank: Rank) -> None:
         state = reknit.State(total=torch.zeros(()), snapshot_every=100)

@@ -22,7 +22,7 @@ from support.forked_training import (
 )
 
 
-@pytest.mark.parametrize("savers", ["ab", "b"])
+@pytest.mark.parametrize("savers", [pytest.param("ab", marks=pytest.mark.slow), "b"])
 def test_savers_write_the_latest_snapshot_with_its_digests(job: ForkedJob, savers: str) -> None:
     job.run(train({8: Rank.crash}), "ab")
 
@@ -50,6 +50,7 @@ def test_saver_writes_only_what_no_checkpoint_has(job: ForkedJob) -> None:
     assert job.checkpoint_steps == [4, 6, 8]
 
 
+@pytest.mark.slow
 def test_saver_returns_to_before_the_last_step_only_after_a_failure(job: ForkedJob) -> None:
     """The code after the loop may have failed, and may need the variables of the last step."""
     finish(job)
@@ -62,6 +63,7 @@ def test_saver_returns_to_before_the_last_step_only_after_a_failure(job: ForkedJ
     assert finish(job) == [9, 10]
 
 
+@pytest.mark.slow
 def test_saver_skips_damaged_snapshots(job: ForkedJob) -> None:
     job.run(train({8: Rank.crash}))
     damage_snapshot(job.nodes["a"], step=6, rank=0)
@@ -75,6 +77,7 @@ def test_saver_skips_damaged_snapshots(job: ForkedJob) -> None:
     assert restored_step(job) == 4
 
 
+@pytest.mark.slow
 def test_saver_fails_when_a_part_is_missing(job: ForkedJob) -> None:
     job.run(train({8: Rank.crash}), "abc")
 
@@ -84,6 +87,7 @@ def test_saver_fails_when_a_part_is_missing(job: ForkedJob) -> None:
     assert "only on nodes that have left" in attempt.output
 
 
+@pytest.mark.slow
 def test_saver_reports_a_failed_write(job: ForkedJob) -> None:
     job.run(train({8: Rank.crash}))
 
@@ -128,6 +132,7 @@ def test_saver_does_not_commit_a_snapshot_that_a_rank_has_started_to_overwrite(
     assert "the ranks have overwritten the snapshot of step 6" in attempt.output
 
 
+@pytest.mark.slow
 def test_saver_does_not_commit_after_the_ranks_have_committed_a_later_step(job: ForkedJob) -> None:
     job.run(train({4: Rank.crash}), "a")
     job.run(train({10: Rank.crash}), "b", checkpoint_steps=8, snapshot_spares=())

@@ -53,7 +53,7 @@ def test_saving_does_not_change_the_result(job: ForkedJob) -> None:
     assert not attempt.sent(channel.MilestonePassed, rank=1)
 
 
-@pytest.mark.parametrize("nodes", ["aa", "ab"])
+@pytest.mark.parametrize("nodes", ["aa", pytest.param("ab", marks=pytest.mark.slow)])
 def test_ranks_resume_from_memory_and_verify_the_repeated_step(job: ForkedJob, nodes: str) -> None:
     job.run(train({8: Rank.crash}), nodes)
     assert job.checkpoint_steps == []
@@ -88,7 +88,9 @@ def slow_network(rank: Rank) -> None:
     rank.patch.setattr("reknit.worker.state.snapshots.replicated.ThreadPoolExecutor", LazySender)
 
 
-@pytest.mark.parametrize(("lost", "nodes"), [("a", "cb"), ("b", "ca")])
+@pytest.mark.parametrize(
+    ("lost", "nodes"), [("a", "cb"), pytest.param("b", "ca", marks=pytest.mark.slow)]
+)
 def test_previous_snapshot_survives_a_node_while_the_latest_has_no_replica(
     job: ForkedJob, lost: str, nodes: str
 ) -> None:
@@ -98,6 +100,7 @@ def test_previous_snapshot_survives_a_node_while_the_latest_has_no_replica(
     assert finish(job, nodes) == [5, 6, 7, 8, 9, 10]
 
 
+@pytest.mark.slow
 def test_snapshot_is_read_from_a_spare(job: ForkedJob) -> None:
     job.run(train({8: Rank.crash}), "ab")
     job.lose("a")
@@ -109,6 +112,7 @@ def test_snapshot_is_read_from_a_spare(job: ForkedJob) -> None:
     assert (peers[0], peers[-1]) == (["b", "c", "d"], ["c", "d"])
 
 
+@pytest.mark.slow
 def test_training_starts_again_when_a_part_is_lost(job: ForkedJob) -> None:
     job.run(train({0: slow_network, 2: Rank.kill}), "ab")
     job.lose("b")
@@ -119,6 +123,7 @@ def test_training_starts_again_when_a_part_is_lost(job: ForkedJob) -> None:
     assert "no complete snapshot or checkpoint exists" in attempt.output
 
 
+@pytest.mark.slow
 def test_replicas_avoid_the_nodes_that_are_leaving(job: ForkedJob) -> None:
     def stop(rank: Rank) -> None:
         rank.receive(stop_request(leaving=rank.number > 0))
@@ -128,6 +133,7 @@ def test_replicas_avoid_the_nodes_that_are_leaving(job: ForkedJob) -> None:
     assert [rank for step, rank in job.nodes["a"].parts if step == 4] == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_failed_replication_is_reported_and_training_continues(job: ForkedJob) -> None:
     def fail_twice(rank: Rank) -> None:
         put = protocol.put
@@ -214,6 +220,7 @@ def test_snapshot_waits_for_the_end_of_an_accumulation(job: ForkedJob) -> None:
     assert steps_of(job.run(train(accumulation=3)), accumulation=3) == [7, 8, 9, 10]
 
 
+@pytest.mark.slow
 def test_snapshot_precedes_the_epoch_when_an_update_has_ended_the_last_one(job: ForkedJob) -> None:
     job.run(train({7: Rank.crash}, accumulation=5))
     assert job.nodes["a"].parts == [(5, 0)]
@@ -221,6 +228,7 @@ def test_snapshot_precedes_the_epoch_when_an_update_has_ended_the_last_one(job: 
     assert steps_of(job.run(train(accumulation=5)), accumulation=5) == [6, 7, 8, 9, 10]
 
 
+@pytest.mark.slow
 def test_failure_after_the_loop_repeats_its_last_step(job: ForkedJob) -> None:
     """The code after a loop may use the variables that its body assigns."""
     finish(job)
@@ -238,6 +246,7 @@ def test_undeclared_state_is_reported(job: ForkedJob) -> None:
     assert job.nodes["a"].parts == [(4, 0), (6, 0)], "the wrong state was saved"
 
 
+@pytest.mark.slow
 def test_resume_test_repeats_the_steps_after_its_snapshot(job: ForkedJob) -> None:
     job.settings["test_resume_at"] = 3
     assert job.run(train()).exit_codes == [-signal.SIGKILL]
@@ -249,6 +258,7 @@ def test_resume_test_repeats_the_steps_after_its_snapshot(job: ForkedJob) -> Non
     assert steps_of(attempt) == [4, 5, 6, 7, 8, 9, 10]
 
 
+@pytest.mark.slow
 def test_interval_of_the_launcher_applies_unless_the_script_has_one(job: ForkedJob) -> None:
     def script(rank: Rank) -> None:
         for step in reknit.State().loop(range(20)):

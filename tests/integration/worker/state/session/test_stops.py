@@ -56,6 +56,7 @@ def test_all_ranks_save_the_step_at_which_one_is_asked_to_stop(job: ForkedJob) -
     assert job.checkpoints[-1].parent == job.checkpoints[0].checkpoint
 
 
+@pytest.mark.slow
 def test_planned_restart_repeats_no_step(job: ForkedJob) -> None:
     """After a failure, the ranks would repeat step 2 to verify their resume."""
     job.run(train({2: stop}))
@@ -119,6 +120,7 @@ def test_running_saver_gets_the_new_snapshot_instead_of_a_second_checkpoint(job:
 
 
 @pytest.mark.parametrize("has_saver_succeeded", [False, True])
+@pytest.mark.slow
 def test_stop_cancels_a_checkpoint_that_would_delay_it(
     job: ForkedJob, has_saver_succeeded: bool
 ) -> None:

@@ -16,7 +16,7 @@ from support.forked_training import Storage, fill_disk, leave_loops, steps_of, t
 FOLDS = 0, 1, 2
 
 
-@pytest.mark.parametrize("is_requeued", [False, True])
+@pytest.mark.parametrize("is_requeued", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_finished_trainings_are_skipped(job: ForkedJob, is_requeued: bool) -> None:
     job.run(train({25: Rank.crash}, folds=FOLDS), "ab", checkpoint_steps=24)
     first, second, periodic = job.checkpoints
@@ -36,6 +36,7 @@ def test_finished_trainings_are_skipped(job: ForkedJob, is_requeued: bool) -> No
     assert [event.step for event in milestones if event.milestone == "restore"] == [24]
 
 
+@pytest.mark.slow
 def test_next_training_starts_at_its_beginning_when_it_has_no_state(job: ForkedJob) -> None:
     job.run(train({11: Rank.crash}, folds=[0, 1]))
     job.requeue()
@@ -64,6 +65,7 @@ def test_last_training_that_is_left_early_is_reported(job: ForkedJob) -> None:
     assert "the training loop was left early" in attempt.output
 
 
+@pytest.mark.slow
 def test_final_state_that_one_rank_cannot_copy_is_not_replaced_by_another(job: ForkedJob) -> None:
     def leave_without_memory(rank: Rank) -> None:
         if rank.number == 1:
@@ -90,6 +92,7 @@ def test_next_training_does_not_start_when_a_final_state_fits_nowhere(job: Forke
     assert "failed to save the final state of training 1" in attempt.output
 
 
+@pytest.mark.slow
 def test_final_checkpoint_keeps_its_snapshot_until_the_storage_returns(job: ForkedJob) -> None:
     storage = Storage(job)
 
@@ -100,6 +103,7 @@ def test_final_checkpoint_keeps_its_snapshot_until_the_storage_returns(job: Fork
     assert steps_of(job.run(train(folds=[0, 1])), "result") == [10, 20]
 
 
+@pytest.mark.slow
 def test_script_cannot_omit_a_finished_training(job: ForkedJob) -> None:
     job.run(train({15: Rank.crash}, folds=[0, 1]))
 
@@ -169,7 +173,7 @@ class Trainer:
         self._rank.note((has_saved_state, accumulation, first, self.step))
 
 
-@pytest.mark.parametrize("is_requeued", [False, True])
+@pytest.mark.parametrize("is_requeued", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_trainer_finds_its_batch_settings_before_the_restore(
     job: ForkedJob, is_requeued: bool
 ) -> None:
@@ -183,6 +187,7 @@ def test_trainer_finds_its_batch_settings_before_the_restore(
     assert attempt.notes == [[(True, 4, 3, 6)]]
 
 
+@pytest.mark.slow
 def test_trainer_that_stops_early_is_skipped_after_a_restart(job: ForkedJob) -> None:
     def script(rank: Rank, crash_at: int = 0) -> None:
         Trainer(rank, stop_at=4).fit()
@@ -193,6 +198,7 @@ def test_trainer_that_stops_early_is_skipped_after_a_restart(job: ForkedJob) -> 
     assert job.run(script).notes == [[(True, 2, 4, 4), (True, 2, 3, 6), (False, 2, 0, 6)]]
 
 
+@pytest.mark.slow
 def test_trainer_resumes_after_its_last_step_only_if_that_has_a_checkpoint(job: ForkedJob) -> None:
     """A Trainer that has no step left would never write the missing checkpoint."""
 
