@@ -128,7 +128,7 @@ def test_resize_of_a_stream_waits_for_the_end_of_its_epoch(job: ForkedJob) -> No
     assert trained == list(itertools.product(range(2), range(8)))
 
 
-@pytest.mark.parametrize("is_divided", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("is_divided", [pytest.param(False, marks=pytest.mark.slow), True])
 def test_resize_warns_only_when_the_items_of_a_list_have_changed(
     job: ForkedJob, is_divided: bool
 ) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,8 @@ from reknit.errors import UsageError
 from reknit.worker.process import agent_channel
 from support.loops import LocalJob
 
-pytestmark = pytest.mark.usefixtures("local_ranks")
+# Importing the frameworks takes several seconds.
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("local_ranks")]
 
 DATA = [{"x": x, "labels": x.sum(0, keepdim=True)} for x in torch.arange(24.0).view(6, 4).sin()]
 
@@ -35,10 +37,16 @@ class Script:
         self.directory = directory
         self.steps: list[int] = []
         self._fails = fails
-        if job:
-            agent_channel.set_agent(job.connect())
+        self._job = job
+        # With this variable of an earlier attempt, Accelerate would create a process group.
+        os.environ.pop("LOCAL_RANK", None)
         torch.manual_seed(0)
         self.layers = nn.Sequential(nn.Linear(4, 8), nn.Dropout(0.2), nn.Linear(8, 1))
+
+    def create_state(self) -> reknit.State:
+        if self._job:
+            agent_channel.set_agent(self._job.connect())
+        return reknit.State(snapshot_every=1)
 
     def after_save(self, step: int, file: Path) -> None:
         """Leave the Trainer's checkpoint of step 4 incomplete, as a kill would."""
@@ -80,7 +88,7 @@ def with_transformers(script: Script, *, resumes: bool = False) -> None:
         disable_tqdm=True,
     )
     trainer = transformers.Trainer(Model(), args, train_dataset=DATA, callbacks=[Callback()])
-    attach(trainer, reknit.State(snapshot_every=1))
+    attach(trainer, script.create_state())
     trainer.train(resume_from_checkpoint=resumes)
 
 
@@ -113,7 +121,7 @@ def with_lightning(script: Script, *, resumes: bool = False) -> None:
         enable_progress_bar=False,
         enable_model_summary=False,
     )
-    attach(trainer, reknit.State(snapshot_every=1))
+    attach(trainer, script.create_state())
     loader = torch.utils.data.DataLoader(DATA, shuffle=True)
     trainer.fit(Model(), loader, ckpt_path=script.directory / "step=4.ckpt" if resumes else None)
 
