@@ -2,7 +2,13 @@
 
 import pytest
 
-from reknit.worker.state.snapshots.parts import Part, PartCopy, choose, complete_snapshots
+from reknit.worker.state.snapshots.parts import (
+    Part,
+    PartCopy,
+    choose,
+    complete_snapshots,
+    is_reshardable,
+)
 
 
 def copies(number: int, step: int, *, ranks=(0, 1), digests=None, **fields) -> list[PartCopy]:
@@ -44,3 +50,17 @@ def test_choice_of_snapshot(
 ) -> None:
     complete = complete_snapshots([*copies(1, 10), *latest])
     assert choose(complete, world_size, fixed_interval=fixed_interval) == (1, expected)
+
+
+@pytest.mark.parametrize(
+    ("first_shards", "expected"),
+    [((None, None), True), ((1, None), True), ((1, 1), True), ((1, 2), False)],
+)
+def test_shards_can_be_resharded_unless_they_belong_to_different_models(
+    first_shards: tuple[int | None, ...], expected: bool
+) -> None:
+    parts = [
+        Part(step=1, rank=rank, world_size=2, first_shard_digest=digest)
+        for rank, digest in enumerate(first_shards)
+    ]
+    assert is_reshardable(parts) == expected
