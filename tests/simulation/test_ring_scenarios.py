@@ -7,7 +7,7 @@ import pytest
 from reknit.events import CheckpointRestored, RingBroken, WorkerDiverged, WorkerFinished
 from reknit.worker.ring.agreement import Proposal
 from support.ring.simulation import model
-from support.ring.simulation.run import Action, Run, join, stop
+from support.ring.simulation.run import Action, Run, join, restart, stop
 from support.ring.simulation.worker import Worker
 
 FINISHED = "finished"
@@ -159,6 +159,14 @@ def test_broken_link_is_reported_and_costs_no_work(seed: int, fault: Action) -> 
     assert (run.outcomes, run.recomputed) == ([FINISHED] * 3, [])
 
 
+@pytest.mark.parametrize("name", "abc")
+def test_peers_that_miss_the_vote_commit_with_a_worker_that_already_evaluates(name: str) -> None:
+    for seed in range(3):
+        run = Run(seed, steps=2, evaluations={("after", 1)})
+        run.after(1, name, Worker.reset_link).play()
+        assert (run.outcomes, run.recomputed, transfers(run)) == ([FINISHED] * 3, [], [0] * 3)
+
+
 def test_evicted_worker_rejoins(seed: int) -> None:
     run = Run(seed, min_nodes=3).after(2, "b", Worker.freeze).play()
     assert (run.outcomes, transfers(run)) == ([FINISHED] * 3, [0, 1, 0])
@@ -195,6 +203,12 @@ def test_run_resumes_from_its_checkpoint_when_all_workers_die(seed: int) -> None
     assert Run(seed).after(5, "abc", Worker.kill).play().restored == [0, 3]
 
 
+@pytest.mark.parametrize("error", [None, "the disk is full"])
+def test_all_workers_learn_whether_the_final_state_was_saved(seed: int, error: str | None) -> None:
+    run = Run(seed, steps=4, final_save_error=error).play()
+    assert [worker.core.save_error for worker in run.workers] == [error] * 3
+
+
 @pytest.mark.parametrize("fault", [Worker.reset_link, Worker.kill])
 def test_fault_near_the_final_save_while_a_planned_generation_is_pending(fault: Action) -> None:
     def create() -> Run:
@@ -208,6 +222,14 @@ def test_fault_near_the_final_save_while_a_planned_generation_is_pending(fault: 
 
 
 # --------------------------------------------------------------------------- Silent data corruption
+
+
+@pytest.mark.parametrize("name", "abc")
+def test_step_is_not_committed_until_all_sums_are_equal(seed: int, name: str) -> None:
+    run = Run(seed, steps=4).after(2, name, Worker.corrupt_sum).play()
+    first, *_ = run.events(RingBroken)
+    assert (first.step, first.diverged) == (2, True)
+    assert (run.outcomes, run.recomputed, transfers(run)) == ([FINISHED] * 3, [], [0] * 3)
 
 
 @pytest.mark.parametrize(("max_active", "steps"), [(3, 3), (3, 5), (1, 3)])
@@ -295,6 +317,32 @@ def test_faulty_successor_of_the_last_worker_is_evicted(seed: int) -> None:
     run = Run(seed, size=1).after(1, "a", join_faulty)
     run.after(1, "a", drain_when_successor_is_admitted).play()
     assert run.workers[1].outcome == "RefusedByJob"
+
+
+@pytest.mark.parametrize(("orders", "evicted"), [((7, 7, 7, 8), ""), ((8, 7, 7, 7), "a")])
+def test_owner_whose_sampler_has_another_order_is_evicted(
+    seed: int, orders: tuple[int, ...], evicted: str
+) -> None:
+    run = Run(seed, size=4, max_active=3, steps=2)
+    for worker, order in zip(run.workers, orders, strict=True):
+        worker.sample_order = order
+    assert diverged(run.play()) == [(name, "data", 0) for name in evicted]
+    assert run.outcomes == ["RefusedByJob" if name in evicted else FINISHED for name in "abcd"]
+
+
+def test_spare_adopts_the_layout_of_the_owners_unless_its_modules_differ(seed: int) -> None:
+    run = Run(seed, size=3, max_active=1, steps=2)
+    for worker, schema in zip(run.workers, [b"trained", b"", b"other"], strict=True):
+        worker.core.gradients.use_layout(schema)
+    assert run.play().outcomes == [FINISHED, FINISHED, "RefusedByJob"]
+
+
+@pytest.mark.parametrize(("fault", "is_audited"), [(Worker.reset_link, False), (restart, True)])
+def test_recovery_causes_an_audit_only_if_an_owner_is_a_new_process(
+    seed: int, fault: Action, is_audited: bool
+) -> None:
+    run = Run(seed, min_nodes=3).after(5, "b", fault).play()
+    assert any(run.commits[step].compared for step in range(5, run.steps)) == is_audited
 
 
 def test_audit_evicts_a_member_that_has_become_faulty(seed: int) -> None:

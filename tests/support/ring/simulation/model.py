@@ -67,12 +67,15 @@ def use_slots(monkeypatch: pytest.MonkeyPatch, slots: int) -> None:
     monkeypatch.setitem(globals(), "reference", functools.cache(reference.__wrapped__))
 
 
-def batches(steps: int) -> SimpleNamespace:
+def batches(worker: Worker) -> SimpleNamespace:
+    steps = worker.run.steps
     return SimpleNamespace(
         schedule=SimpleNamespace(steps=steps, slots=SLOTS, used_slots=lambda step: SLOTS),
         auditable=lambda step: True,
         samples=lambda step, slot: (step * SLOTS + slot,),
-        epoch_order=lambda step: None,
+        epoch_order=lambda step: (
+            SimpleNamespace(digest=worker.sample_order) if worker.sample_order else None
+        ),
         advance_after_commit=lambda step, lanes: None,
         is_exhausted=lambda: False,
         export=lambda: None,
@@ -104,6 +107,14 @@ class Gradients:
 
     def restore_buffers(self) -> None:
         pass
+
+    def use_layout(self, schema: bytes) -> None:
+        self.shape = Shape(self.shape.sections, schema)
+
+    def adopt_layout(self, schema: bytes) -> None:
+        if self.shape.schema not in (b"", schema):
+            raise StateError("the modules differ")
+        self.use_layout(schema)
 
     def prepare_sum(self, chain: int, ranges: Sequence[range]) -> Sum:
         self._total.buffer.fill(0)
@@ -206,14 +217,17 @@ class Saving:
 
     def save_final(
         self, step: int, chain: int, generation: int, writers: list[str], check: Callable[[], Any]
-    ) -> None:
+    ) -> str | None:
         worker = self._worker
         shares = worker.run.shares[generation]
         worker.reach_moment()
         shares.add(worker.name)
         if worker.name == writers[0]:
             worker.poll(lambda: shares.issuperset(writers), check)
+            if worker.run.final_save_error:
+                return worker.run.final_save_error
             self._save(step, chain)
+        return None
 
     def _save(self, step: int, chain: int) -> None:
         state = self._worker.state

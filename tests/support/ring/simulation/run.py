@@ -45,6 +45,7 @@ class Run:
         evaluations: The stage ("before", "after" or "end") and the committed steps of each.
         counts_steps: Whether the script changes its state before each micro-batch loop.
         is_erratic: Whether events can be many steps late, and the order of the ring is random.
+        final_save_error: What the first writer reports instead of committing the final state.
         faults: What happens to the worker that reaches each of the numbered `moments`.
         computed: Who has computed each slot of a step, or each micro-batch of an evaluation.
         restored: The step of each start from the initial weights or a checkpoint.
@@ -60,6 +61,7 @@ class Run:
     verify_weights: bool = True
     counts_steps: bool = False
     is_erratic: bool = False
+    final_save_error: str | None = None
 
     def __post_init__(self) -> None:
         self.rng = random.Random(self.seed)

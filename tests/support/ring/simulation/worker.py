@@ -14,14 +14,15 @@ from xxhash import xxh3_64_intdigest as digest
 from reknit._utils.errors import RefusedByJob, StateError
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.events import Event, WorkerFinished
-from reknit.network.links.ring_links import LinkBroken
+from reknit.network.links.ring_links import LinkBroken, RingLinks
 from reknit.worker.process.failure import Left
 from reknit.worker.ring.agreement import Attempt, Diverged, SlotNote, Sums
 from reknit.worker.ring.core import RingCore
+from reknit.worker.ring.gradients.layout import Sum
 from reknit.worker.ring.job import Job
 from reknit.worker.ring.ledger import Ledger
 from reknit.worker.ring.membership import Membership
-from reknit.worker.ring.transports import Transport
+from reknit.worker.ring.transports import Transport, tcp
 
 from . import model
 from .links import Links
@@ -42,6 +43,7 @@ class Worker:
         breaks_at: Its script leaves the loop once this many steps are committed.
         is_faulty: Whether it computes wrong gradients.
         computes_nan: Whether its next gradient is NaN.
+        sample_order: The digest of the epoch if the script has a custom sampler, or 0.
     """
 
     def __init__(self, run: Run, name: str) -> None:
@@ -55,6 +57,7 @@ class Worker:
         self.breaks_at = run.breaks_at
         self.is_faulty = False
         self.computes_nan = False
+        self.sample_order = 0
         self.is_frozen = False
         self.is_lost = False
         self.has_contributed = False
@@ -83,12 +86,12 @@ class Worker:
         stand_ins: tuple[Any, Any, Any, Any] = (
             self._gradients,
             model.Replica(self),
-            model.batches(run.steps),
+            model.batches(self),
             model.Saving(self),
         )
-        transport = Transport(context, [], None)
+        self._transport = _Transport(context, [], None)
         self._create_core = lambda: RingCore(
-            self.job, self.membership, transport, *stand_ins, self._ledger, is_exact=True
+            self.job, self.membership, self._transport, *stand_ins, self._ledger, is_exact=True
         )
         self.core = self._create_core()
         run.scheduler.spawn(self._main, run.rng.uniform(0.1, 1))
@@ -147,6 +150,9 @@ class Worker:
     def corrupt_link(self) -> None:
         if isinstance(links := self.membership.links, Links):
             links.outgoing.flips_bit = True
+
+    def corrupt_sum(self) -> None:
+        self._transport.flips_bit = True
 
     def flip_bit(self, row: int = 0) -> None:
         """Corrupt a weight that evaluations do not read, or with row 1, its momentum."""
@@ -227,7 +233,8 @@ class Worker:
 
         position = core.position
         assert np.array_equal(self.state, model.reference(position.total)), "wrong final state"
-        assert position.total in self.run.checkpoints, "the final state was not saved"
+        is_saved = position.total in self.run.checkpoints
+        assert is_saved or self.run.final_save_error, "the final state was not saved"
         self.job.announce(
             WorkerFinished,
             generation=self.job.generation,
@@ -307,6 +314,22 @@ class Worker:
         is_survivor = self._committed_as == self.job.incarnation
         assert not (is_survivor and is_correct), f"a survivor has lost its state: {self}"
         self._committed_as = 0
+
+
+class _Transport(Transport):
+    """Can corrupt one worker's total unnoticed, like a faulty copy from shared memory."""
+
+    flips_bit = False  # In the next total.
+
+    def ordered_sum(self, links: RingLinks, work: Sum, *, negotiate: bool) -> int:
+        chain = super().ordered_sum(links, work, negotiate=negotiate)
+        if not self.flips_bit:
+            return chain
+        self.flips_bit = False
+        work.total.buffer.view(np.uint32)[0] ^= 1 << 20
+        hashed = tcp.start_digest(work.chain)
+        hashed.update(work.total.buffer.data)
+        return hashed.intdigest()
 
 
 class _Condition(contextlib.nullcontext[None]):
