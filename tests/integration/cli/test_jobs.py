@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import shutil
+import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from typer.testing import CliRunner
@@ -18,6 +21,7 @@ from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home, NodeRun, ProcessId
 from reknit.deploy.job_reader import _resolve_on_broker, local_job_directory
 from reknit.events import JobFinished, JobSubmitted
+from reknit.job.run.terms import LauncherLease
 from support.buses import joined
 from support.checkpoints import save
 
@@ -160,6 +164,23 @@ def test_rm_refuses_running_job_and_pinned_checkpoint(home: Home) -> None:
         assert "it is running" in call("rm job --yes", code=2)
     (checkpoint / PIN).touch()
     assert "unpin" in call("rm job --yes", code=2)
+    assert (checkpoint / MANIFEST).exists()
+
+
+def test_rm_refuses_a_job_that_runs_on_another_machine(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    checkpoint = save(home.root / "saved", 1)
+    renewals = itertools.count()
+
+    def renew(_seconds: float = 0.0) -> None:
+        lease = LauncherLease(node="far", renewals=next(renewals), state="running", broker="b")
+        RunRecords(home.root / "saved", "job").renew(1, "far", lease)
+
+    renew()
+    clock = SimpleNamespace(monotonic=time.monotonic, sleep=renew)
+    monkeypatch.setattr("reknit.launcher.term_lease.time", clock)
+    assert "it is running" in call("rm job --yes", code=2)
     assert (checkpoint / MANIFEST).exists()
 
 

@@ -102,6 +102,22 @@ def test_resumed_run_applies_retention_to_its_lineage() -> None:
     assert deleted_steps(listed, keep=2) == [400, 500]
 
 
+def test_branch_keeps_the_later_checkpoints_of_the_run_that_it_has_resumed() -> None:
+    listed = [item(40, parent="old-20"), item(30, run="old", parent="old-20"), item(20, run="old")]
+    assert deleted_steps(listed, keep=1) == [20]
+
+
+@pytest.mark.parametrize("status", [CheckpointStatus.LATE, CheckpointStatus.ABANDONED])
+@pytest.mark.parametrize("is_related", [False, True])
+@pytest.mark.parametrize("finite", [False, True])
+def test_excluded_checkpoint_is_replaced_only_by_a_finite_one_of_its_lineage(
+    status: CheckpointStatus, is_related: bool, finite: bool
+) -> None:
+    excluded = dataclasses.replace(item(30, run="old", problem="x"), status=status)
+    listed = [item(40, parent="old-20" if is_related else "", finite=finite), excluded]
+    assert deleted_steps(listed, keep=1) == ([30] if is_related and finite else [])
+
+
 @given(
     st.lists(
         st.tuples(st.integers(1, 500), st.booleans(), st.booleans()),

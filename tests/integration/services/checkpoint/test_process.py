@@ -5,21 +5,27 @@ saves.
 from __future__ import annotations
 
 import contextlib
+import shutil
 from pathlib import Path
 
 import pytest
 
+from reknit.bus.reducer_types import ReducerInput
 from reknit.checkpoint.commit import RunRecords
 from reknit.checkpoint.directory import list_manifests
+from reknit.checkpoint.lineage import Listed
 from reknit.checkpoint.manifest import MANIFEST, PIN
 from reknit.config.child_process_env import Endpoint
 from reknit.events import (
     CheckpointDeleted,
+    CheckpointFailed,
     CleanupFailed,
+    Event,
     JobSubmitted,
+    WorkerDiverged,
 )
 from reknit.services.checkpoint.app import act, clean_up_checkpoints
-from reknit.services.checkpoint.decide import Catalog, Cleanup
+from reknit.services.checkpoint.decide import Catalog, CheckpointState, Cleanup, decide
 from support.buses import joined, until
 from support.checkpoints import JOB, RUN, Saver, catalog_after, save, write_files
 from support.services.service_process import ServiceProcess
@@ -27,6 +33,100 @@ from support.services.service_process import ServiceProcess
 
 def steps_in(root: Path) -> list[int]:
     return sorted(int(path.name.split("-")[1]) for path in (root / JOB).glob("step-*"))
+
+
+class Service:
+    """The service without a broker, for a run with `--keep 1`."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.deleted: list[str] = []
+        self._state = CheckpointState(JOB)
+        self.receive(
+            JobSubmitted(run=RUN, script="t.py", checkpoint_dir=str(root), checkpoint_keep=1)
+        )
+
+    def receive(self, event: Event) -> list[int]:
+        """Handle an event and its consequences, and return the steps that remain."""
+        decision = decide(self._state, ReducerInput(JOB, event, 0.0, live=True))
+        self._state = decision.state
+        for action in decision.actions:
+            deleted = clean_up_checkpoints(
+                self.root, JOB, action.run, keep=action.keep, catalog=action.catalog
+            )
+            for checkpoint, reason in deleted.items():
+                self.deleted.append(checkpoint)
+                self.receive(CheckpointDeleted(checkpoint=checkpoint, reason=reason))
+        return steps_in(self.root)
+
+    def commit(self, step: int, generation: int = 1) -> list[int]:
+        checkpoint = f"{RUN}-g{generation}n{step}"
+        save(self.root, step, checkpoint)
+        return self.receive(catalog_after(checkpoint, step).committed)
+
+
+def test_uncommitted_save_is_deleted_only_once_it_cannot_be_in_progress(tmp_path: Path) -> None:
+    service = Service(tmp_path)
+    for generation, step in (1, 15), (1, 30), (2, 5):
+        write_files(tmp_path, step, f"{RUN}-g{generation}n{step}")
+    assert service.commit(10) == [5, 10, 15, 30]
+    assert service.commit(20) == [5, 20, 30]
+    assert service.receive(CheckpointFailed(checkpoint="other-g3n1", reason="")) == [5, 20, 30]
+    assert service.receive(CheckpointFailed(checkpoint=f"{RUN}-g2n5", reason="")) == [5, 20]
+    assert service.commit(25, generation=2) == [25]
+    assert service.deleted == [f"{RUN}-g1n10", f"{RUN}-g1n20"]
+
+
+@pytest.mark.parametrize(("unverified_steps", "kept"), [(0, [30]), (5, [20, 30]), (6, [10, 30])])
+def test_checkpoint_from_before_a_failed_audit_is_kept(
+    tmp_path: Path, unverified_steps: int, kept: list[int]
+) -> None:
+    service = Service(tmp_path)
+    for step in 10, 20:
+        save(tmp_path, step)
+    service.receive(
+        WorkerDiverged(
+            worker="w",
+            incarnation=1,
+            node="n",
+            generation=1,
+            step=25,
+            quantity="gradient",
+            digest=0,
+            expected_digest=0,
+            attribution="majority",
+            observer="v",
+            unverified_steps=unverified_steps,
+        )
+    )
+    assert service.commit(30) == kept
+
+
+def test_checkpoint_that_the_user_has_removed_is_reported_once(tmp_path: Path) -> None:
+    service = Service(tmp_path)
+    service.commit(10)
+    shutil.rmtree(tmp_path / JOB)
+    service.commit(20)
+    service.commit(30)
+    assert service.deleted == [f"{RUN}-g1n10", f"{RUN}-g1n20"]
+
+
+def test_checkpoint_that_is_committed_or_pinned_during_a_cleanup_is_kept(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pinned = save(tmp_path, 10)
+    write_files(tmp_path, 15, f"{RUN}-15")
+    save(tmp_path, 20)
+
+    def list_and_then_change(root: Path, job: str) -> list[Listed]:
+        listed = list_manifests(root, job)
+        (pinned / PIN).touch()
+        save(tmp_path, 15)
+        return listed
+
+    monkeypatch.setattr("reknit.services.checkpoint.app.list_manifests", list_and_then_change)
+    clean_up_checkpoints(tmp_path, JOB, RUN, keep=1, catalog=catalog_after(f"{RUN}-20", 20))
+    assert len(list_manifests(tmp_path, JOB)) == 3
 
 
 @pytest.mark.parametrize("instances", [1, 2])
@@ -53,7 +153,9 @@ async def test_service_cleans_up_at_its_start_and_after_each_commit(
         with contextlib.ExitStack() as services:
             for _ in range(instances):
                 services.enter_context(ServiceProcess("checkpoint", endpoint))
-            await until(lambda: steps_in(root) == [10, 30, 35], "the cleanup at the start")
+            # Retention is the last deletion of a cleanup.
+            await until(lambda: 20 not in steps_in(root), "the cleanup at the start")
+            assert steps_in(root) == [10, 30, 35]
             await commit(40)
             await until(lambda: steps_in(root) == [10, 40], "the cleanup after the commit")
             await until(
