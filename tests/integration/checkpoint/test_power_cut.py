@@ -11,8 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.commit import commit
+from reknit.checkpoint.directory import list_manifests
 from reknit.checkpoint.lineage import RunSelection
+from reknit.checkpoint.manifest import MANIFEST
 from reknit.services.checkpoint.app import clean_up_checkpoints
 from support.checkpoints import JOB, RUN, Model, catalog_after, open_latest, write_files
 from support.worker.power_cut import Killed, Recorder, Tree, cuts, lay
@@ -65,12 +68,30 @@ def check_disk_state(seen: set[object], promised: int, tree: Tree, directory: Pa
         return
     seen.add(key)
     lay(tree, directory)
+    for item in list_manifests(directory, JOB):  # Even one that is being deleted is complete.
+        verify(item.path)
     step_found = resumable_step(directory)
     assert step_found >= promised, (
         f"step {promised} was announced, but step {step_found} was found in {sorted(tree)}"
     )
     clean_up(directory, step_found)
     assert resumable_step(directory) == step_found
+
+
+def test_checkpoint_survives_power_failure_when_its_successor_is_not_durable_yet(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "fsync", lambda _: None)  # The disk is simulated.
+    root = tmp_path / "before"
+    root.mkdir()
+    with Recorder(root) as recorder:
+        save(root, recorder, 1)
+        recorder.kill_after_rename_to = MANIFEST
+        save(root, recorder, 2)
+    assert recorder.kill_after_rename_to is None
+    seen: set[object] = set()
+    for promised, tree in cuts(recorder.operations):
+        check_disk_state(seen, promised, tree, tmp_path / "after")
 
 
 # https://github.com/KempnerInstitute/KempnerForge/issues/102: the previous checkpoint was deleted

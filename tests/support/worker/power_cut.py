@@ -59,6 +59,7 @@ class Recorder:
     def __init__(self, root: Path, kill_at: int = -1) -> None:
         self.operations: list[Operation] = []
         self.killed = False
+        self.kill_after_rename_to: str | None = None  # A file name. It causes one kill.
         self._root, self._kill_at = str(root), kill_at
         self._nodes, self._count = {self._root: ROOT}, 0
         self._files: dict[int, int] = {}  # Maps open file descriptors to node IDs.
@@ -149,6 +150,8 @@ class Recorder:
         return Operation("sync", self._files[fd])
 
     def _on_rename(self, _: None, path: str, to: Any) -> Operation:
+        if Path(to).name == self.kill_after_rename_to:
+            self.killed, self.kill_after_rename_to = True, None
         self._nodes[str(to)] = node = self._nodes.pop(path)
         return self._names((path, None), (str(to), node))
 
