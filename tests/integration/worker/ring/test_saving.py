@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import functools
 import itertools
 import os
@@ -21,8 +22,9 @@ import torch
 from msgspec.structs import replace
 
 import reknit
+from harness.checkpoints import flip_data_bit
 from harness.waiting import until
-from reknit._utils.errors import CheckpointError, StoreUnreachable
+from reknit._utils.errors import CheckpointError, StateError, StoreUnreachable
 from reknit.checkpoint.commit import RunRecords
 from reknit.checkpoint.directory import list_manifests
 from reknit.checkpoint.manifest import Manifest
@@ -45,7 +47,7 @@ from reknit.worker.ring.agreement import (
 from reknit.worker.ring.ledger import Ledger
 from reknit.worker.ring.replica import Replica
 from reknit.worker.ring.tracked import Tracked
-from reknit.worker.state.checkpoints import claim
+from reknit.worker.state.checkpoints import claim, committer
 from reknit.worker.state.checkpoints.writer import Writer
 from reknit.worker.state.save_requests import GroupSave, SaverGroup
 from reknit.worker.state.saver import save_with_group
@@ -292,8 +294,9 @@ def test_corrupted_copy_is_not_committed(ring: Ring, name: str, piece: int) -> N
     with mock.patch.object(contents if name == "a" else memory, "copy_pieces", corrupt):
         worker.saving.begin_step(ring.step)
     ring.run(1)
-    assert "does not match the digest" in until(worker.failures, "the failure")[0]
+    until(lambda: worker.failures() or ring.manifests(), "the end of the checkpoint")
     assert not ring.manifests()
+    assert "does not match the digest" in worker.failures()[0]
 
 
 def test_copies_of_a_replaced_state_are_discarded(ring: Ring) -> None:
@@ -363,6 +366,46 @@ def test_survivor_writes_the_whole_final_checkpoint(ring: Ring) -> None:
     ring.assert_resumes(2)
 
 
+@pytest.mark.parametrize("recovers", [False, True])
+def test_final_checkpoint_is_retried_during_the_grace_period(
+    ring: Ring, monkeypatch, recovers: bool
+) -> None:
+    (a,) = ring.start("a")
+    ring.run(2)
+    a.saving.request_leave(2)
+
+    def write(*args: Any, write=Writer.write) -> Any:
+        if not a.failures():
+            raise OSError(errno.ENOSPC, "the disk is full")
+        if recovers:
+            return write(*args)
+        ring.now += ring.settings["grace"]
+        raise OSError(errno.ENOSPC, "the disk is full")
+
+    monkeypatch.setattr(Writer, "write", write)
+    monkeypatch.setattr(committer, "RETRY_PAUSE", 0.01)
+    (error,) = ring.finish()
+    if recovers:
+        assert error is None
+        ring.assert_resumes(2, memory=())
+    else:
+        assert "the disk is full" in error
+        assert not ring.manifests()
+
+
+def test_writer_without_memory_for_the_final_checkpoint_lets_no_peer_wait(ring: Ring) -> None:
+    """The first writer reports the error. Any other one fails, so that the ring starts again."""
+    a, b = ring.start("ab", memory=())
+    ring.run(1)
+    with (
+        mock.patch.object(tempfile, "tempdir", str(ring.root / "missing")),
+        mock.patch.object(memory, "free_memory", int),
+    ):
+        assert "MB of memory are free" in a.saving.save_final(1, CHAIN, 1, "ab", bool)
+        with pytest.raises(StateError, match="MB of memory are free"):
+            b.saving.save_final(1, CHAIN, 1, "ab", bool)
+
+
 def test_final_checkpoint_is_given_up_if_the_directory_is_not_shared(ring: Ring) -> None:
     ring.start("a")
     a, b = ring.start("b", checkpoint_dir=str(ring.root / "elsewhere"))
@@ -371,6 +414,54 @@ def test_final_checkpoint_is_given_up_if_the_directory_is_not_shared(ring: Ring)
     ring.now += 3600
     assert ring.finish() == [None, None]
     assert b.job.post.call_args.args[0].unshared
+
+
+def test_resume_skips_damaged_checkpoints_but_never_starts_from_scratch(ring: Ring) -> None:
+    ring.start("a")
+    for _ in range(2):
+        ring.run(2)
+        ring.finish()
+    latest, earlier = list_manifests(ring.root, JOB)
+    flip_data_bit(latest.path)
+    (skipped,) = ring.assert_resumes(2, memory=()).skipped
+    assert latest.path.name in skipped
+    flip_data_bit(earlier.path)
+    with pytest.raises(CheckpointError, match="no usable checkpoint"):
+        ring.new_worker(memory=()).restore()
+
+
+@pytest.mark.parametrize(
+    ("steps", "generation", "published"), [(0, 1, []), (0, 2, [0]), (3, 1, [3]), (3, 2, [3])]
+)
+def test_every_restore_is_published_except_the_first_start_from_scratch(
+    ring: Ring, steps: int, generation: int, published: list[int]
+) -> None:
+    ring.start("a")
+    ring.run(steps)
+    ring.finish()
+    worker = ring.new_worker()
+    world = SimpleNamespace(generation=generation, first_generation=1)
+    worker.saving.restore(world, has_initial_weights=True, inside_step=None)
+    assert [event.step for event in worker.events] == published
+
+
+def test_worker_restarts_if_it_cannot_return_to_the_state_to_resume(ring: Ring) -> None:
+    (a,) = ring.start("a")
+    world = SimpleNamespace(generation=2, first_generation=1)
+    with pytest.raises(StateError, match="no longer has its initial weights"):
+        a.saving.restore(world, has_initial_weights=False, inside_step=None)
+    ring.run(2)
+    with pytest.raises(StateError, match="in the middle of step 2"):
+        a.saving.restore(world, has_initial_weights=False, inside_step=2)
+
+
+def test_step_without_a_record_is_not_saved_as_verified(ring: Ring) -> None:
+    (a,) = ring.start("a")
+    ring.run(1)
+    with mock.patch.object(a.ledger, "add"):
+        ring.run(1)
+    ring.finish()
+    assert ring.assert_resumes(2, memory=()).verified_steps == 0
 
 
 def test_resume_converts_the_step_to_another_batch_size(ring: Ring) -> None:
