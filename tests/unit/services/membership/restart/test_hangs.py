@@ -70,6 +70,22 @@ def test_slow_start_is_not_a_hang(peer: Stall | None) -> None:
     assert find_hang([connects(100), peer], "ab", 30) is None
 
 
+@pytest.mark.parametrize(
+    ("stalls", "start", "peers"),
+    [
+        ([waits(), waits(), waits(), ABSENT], "rank 3 did not reach all_reduce", "ranks 0, 1, 2"),
+        ([waits(), ABSENT, ABSENT, ABSENT], "ranks 1, 2, 3 did not reach all_reduce", "rank 0"),
+        ([waits(name="barrier")] + [waits()] * 3, "rank 0 called barrier", "ranks 1, 2, 3"),
+    ],
+)
+def test_description_names_all_suspects_and_the_ranks_that_wait(
+    stalls: list[Stall], start: str, peers: str
+) -> None:
+    description = find_hang(stalls, "aabb", timeout=30).description
+    assert description.startswith(start)
+    assert f"which {peers} entered" in description
+
+
 def test_long_recv_is_not_a_hang() -> None:
     assert find_hang([RECEIVING, ABSENT], "ab", 30) is None
 

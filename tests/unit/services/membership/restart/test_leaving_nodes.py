@@ -8,7 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from reknit.events import (
+    AgentJoined,
     Alert,
+    Continuation,
     JobStopRequested,
     MilestoneReached,
     NodeReady,
@@ -116,6 +118,20 @@ def test_job_that_cannot_shrink_exits_after_the_second_device_error(interval: fl
     assert (job.end.bad_nodes, job.judgments[-1]) == (("b",), "b left")
     assert "uncorrectable ECC error" in job.end.reason
     assert not job.end.root_worker  # Otherwise, the snapshot would be saved as a suspect one.
+
+
+def test_device_error_is_remembered_after_the_loss_of_the_event_log() -> None:
+    old = FaultyJob("ab")
+    old.restart(b=ECC)
+    job = FaultyJob("", min_nodes=2, max_nodes=2, continuation=Continuation(generation_base=1000))
+    job.desk.publish(old.world)
+    for node in "ab":
+        job.desk.publish(
+            AgentJoined(node=node, run="r", host=node, pid=1, nproc=2, is_reregistration=True)
+        )
+        job.alive.append(node)
+    job.restart()
+    assert job.judgments == old.judgments == ["b needed"]
 
 
 def test_device_that_is_unavailable_after_its_error_is_replaced() -> None:

@@ -455,6 +455,22 @@ def test_surviving_partition_is_connected_and_has_state(
         )
 
 
+@pytest.mark.parametrize(
+    ("evicted_before", "holders", "survivors"),
+    [("", "abcd", "abcd"), ("b", "abcd", "acd"), ("c", "abcd", "abcd"), ("b", "b", "abcd")],
+)
+def test_worker_that_splits_the_ring_again_gets_no_retries_unless_only_it_has_the_state(
+    evicted_before: str, holders: str, survivors: str
+) -> None:
+    ring = members("abcd")
+    workers = {
+        m.worker: Worker(m.worker, 1, m.node, 1, m.address, has_state=m.worker in holders)
+        for m in ring
+    }
+    history = LinkHistory(failed_links=frozenset({("a", "b")}))
+    assert surviving_partition(ring, history, 1, workers, set(evicted_before)) == members(survivors)
+
+
 @pytest.mark.parametrize("size", [100, 1000])
 @pytest.mark.slow
 def test_large_rings_are_searched_in_bounded_time(size: int) -> None:
