@@ -1,5 +1,8 @@
 """Randomized tests in which nodes join, leave and are killed around the last step of a run or a
 stop request.
+
+The membership service and the launchers' decisions are real here, and the workers are modeled. The
+simulation of the ring has real workers instead, but a modeled service and no launchers.
 """
 
 from __future__ import annotations
