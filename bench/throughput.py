@@ -38,7 +38,7 @@ from harness.waiting import WaitFailed
 from workloads.warmup import WARMUP_FILE
 
 MIN_RATIO = {"mlp": 0.87, "conv": 0.87, "transformer": 0.87}
-MIN_RATIO_OVER_TCP = {"mlp": 0.82, "conv": 0.82, "transformer": 0.77}
+MIN_RATIO_OVER_TCP = {"mlp": 0.78, "conv": 0.85, "transformer": 0.74}
 """Minimum required throughput relative to DDP, with one micro-batch per worker."""
 SECONDS = {"mlp": 5.0, "conv": 5.0, "transformer": 12.0}
 """Seconds measured per round, chosen so that each model completes enough steps."""

@@ -17,7 +17,7 @@ from reknit.worker.process import agent_channel
 from support.loops import LocalJob
 
 # Importing the frameworks takes several seconds.
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("local_ranks")]
+pytestmark = pytest.mark.usefixtures("local_ranks")
 
 DATA = [{"x": x, "labels": x.sum(0, keepdim=True)} for x in torch.arange(24.0).view(6, 4).sin()]
 
