@@ -1,8 +1,8 @@
 # The image for both services and workers. Build it from the repository root:
 #
-#     docker build -f infra/Dockerfile -t reknit:0.4 .
+#     docker build -f infra/Dockerfile -t reknit:0.5 .
 #
-# Mount your training script, or copy it into a derived image: FROM reknit:0.4 / COPY train.py /app/
+# Mount your training script, or copy it into a derived image: FROM reknit:0.5 / COPY train.py /app/
 
 FROM python:3.11-slim AS build
 WORKDIR /src

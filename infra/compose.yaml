@@ -21,7 +21,7 @@
 name: reknit
 
 x-service: &service
-  image: reknit:0.4
+  image: reknit:0.5
   build: { context: .., dockerfile: infra/Dockerfile }
   restart: unless-stopped
   depends_on:
@@ -90,7 +90,7 @@ services:
   reduction:
     # The profile keeps a plain `docker compose up` from starting this service.
     profiles: [reduction]
-    image: reknit:0.4
+    image: reknit:0.5
     build: { context: .., dockerfile: infra/Dockerfile }
     command: ["service", "reduction"]
     restart: unless-stopped

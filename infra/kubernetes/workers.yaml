@@ -32,7 +32,7 @@ spec:
       securityContext: { runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch }
       containers:
         - name: node
-          image: reknit:0.4
+          image: reknit:0.5
           command: ["reknit"]
           args:
             - run
