@@ -253,7 +253,7 @@ def fill_disk(rank: Rank) -> None:
     rank.patch.setattr(writer, "write_chunk", fail)
 
 
-def time_out_at_once(rank: Rank) -> None:
+def time_out_immediately(rank: Rank) -> None:
     """Make a rank regard any checkpoint that it would wait for as stalled."""
     rank.patch.setattr("reknit.worker.state.checkpoints.rank_checkpoints.STALL_TIMEOUT", 0.0)
 

@@ -189,7 +189,7 @@ async def test_snapshot_is_not_saved_when_the_ranks_have_restarted_elsewhere(sta
 
 
 @pytest.mark.parametrize(("fault", "problem"), [("error", "disk is full"), ("crash", "exited")])
-async def test_failed_save_is_retried_and_then_given_up(
+async def test_failed_save_is_retried_and_then_aborted(
     start: Start, tmp_path: Path, fault: str, problem: str
 ) -> None:
     (node,) = start("a")

@@ -406,7 +406,7 @@ def test_writer_without_memory_for_the_final_checkpoint_lets_no_peer_wait(ring: 
             b.saving.save_final(1, CHAIN, 1, "ab", bool)
 
 
-def test_final_checkpoint_is_given_up_if_the_directory_is_not_shared(ring: Ring) -> None:
+def test_final_checkpoint_is_aborted_if_the_directory_is_not_shared(ring: Ring) -> None:
     ring.start("a")
     a, b = ring.start("b", checkpoint_dir=str(ring.root / "elsewhere"))
     ring.run(1)
@@ -625,7 +625,7 @@ def test_new_node_takes_snapshots_when_only_checkpoints_remain(ring: Ring, monke
     assert {part.step for part in node.parts().values()} == {5}
 
 
-def test_snapshots_resume_at_once_after_a_restore(ring: Ring, monkeypatch) -> None:
+def test_snapshots_resume_immediately_after_a_restore(ring: Ring, monkeypatch) -> None:
     monkeypatch.setattr(CheckpointSchedule, "snapshot_interval", lambda *_: 1000)
     (a,) = ring.start("a")
     ring.run(5)

@@ -140,7 +140,7 @@ def test_finished_or_departed_worker_is_not_counted_as_failure() -> None:
 
 
 @pytest.mark.parametrize("how", ["drain", "node", "leaving", "expected"])
-def test_worker_asked_to_leave_counts_as_graceful_leave(how: str) -> None:
+def test_requested_leave_counts_as_graceful_leave(how: str) -> None:
     cluster = full_ring("a-0", "b-0", "c-0")
     if how == "leaving":
         cluster.leaving("b-0")

@@ -24,7 +24,7 @@ from support.forked_training import (
     on_rank,
     restored_step,
     steps_of,
-    time_out_at_once,
+    time_out_immediately,
     together,
     train,
 )
@@ -81,7 +81,7 @@ def test_periodic_checkpoints_are_postponed_while_the_storage_hangs(job: ForkedJ
         storage.release(rank)
         rank.crash()
 
-    faults = {0: together(storage.hang, time_out_at_once), 10: release_and_crash}
+    faults = {0: together(storage.hang, time_out_immediately), 10: release_and_crash}
     attempt = job.run(train(faults), checkpoint_steps=2)
 
     assert steps_of(attempt) == list(range(1, 10))
@@ -124,6 +124,7 @@ def test_final_checkpoint_is_retried_after_the_script_has_destroyed_its_groups(
     def script(rank: Rank) -> None:
         train({10: together(on_rank(0, storage.fail), Rank.barrier)})(rank)
         dist.destroy_process_group()
+        rank.patch.delattr(dist, "all_reduce")  # A destroyed gloo group can still reduce.
         on_rank(0, storage.repair)(rank)
 
     attempt = job.run(script, "aa")

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from reknit.errors import CheckpointError
 from reknit.worker.process.agent_channel import SaveRequested
+from reknit.worker.state.group import Group
 from support.forked_job import ForkedJob, Rank
 from support.forked_training import (
     damage_checkpoint,
@@ -11,6 +13,18 @@ from support.forked_training import (
     steps_of,
     train,
 )
+
+
+def test_failed_verification_of_one_rank_is_an_error_on_all_ranks(job: ForkedJob) -> None:
+    def verify(rank: Rank) -> None:
+        try:
+            with Group().failing_together():
+                if rank.number == 1:
+                    raise CheckpointError("wrong checksum")
+        except CheckpointError as error:
+            rank.note(str(error))
+
+    assert job.run(verify, "ab").notes == [["wrong checksum"], ["wrong checksum"]]
 
 
 def test_ranks_try_the_replica_the_previous_snapshot_and_then_the_checkpoints(

@@ -36,7 +36,7 @@ from support.forked_training import (
 TERMINATED = -signal.SIGTERM
 
 
-def test_all_ranks_save_the_step_at_which_one_is_asked_to_stop(job: ForkedJob) -> None:
+def test_all_ranks_save_the_step_at_which_one_receives_a_stop_request(job: ForkedJob) -> None:
     stopped = job.run(train({4: on_rank(1, stop)}), "ab")
 
     assert stopped.exit_codes == [TERMINATED] * 2
