@@ -166,7 +166,9 @@ def _paused_job(view: View) -> Findings:
     if world.mode == "restart" and not world.awaiting:
         return  # The ranks are being stopped for a restart.
     alert, hold = AlertType.INSUFFICIENT_WORKERS, 60.0
-    if view.status.lost:
+    lost = view.status.lost.keys()
+    have_all_left = world.removed and not world.members and lost.isdisjoint(world.removed)
+    if lost and not have_all_left:
         # The hold avoids a false alarm if the remaining nodes are now leaving gracefully.
         alert, hold = AlertType.INSUFFICIENT_WORKERS_AFTER_FAILURE, 5.0
     cause = f"waiting for {world.awaiting}" if world.awaiting else world.reason

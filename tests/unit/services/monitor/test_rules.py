@@ -180,6 +180,20 @@ def test_insufficient_workers_is_critical_until_job_resumes() -> None:
     assert job.alert_log("critical")[-1] == ("insufficient-workers", "j", "cleared")
 
 
+@pytest.mark.parametrize("is_graceful", [True, False])
+def test_earlier_failure_does_not_make_a_preemption_critical(is_graceful: bool) -> None:
+    """The nodes leave only when their scripts have exited, which can take many seconds."""
+    job = MonitoredJob("w1-0", "w2-0")
+    job.change("w1-0", removed=("w2-0",), reason="w2-0 died")
+    job.advance(5)
+    if is_graceful:
+        job.publish(WorkerLeaving(worker="w1-0", incarnation=1))
+    job.change(status="paused", removed=("w1-0",), awaiting="1 node")
+    job.advance(30, steps=0)
+    raised = [] if is_graceful else [("insufficient-workers", "j", "raised")]
+    assert job.alert_log("critical") == raised
+
+
 def test_insufficient_workers_is_delayed_when_nodes_left_on_request() -> None:
     job = MonitoredJob("w1-0", "w2-0", min_nodes=2)
     job.advance(5)
