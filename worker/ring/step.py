@@ -157,7 +157,7 @@ class Step:
         scaler: torch.amp.GradScaler | None = None,
         **options: Any,
     ) -> None:
-        """Backpropagate the mean loss of the current micro-batch, and include it in :attr:`loss`.
+        """Backpropagate the mean loss of this micro-batch, and include it in :attr:`Step.loss`.
 
         You can call this several times per micro-batch. Calls without ``weight`` are terms of one
         loss, and they are summed. Calls with ``weight`` are separate parts: the step's gradient is
@@ -168,7 +168,7 @@ class Step:
                 ``weight`` items.
             weight: The number of items, such as tokens or pixels, that the loss is a mean over. It
                 defaults to the number of samples. With 0, the loss is ignored even if it is NaN.
-            scaler: Scales the loss before the backward pass. :attr:`loss` remains unscaled.
+            scaler: Scales the loss before the backward pass. :attr:`Step.loss` remains unscaled.
             **options: Passed to :meth:`torch.Tensor.backward`.
 
         Raises:

@@ -66,7 +66,7 @@ class CheckpointSchedule:
         Args:
             cost: The seconds for which a snapshot blocks training.
             uptime: The seconds of training since the latest failure. They estimate the time between
-                failures. Unlike a mean, they adapt at once if a job becomes unstable.
+                failures. Unlike a mean, they adapt immediately if a job becomes unstable.
         """
         interval = math.sqrt(2 * cost * uptime)
         if interval and math.isfinite(self.seconds):

@@ -432,8 +432,8 @@ class NodeSettings:
     )
     device_check: bool = _setting(
         True,
-        "After a failure and during a hang, query the drivers for a lost GPU or an InfiniBand port "
-        "that has gone down, so that the job can leave this node.",
+        "Check for a lost GPU after a failure and during a hang, and for an InfiniBand port that "
+        "has gone down after a communication failure, so that the job can leave this node.",
         modes=RESTART,
     )
     health_check: str = _setting(

@@ -103,4 +103,4 @@ def test_signatures_have_all_types_and_the_real_defaults(
 
 
 def test_dir_lists_the_api() -> None:
-    assert set(dir(reknit)) == {*reknit.__all__, "open", "__version__"}
+    assert set(dir(reknit)) == {*reknit._LAZY_IMPORTS, "errors", "__version__"}

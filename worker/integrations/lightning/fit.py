@@ -69,6 +69,8 @@ def attach(
 
     Example::
 
+        import reknit.lightning
+
         trainer = lightning.Trainer(strategy="ddp", max_epochs=10)
         reknit.lightning.attach(trainer)
         trainer.fit(model, loader)

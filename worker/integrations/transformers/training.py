@@ -71,6 +71,8 @@ def attach(
 
     Example::
 
+        import reknit.transformers
+
         trainer = Trainer(model=model, args=args, train_dataset=dataset)
         reknit.transformers.attach(trainer)
         trainer.train()

@@ -225,7 +225,10 @@ def test_io_error_does_not_select_an_older_checkpoint(job: ForkedJob, method: st
     job.run(train({10: Rank.crash}), checkpoint_steps=4)
     job.requeue()
 
-    assert steps_of(job.run(train({0: fail_once}))) == [9, 10]
+    attempt = job.run(train({0: fail_once}))
+
+    assert "Input/output error" in attempt.output
+    assert steps_of(attempt) == [9, 10]
 
 
 @pytest.mark.parametrize(("requested_step", "steps"), [(2, [2, 10]), (0, [7, 10])])

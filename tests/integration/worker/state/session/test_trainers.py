@@ -16,7 +16,6 @@ from reknit.errors import UsageError
 from reknit.worker.process import agent_channel
 from support.loops import LocalJob
 
-# Importing the frameworks takes several seconds.
 pytestmark = pytest.mark.usefixtures("local_ranks")
 
 DATA = [{"x": x, "labels": x.sum(0, keepdim=True)} for x in torch.arange(24.0).view(6, 4).sin()]
@@ -137,8 +136,7 @@ def test_trainer_repeats_the_step_whose_save_has_failed(
 
     train(resumed := Script(tmp_path / "job", job), resumes=True)
 
-    assert resumed.steps[-3:] == [4, 5, 6]
-    assert 1 not in resumed.steps
+    assert resumed.steps == [3, 4, 5, 6]  # Step 3 is repeated to verify the resume.
     assert resumed.weights == reference.weights
 
 
