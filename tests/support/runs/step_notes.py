@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import time
+from collections import Counter
 from pathlib import Path
 
 from harness.step_log import Step, StepLog
@@ -118,4 +119,7 @@ def assert_matches_baseline(step_log: StepLog, directory: Path) -> None:
         _baseline.update(baseline_digests(directory / "baseline", count))
     expected = {step: _baseline[step] for step in range(count)}
     assert {(s.step, s.digest) for s in steps} == set(expected.items())
-    assert len({(s.pid, s.step) for s in steps}) == len(steps)
+    # Nodes with their own PID namespaces can have processes with the same PID.
+    completions = Counter((s.worker, s.pid, s.step) for s in steps)
+    repeated = [completion for completion, times in completions.items() if times > 1]
+    assert not repeated, f"repeated (worker, PID, step): {repeated}"
