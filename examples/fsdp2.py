@@ -51,7 +51,9 @@ class Transformer(nn.Module):
         self.head = nn.Sequential(nn.LayerNorm(WIDTH), nn.Linear(WIDTH, VOCABULARY))
 
     def forward(self, tokens: torch.Tensor) -> torch.Tensor:
-        return self.head(self.blocks(self.embedding(tokens) + self.position))
+        hidden = self.blocks(self.embedding(tokens) + self.position)
+        # With three dimensions, the head would return a view, about which FSDP2 warns.
+        return self.head(hidden.flatten(0, 1))
 
 
 parser = argparse.ArgumentParser()
@@ -89,7 +91,7 @@ for epoch in state.loop(range(args.epochs)):
     sampler.set_epoch(epoch)
     for inputs, targets in state.loop(loader):
         logits = model(inputs.to(device))
-        loss = F.cross_entropy(logits.float().flatten(0, 1), targets.to(device).flatten())
+        loss = F.cross_entropy(logits.float(), targets.to(device).flatten())
         loss.backward()
         nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()

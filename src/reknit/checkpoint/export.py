@@ -87,7 +87,7 @@ def load(path: str | os.PathLike[str] = "latest", *, rank: int | None = None) ->
     Example::
 
         state = reknit.load("latest")
-        model.load_state_dict(state["model"])
+        model.load_state_dict(state["model"])  # The model is not wrapped in DDP.
     """
     loaded, skipped = find(os.fspath(path), lambda found: read(found, ALL, rank), latest_job)
     for reason in skipped:

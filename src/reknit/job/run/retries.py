@@ -19,8 +19,9 @@ from msgspec.structs import replace
 from reknit.events import Event, JobSubmitted, LastStepReported, MilestoneReached
 
 HOW_TO_ENABLE_RESTARTS = (
-    "to enable restarts, use reknit.State or an attached Trainer (--attach), or pass "
-    "--max-restarts N if the script loads its own checkpoints"
+    "to enable restarts, use reknit.State or an attached Trainer (--attach), which take "
+    "effect once training has started, or pass --max-restarts N if the script loads its own "
+    "checkpoints"
 )
 NOT_KNOWN_TO_RESUME = f"the script is not known to resume ({HOW_TO_ENABLE_RESTARTS})"
 

@@ -294,7 +294,7 @@ def judged_job(states: str, *, is_faulty: bool) -> Job:
         ("needed left", True, "b is faulty, so the job continues without it", "was left"),
         ("left needed", False, "still uses it", "was left"),
         ("left expired", True, None, "UTC: the evidence"),
-        ("left cleared", False, None, "cleared afterward"),
+        ("left cleared", False, None, "the evidence; the node was cleared afterward"),
         ("left cleared left", False, "continues without it", "UTC: the evidence"),
     ],
 )
