@@ -138,14 +138,20 @@ class Cluster:
             self.desk.tick()
 
     def exit(
-        self, rank: int, code: int, error: RankError | None = None, *, expected: bool = False
+        self,
+        rank: int,
+        code: int,
+        error: RankError | None = None,
+        *,
+        expected: bool = False,
+        stderr: str = "output",
     ) -> None:
         m = self.attempts[-1].members[rank]
         details = {
             "expected": expected,
             "error": error,
             "last_step": self.steps.get(rank, -1),
-            "stderr_tail": "output",
+            "stderr_tail": stderr,
         }
         details["queued_steps"] = self.queued_steps
         details["stall"] = self.stalls.get(rank)

@@ -28,7 +28,8 @@ from reknit.services.membership.state import key_of
 # torch has neither an exception type nor an exit code for a timeout. Its messages are the only
 # evidence for the waits that the flight recorder does not show.
 _TIMEOUT_ERROR = re.compile(r"timed out|(wait|socket|operation) timeout", re.IGNORECASE)
-_WATCHDOG_TIMEOUT = re.compile(r"collective operation timeout|WorkNCCL::checkTimeout")
+_WATCHDOG_TIMEOUT = re.compile(r"(collective|detected) operation timeout|WorkNCCL::checkTimeout")
+_WATCHDOG_ABORT = re.compile(r"ProcessGroupNCCL::|Aborting process on rank")
 # Finds a communication error that the script has wrapped in another exception.
 _COMMUNICATION_ERROR = re.compile(r"gloo/transport/|torch\.distributed\.Dist\w*Error")
 _UNOBSERVED_WAIT = Stall(seconds=0.0, collective="an unknown operation", open_ended=True)
@@ -209,7 +210,7 @@ def _timeout_failure(attempt: Attempt, timed_out: Sequence[WorkerExited]) -> Wor
 def _secondary_failure(attempt: Attempt, failed: Sequence[WorkerExited]) -> WorkerFailed:
     aborts = [exit_ for exit_ in failed if not exit_.error]
     # An abort that does not mention NCCL probably originated in its rank, as in a C++ assertion.
-    own_aborts = [exit_ for exit_ in aborts if "ProcessGroupNCCL::" not in exit_.stderr_tail]
+    own_aborts = [exit_ for exit_ in aborts if not _WATCHDOG_ABORT.search(exit_.stderr_tail)]
     failure = _exit_failure(attempt, (own_aborts or aborts or failed)[0])
 
     text = failure.error

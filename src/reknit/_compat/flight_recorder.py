@@ -7,10 +7,11 @@ The functions that read it raise an exception if its private format has changed.
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 _DUMP_FUNCTION = "_dump_fr_trace_json"
@@ -89,6 +90,12 @@ def check_flight_recorder(backends: str) -> None:
         )
 
 
+def records_nccl2() -> bool:
+    """Return whether torch records a group of nccl2, its default NCCL backend since 2.15."""
+    read = _recorders().get("nccl2")
+    return read is not None and bool(json.loads(read(False, False))["pg_config"])
+
+
 def collective_counters() -> list[Counters]:
     """Return the counters of each process group. This takes only microseconds."""
     return [group for _, groups in _dumps(entries=False) for group in groups.values()]
@@ -120,9 +127,9 @@ def pending_collectives() -> list[PendingCollective]:
             group = groups.get(str(entry["pg_id"]))
             if entry["retired"] or entry["state"] == "completed":
                 continue
-            # torch never retires the sends and recvs of a batch, so they count only if NCCL's
-            # counters confirm that their group is still busy.
-            if not collective.is_p2p or (group and group.is_nccl and group.is_busy):
+            # torch never retires a call that has raised an error, nor the sends and recvs of a
+            # batch, so the counters must confirm that the group is still busy.
+            if group and group.is_busy and (group.is_nccl or not collective.is_p2p):
                 pending.append(collective)
     return sorted(pending, key=lambda collective: (collective.is_p2p, collective.created_at))
 
@@ -148,19 +155,28 @@ def _parse_entry(entry: dict[str, Any]) -> PendingCollective:
 
 
 def _dumps(*, entries: bool) -> Iterator[tuple[dict[str, Any], dict[str, Counters]]]:
-    """Yield the dump of each recorder (generic and NCCL), and its counters by group ID."""
-    c10d = sys.modules["torch"]._C._distributed_c10d
+    """Yield the dump of each recorder, and its counters by group ID."""
     only_active = False
-    for name in (_DUMP_FUNCTION, _NCCL_DUMP_FUNCTION):
-        if read := getattr(c10d, name, None):
-            dump = json.loads(read(entries, only_active))
-            counters = {
-                group: Counters(
-                    int(status["last_enqueued_collective"]),
-                    int(status["last_started_collective"]),
-                    int(status["last_completed_collective"]),
-                    is_nccl=name == _NCCL_DUMP_FUNCTION,
-                )
-                for group, status in dump["pg_status"].items()
-            }
-            yield dump, counters
+    for backend, read in _recorders().items():
+        dump = json.loads(read(entries, only_active))
+        counters = {
+            group: Counters(
+                int(status["last_enqueued_collective"]),
+                int(status["last_started_collective"]),
+                int(status["last_completed_collective"]),
+                is_nccl=backend != "gloo",
+            )
+            for group, status in dump["pg_status"].items()
+        }
+        yield dump, counters
+
+
+def _recorders() -> dict[str, Callable[[bool, bool], bytes]]:
+    """Return the dump function of each backend whose recorder this build of torch can read."""
+    c10d = sys.modules["torch"]._C._distributed_c10d
+    names = {"gloo": _DUMP_FUNCTION, "nccl": _NCCL_DUMP_FUNCTION}
+    recorders = {key: getattr(c10d, name) for key, name in names.items() if hasattr(c10d, name)}
+    # Only the docstring has the signature of a native function.
+    if "gloo" in recorders and "backend:" in recorders["gloo"].__doc__:
+        recorders["nccl2"] = functools.partial(recorders["gloo"], backend="nccl2")
+    return recorders

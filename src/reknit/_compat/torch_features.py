@@ -15,10 +15,11 @@ from __future__ import annotations
 import datetime
 import inspect
 import json
+import multiprocessing
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pkgutil import resolve_name
 from typing import Any
@@ -200,33 +201,49 @@ def _probe_rejecting_collectives() -> None:
 
 
 def _probe_hang_detection() -> None:
-    """Check what the flight recorder shows while only one of two ranks is in an all-reduce."""
+    """Check the flight recorder of a default group, because torch 2.16 records no bare backend."""
     import torch
     import torch.distributed as dist
 
+    def run_late_rank(url: str) -> None:
+        dist.init_process_group("gloo", url, _TIMEOUT, world_size=2, rank=1)
+        dist.recv(torch.ones(1), src=0)
+        dist.all_reduce(torch.ones(1))
+
     flight_recorder.enable_flight_recorder()
-    store = _hash_store()
-    with ThreadPoolExecutor(2) as threads:
-        groups: Any = threads.map(
-            lambda rank: dist.ProcessGroupGloo(store, rank, 2, _TIMEOUT), (0, 1)
-        )
-    early, late = groups
+    with tempfile.TemporaryDirectory() as directory:
+        url = f"file://{directory}/store"
+        peer = multiprocessing.get_context("fork").Process(target=run_late_rank, args=(url,))
+        peer.start()
+        try:
+            dist.init_process_group("gloo", url, _TIMEOUT, world_size=2, rank=0)
+            _check_recorded_all_reduce()
+        finally:
+            peer.kill()
+            peer.join()
+            if dist.is_initialized():
+                dist.destroy_process_group()
+
+
+def _check_recorded_all_reduce() -> None:
+    """Check what the flight recorder shows while only rank 0 is in an all-reduce, and after it."""
+    import torch
+    import torch.distributed as dist
+
     flight_recorder.check_flight_recorder("gloo")
     before = flight_recorder.collective_counters()
 
-    work = early.allreduce([torch.ones(1)])
-    try:
-        counters = flight_recorder.collective_counters()
-        _expect("a change of the flight recorder's counters", counters != before)
-        _expect("the counters during a collective", any(group.is_busy for group in counters))
-        _expect("the running collectives", bool(flight_recorder.running_collectives(counters)))
-        (pending,) = flight_recorder.pending_collectives()
-        _expect("the pending collective", pending.description.split()[0], "all_reduce")
-        _expect("the pending collective", pending.shapes, "with shapes [[1]]")
-    finally:
-        late.allreduce([torch.ones(1)]).wait()
-        work.wait()
+    work: Any = dist.all_reduce(torch.ones(1), async_op=True)
+    counters = flight_recorder.collective_counters()
+    _expect("a change of the flight recorder's counters", counters != before)
+    _expect("the counters during a collective", any(group.is_busy for group in counters))
+    _expect("the running collectives", bool(flight_recorder.running_collectives(counters)))
+    (pending,) = flight_recorder.pending_collectives()
+    _expect("the pending collective", pending.description.split()[0], "all_reduce")
+    _expect("the pending collective", pending.shapes, "with shapes [[1]]")
 
+    dist.send(torch.ones(1), dst=1)
+    work.wait()
     deadline = time.monotonic() + _TIMEOUT.total_seconds()
     while flight_recorder.pending_collectives() and time.monotonic() < deadline:
         time.sleep(0.01)  # gloo updates the entry after it has completed the work.

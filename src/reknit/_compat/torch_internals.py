@@ -16,6 +16,8 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from . import flight_recorder
+
 if TYPE_CHECKING:
     import torch
 
@@ -404,7 +406,8 @@ def process_group_settings() -> list[GroupSettings]:
         for device in group._device_types:
             backend = _backend(group, device)
             kind = type(backend).__name__
-            if kind not in _OBSERVABLE_BACKENDS:
+            is_recorded_nccl2 = kind == "ProcessGroupNCCL2" and flight_recorder.records_nccl2()
+            if kind not in _OBSERVABLE_BACKENDS and not is_recorded_nccl2:
                 unobservable.append(kind)
             elif timeout := _timeout(backend):
                 timeouts.append(timeout.total_seconds())

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import importlib.metadata
 import re
 
 import pytest
+from packaging.version import Version
 
 from harness.sandbox import Command
 from support.gpu_jobs import JOB, GpuJobs, results
@@ -51,9 +53,11 @@ def test_hang_before_the_first_collective_is_detected(gpu_jobs: GpuJobs) -> None
     assert "rank 1 did not reach" in root_causes(job)[0], job.shown
 
 
-def test_unobservable_backend_gives_a_warning(gpu_jobs: GpuJobs) -> None:
+def test_nccl2_gives_a_warning_only_if_torch_does_not_record_it(gpu_jobs: GpuJobs) -> None:
     if not hasattr(pytest.importorskip("torch.distributed"), "ProcessGroupNCCL2"):
         pytest.skip("this version of torch has no nccl2 backend")
+    is_recorded = Version(importlib.metadata.version("torch")).release >= (2, 15)
     job = gpu_jobs.run("no_state item batches=2 hang=1 seconds=2", TORCH_DIST_USE_NCCL2="1")
-    assert job.shown.count("hang detection in restart mode is disabled") == 1, job.shown
-    assert "ProcessGroupNCCL2" in job.shown
+    warnings = re.findall("hang detection in restart mode is disabled.*", job.shown)
+    assert len(warnings) == (0 if is_recorded else 1), job.shown
+    assert all("ProcessGroupNCCL2" in warning for warning in warnings)

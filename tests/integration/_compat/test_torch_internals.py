@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader, get_worker_info
 
 import reknit
 from harness.sandbox import Sandbox
+from harness.waiting import until
 from reknit._compat import flight_recorder, torch_features, torch_internals
 from reknit._utils.errors import UsageError
 
@@ -157,6 +158,14 @@ def test_process_group_functions() -> None:
     (group,) = torch_internals.process_group_settings()
     assert (group.is_default, group.ranks, group.unobservable_backends) == (True, (0,), ())
     assert set(group.timeouts) == {dist.default_pg_timeout.total_seconds()}
+
+
+@pytest.mark.usefixtures("single_rank_group")
+def test_collective_that_has_raised_an_error_does_not_stay_pending() -> None:
+    with pytest.raises(RuntimeError, match="invalid root rank"):
+        dist.group.WORLD.broadcast(torch.ones(1), 1)  # type: ignore[union-attr]
+    dist.all_reduce(torch.ones(1))
+    until(lambda: not flight_recorder.pending_collectives(), "no collective is pending")
 
 
 def test_group_timeout_is_read_through_debug_wrapper(request: pytest.FixtureRequest) -> None:
