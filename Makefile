@@ -8,7 +8,7 @@ READY  := $(VENV)/.ready
 STAMP  := $(VENV)/.stamp
 CPU_TORCH := https://download.pytorch.org/whl/cpu
 
-.PHONY: help setup demo test test-slow test-all test-gpu test-cuda test-frameworks test-tensorflow test-schedulers test-wheel test-versions lint format reference docs screenshot bench bench-peers soak coverage fuzz lock audit dist sbom clean
+.PHONY: help setup demo test test-slow test-all test-gpu test-cuda test-nccl2 test-frameworks test-tensorflow test-schedulers test-wheel test-versions lint format reference docs screenshot bench bench-peers soak coverage fuzz lock audit dist sbom clean
 .DEFAULT_GOAL := help
 
 help:  ## List the targets
@@ -124,8 +124,9 @@ test-frameworks: $(FRAMEWORKS)/.ready $(LLAMAFACTORY)/.ready  ## Install further
 
 # This environment sees .venv only after torch is installed, so that it gets its own copies of NVIDIA's packages.
 CUDA_VENV := build/cuda
+CUDA_TORCH := tests/cuda_emulator/requirements.txt
 CUDA_INSTALL := $(CUDA_VENV)/bin/python -m pip install -q --disable-pip-version-check -c $(CUDA_VENV)/constraints.txt
-$(CUDA_VENV)/.torch: tests/cuda_emulator/requirements.txt constraints.txt | $(STAMP)
+$(CUDA_VENV)/.torch: $(CUDA_TORCH) constraints.txt | $(STAMP)
 	@$(BIN)/python tests/cuda_emulator/install.py --check
 	@echo "Installing the CUDA build of torch into $(CUDA_VENV). It needs about 6 GB."
 	$(BIN)/python -m venv --clear $(CUDA_VENV)
@@ -142,6 +143,12 @@ test-cuda: setup $(CUDA_VENV)/.ready  ## Build a CUDA emulator under build/, and
 	$(CUDA_VENV)/bin/python tests/cuda_emulator/install.py
 	env -u CUDA_VISIBLE_DEVICES PATH="$(CURDIR)/$(CUDA_VENV)/bin:$$PATH" $(CUDA_VENV)/bin/python -P -m pytest \
 		-m gpu --no-skips -n auto --maxprocesses 8 --dist loadgroup $(GPU_TESTS)
+
+# Since torch 2.15, "nccl" selects the backend nccl2, which has another watchdog and another flight recorder.
+NCCL_TESTS := $(addprefix tests/e2e/gpu/test_,broken_devices.py failed_collectives.py hangs.py queued_steps.py) \
+	tests/integration/worker/ring/transports/test_devices.py
+test-nccl2:  ## Run the tests of test-cuda that depend on the NCCL backend, with a newer torch
+	$(MAKE) test-cuda CUDA_VENV=build/nccl2 CUDA_TORCH=tests/cuda_emulator/requirements-nccl2.txt GPU_TESTS="$(NCCL_TESTS)"
 
 # Ray's actors import reknit, so both must be in the same environment.
 $(VENV)/.ray: $(READY)

@@ -16,7 +16,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [test-all, test-frameworks, test-cuda, test-versions, soak]
+        target: [test-all, test-frameworks, test-cuda, test-nccl2, test-versions, soak]
     # Network namespaces and FUSE need a privileged container.
     container:
       image: python:3.11-bookworm
