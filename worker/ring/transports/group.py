@@ -75,7 +75,9 @@ class NcclGroup:
         backend_class: Any = dist.ProcessGroupNCCL  # A build without NCCL does not have this class.
         options = backend_class.Options()
         torch_internals.set_backend_timeout(options, timedelta(seconds=EXCHANGE_TIMEOUT))
-        self._backend = backend_class(store, rank, size, options)
+        # Since torch 2.16, this class is nccl2, which by default derives its device from the rank.
+        binding = {"device_id": device} if backend_class.__name__ == "ProcessGroupNCCL2" else {}
+        self._backend = backend_class(store, rank, size, options, **binding)
         self._device = device
         with torch.accelerator.device_index(device.index):
             self._backend.eager_connect_single_device(device)
