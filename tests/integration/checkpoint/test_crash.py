@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.waiting import TIMEOUT
 from support import checkpoints
 
 PROGRAM = Path(checkpoints.__file__).with_name("crash_writer.py")
@@ -29,7 +30,7 @@ def test_latest_complete_checkpoint_is_found_after_each_kill(tmp_path: Path, kil
         check=False,
         capture_output=True,
         text=True,
-        timeout=110,
+        timeout=TIMEOUT,
     )
     assert done.returncode == 0, f"seed {seed}: {done.stderr[-3000:]}"
     summary = json.loads(done.stdout.splitlines()[-1])
