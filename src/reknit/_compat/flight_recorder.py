@@ -177,6 +177,6 @@ def _recorders() -> dict[str, Callable[[bool, bool], bytes]]:
     names = {"gloo": _DUMP_FUNCTION, "nccl": _NCCL_DUMP_FUNCTION}
     recorders = {key: getattr(c10d, name) for key, name in names.items() if hasattr(c10d, name)}
     # Only the docstring has the signature of a native function.
-    if "gloo" in recorders and "backend:" in recorders["gloo"].__doc__:
+    if "gloo" in recorders and "backend:" in str(recorders["gloo"].__doc__):
         recorders["nccl2"] = functools.partial(recorders["gloo"], backend="nccl2")
     return recorders

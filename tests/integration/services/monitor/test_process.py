@@ -139,7 +139,9 @@ async def test_monitor_serves_status_dashboard_metrics_and_health(
             unknown = json.loads(await bus.request("monitor", "status", b"other", timeout=TIMEOUT))
             assert unknown == {"job": "other", "state": "unknown", "known": ["j"]}
 
-            async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{reply['port']}") as http:
+            async with httpx.AsyncClient(
+                base_url=f"http://127.0.0.1:{reply['port']}", timeout=TIMEOUT
+            ) as http:
                 assert (await http.get("/livez")).status_code == 200
                 assert (await http.get("/readyz")).status_code == 200
                 page = await http.get("/")
@@ -185,7 +187,9 @@ async def test_monitor_is_not_ready_during_broker_outage_and_recovers(
             await bus.follow(received.append, job="j", areas=["monitor"])
             reply = await ready(bus, "monitor", monitor.pid)
             await submit_job(bus)
-            async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{reply['port']}") as http:
+            async with httpx.AsyncClient(
+                base_url=f"http://127.0.0.1:{reply['port']}", timeout=TIMEOUT
+            ) as http:
                 await wait_for_readyz(http, 200)
                 broker.kill()
                 await wait_for_readyz(http, 503)
