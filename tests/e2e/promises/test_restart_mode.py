@@ -169,7 +169,7 @@ def test_state_resumes_from_the_replica_when_a_node_is_lost(sandbox: Sandbox) ->
     total = sum(generator.getrandbits(32) for generator in generators for _ in range(10))
     for node in survivor, replacement:
         assert job.wait_for_exit(node) == 0, node.shown
-        assert node.out == [f"total {total}"]
+        assert f"total {total}" in node.out  # gloo prints its connections in torch 2.9.
     assert "from memory" in survivor.shown + replacement.shown, job.describe()
 
 
