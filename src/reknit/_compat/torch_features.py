@@ -209,6 +209,7 @@ def _probe_hang_detection() -> None:
         dist.init_process_group("gloo", url, _TIMEOUT, world_size=2, rank=1)
         dist.recv(torch.ones(1), src=0)
         dist.all_reduce(torch.ones(1))
+        time.sleep(_TIMEOUT.total_seconds())  # An exit could interrupt the all-reduce of rank 0.
 
     flight_recorder.enable_flight_recorder()
     with tempfile.TemporaryDirectory() as directory:
