@@ -147,4 +147,4 @@ def test_simulation_catches_a_broken_protocol(
 ) -> None:
     monkeypatch.setattr(owner, name, mutant)
     with pytest.raises(AssertionError, match=violation):
-        play_histories(300)
+        play_histories(3000)  # This ends at the first violation.

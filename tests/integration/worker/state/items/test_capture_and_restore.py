@@ -312,9 +312,8 @@ def test_moments_follow_only_the_model_that_has_moved_to_an_accelerator(
 ) -> None:
     """The fake device needs a separate process."""
     directory = Path(__file__).parent
-    monkeypatch.setenv(
-        "PYTHONPATH", str(pytestconfig.rootpath / "bench" / "workloads"), prepend=":"
-    )
+    for path in "bench/workloads", "tests":
+        monkeypatch.setenv("PYTHONPATH", str(pytestconfig.rootpath / path), prepend=":")
     subprocess.run([sys.executable, "-c", MOVED_MODEL], cwd=directory, check=True)
 
 

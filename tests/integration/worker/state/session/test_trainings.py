@@ -77,8 +77,10 @@ def test_final_state_that_one_rank_cannot_copy_is_not_replaced_by_another(job: F
 
     attempt = job.run(train(folds=[0, 1]), "ab")
 
-    assert (attempt.exit_codes, attempt.notes) == ([1, 1], [[], []])
+    assert attempt.exit_codes == [0, 0]
     assert "the final state of training 1 is unavailable" in attempt.output
+    assert "so training starts again" in attempt.output
+    assert "skipping training 1" not in attempt.output
 
 
 def test_next_training_does_not_start_when_a_final_state_fits_nowhere(job: ForkedJob) -> None:
@@ -168,7 +170,7 @@ class Trainer:
                 if self.step == 3:
                     loops.mark_save()
                 loops.step_completed(irregular=self.step == 3)
-        if self.step != self._stop_at:
+        if loops.is_skipped or self.step != self._stop_at:
             loops.finish()
         self._rank.note((has_saved_state, accumulation, first, self.step))
 
