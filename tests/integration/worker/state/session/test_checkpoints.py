@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import multiprocessing
 import shutil
 from typing import Any
 
 import pytest
 import torch.distributed as dist
 
+from harness.waiting import TIMEOUT
 from reknit.checkpoint.chunks import StoredData
 from reknit.checkpoint.commit import RunRecords
 from reknit.checkpoint.manifest import MANIFEST
 from reknit.events import CheckpointCommitted, CheckpointFailed, JobSubmitted
 from reknit.worker.process import agent_channel as channel
+from reknit.worker.state.checkpoints import committer, writer
 from support.forked_job import JOB, Attempt, ForkedJob, Rank
 from support.forked_training import (
     Fault,
@@ -109,7 +112,33 @@ def test_training_continues_while_the_storage_fails(job: ForkedJob) -> None:
 
 @pytest.mark.slow
 def test_checkpoint_fails_when_only_another_rank_cannot_write(job: ForkedJob) -> None:
-    attempt = job.run(train({0: on_rank(1, fill_disk), 7: Rank.crash}), "ab", checkpoint_steps=4)
+    """Rank 1 fails when rank 0 has created the directory, but has no file in it yet."""
+    has_directory = multiprocessing.get_context("fork").Event()
+    has_failed = multiprocessing.get_context("fork").Event()
+
+    def delay_files(rank: Rank) -> None:
+        map_concurrently = writer.map_concurrently
+
+        def map_later(*arguments: Any) -> Any:
+            has_directory.set()
+            assert has_failed.wait(TIMEOUT)
+            return map_concurrently(*arguments)
+
+        rank.patch.setattr(writer, "map_concurrently", map_later)
+
+    def order_failure(rank: Rank) -> None:
+        fail = committer.Committer.fail
+
+        def fail_synchronously(*arguments: Any, **options: Any) -> None:
+            assert has_directory.wait(TIMEOUT)
+            rank.patch.setattr(committer, "in_background", lambda work: work())
+            fail(*arguments, **options)
+            has_failed.set()
+
+        rank.patch.setattr(committer.Committer, "fail", fail_synchronously)
+
+    faults = together(on_rank(0, delay_files), on_rank(1, together(fill_disk, order_failure)))
+    attempt = job.run(train({0: faults, 7: Rank.crash}), "ab", checkpoint_steps=4)
 
     (ended,) = attempt.sent(channel.CheckpointEnded)
     assert "rank1 cannot write" in ended.event.reason
