@@ -24,7 +24,8 @@ def prepare_interpreter() -> None:
     much of a service's startup time. aiohttp remains available to other packages, such as s3fs.
     """
     # The defaults cause frequent collections, which slow down imports and pause a busy service.
-    gc.set_threshold(50_000, 10, 20)
+    # A much higher threshold would let a quiet service accumulate garbage for hours.
+    gc.set_threshold(5_000, 10, 20)
     if "aiohttp" in sys.modules:
         return
     # With this entry, the import system raises ModuleNotFoundError.
