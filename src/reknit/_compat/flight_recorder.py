@@ -121,15 +121,26 @@ def pending_collectives() -> list[PendingCollective]:
     """
     pending = []
     for dump, groups in _dumps(entries=True):
-        for entry in dump.get("entries", ()):
+        # In torch 2.16, a call that has raised an error looks like one that hangs, so only the
+        # calls after a group's latest completed collective count.
+        entries = dump.get("entries", ())
+        latest_completed = {
+            entry["pg_id"]: entry["record_id"]
+            for entry in entries
+            if entry["state"] == "completed" and not entry["is_p2p"]
+        }
+        for entry in entries:
             # All entries are parsed, so that a changed format is noticed before there is a hang.
             collective = _parse_entry(entry)
             group = groups.get(str(entry["pg_id"]))
             if entry["retired"] or entry["state"] == "completed":
                 continue
-            # torch never retires a call that has raised an error, nor the sends and recvs of a
-            # batch, so the counters must confirm that the group is still busy.
-            if group and group.is_busy and (group.is_nccl or not collective.is_p2p):
+            if collective.is_p2p:
+                # torch never retires the sends and recvs of a batch, so they count only if NCCL's
+                # counters confirm that their group is still busy.
+                if group and group.is_nccl and group.is_busy:
+                    pending.append(collective)
+            elif entry["record_id"] > latest_completed.get(entry["pg_id"], -1):
                 pending.append(collective)
     return sorted(pending, key=lambda collective: (collective.is_p2p, collective.created_at))
 

@@ -506,6 +506,18 @@ def set_backend_timeout(options: Any, timeout: datetime.timedelta) -> None:
     options._timeout = timeout
 
 
+def create_nccl_backend(
+    store: Any, rank: int, size: int, device: torch.device, timeout: datetime.timedelta
+) -> Any:
+    """Create a backend that is independent of the script's process groups."""
+    backend_class = sys.modules["torch.distributed"].ProcessGroupNCCL
+    options = backend_class.Options()
+    set_backend_timeout(options, timeout)
+    # Since torch 2.16, this class is nccl2, which by default derives its device from the rank.
+    binding = {"device_id": device} if backend_class.__name__ == "ProcessGroupNCCL2" else {}
+    return backend_class(store, rank, size, options, **binding)
+
+
 def accelerator_backends() -> Iterator[tuple[str, Any]]:
     """Yield the name and accelerator backend of each process group, including those of meshes."""
     world = sys.modules["torch.distributed"].distributed_c10d._world

@@ -4,6 +4,11 @@ work.
 
 from __future__ import annotations
 
+import importlib.metadata
+
+import pytest
+from packaging.version import Version
+
 from harness.sandbox import WITHOUT_OPTIMIZER, Sandbox
 from harness.waiting import TIMEOUT, until
 from support.restart_jobs import JOB, SCRIPT, RestartJob
@@ -118,3 +123,53 @@ def test_gloo_timeout_is_traced_through_subgroups_with_default_settings(sandbox:
     failure = RestartJob(sandbox).status()["failure"]
     assert failure["rank"] == 3, node.shown
     assert "in load_batch" in failure["traceback"]
+
+
+CAUGHT_ERROR = """
+import contextlib, threading, time
+import torch
+import torch.distributed as dist
+
+dist.init_process_group("gloo")
+with contextlib.suppress(RuntimeError):
+    dist.all_reduce(torch.ones(1), op=dist.ReduceOp.BAND)
+dist.barrier()
+if dist.get_rank() == 1:
+    time.sleep(12)
+    dist.send(torch.ones(1), dst=0)
+    threading.Event().wait()
+dist.recv(torch.ones(1), src=1)
+dist.broadcast(torch.ones(1), src=1)
+"""
+
+
+def test_collective_whose_error_was_caught_is_not_mistaken_for_a_hang(sandbox: Sandbox) -> None:
+    """The long `recv` is healthy, and only the broadcast hangs."""
+    sandbox.env |= WITHOUT_OPTIMIZER
+    script = str(sandbox.script("train.py", CAUGHT_ERROR))
+    flags = ("--nproc-per-node=2", "--max-restarts=0", "--stuck-after=8")
+    node = sandbox.call("run", "--job", JOB, *flags, script, code=1)
+    assert "rank 1 did not reach broadcast" in node.shown
+
+
+OVERTAKEN = """
+import torch
+import torch.distributed as dist
+
+dist.init_process_group("gloo")
+work = dist.broadcast(torch.ones(1), src=1 - dist.get_rank(), async_op=True)
+dist.all_reduce(torch.ones(1))
+work.wait()
+"""
+
+
+@pytest.mark.skipif(
+    Version(importlib.metadata.version("torch")).release >= (2, 15),
+    reason="torch records such a collective like one that has raised an error",
+)
+def test_hang_is_detected_when_a_later_collective_has_completed(sandbox: Sandbox) -> None:
+    sandbox.env |= WITHOUT_OPTIMIZER
+    script = str(sandbox.script("train.py", OVERTAKEN))
+    flags = ("--nproc-per-node=2", "--max-restarts=0", "--stuck-after=8")
+    node = sandbox.call("run", "--job", JOB, *flags, script, code=1)
+    assert "all ranks waited in broadcast" in node.shown

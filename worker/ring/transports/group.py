@@ -72,12 +72,8 @@ class NcclGroup:
     def __init__(self, store: Store, rank: int, size: int, device: torch.device) -> None:
         for name, value in _NCCL_ENVIRONMENT.items():
             os.environ.setdefault(name, value)
-        backend_class: Any = dist.ProcessGroupNCCL  # A build without NCCL does not have this class.
-        options = backend_class.Options()
-        torch_internals.set_backend_timeout(options, timedelta(seconds=EXCHANGE_TIMEOUT))
-        # Since torch 2.16, this class is nccl2, which by default derives its device from the rank.
-        binding = {"device_id": device} if backend_class.__name__ == "ProcessGroupNCCL2" else {}
-        self._backend = backend_class(store, rank, size, options, **binding)
+        timeout = timedelta(seconds=EXCHANGE_TIMEOUT)
+        self._backend = torch_internals.create_nccl_backend(store, rank, size, device, timeout)
         self._device = device
         with torch.accelerator.device_index(device.index):
             self._backend.eager_connect_single_device(device)
