@@ -304,13 +304,15 @@ def read_report(checkpoint: StoragePath, writer: str) -> Report | None:
         raise CheckpointError(f"{path} is damaged: {error}") from error
 
 
-def remove_reports(checkpoint: StoragePath, writer: str | None = None) -> None:
+def remove_reports(
+    checkpoint: StoragePath, writer: str | None = None, *, keep_directory: bool = False
+) -> None:
     """Remove the report of one writer, or by default all reports."""
     directory = checkpoint / _REPORTS
     for path in [_report_path(checkpoint, writer)] if writer else children(directory):
         if path.name.endswith((".json", TEMP_SUFFIX)):
             path.unlink(missing_ok=True)
-    if isinstance(directory, Path):
+    if isinstance(directory, Path) and not keep_directory:
         with contextlib.suppress(OSError):  # The directory is missing or not empty.
             directory.rmdir()
 
