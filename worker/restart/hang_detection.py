@@ -61,7 +61,10 @@ class FlightRecorder:
 
     def pending(self) -> list[flight_recorder.PendingCollective]:
         """Return the incomplete operations, starting with the oldest collective."""
-        return self._read_or_disable(flight_recorder.pending_collectives) or []
+        recorded = self._read_or_disable(flight_recorder.pending_collectives) or []
+        # The entries of destroyed groups remain. A backend without a process group has no name.
+        names = {"", *(group.name for group in self._groups)}
+        return [operation for operation in recorded if operation.group in names]
 
     def update_groups(self, now: float) -> None:
         """Read the settings of the script's process groups if they may have changed."""

@@ -121,11 +121,12 @@ def pending_collectives() -> list[PendingCollective]:
     """
     pending = []
     for dump, groups in _dumps(entries=True):
-        # In torch 2.16, a call that has raised an error looks like one that hangs, so only the
-        # calls after a group's latest completed collective count.
+        # torch 2.16 does not distinguish a failed call from a hanging one, so only the calls after
+        # a group's latest completed collective count. In older releases, gloo never reports that
+        # state. Unlike its ID, a group's name remains the same if the script initializes it again.
         entries = dump.get("entries", ())
         latest_completed = {
-            entry["pg_id"]: entry["record_id"]
+            entry["process_group"][0]: entry["record_id"]
             for entry in entries
             if entry["state"] == "completed" and not entry["is_p2p"]
         }
@@ -140,7 +141,7 @@ def pending_collectives() -> list[PendingCollective]:
                 # counters confirm that their group is still busy.
                 if group and group.is_nccl and group.is_busy:
                     pending.append(collective)
-            elif entry["record_id"] > latest_completed.get(entry["pg_id"], -1):
+            elif entry["record_id"] > latest_completed.get(collective.group, -1):
                 pending.append(collective)
     return sorted(pending, key=lambda collective: (collective.is_p2p, collective.created_at))
 

@@ -130,10 +130,16 @@ import contextlib, threading, time
 import torch
 import torch.distributed as dist
 
+def catch_error(group):
+    with contextlib.suppress(RuntimeError):
+        dist.all_reduce(torch.ones(1), op=dist.ReduceOp.BAND, group=group)
+
 dist.init_process_group("gloo")
-with contextlib.suppress(RuntimeError):
-    dist.all_reduce(torch.ones(1), op=dist.ReduceOp.BAND)
+destroyed = dist.new_group()
+catch_error(destroyed)
+catch_error(dist.group.WORLD)
 dist.barrier()
+dist.destroy_process_group(destroyed)
 if dist.get_rank() == 1:
     time.sleep(12)
     dist.send(torch.ones(1), dst=0)

@@ -161,9 +161,13 @@ def test_process_group_functions() -> None:
 
 
 @pytest.mark.usefixtures("single_rank_group")
-def test_collective_that_has_raised_an_error_does_not_stay_pending() -> None:
+@pytest.mark.parametrize("reinitializes", [False, True])
+def test_collective_that_has_raised_an_error_does_not_stay_pending(reinitializes: bool) -> None:
     with pytest.raises(RuntimeError, match="invalid root rank"):
         dist.group.WORLD.broadcast(torch.ones(1), 1)  # type: ignore[union-attr]
+    if reinitializes:
+        dist.destroy_process_group()
+        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     dist.all_reduce(torch.ones(1))
     until(lambda: not flight_recorder.pending_collectives(), "no collective is pending")
 
