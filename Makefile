@@ -144,7 +144,7 @@ test-cuda: setup $(CUDA_VENV)/.ready  ## Build a CUDA emulator under build/, and
 	env -u CUDA_VISIBLE_DEVICES PATH="$(CURDIR)/$(CUDA_VENV)/bin:$$PATH" $(CUDA_VENV)/bin/python -P -m pytest \
 		-m gpu --no-skips -n auto --maxprocesses 8 --dist loadgroup $(GPU_TESTS)
 
-# Since torch 2.15, "nccl" selects the backend nccl2, which has another watchdog and another flight recorder.
+# Since torch 2.15, "nccl" selects the backend nccl2, which has a different watchdog and flight recorder.
 NCCL_TESTS := $(addprefix tests/e2e/gpu/test_,broken_devices.py failed_collectives.py hangs.py queued_steps.py) \
 	tests/integration/worker/ring/transports/test_devices.py
 test-nccl2:  ## Run the tests of test-cuda that depend on the NCCL backend, with a newer torch

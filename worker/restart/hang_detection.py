@@ -62,7 +62,8 @@ class FlightRecorder:
     def pending(self) -> list[flight_recorder.PendingCollective]:
         """Return the incomplete operations, starting with the oldest collective."""
         recorded = self._read_or_disable(flight_recorder.pending_collectives) or []
-        # The entries of destroyed groups remain. A backend without a process group has no name.
+        # The entries of destroyed groups remain. An entry has no group name with
+        # TORCH_DISTRIBUTED_DEBUG=DETAIL, or if its backend has no process group.
         names = {"", *(group.name for group in self._groups)}
         return [operation for operation in recorded if operation.group in names]
 

@@ -121,9 +121,9 @@ def pending_collectives() -> list[PendingCollective]:
     """
     pending = []
     for dump, groups in _dumps(entries=True):
-        # torch 2.16 does not distinguish a failed call from a hanging one, so only the calls after
-        # a group's latest completed collective count. In older releases, gloo never reports that
-        # state. Unlike its ID, a group's name remains the same if the script initializes it again.
+        # Since 2.15, torch does not distinguish a failed call from a hanging one, so only the calls
+        # after a group's latest completed collective count. In older releases, gloo never marks an
+        # entry as completed. Unlike its ID, a group's name is the same after a new initialization.
         entries = dump.get("entries", ())
         latest_completed = {
             entry["process_group"][0]: entry["record_id"]

@@ -201,7 +201,7 @@ def _probe_rejecting_collectives() -> None:
 
 
 def _probe_hang_detection() -> None:
-    """Check the flight recorder. torch 2.16 records only the backends of process groups."""
+    """Check the flight recorder with two processes, because it may record only process groups."""
     import torch
     import torch.distributed as dist
 

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from reknit.events import Event, JobSubmitted, LastStepReported, MilestoneReached
 
 HOW_TO_ENABLE_RESTARTS = (
-    "to enable restarts, use reknit.State or an attached Trainer (--attach), which takes "
+    "to enable restarts, use reknit.State or an attached Trainer (--attach), both of which take "
     "effect once training has started, or pass --max-restarts N if the script loads its own "
     "checkpoints"
 )
