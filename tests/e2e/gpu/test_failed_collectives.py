@@ -15,8 +15,13 @@ pytestmark = [pytest.mark.gpu, pytest.mark.emulated]
 SLOW_ABORT = "3000"  # The ranks have enough time for a snapshot before the watchdog ends them.
 
 
+def without_quotes(job: Command) -> str:
+    """Omit the indented lines, in which a root cause repeats the last output of a rank."""
+    return "\n".join(line for line in job.shown.splitlines() if not line.startswith(" "))
+
+
 def resumed_steps(job: Command) -> list[int]:
-    return [int(step) for step in re.findall(r"resuming after step (\d+)", job.shown)]
+    return [int(step) for step in re.findall(r"resuming after step (\d+)", without_quotes(job))]
 
 
 @pytest.mark.parametrize(
@@ -33,9 +38,10 @@ def test_no_snapshot_follows_an_nccl_timeout(
     )
     assert results(job) == results(gpu_jobs.reference(model)), job.shown
     assert resumed_steps(job) == [4, 12, 28], job.shown
-    repeated = [int(count) for count in re.findall(r"repeating (\d+) completed", job.shown)]
+    shown = without_quotes(job)
+    repeated = [int(count) for count in re.findall(r"repeating (\d+) completed", shown)]
     assert all(count <= limit for count, limit in zip(repeated, [3, 3, 1], strict=True)), job.shown
-    assert job.shown.count("resume verified") == 3, job.shown
+    assert shown.count("resume verified") == 3, job.shown
 
 
 def test_agent_saves_the_snapshot_before_the_timeout_with_nccl2(gpu_jobs: GpuJobs) -> None:
