@@ -12,6 +12,7 @@ import os
 import shlex
 import sys
 from collections.abc import Callable
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
@@ -59,12 +60,28 @@ class ProcessHistory:
 
 
 history = ProcessHistory()
+at_script_end = ExitStack()
+"""Closed when the script of a ring worker has ended, before any failure of it is reported."""
 _current: ActiveSession | None = None
+
+
+def is_ring_worker() -> bool:
+    """Return whether this process or an ancestor was started by ``reknit run --ring``."""
+    return bool(os.environ.get(WORKER)) and from_env(WORKER, WorkerContext).mode == "ring"
+
+
+def restart_mode_hint() -> str:
+    """Return the advice to run this worker's Trainer script in restart mode, with the command."""
+    workers = from_env(WORKER, WorkerContext).local_workers
+    return (
+        "use restart mode, without --ring and --slots: "
+        f"reknit run --attach --nproc-per-node {workers} {shlex.join(sys.orig_argv[1:])}"
+    )
 
 
 def require_ring_mode(call: str) -> None:
     """Raise ``UsageError`` if this process or an ancestor was started in restart mode."""
-    if os.environ.get(WORKER) and from_env(WORKER, WorkerContext).mode != "ring":
+    if os.environ.get(WORKER) and not is_ring_worker():
         raise UsageError(
             f"{call} needs ring mode; start the script with `reknit run --ring [FLAGS] "
             f"{shlex.join(sys.argv)}`",

@@ -196,7 +196,7 @@ def _run_script(
         script_runner.seed_generators(from_env(WORKER, WorkerContext))
     if start.attach:
         # Only these ranks should pay for the import of wrapt.
-        from reknit.worker.integrations.trainers import AutoAttach  # noqa: PLC0415
+        from reknit.worker.process.auto_attach import AutoAttach  # noqa: PLC0415
 
         AutoAttach().install()
     if imports_channel is not None:

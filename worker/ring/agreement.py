@@ -11,7 +11,7 @@ import enum
 import itertools
 import math
 from collections.abc import Collection, Iterable, Sequence
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 
@@ -27,7 +27,10 @@ Sums = dict[str, tuple[float, float]]
 """The sum and the weight of each metric."""
 
 Activity = Literal["start", "step", "evaluate", "end"]
-"""Where a script waits: for its first step or a micro-batch, in an evaluation, or at the end."""
+"""Where a script waits: for its first step or a micro-batch, in an evaluation, or at the end.
+
+A wait for a decision of the main process counts as an evaluation.
+"""
 
 UPDATE_HINT = (
     "the optimizer step and gradient clipping must give bitwise identical results on all "
@@ -331,6 +334,7 @@ class Report(msgspec.Struct, kw_only=True, omit_defaults=True):
     is_up_to_date: bool = False
     is_leaving: bool = False
     is_spare: bool = False
+    is_main: bool = False  # An earlier handshake has made it the main process of a Trainer.
     entry_step: int = 0  # The step since which its script has run every step.
 
     voted_chain: int | None = None  # The chain after `position.step`, if it holds that sum.
@@ -349,7 +353,7 @@ class Report(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     evaluation: str | None = None
     scores: dict[int, Sums] = {}  # The micro-batches of that evaluation that it knows.
-    results: dict[str, dict[str, float]] = {}  # Of its evaluations since the latest commit.
+    results: dict[str, dict[str, Any]] = {}  # Of evaluations and decisions since the latest commit.
 
     @property
     def has_left_loop(self) -> bool:
@@ -370,6 +374,16 @@ def leader(reports: Sequence[Report]) -> Report:
     """Return the up-to-date member that is furthest, and that knows of any early end."""
     candidates = (report for report in reports if report.is_up_to_date)
     return max(candidates, key=lambda report: (report.position.step, -report.position.total))
+
+
+def main_process(reports: Sequence[Report]) -> Report:
+    """Return the member that writes a Trainer's files and makes its decisions.
+
+    A member keeps this role for as long as it has the state, because each change starts the
+    trackers again. The member whose script has run the most steps succeeds it.
+    """
+    candidates = (report for report in reports if report.is_up_to_date)
+    return min(candidates, key=lambda each: (not each.is_main, each.is_spare, each.entry_step))
 
 
 def missed_commit(reports: Sequence[Report]) -> list[str]:

@@ -78,6 +78,11 @@ def join(state: State | None = None) -> Ring:
                     step.backward(F.cross_entropy(model(x), y))
                 optimizer.step()
     """
+    return Ring(open_session(state))
+
+
+def open_session(state: State | None) -> Session:
+    """Connect this process to its job. :func:`join` describes the errors."""
     # The child would register under the name of its parent.
     if stdlib_internals.is_importing_parents_script():
         raise UsageError(
@@ -105,7 +110,7 @@ def join(state: State | None = None) -> Ring:
     torch_features.RING_MODE.require()
     session = Session(context, state)
     current_session.set_current(session)
-    return Ring(session)
+    return session
 
 
 class Ring:

@@ -3,10 +3,10 @@
 A member votes only when it has the whole sum. If any member has committed a step, all members
 therefore hold its result, and a recovery resends nothing.
 
-The script waits for its peers in `start`, `run_step`, `evaluate` and `finish`. Each of them starts
-its exchange by passing a proposal around the ring. Unless all members propose the same step with
-the same digests, a handshake follows, wherever each of them is. It repairs one kind of difference,
-and is repeated until none is left, when the ring is *settled*.
+The script waits for its peers in `start`, `run_step`, `evaluate`, `follow_main` and `finish`. Each
+of them starts its exchange by passing a proposal around the ring. Unless all members propose the
+same step with the same digests, a handshake follows, wherever each of them is. It repairs one kind
+of difference, and is repeated until none is left, when the ring is *settled*.
 """
 
 from __future__ import annotations
@@ -70,6 +70,7 @@ class RingCore:
         notes, audit: The caller's `Compute` function adds to these and to `gradients`.
         reassigned: The slots of this step that a recovery has given to new owners.
         save_error: Why the final state is not saved, once the run has finished.
+        is_main: Whether the latest handshake has chosen this worker as a Trainer's main process.
     """
 
     job: Job
@@ -88,13 +89,14 @@ class RingCore:
         self.audit = Audit()
         self.reassigned: set[int] = set()
         self.save_error: str | None = None
+        self.is_main = False
 
         self._is_settled = False
         self._negotiates = True  # The first sum of each ring selects the transport.
         self._voted: tuple[Commit, Sum] | None = None
         self._used_slots = 0
         self._has_retried = False  # This step was computed again because of NaN or Inf.
-        self._results: dict[str, dict[str, float]] = {}  # Of evaluations since the latest commit.
+        self._results: dict[str, dict[str, Any]] = {}  # See `Report.results`.
 
         # What this worker knows about its own state. `Report` describes what it shares.
         self._is_intact = True  # The state belongs to `position`, even if that is outdated.
@@ -170,13 +172,40 @@ class RingCore:
             scores |= {number: score(number) for number in share}
         return dict(self._results[key])
 
+    def follow_main(self, key: str, decide: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+        """Call `decide` on the main process, and return its result on all members.
+
+        If the main process fails before any peer has the result, its successor calls `decide`. The
+        result is empty if the script of the main process has not made a call with this key.
+        """
+        while True:
+            if self.is_main and key not in self._results:
+                self._results[key] = decide()
+            with self._surviving_failures():
+                if not self._connect("evaluate"):
+                    self.membership.leave_now("it was evicted between two steps", restarts=True)
+                reports = self._recover("evaluate", evaluation=key)
+                # A member that has missed an exchange may become the main process. It must not
+                # decide again what its peers have already acted on.
+                for report in reports:
+                    if report.is_up_to_date:
+                        self._results |= report.results
+                has_passed = not agreement.main_process(reports).evaluation
+                if key in self._results or (has_passed and not agreement.missed_commit(reports)):
+                    return self._results.get(key, {})
+
     def finish(self, *, can_continue: bool) -> None:
         """Agree on the final state and save it, which sets `membership.has_finished`.
 
         With `can_continue`, this also returns if a rollback has left further steps to run.
 
+        With `membership.ends_with_main`, only the main process returns from a run that was not
+        interrupted. The other members wait in a further handshake, in which one of them succeeds
+        the main process if that fails.
+
         Raises:
             Left: If the script has left its loop early, and the run continues without this worker.
+                Also raised when the main process has ended the run.
         """
         self._voted = None  # The script would not step its optimizer.
         while not self.membership.has_finished and (self.position.is_at_end or not can_continue):
@@ -186,7 +215,10 @@ class RingCore:
                 reports = self._recover("end", digests=digests)
                 if self._is_settled:
                     self._save_final_state(reports)
-                    self.membership.has_finished = True
+                    waits_for_main = self.membership.ends_with_main and not self.is_main
+                    self.membership.has_finished = (
+                        self.position.is_interrupted or not waits_for_main
+                    )
 
     def request_leave(self, reason: str) -> None:
         """Leave gracefully, so that a later call raises `Left`. Any thread may call this."""
@@ -396,6 +428,7 @@ class RingCore:
             is_up_to_date=self.job.is_up_to_date,
             is_leaving=self.membership.leave_reason is not None,
             is_spare=links.world.members[links.rank].role == "spare",
+            is_main=self.is_main,
             entry_step=self._entry_step,
             voted_chain=None if self._voted is None else self._voted[0].chain,
             has_computed=bool(self.gradients.computed),
@@ -430,6 +463,7 @@ class RingCore:
             for member, report in zip(links.world.members, reports, strict=True)
             if report.is_up_to_date
         )
+        self.is_main = agreement.main_process(reports).worker == self.job.worker
 
         # Such members return to their scripts, and the others wait for their next call.
         if agreement.missed_commit(reports) or any(report.evaluation for report in reports):

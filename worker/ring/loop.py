@@ -28,7 +28,7 @@ from reknit.events import Event, OrderDrawn, WorkerFinished, WorldChanged
 from reknit.network.links.listener import Listener
 from reknit.network.links.ring_links import RingLinks
 from reknit.worker.leases.file_cache import FileServer
-from reknit.worker.process import metrics, sigterm
+from reknit.worker.process import current_session, metrics, sigterm
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import Interrupted, Left
 from reknit.worker.process.script_misuse import print_notice
@@ -65,7 +65,7 @@ class StepLoop:
         current: The step that the script has received last, or None outside the loop.
         recorder: The losses and metrics of the micro-batch in progress, if any.
         was_left: Whether the script has left the loop with ``break`` or an exception.
-        failure_context: The slot and the samples to which an exception is attributed.
+        failure_context: The slot in progress and its samples, to which an exception is attributed.
     """
 
     def __init__(
@@ -559,7 +559,12 @@ class StepLoop:
     def _finish(self, *, can_continue: bool) -> None:
         core = self.core
         membership = core.membership
-        core.finish(can_continue=can_continue)
+        try:
+            core.finish(can_continue=can_continue)
+        except Left:
+            if membership.has_peer_finished and self._job.is_up_to_date:
+                self._job.post(self._describe_result())
+            raise
         position = core.position
         if not membership.has_finished:
             return
@@ -569,8 +574,18 @@ class StepLoop:
                 "could take over; it restarts to resume the run"
             )
             raise SystemExit(os.EX_TEMPFAIL)
-        self._job.announce(
-            WorkerFinished,
+        result = self._describe_result()
+        if membership.ends_with_main and not position.is_interrupted:
+            current_session.at_script_end.callback(self._job.post, result)
+        else:
+            self._job.post(result)
+
+    def _describe_result(self) -> WorkerFinished:
+        core = self.core
+        position = core.position
+        return WorkerFinished(
+            worker=self._job.worker,
+            incarnation=self._job.incarnation,
             generation=self._job.generation,
             step=position.total,
             state_hash=f"{core.replica.state_digest(only_trained=True):016x}",

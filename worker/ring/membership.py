@@ -56,6 +56,9 @@ class Membership:
         is_established: Whether all members are known to have connected.
         up_to_date: The members that had the state in the latest handshake.
         error: Raised by the training thread's next call.
+        ends_with_main: Whether the run lasts until the script of its main process has ended, as
+            that of a Trainer does. Otherwise it ends with the final checkpoint.
+        has_peer_finished: Whether another worker has published that the run is complete.
     """
 
     def __init__(self, job: Job, create_links: Callable[[WorldChanged], RingLinks]) -> None:
@@ -68,6 +71,8 @@ class Membership:
         self.leave_reason: str | None = None
         self.is_stopping = False
         self.has_finished = False
+        self.ends_with_main = False
+        self.has_peer_finished = False
         self._job = job
         self._create_links = create_links
         self._latest = WorldChanged(generation=0, run=job.context.run, status="paused")
@@ -97,8 +102,10 @@ class Membership:
                 self.is_stopping = True
             case WorkerRefused(worker=job.worker, incarnation=job.incarnation):
                 self.fail(RefusedByJob(event.reason))
-            case WorkerFinished(interrupted=False) if not job.is_up_to_date:
-                self.fail(Left("the run has ended"))  # No peer is left to send the state.
+            case WorkerFinished(interrupted=False) if self.ends_with_main or not job.is_up_to_date:
+                # No peer is left to send the state, and no main process to succeed.
+                self.has_peer_finished = True
+                self.fail(Left("the run has ended"))
             case JobFinished(run=job.context.run, outcome="failed") if self.has_finished:
                 pass  # A run can fail after its last step, and the script may still evaluate.
             case JobFinished(run=job.context.run) if event.outcome != "completed":

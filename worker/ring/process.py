@@ -50,7 +50,10 @@ from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.process.script_runner import WorkerSpec, seed_generators
 
 _PUBLISH_TIMEOUT = 3.0
-_USE_RESTART_MODE = "restart mode runs any torchrun script: start it without --ring"
+_USE_RESTART_MODE = (
+    "restart mode runs any torchrun script: start it without --ring; to train a Trainer of "
+    "transformers in ring mode, add --attach"
+)
 _TERMINATED = 128 + signal.SIGTERM
 
 # The arguments of mallopt(3) that stop glibc from returning freed memory to the kernel, which would
@@ -96,6 +99,12 @@ def main(
     if terminal:
         os.set_inheritable(terminal.fileno(), False)
         sys.stdin = _TerminalInput(io.FileIO(terminal.fileno(), closefd=False))
+    sys.orig_argv = [sys.executable, *(["-m"] if spec.module else []), spec.script, *spec.args]
+    if context.attach:
+        # Only these workers should pay for the import of wrapt.
+        from reknit.worker.process.auto_attach import AutoAttach  # noqa: PLC0415
+
+        AutoAttach().install()
     if imports:
         imports.set_inheritable(False)
         recorder.start(imports, directory)
@@ -158,13 +167,16 @@ def _drain() -> None:
 
 def _report(error: BaseException | None, context: WorkerContext) -> int:
     """Print and publish the exception that has ended the script, and return the exit code."""
+    current_session.at_script_end.close()
     if not current_session.history.has_joined and not current_session.history.must_leave:
+        problem, hint = "--ring was given, but the script never joined the ring", _USE_RESTART_MODE
+        if context.attach:
+            problem = "--ring --attach was given, but no Trainer of transformers has trained"
+            hint = current_session.restart_mode_hint()
         if is_successful_exit(error):
-            error = UsageError(
-                "--ring was given, but the script never joined the ring", hint=_USE_RESTART_MODE
-            )
+            error = UsageError(problem, hint=hint)
         elif isinstance(error, Exception) and not isinstance(error, ReknitError):
-            error.add_note(f"hint: the script has not joined the ring; {_USE_RESTART_MODE}")
+            error.add_note(f"hint: the script has not joined the ring; {hint}")
     if error is None or isinstance(error, Interrupted):
         return 0
     if isinstance(error, Left) and not current_session.history.has_trained:

@@ -28,8 +28,10 @@ from reknit.checkpoint.lineage import RunSelection, candidates, readable_manifes
 from reknit.checkpoint.local_cache import list_within
 from reknit.checkpoint.lookup import read_latest
 from reknit.checkpoint.manifest import Manifest
+from reknit.config.child_process_env import WorkerContext
 from reknit.events import CheckpointRestored, WorldChanged
 from reknit.job.sampling.sample_order import schedule_of
+from reknit.worker.process.current_session import BROKER_TIMEOUT
 from reknit.worker.process.script_misuse import warn_once
 from reknit.worker.state.checkpoints.finder import CheckpointSource
 from reknit.worker.state.snapshots.memory import SnapshotFile
@@ -74,7 +76,7 @@ class SavedStates:
 
     def latest_step(self) -> int:
         """Return the step of the latest saved state, or -1 if there is none."""
-        manifest, store_error = self._latest_manifest()
+        manifest, store_error = _latest_manifest(self._context)
         for part, _ in self._snapshots(manifest):
             return part.step
         if store_error:
@@ -119,7 +121,7 @@ class SavedStates:
                 self._batches.restore(position, step)
             return event
 
-        manifest, store_error = self._latest_manifest()
+        manifest, store_error = _latest_manifest(self._context)
         for part, file in self._snapshots(manifest):
             if part.step >= preloaded_steps and (saved := self._load_snapshot(part, file, skipped)):
                 assert part.ring
@@ -159,18 +161,6 @@ class SavedStates:
                 "checkpoints to avoid this",
             )
         return resume(preloaded_steps, None), 0.0
-
-    def _latest_manifest(self) -> tuple[Manifest | None, str | None]:
-        """Return the latest manifest, and the error if the storage does not respond promptly."""
-        context = self._context
-        if not context.checkpoint_dir:
-            return None, None
-        try:
-            listed = list_within(context.checkpoint_dir, context.job, _STORE_TIMEOUT)
-        except StoreUnreachable as error:
-            return None, str(error)
-        manifests = readable_manifests(candidates(listed, RunSelection.of(context)))
-        return next(iter(manifests), None), None
 
     def _snapshots(self, manifest: Manifest | None) -> list[tuple[Part, SnapshotFile]]:
         """Return the snapshots that take precedence over a checkpoint, best first."""
@@ -280,6 +270,33 @@ class SavedStates:
                 f"{', '.join(names)}, so the schedule does not adapt to this run. To use another "
                 f"schedule, compute the learning rate from step.index, or {NEW_RUN_HINT}",
             )
+
+
+def is_state_available(job: Job) -> bool:
+    """Return whether a peer, a snapshot on this node or a checkpoint has a state of the run."""
+    context = job.context
+    assert job.bus is not None
+    latest = job.bus.call(lambda bus: bus.last(context.job, WorldChanged, BROKER_TIMEOUT))
+    match latest and latest.event:
+        case WorldChanged(run=context.run, members=members) if members:
+            return True
+    for path in context.memory:
+        with Path(path).open("rb") as file:
+            if read_header(file.fileno()):
+                return True
+    return _latest_manifest(context)[0] is not None
+
+
+def _latest_manifest(context: WorkerContext) -> tuple[Manifest | None, str | None]:
+    """Return the latest manifest, and the error if the storage does not respond promptly."""
+    if not context.checkpoint_dir:
+        return None, None
+    try:
+        listed = list_within(context.checkpoint_dir, context.job, _STORE_TIMEOUT)
+    except StoreUnreachable as error:
+        return None, str(error)
+    manifests = readable_manifests(candidates(listed, RunSelection.of(context)))
+    return next(iter(manifests), None), None
 
 
 def open_checkpoint(path: Path) -> tuple[Manifest, SavedState]:

@@ -19,6 +19,7 @@ from reknit._utils.errors import UsageError
 from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.process import agent_channel
+from reknit.worker.process.current_session import is_ring_worker, restart_mode_hint
 
 from .items.capture import capture
 from .items.items import DEFAULT_MAX_TRAININGS, Items, Options
@@ -353,7 +354,10 @@ class TrainerHandle:
         self._runner = self._state._runner  # noqa: SLF001
         self._caller = caller
         if self._runner.in_ring_mode:
-            raise UsageError(f"{caller} is not available in ring mode", hint="remove --ring")
+            raise UsageError(
+                f"{caller} is not available in ring mode, except for the Trainer of transformers",
+                hint=restart_mode_hint() if is_ring_worker() else "remove --ring",
+            )
         self._runner.check_can_save()
         self.saves = self._runner.saves
         """Whether the ``State`` is saved.

@@ -50,7 +50,7 @@ BURST_WAIT_PER_FAILURE = 0.015
 MAX_BURST_WAIT = 0.15
 
 MAX_NAMES = 4  # The most workers that a message lists.
-_COMPUTING_PHASES = ("starting", "warmup", "compute", "user", "evaluate")
+_COMPUTING_PHASES = ("starting", "warmup", "compute", "user", "trainer", "evaluate")
 
 _cached_observers = functools.lru_cache(maxsize=16)(observers)
 
@@ -161,6 +161,8 @@ class Verdict:
         if busy <= limit:
             return None
         heartbeat = self._local.worker_heartbeats[worker.worker]
+        if heartbeat.phase == "trainer" and not self._log_state.spec.stuck_after:
+            return None  # A Trainer shows no progress while it saves, which may take any time.
         if heartbeat.phase == "warmup":
             limit *= WARMUP_FACTOR
         # A worker that is between steps or evaluating blocks the next step.

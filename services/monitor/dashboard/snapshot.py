@@ -84,7 +84,7 @@ def _worker(worker: Json) -> Json:
     if "rank" in worker:
         row.setdefault("note", f"rank {worker['rank']}")
     if phase := worker.get("phase"):
-        if phase not in ("compute", "reduce", "user") or _if_long(worker["in_phase"]):
+        if phase not in ("compute", "reduce", "user", "trainer") or _if_long(worker["in_phase"]):
             row.update(phase=phase, in_phase=int(worker["in_phase"]))
         row.update(
             slots=worker["slots"],

@@ -106,18 +106,19 @@ def _missing_steps(view: View, limit: float) -> Findings:
             )
 
     step = status.committed - 1
+    phases = {worker.phase for worker in view.heartbeats}
     alert = AlertType.NO_PROGRESS
     hint = "check the phase of each worker with `reknit status`"
     if status.progressed_at is None:
         limit = user_code_limit
         reason = f"the first step has not been committed for more than {limit:.0f} s"
-    elif any(worker.phase == "warmup" for worker in view.heartbeats):
+    elif "warmup" in phases:
         limit = user_code_limit
         reason = f"a worker's first micro-batch has taken more than {limit:.0f} s"
-    elif {worker.phase for worker in view.heartbeats} == {"user"}:
+    elif phases == {"user"} or "trainer" in phases:
         limit = user_code_limit
         alert = AlertType.SLOW_USER_CODE
-        reason = f"all workers have been in user code for more than {limit:.0f} s after step {step}"
+        reason = f"the script has been in user code for more than {limit:.0f} s after step {step}"
         hint = (
             "this may be a long evaluation or save; otherwise, inspect the workers with `py-spy "
             "dump`"

@@ -102,6 +102,8 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     chaos: bool = False
 
     # --- Training ---
+    # Whether to attach each Trainer that trains.
+    attach: bool = False
     # Micro-batches per step across all workers, or 0 without `--slots`.
     slots: int = 0
     # Micro-batches per block of the gradient sum. 0 uses the value in the script.

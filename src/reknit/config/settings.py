@@ -155,7 +155,8 @@ class JobSettings:
     slots: NonNegativeInt = _setting(
         0,
         "Number of micro-batches per training step, across all workers. The global batch size is "
-        "this number times the micro-batch size. 0 uses the value in the script.",
+        "this number times the micro-batch size. 0 uses the value in the script, which for a "
+        "Trainer is gradient_accumulation_steps.",
         modes=RING,
     )
     block_size: NonNegativeInt = _setting(
@@ -185,8 +186,8 @@ class JobSettings:
     attach: bool = _setting(
         False,
         "Make each Trainer of transformers or Lightning resume after a failure, without an edit "
-        "of the script.",
-        modes=RESTART,
+        "of the script. With --ring, the workers share the gradient accumulation of a Trainer of "
+        "transformers, and continue without a restart.",
     )
     tf_config: bool = _setting(
         False,
@@ -203,7 +204,8 @@ class JobSettings:
     stuck_after: NonNegativeFloat = _setting(
         0.0,
         "Seconds that the other workers wait for an unresponsive worker before it is treated as "
-        "failed. With 0, ring mode uses 120 seconds and restart mode has no limit. In restart "
+        "failed. With 0, ring mode uses 120 seconds, except while a Trainer evaluates or saves, "
+        "and restart mode has no limit. In restart "
         "mode, each further expiry at the same step doubles the limit, at most twice, and the next "
         "expiry ends a job without --max-restarts.",
     )

@@ -100,6 +100,7 @@ Phase = Literal[
     "wait",
     "sync",
     "user",
+    "trainer",
     "evaluate",
     "finish",
 ]
@@ -131,6 +132,7 @@ class WorkerHeartbeat(Heartbeat, frozen=True, tag="worker"):
     # * `wait`: waiting for a membership change.
     # * `sync`: waiting for the training state, or restoring it.
     # * `user`: running the script's own code between steps, or handling a piece of the state.
+    # * `trainer`: running a Trainer's callbacks, evaluation or save, or the script after `train()`.
     # * `evaluate`: computing a micro-batch of `ring.evaluate`.
     # * `finish`: saving the final checkpoint, or running the code after the training loop.
     phase: Phase = "starting"

@@ -101,7 +101,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     # Restart mode: seconds after which a rank that blocks its peers causes an alert.
     hang_alert_after: float = 30.0
 
-    # Restart mode: attach each Trainer of transformers or Lightning that trains.
+    # Whether to attach each Trainer that trains.
     attach: bool = False
     # Restart mode: steps between snapshots, unless the script sets them. 0 follows their cost.
     snapshot_every: int = 0

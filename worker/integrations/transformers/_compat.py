@@ -25,6 +25,7 @@ class Arguments(SimpleNamespace):
 
     epoch: int
     train_dataloader: Any
+    steps_in_epoch: int  # In batches.
     num_update_steps_per_epoch: int
     start_time: float
     resume_from_checkpoint: str | None
@@ -38,6 +39,7 @@ _OLDEST_VERSIONS = ((transformers, "5.5"), (accelerate, "1.11"))
 _SIGNATURES = {
     "_run_epoch": set(Arguments.__annotations__),
     "_finalize_training": {"start_time"},
+    "_save_checkpoint": {"self"},
     "set_initial_training_values": {"args", "dataloader"},
     "get_tp_size": {"self"},
     "get_cp_size": {"self"},
@@ -46,6 +48,7 @@ _SIGNATURES = {
 _SUMS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "current_flos")
 _RECENT_SUMS = ("_initial_global_step", "_initial_num_input_tokens_seen")  # Not in old versions.
 _TRL_BUFFER_POSITIONS = ("_step", "_buffer_step")
+_TRL_ONLINE_TRAINERS = {"GRPOTrainer", "OnlineDPOTrainer", "RLOOTrainer"}
 
 
 def probe(trainer: Any) -> None:
@@ -115,6 +118,11 @@ def _call_by_name(
     return wrapper(original, Arguments(**kwargs))
 
 
+def wrap_save(trainer: Any, wrapper: Callable[..., None]) -> None:
+    """Wrap the method that writes a Trainer's checkpoint."""
+    wrap(trainer, "_save_checkpoint", wrapper)
+
+
 def wrapped_rotation(wrapper: Callable[..., None]) -> AbstractContextManager[None]:
     """Make Trainers delete old checkpoints with ``wrapper(original, ...)`` in this context.
 
@@ -148,6 +156,35 @@ def set_running_sums(trainer: Any, sums: dict[str, Any]) -> None:
             setattr(trainer, name, value)
 
 
+def reset_trackers(trainer: Any) -> None:
+    """Let the callbacks of trackers start a run in their next ``on_train_begin``.
+
+    They mark themselves as initialized even outside the main process, where they start nothing.
+    """
+    for callback in trainer.callback_handler.callbacks:
+        is_tracker = _class_names(callback, "transformers.integrations")
+        if is_tracker and hasattr(callback, "_initialized"):
+            callback._initialized = False
+
+
+def token_count(trainer: Any) -> int:
+    """Return the number of tokens that TRL has counted in the losses so far, or else 0."""
+    return int(getattr(trainer, "_total_train_tokens", 0))
+
+
+def set_token_count(trainer: Any, count: int) -> None:
+    """Replace the count of :func:`token_count`, also in TRL's next log."""
+    if count != token_count(trainer):
+        trainer._total_train_tokens = count
+        if _trl_classes(trainer):
+            trainer._metrics["train"]["num_tokens"] = [count]
+
+
+def is_online(trainer: Any) -> bool:
+    """Return whether this is a trainer of TRL that generates its own samples."""
+    return bool(_trl_classes(trainer) & _TRL_ONLINE_TRAINERS or generation_buffers(trainer))
+
+
 def generation_buffers(trainer: Any) -> dict[str, Any]:
     """Return the attributes that hold a TRL trainer's completions and its position in them."""
     names = [name for name in vars(trainer) if name.startswith("_buffered_")]
@@ -161,8 +198,10 @@ def _existing(trainer: Any, *names: str) -> dict[str, Any]:
 
 
 def _trl_classes(trainer: Any) -> set[str]:
-    return {
-        base.__name__
-        for base in type(trainer).__mro__
-        if base.__module__.partition(".")[0] == "trl"
-    }
+    return _class_names(trainer, "trl")
+
+
+def _class_names(instance: Any, package: str) -> set[str]:
+    """Return the names of an object's class and base classes that a package defines."""
+    bases = type(instance).__mro__
+    return {base.__name__ for base in bases if f"{base.__module__}.".startswith(f"{package}.")}

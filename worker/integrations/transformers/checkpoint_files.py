@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import os
 import shutil
 from collections.abc import Callable
@@ -15,12 +16,46 @@ from transformers import trainer_utils
 from transformers.trainer import TRAINER_STATE_NAME
 
 from reknit._utils.errors import UsageError
-from reknit.worker.integrations.trainers import report_later_checkpoint
+from reknit.worker.integrations.trainers import RequestedCheckpoint, report_later_checkpoint
 from reknit.worker.state.loops.trainer_loops import TrainerLoops
+
+RESUME_ARGUMENT = "resume_from_checkpoint"
+# The Trainer starts in mid-epoch only if it has a checkpoint path. It finds no files in this one.
+NO_CHECKPOINT = "/dev/null"
 
 # The directories from which the trainings of this process load their best models. A Trainer loads
 # that model again when a restart skips its finished training.
 _best_model_directories: set[Path] = set()
+
+
+def request_checkpoint(
+    trainer: Any,
+    train: Callable[..., Any],
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+    *,
+    is_withheld: bool,
+) -> tuple[RequestedCheckpoint, Callable[[], Any]]:
+    """Return the checkpoint that a call of ``train`` selects, and the call to make instead."""
+    is_positional = args and _takes_checkpoint_first(train)
+    path = args[0] if is_positional else kwargs.get(RESUME_ARGUMENT)
+    if is_withheld and is_positional:
+        args = (None, *args[1:])
+    elif is_withheld and path:
+        kwargs[RESUME_ARGUMENT] = None
+    if path is True:
+        directory = trainer.args.output_dir
+        path = trainer_utils.get_last_checkpoint(directory) if Path(directory).is_dir() else None
+    requested = RequestedCheckpoint(RESUME_ARGUMENT, path, is_withheld=is_withheld)
+    return requested, functools.partial(train, *args, **kwargs)
+
+
+def _takes_checkpoint_first(train: Callable[..., Any]) -> bool:
+    """Return whether ``train``, which a subclass may override, takes the checkpoint first."""
+    first = next(iter(inspect.signature(train).parameters.values()), None)
+    if first is None:
+        return False
+    return first.name == RESUME_ARGUMENT or first.kind is first.VAR_POSITIONAL
 
 
 class CheckpointFiles:

@@ -272,6 +272,15 @@ class BufferedGenerations:
         ]
 
 
+def module_owners(trainer: Any, ignored: object = None) -> dict[str, Any]:
+    """Return the Trainer and the callbacks whose modules no ``state_dict()`` covers."""
+    return {"trainer": trainer} | name_by_class(
+        callback
+        for callback in trainer.callback_handler.callbacks
+        if callback is not ignored and not has_state_dict(callback)
+    )
+
+
 def stateful_attributes(
     trainer: Any, declared: Iterable[Any], warn: Callable[[str], None]
 ) -> dict[str, Any]:

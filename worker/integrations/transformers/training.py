@@ -2,26 +2,24 @@
 
 from __future__ import annotations
 
-import inspect
+import functools
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from pathlib import Path
 from typing import Any
 
 from accelerate import skip_first_batches
 from transformers import Trainer, TrainerCallback
-from transformers.trainer_utils import get_last_checkpoint
 
 from reknit._utils.errors import UsageError
 from reknit._utils.imports import class_if_imported
 from reknit.worker.integrations.trainers import RequestedCheckpoint, announce
+from reknit.worker.process.current_session import is_ring_worker
 from reknit.worker.process.metrics import log_scalars
 from reknit.worker.state.api import State, TrainerHandle
 from reknit.worker.state.batch_plan import BatchPlan, Constraints
 from reknit.worker.state.items.frameworks import unwrap_optimizer
-from reknit.worker.state.items.held_modules import HeldModules, name_by_class
-from reknit.worker.state.items.items import has_state_dict
+from reknit.worker.state.items.held_modules import HeldModules
 from reknit.worker.state.loops.loaders import (
     Resizable,
     WithIterator,
@@ -31,12 +29,15 @@ from reknit.worker.state.loops.loaders import (
 )
 
 from . import _compat
-from .checkpoint_files import CheckpointFiles
-from .items import BufferedGenerations, CallbackStates, Position, Progress, stateful_attributes
-
-_RESUME_ARGUMENT = "resume_from_checkpoint"
-# The Trainer starts in mid-epoch only if it has a checkpoint path. It finds no files in this one.
-_NO_CHECKPOINT = "/dev/null"
+from .checkpoint_files import NO_CHECKPOINT, RESUME_ARGUMENT, CheckpointFiles, request_checkpoint
+from .items import (
+    BufferedGenerations,
+    CallbackStates,
+    Position,
+    Progress,
+    module_owners,
+    stateful_attributes,
+)
 
 
 def attach(
@@ -57,6 +58,10 @@ def attach(
     After a resize, ``gradient_accumulation_steps`` is changed during ``train()``, so that the
     global batch stays the same.
 
+    With ``reknit run --ring``, the workers instead share the Trainer's gradient accumulation, and
+    continue without a restart. ``replay``, ``resizable`` and the options of ``state`` then have no
+    meaning. See docs/how-to/ring-trainer.md.
+
     Args:
         trainer: A ``transformers.Trainer``, or a subclass that keeps its training loop.
         state: Further items, and options such as ``snapshot_every``. A step is an optimizer step.
@@ -65,8 +70,8 @@ def attach(
             :meth:`reknit.State.loop`.
 
     Raises:
-        UsageError: If the arguments have the wrong types, if a setting or the version of
-            transformers is not supported, or in ring mode. During ``train()``, if the script has
+        UsageError: If the arguments have the wrong types, or if a setting or the version of
+            transformers is not supported. During ``train()``, if the script has
             changed the global batch size of the saved run.
 
     Example::
@@ -82,6 +87,9 @@ def attach(
             "reknit.transformers.attach expects a transformers.Trainer, not a "
             f"{type(trainer).__name__}"
         )
+    if is_ring_worker():
+        _compat.wrap(trainer, "train", functools.partial(_train_in_ring, trainer, state))
+        return
     handle = TrainerHandle(state, "reknit.transformers.attach", resizable=resizable)
     if not handle.saves:
         return
@@ -101,11 +109,21 @@ def train_attached(
     trainer: Trainer, train: Callable[..., Any], /, *args: Any, **kwargs: Any
 ) -> Any:
     """Call the base class's ``train`` for ``--attach``, and attach the Trainer if necessary."""
+    if is_ring_worker():
+        return _train_in_ring(trainer, None, train, *args, **kwargs)
     attachment = _find_attachment(trainer)
     if attachment is None:
         attachment = _Attachment(trainer, TrainerHandle(None, "--attach"))
         announce(trainer)
     return attachment.train(train, *args, **kwargs)
+
+
+def _train_in_ring(trainer: Trainer, /, *args: Any, **kwargs: Any) -> Any:
+    from . import ring_training  # noqa: PLC0415 - Restart mode should not pay for these imports.
+
+    _compat.probe(trainer)
+    reject_unsupported(trainer)
+    return ring_training.train(trainer, *args, **kwargs)
 
 
 def _find_attachment(trainer: Trainer) -> _Attachment | None:
@@ -137,7 +155,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self.replay = False
         self.is_explicit = False  # Whether the script has called `attach`, unlike with `--attach`.
         self._trainer = trainer
-        self._requested = RequestedCheckpoint(_RESUME_ARGUMENT, None, is_withheld=False)
+        self._requested = RequestedCheckpoint(RESUME_ARGUMENT, None, is_withheld=False)
         self._is_training = False
         self._must_adapt = False
         # These undo changes to the script's arguments, which a later training may use again.
@@ -158,22 +176,13 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         if self._is_training:  # Both `attach` and `--attach` have wrapped this call.
             return original(*args, **kwargs)
 
-        is_positional = args and _takes_checkpoint_first(original)
-        path = args[0] if is_positional else kwargs.get(_RESUME_ARGUMENT)
-        has_saved_state = self.handle.prepare()
-        if has_saved_state and is_positional:
-            args = (None, *args[1:])
-        elif has_saved_state and path:
-            kwargs[_RESUME_ARGUMENT] = None
-        if path is True:
-            output_dir = self._trainer.args.output_dir
-            path = get_last_checkpoint(output_dir) if Path(output_dir).is_dir() else None
-        self._requested = RequestedCheckpoint(_RESUME_ARGUMENT, path, is_withheld=has_saved_state)
-
+        self._requested, train = request_checkpoint(
+            self._trainer, original, args, kwargs, is_withheld=self.handle.prepare()
+        )
         self._is_training = self._must_adapt = True
         try:
             with self._until_train_ends, self._until_first_epoch:
-                return original(*args, **kwargs)
+                return train()
         finally:
             self._is_training = self._must_adapt = False
 
@@ -249,11 +258,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         trainer = self._trainer
         loops = self._loops
         declared = self.handle.declared_items
-        owners = {"trainer": trainer} | name_by_class(
-            callback
-            for callback in trainer.callback_handler.callbacks
-            if callback is not self and not has_state_dict(callback)
-        )
+        owners = module_owners(trainer, self)
         items = stateful_attributes(trainer, declared.values(), loops.warn)
         items["held_modules"] = HeldModules(owners, declared, loops.warn, loops.report_difference)
         self._generations: BufferedGenerations = BufferedGenerations(trainer, loops)
@@ -289,7 +294,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
                     hint="pass resume_from_checkpoint to trainer.train(), instead of selecting it "
                     "inside a subclass",
                 )
-            call.resume_from_checkpoint = _NO_CHECKPOINT
+            call.resume_from_checkpoint = NO_CHECKPOINT
             call.epochs_trained = position.epoch
             call.steps_trained_in_current_epoch = (step - position.first_step) * accumulation
         else:
@@ -389,14 +394,6 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             # is therefore saved only if another training follows.
             self._loops.stop_early()
         return original(**vars(call))
-
-
-def _takes_checkpoint_first(train: Callable[..., Any]) -> bool:
-    """Return whether ``train``, which a subclass may override, takes the checkpoint first."""
-    first = next(iter(inspect.signature(train).parameters.values()), None)
-    if first is None:
-        return False
-    return first.name == _RESUME_ARGUMENT or first.kind is first.VAR_POSITIONAL
 
 
 # --- The Trainer's settings ---

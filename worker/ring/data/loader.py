@@ -74,6 +74,7 @@ class LoaderBatches(Batches):
         self._needed = _Key(0, 0, 0)
         # Each value is None until a `Fetched` or a wrapped exception has arrived.
         self._requested: dict[_Key, Any] = {}
+        self._kept: dict[tuple[int, int], Fetched] = {}  # By step and slot. See `fetch_all`.
         self._iterator: Iterator[Any] | None = None
         self._requests_sent = 0  # By the current iterator.
 
@@ -105,12 +106,20 @@ class LoaderBatches(Batches):
     def fetch(self, step: int, slot: int) -> Fetched:
         """Return a micro-batch, or raise the exception that occurred while loading it."""
         seed = slot_seed(self.schedule.seed, step, slot)
-        if self._loader.num_workers or self._loader.pin_memory:
+        if (step, slot) in self._kept:
+            fetched = self._kept[step, slot]
+        elif self._loader.num_workers or self._loader.pin_memory:
             fetched = self._receive(_Key(self.epoch_of(step), step, slot))
         else:
             fetched = self._read(seed, self._locate(step, slot))
         self._seeder.seed(seed ^ 1)  # Dropout must not repeat the numbers of the augmentations.
         return fetched
+
+    def fetch_all(self, step: int) -> list[Fetched]:
+        """Return all micro-batches of a step. `fetch` then returns the same objects for it."""
+        self.expected_slots = lambda later: range(self.schedule.used_slots(later))
+        self._kept = {(step, slot): self.fetch(step, slot) for slot in self.expected_slots(step)}
+        return list(self._kept.values())
 
     def close(self) -> None:
         """Stop the loader processes and discard their batches. The next `fetch` starts over."""

@@ -101,6 +101,7 @@ class StepGradients:
         shape: The current layout.
         parameters: The trained parameters, in the order of the model.
         computed: The slots that the sums contain.
+        averages: Whether ``.grad`` receives the weighted mean of the slots, instead of their sum.
     """
 
     def __init__(
@@ -124,6 +125,7 @@ class StepGradients:
         self._allocate = allocate
         self._on_device = on_device
         self.buffers = ModuleBuffers(tracked, merge_rules, slots)
+        self.averages = True
 
         self._structure = -1
         self._trainable: dict[str, torch.nn.Parameter] = {}  # Including the frozen ones.
@@ -479,7 +481,7 @@ class StepGradients:
         # give (g0 + g1 + 0.5 * g2) / 2.5. The divisors are tensors, because CUDA divides by a
         # number by multiplying with its reciprocal, which rounds differently.
         weight, loss_sum, loss_weight, *counts = counts
-        divisor = (weight or samples) / self._micro_batch
+        divisor = (weight or samples) / self._micro_batch if self.averages else 1.0
         divisors = {part.dtype: part.new_full((), divisor) for part in values}
         if accumulator:
             accumulator.record_norm(part / divisors[part.dtype] for part in values)

@@ -217,8 +217,8 @@ class AlertType(enum.Enum):
         "warning",
         variant="user-code",
         description=(
-            "One evaluation batch, or the code between two steps on all workers, has taken five "
-            "times as long as `--stuck-after`."
+            "One evaluation batch, a Trainer's evaluation or save, or the code between two steps "
+            "on all workers has taken five times as long as `--stuck-after`."
         ),
         action="Inspect the workers with `py-spy dump`, or increase `--stuck-after`.",
     )

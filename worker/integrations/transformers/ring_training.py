@@ -1,0 +1,538 @@
+"""Trains a ``Trainer`` in ring mode. See "A Trainer in ring mode" in docs/design/integrations.md.
+
+Each worker runs the script as a single process, and its Trainer iterates over all micro-batches of
+a step. Only the last call of ``training_step`` computes anything: it computes this worker's slots,
+and receives the sum of all gradients from the ring.
+"""
+
+from __future__ import annotations
+
+import collections
+import copy
+import dataclasses
+import functools
+import itertools
+import numbers
+import os
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from typing import Any, Literal
+
+import torch
+import torch.distributed as dist
+from accelerate import PartialState
+from accelerate.utils import send_to_device
+from torch.utils.data import DataLoader
+from torch.utils.hooks import RemovableHandle
+from transformers import TrainerControl
+from transformers.trainer_utils import has_length
+
+from reknit._utils.errors import StateError, UsageError
+from reknit.worker.integrations.trainers import wrapped
+from reknit.worker.process import current_session
+from reknit.worker.process.failure import Left
+from reknit.worker.process.global_generators import preserve_rng, seed_all
+from reknit.worker.process.metrics import log_scalars
+from reknit.worker.process.script_misuse import print_notice, warn_once
+from reknit.worker.ring.step import Step
+from reknit.worker.ring.trainer_ring import TrainerRing
+from reknit.worker.state.api import State
+from reknit.worker.state.items.frameworks import unwrap_optimizer
+from reknit.worker.state.items.held_modules import HeldModules
+from reknit.worker.state.items.optimizers import parameters_of
+from reknit.worker.state.loops.loaders import WithIterator, is_indexed, is_prepared
+
+from . import _compat
+from .checkpoint_files import NO_CHECKPOINT, CheckpointFiles, request_checkpoint
+from .items import CallbackStates, Progress, module_owners, stateful_attributes
+
+# After these events, all workers take the `TrainerControl` of the main process.
+_DECIDING_EVENTS = ("on_step_end", "on_epoch_end", "on_log", "on_evaluate", "on_save")
+# In these events, callbacks write files, so a successor repeats one that was interrupted.
+_WRITING_EVENTS = ("on_log", "on_save")
+
+_running: list[Any] = []  # The Trainer that is in `train`, if any.
+
+
+def train(
+    trainer: Any, state: State | None, original: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    """Call ``original``, the Trainer's ``train``. Only the main process returns from it."""
+    if trainer in _running:  # Both `attach` and `--attach` have wrapped this call.
+        return original(*args, **kwargs)
+    _reject_unsupported(trainer)
+    with TrainerRing(State() if state is None else state) as ring, ExitStack() as until_train_ends:
+        _running.append(trainer)
+        until_train_ends.callback(_running.clear)
+        return _RingTraining(trainer, ring, until_train_ends).run(original, args, kwargs)
+
+
+class _RingTraining:
+    """The wrappers around the Trainer's methods.
+
+    They appear in the order in which a training calls them::
+
+        run                         Withholds the Trainer's checkpoint if the run has a state.
+        _call_event                 Runs the callbacks, and adopts the main process's decisions.
+            _join                   Obtains the state and the role, before ``on_train_begin``.
+        for each epoch:
+            _run_epoch              Chooses the epoch's number and first step.
+                _get_batch_samples  Loads all micro-batches of a step.
+                _training_step      Computes this worker's slots.
+                _evaluate           Adopts the main process's metrics.
+                _save_checkpoint    Saves on the main process, while the others wait.
+        _finalize                   Saves the final state, and continues on the main process.
+    """
+
+    def __init__(self, trainer: Any, ring: TrainerRing, until_train_ends: ExitStack) -> None:
+        self._trainer = trainer
+        self._ring = ring
+        self._until_train_ends = until_train_ends
+        # A resumed Trainer repeats callbacks whose effects the state already has. This undoes them.
+        self._until_resumed = ExitStack()
+        # Whether the workers may run different code, as in a slot or a callback. No worker may then
+        # wait for the main process.
+        self._is_local = False
+        self._period = ""  # The end of the step or of the epoch, which identifies the decisions.
+        self._decisions = collections.Counter[str]()  # How many of each kind that period has had.
+        self._start_time: float | None = None  # As if one process had trained from the start.
+
+    def run(
+        self, original: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Any:
+        trainer = self._trainer
+        context = self._ring.context
+        accumulation = trainer.args.gradient_accumulation_steps
+        workers = context.nproc_per_node * context.max_nodes
+        self._torchrun_slots = accumulation * workers
+        slots = context.slots or accumulation
+        if slots == 1 < workers:
+            raise UsageError(
+                f"{workers} workers cannot share a step that has a single micro-batch",
+                hint=f"add --slots {self._torchrun_slots} for the global batch of torchrun, or "
+                "raise gradient_accumulation_steps",
+            )
+        trainer.args.gradient_accumulation_steps = slots
+        # Accelerate would wait for a broadcast from the main process when it evaluates a stream.
+        trainer.accelerator.dataloader_config.dispatch_batches = False
+
+        # The ring skips the consumed batches, so the Trainer must not.
+        trainer.get_resumed_dataloader = lambda loader, _: loader
+        _compat.wrap(trainer.callback_handler, "call_event", self._call_event)
+        _compat.wrap_loop(trainer, self._run_epoch, self._finalize)
+        _compat.wrap(trainer, "get_batch_samples", self._get_batch_samples)
+        _compat.wrap(trainer, "evaluate", self._evaluate)
+        _compat.wrap_save(trainer, self._save_checkpoint)
+        self._until_train_ends.enter_context(wrapped(trainer, "training_step", self._training_step))
+        self._requested, train_from_state = request_checkpoint(
+            trainer, original, args, kwargs, is_withheld=self._ring.is_state_available()
+        )
+        return train_from_state()
+
+    # ------------------------------------------------------------------------------- The callbacks
+
+    def _call_event(
+        self,
+        original: Callable[..., Any],
+        event: str,
+        args: Any,
+        state: Any,
+        control: Any,
+        **kwargs: Any,
+    ) -> Any:
+        call = functools.partial(original, event, args, state, control, **kwargs)
+        if self._is_local:
+            return call()
+        if event == "on_train_begin":
+            self._join()
+        self._ring.allow_long_pause()
+        if event not in _DECIDING_EVENTS:
+            with self._local():
+                return call()
+
+        if event in ("on_step_end", "on_epoch_end"):
+            self._period = f"{state.global_step}/{event}"
+            self._decisions.clear()
+        if event == "on_evaluate":
+            self._adopt_metrics("metrics", kwargs["metrics"])
+        self._take_role()
+        with self._local():
+            control = call()
+        if event == "on_log":
+            log_scalars(kwargs["logs"])
+
+        def decide() -> dict[str, Any]:
+            self._take_role(call if event in _WRITING_EVENTS else None)
+            return dataclasses.asdict(control)
+
+        vars(control).update(self._follow_main(event, decide))
+        return control
+
+    @contextmanager
+    def _local(self) -> Iterator[None]:
+        was_local, self._is_local = self._is_local, True
+        try:
+            yield
+        finally:
+            self._is_local = was_local
+
+    def _follow_main(self, kind: str, decide: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+        # Each kind has its own count, because a subclass may log only on the main process.
+        self._decisions[kind] += 1
+        return self._ring.follow_main(f"{self._period}/{kind}/{self._decisions[kind]}", decide)
+
+    def _take_role(self, interrupted: Callable[[], object] | None = None) -> None:
+        """Follow the ring's choice. A new main process also repeats an ``interrupted`` event."""
+        trainer = self._trainer
+        was_main = trainer.state.is_world_process_zero
+        _set_main_process(trainer, is_main=self._ring.is_main_process)
+        if was_main or not self._ring.is_main_process:
+            return
+        step = trainer.state.global_step
+        print_notice(f"{self._ring.id} is the Trainer's main process after step {step}")
+        self._prepare_directory()
+
+        # Callbacks open their logs and progress bars at the start, and only on the main process.
+        _compat.reset_trackers(trainer)
+        next_hook = RemovableHandle.next_id
+        with self._local(), preserve_rng(), self._ring.undoing_changes():
+            for event in ("on_train_begin", "on_epoch_begin"):
+                self._call_again(event)
+            if RemovableHandle.next_id != next_hook:
+                reason = "a callback has registered its hooks twice, so this worker restarts"
+                print_notice(reason)
+                raise Left(reason, os.EX_TEMPFAIL)
+            if interrupted:
+                interrupted()
+
+    def _call_again(self, event: str) -> None:
+        trainer = self._trainer
+        trainer.callback_handler.call_event(event, trainer.args, trainer.state, TrainerControl())
+
+    # ----------------------------------------------------------------------------------- The start
+
+    def _join(self) -> None:
+        trainer = self._trainer
+        args = trainer.args
+        ring = self._ring
+        _compat.probe_attributes(trainer)
+        optimizer = unwrap_optimizer(trainer.optimizer)
+        self._progress = Progress(trainer, self._requested.path, _warn)
+        self._additions = additions = _Additions(trainer)
+        items = {
+            "model": trainer.model,
+            "optimizer": optimizer,
+            "scheduler": trainer.lr_scheduler,
+            "scaler": trainer.accelerator.scaler,
+            "trainer": self._progress,
+            "additions": additions,
+        }
+        items |= stateful_attributes(trainer, items.values(), _warn)
+        self._declared = ring.declare(items)
+        modules = [item for item in self._declared.values() if isinstance(item, torch.nn.Module)]
+        if set(parameters_of(optimizer)).difference(*(each.parameters() for each in modules)):
+            raise _unsupported("an optimizer that updates parameters outside the Trainer's model")
+
+        own_directory = args.output_dir
+        ring.start(
+            _base_loader(trainer.callback_handler.train_dataloader, args.seed),
+            slots=args.gradient_accumulation_steps,
+            seed=args.seed,
+            steps=trainer.state.max_steps,
+            done=trainer.state.global_step,
+        )
+        _set_main_process(trainer, is_main=ring.is_main_process)
+        self._files = CheckpointFiles(trainer, print_notice)
+        self._until_train_ends.enter_context(_compat.wrapped_rotation(self._files.rotate))
+        if self._requested.is_withheld and self._requested.path and not trainer.state.global_step:
+            # The next process finds no state, and lets the Trainer load its checkpoint.
+            raise Left("the run has lost its state", os.EX_TEMPFAIL)
+        if ring.is_main_process:
+            self._announce()
+            if args.output_dir != own_directory:
+                print_notice(f"the run keeps its first output_dir, {args.output_dir}")
+            self._prepare_directory()
+        if additions.stage != "new":
+            self._resume()
+
+    def _announce(self) -> None:
+        trainer = self._trainer
+        size = trainer.args.train_batch_size
+        slots = trainer.args.gradient_accumulation_steps
+        print_notice(
+            f"attached the {type(trainer).__name__} to the ring; the global batch is "
+            f"{slots * size} samples ({slots} slots of {size}) for any number of workers; "
+            f"--slots {self._torchrun_slots} gives torchrun's {self._torchrun_slots * size}"
+        )
+
+    def _prepare_directory(self) -> None:
+        self._files.remove_temporary_files()
+        self._files.protect_later()
+
+    def _resume(self) -> None:
+        """Let the Trainer repeat its way to the point at which the state was captured."""
+        args = self._trainer.args
+        path = self._requested.path
+        if path and self._ring.is_main_process:
+            self._requested.check_resume(
+                self._progress.initial_path,
+                is_latest=self._files.is_latest(path),
+                report=print_notice,
+            )
+        self._until_resumed.callback(setattr, args, "eval_on_start", args.eval_on_start)
+        args.eval_on_start = False
+        self._until_resumed.enter_context(self._ring.undoing_changes())
+
+    # ----------------------------------------------------------------------------------- The steps
+
+    def _run_epoch(self, original: Callable[..., Any], call: _compat.Arguments) -> None:
+        trainer = self._trainer
+        control = trainer.control
+        steps_per_epoch = call.num_update_steps_per_epoch
+        if self._start_time is None:
+            self._additions.start(self._declared)
+            if self._additions.stage != "inside step":
+                self._until_resumed.close()
+            self._progress.extend_if_longer(steps_per_epoch, print_notice)
+            self._start_time = call.start_time - self._progress.position.seconds
+        if self._progress.position.finished or trainer.state.global_step >= trainer.state.max_steps:
+            control.should_training_stop = True
+            return
+
+        epoch, done = divmod(trainer.state.global_step, steps_per_epoch)
+        if call.epoch > epoch:  # The Trainer's loop would end too early.
+            raise _unsupported("a subclass that loads a checkpoint that is ahead of the run")
+        slots = trainer.args.gradient_accumulation_steps
+        call.epoch = call.epochs_trained = epoch
+        call.resume_from_checkpoint = NO_CHECKPOINT if done else None
+        call.steps_trained_in_current_epoch = done * slots
+        call.start_time = self._start_time
+        if not is_indexed(call.train_dataloader):  # The ring fills each step of a stream.
+            call.steps_in_epoch = steps_per_epoch * slots
+        call.train_dataloader = WithIterator(call.train_dataloader, lambda: iter(()))
+        original(**vars(call))
+        is_incomplete = trainer.state.global_step < (epoch + 1) * steps_per_epoch
+        if is_incomplete and not trainer.control.should_training_stop:
+            raise _unsupported("a callback that ends an epoch early")
+
+    def _get_batch_samples(
+        self, original: Callable[..., Any], _: object, count: int, device: torch.device
+    ) -> Any:
+        assert self._start_time is not None
+        self._progress.position.seconds = time.time() - self._start_time
+        if self._additions.stage == "new":
+            self._additions.stage = "between steps"
+        loaded = self._ring.load_step()
+        with self._local():
+            batches, items = original(iter(copy.deepcopy([*loaded.values()])), len(loaded), device)
+        if len(batches) != len(loaded):
+            raise _unsupported("a get_batch_samples that changes the number of micro-batches")
+        self._batches = dict(zip(loaded, batches, strict=True))
+        # The last steps of a stream have empty slots, which the Trainer must still count.
+        batches = batches + [{}] * (count - len(batches))
+        self._remaining_calls = len(batches)
+        return send_to_device(batches, device), items
+
+    def _training_step(
+        self, original: Callable[..., Any], model: Any, _: object, *args: Any, **kwargs: Any
+    ) -> torch.Tensor:
+        trainer = self._trainer
+        accelerator = trainer.accelerator
+        device = trainer.args.device
+        self._remaining_calls -= 1
+        if self._remaining_calls:
+            return torch.zeros((), device=device)
+
+        self._until_resumed.close()
+        count = trainer.current_gradient_accumulation_steps = len(self._batches)
+        tokens = _compat.token_count(trainer)
+        trainer.optimizer.train()  # A schedule-free optimizer changes the weights after evaluating.
+
+        def backward(original_backward: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+            original_backward(*args, **kwargs)
+            self._ring.after_backward()
+
+        def compute(slot: int, step: Step) -> torch.Tensor:
+            accelerator.sync_gradients = slot == max(self._batches)
+            # An audit or a recovery may need the unmodified micro-batch again.
+            inputs = send_to_device(copy.deepcopy(self._batches[slot]), device)
+            loss: torch.Tensor = original(model, inputs, *args, **kwargs)
+            step.log(tokens=(_compat.token_count(trainer) - tokens, 1))
+            _compat.set_token_count(trainer, tokens)
+            return loss * count  # The ring reports the mean, and the Trainer adds its losses.
+
+        self._additions.stage = "inside step"
+        with self._local(), wrapped(accelerator, "backward", backward):
+            step = self._ring.compute_step(compute)
+        self._additions.stage = "between steps"
+        accelerator.sync_gradients = True
+        _compat.set_token_count(trainer, tokens + round(step.metrics["tokens"] * count))
+        return torch.tensor(step.loss, device=device)
+
+    def _evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        metrics = original(*args, **kwargs)
+        if not self._is_local:  # A subclass or a callback may add metrics after `on_evaluate`.
+            self._adopt_metrics("result", metrics)
+        return metrics
+
+    def _adopt_metrics(self, kind: str, metrics: dict[str, Any]) -> None:
+        numeric = {k: float(v) for k, v in metrics.items() if isinstance(v, numbers.Real)}
+        for name, value in self._follow_main(kind, lambda: numeric).items():
+            if metrics.get(name) != value:  # An equal integer keeps its type.
+                metrics[name] = value
+
+    def _save_checkpoint(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        state = self._trainer.state
+
+        def save() -> dict[str, Any]:
+            self._take_role()
+            earlier_best = state.best_model_checkpoint
+            with self._local():
+                original(*args, **kwargs)
+            if state.best_model_checkpoint == earlier_best:
+                return {}
+            return {"path": state.best_model_checkpoint, "digest": self._files.identify_best(None)}
+
+        if self._is_local:
+            original(*args, **kwargs)
+        elif best := self._follow_main("save", save):
+            state.best_model_checkpoint = best["path"]
+            self._progress.position.best_checkpoint = best["digest"]
+
+    # ------------------------------------------------------------------------------------- The end
+
+    def _finalize(self, original: Callable[..., Any], call: _compat.Arguments) -> Any:
+        """End the run, before ``original`` replaces the weights with those of the best model."""
+        trainer = self._trainer
+        self._until_resumed.close()
+        self._progress.position.finished = True
+        self._ring.finish()
+        self._is_local = True
+        self._take_role()
+        self._files.finish()
+
+        # The Trainer would only warn, and the script would save the last weights as the best.
+        if trainer.args.load_best_model_at_end and (path := trainer.state.best_model_checkpoint):
+            digest = self._files.identify_best(None)
+            if digest is None or self._progress.position.best_checkpoint not in (None, digest):
+                raise StateError(
+                    f"the best model is missing on {self._ring.context.node}, because {path} was "
+                    "written on another node, deleted or replaced",
+                    hint="all nodes must share output_dir; copy that directory there, and repeat "
+                    "the command with --resume latest",
+                )
+        call.start_time = self._start_time or call.start_time
+        return original(**vars(call))
+
+
+class _Additions:
+    """The output directory, and the state of the callbacks and of the Trainer's further modules.
+
+    A callback may create its objects only in ``on_train_begin``, which follows the join. Until
+    `start`, this item therefore only holds the state that it has received.
+
+    Attributes:
+        stage: Where the Trainer was when the state was captured.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        self.stage: Literal["new", "between steps", "inside step"] = "new"
+        self._trainer = trainer
+        self._items: dict[str, Any] = {}
+        self._received: dict[str, Any] = {}
+
+    def start(self, declared: Mapping[str, Any]) -> None:
+        """Save and load the live objects from now on."""
+        held = HeldModules(module_owners(self._trainer), declared, _warn, _warn)
+        self._items = {"callbacks": CallbackStates(self._trainer), "held_modules": held}
+        self._received = {}
+
+    def state_dict(self) -> dict[str, Any]:
+        items = self._received | {name: item.state_dict() for name, item in self._items.items()}
+        directory = os.fspath(self._trainer.args.output_dir)
+        return {"stage": self.stage, "output_dir": directory, "items": items}
+
+    def load_state_dict(self, saved: dict[str, Any]) -> None:
+        self.stage = saved["stage"]
+        self._trainer.args.output_dir = saved["output_dir"]
+        if not self._items:
+            self._received = saved["items"]
+        for name in self._items.keys() & saved["items"]:
+            self._items[name].load_state_dict(saved["items"][name])
+
+
+class _EpochOrders:
+    """A batch sampler that yields the batches of the Trainer's loader for any later epoch.
+
+    The ring would otherwise divide the samples of an epoch's last step evenly, and reseed the
+    sampler's own generators. This class runs the sampler through all epochs, as the Trainer does.
+    """
+
+    def __init__(self, loader: Any, batch_sampler: Any, seed: int) -> None:
+        def draw() -> Iterator[tuple[int, list[Any]]]:
+            for epoch in itertools.count():
+                getattr(loader, "set_epoch", int)(epoch)
+                seed_all(seed + epoch)
+                yield epoch, list(batch_sampler)
+
+        self._orders = draw()
+        self._length = len(loader)
+        self._epoch = 0
+
+    def __deepcopy__(self, _: object) -> _EpochOrders:
+        return self  # The ring copies a sampler for each epoch.
+
+    def __len__(self) -> int:
+        return self._length
+
+    def set_epoch(self, epoch: int) -> None:
+        self._epoch = epoch
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(next(batches for epoch, batches in self._orders if epoch >= self._epoch))
+
+
+def _base_loader(loader: Any, seed: int) -> DataLoader[Any]:
+    """Return the loader from which the ring takes the same samples as the Trainer would."""
+    base = loader.base_dataloader if is_prepared(loader) else loader
+    if type(base).__iter__ is not DataLoader.__iter__:
+        raise _unsupported(f"a training loader of the type {type(base).__name__}")
+    own: DataLoader[Any] = copy.copy(base)
+    if is_indexed(base) and has_length(base) and base.batch_sampler is not None:
+        # A DataLoader rejects an assignment to this attribute.
+        vars(own)["batch_sampler"] = _EpochOrders(loader, base.batch_sampler, seed)
+    return own
+
+
+def _set_main_process(trainer: Any, *, is_main: bool) -> None:
+    """Set what the Trainer, its arguments and Accelerate report about this process."""
+    for shared in (PartialState(), trainer.accelerator.state):
+        shared.process_index = shared.local_process_index = 0 if is_main else 1
+    trainer.state.is_world_process_zero = trainer.state.is_local_process_zero = is_main
+
+
+def _reject_unsupported(trainer: Any) -> None:
+    """Raise ``UsageError`` for a Trainer whose step is not a sum of independent gradients."""
+    optimizer = str(getattr(trainer.args.optim, "value", trainer.args.optim))
+    features = {
+        "a second training in one script": current_session.history.has_trained,
+        "FSDP": trainer.is_fsdp_enabled,
+        "DeepSpeed": trainer.is_deepspeed_enabled,
+        "tensor parallelism": trainer.get_tp_size() > 1,
+        "a script that initializes a process group": dist.is_available() and dist.is_initialized(),
+        f"{optimizer}, which steps in the backward pass": optimizer.endswith(("lomo", "layerwise")),
+        f"the {type(trainer).__name__}, which generates its samples": _compat.is_online(trainer),
+    }
+    for feature, is_used in features.items():
+        if is_used:
+            raise _unsupported(feature)
+
+
+def _unsupported(feature: str) -> UsageError:
+    hint = current_session.restart_mode_hint()
+    return UsageError(f"ring mode does not support {feature}", hint=hint)
+
+
+def _warn(reason: str) -> None:
+    warn_once(reason, f"warning: {reason}")
