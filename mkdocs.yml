@@ -55,6 +55,7 @@ nav:
           - how-to/change-a-run.md
           - how-to/gpu-nodes.md
       - Ring mode:
+          - how-to/ring-trainer.md
           - how-to/ring-mode.md
           - how-to/ring-recipes.md
           - how-to/leases.md

@@ -34,7 +34,13 @@ def tour(size: int) -> Run:
     return run.after(1, "a", join).after(2, "b", Worker.drain)
 
 
-def fail_at_each_moment(fault: Action, size: int, stride: int = 1) -> None:
+def trainer_tour(size: int) -> Run:
+    return Run(0, size, steps=3, has_trainer=True).after(1, "a", join).after(2, "a", Worker.drain)
+
+
+def fail_at_each_moment(
+    fault: Action, size: int, stride: int = 1, tour: Callable[[int], Run] = tour
+) -> None:
     for moment in range(1, tour(size).play().moments + 1, stride):
         run = tour(size)
         run.faults[moment] = fault
@@ -43,7 +49,7 @@ def fail_at_each_moment(fault: Action, size: int, stride: int = 1) -> None:
         assert not {"Diverged", "RefusedByJob"}.intersection(run.outcomes)
 
 
-def play_history(seed: int) -> Run:
+def play_history(seed: int, *, has_trainer: bool = False) -> Run:
     rng = random.Random(seed)
     size = rng.randint(1, 5)
     steps = rng.randint(2, 7)
@@ -55,7 +61,8 @@ def play_history(seed: int) -> Run:
         min_nodes=rng.choice([1, rng.randint(1, size)]),
         max_active=rng.randint(1, 7),
         breaks_at=rng.choice([None, None, rng.randint(1, steps)]),
-        evaluations=rng.sample(points, rng.randint(0, steps)),
+        evaluations=() if has_trainer else rng.sample(points, rng.randint(0, steps)),
+        has_trainer=has_trainer,
         counts_steps=rng.random() < 0.3,
         is_erratic=True,
     )
@@ -105,6 +112,22 @@ def test_worker_can_die_at_every_send_and_receive(exhaustive: bool) -> None:
 @pytest.mark.parametrize("fault", [*FAILURES, *PLANNED, stop])
 def test_anything_can_happen_at_every_send_and_receive(fault: Action) -> None:
     fail_at_each_moment(fault, size=3)
+
+
+def test_trainer_can_die_at_every_send_and_receive(exhaustive: bool) -> None:
+    fail_at_each_moment(Worker.kill, size=2, stride=1 if exhaustive else 11, tour=trainer_tour)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", [*FAILURES, *PLANNED, stop])
+def test_anything_can_happen_to_a_trainer_at_every_send_and_receive(fault: Action) -> None:
+    fail_at_each_moment(fault, size=3, tour=trainer_tour)
+
+
+@pytest.mark.parametrize("count", [25, pytest.param(1500, marks=pytest.mark.slow)])
+def test_random_histories_of_a_trainer(count: int) -> None:
+    for seed in range(count):
+        play_history(seed, has_trainer=True)
 
 
 def test_random_histories() -> None:

@@ -369,3 +369,24 @@ def test_nan_in_the_weights_of_one_worker_is_repaired(seed: int) -> None:
 def test_audit_of_two_workers_blames_neither(seed: int) -> None:
     run = Run(seed, size=2).after(2, "a", make_faulty).play()
     assert (run.outcomes, diverged(run)) == (["Diverged", "Diverged", FINISHED], [])
+
+
+# -------------------------------------------------------------------- The main process of a Trainer
+
+
+def test_only_the_main_process_decides_and_runs_the_rest_of_the_script(seed: int) -> None:
+    run = Run(seed, steps=2, has_trainer=True).play()
+    assert [name for _, name in run.decided] == ["a"] * 5
+    assert run.outcomes == [FINISHED, "left", "left"]
+
+
+def test_main_process_keeps_its_role_when_its_predecessor_returns(seed: int) -> None:
+    run = Run(seed, steps=8, has_trainer=True, is_erratic=True).after(2, "a", restart).play()
+    later = {name for key, name in run.decided if not key.startswith(("1/", "2/"))}
+    assert later in ({"b"}, {"c"})
+
+
+@pytest.mark.parametrize("key", ["1/save", "rest of the script"])
+def test_successor_repeats_the_work_in_which_the_main_process_died(seed: int, key: str) -> None:
+    run = Run(seed, steps=2, has_trainer=True, fatal_decision=key).play()
+    assert [name for decided, name in run.decided if decided == key] == ["a", "b"]

@@ -6,7 +6,7 @@ what each process does to `$OUT.events`.
 
 `FAULTS` lists faults as `WHO:PLACE:STEP[:ACTION]`, each of which occurs once. `WHO` is `main`,
 `other` or `all`. `PLACE` is an event of a callback, `forward`, `save` or `after`. The action is
-`kill` by default, or `wait`, which waits for the file `$OUT.gate`.
+`kill` by default, or `wait`, which waits for the file `$OUT.gate-N` of the Nth fault.
 """
 
 import hashlib
@@ -47,7 +47,7 @@ def reach(place):
             continue
         record("fault", place=place)
         if action == ["wait"]:
-            while not Path(f"{OUT}.gate").exists():
+            while not Path(f"{OUT}.gate-{number}").exists():
                 time.sleep(0.02)
             continue
         rows = map(json.loads, Path(f"{OUT}.events").read_text().splitlines())

@@ -195,20 +195,17 @@ class _RingTraining:
 
         # Callbacks open their logs and progress bars at the start, and only on the main process.
         _compat.reset_trackers(trainer)
-        next_hook = RemovableHandle.next_id
+        handler = trainer.callback_handler
         with self._local(), preserve_rng(), self._ring.undoing_changes():
+            next_hook = RemovableHandle.next_id  # Each hook of torch receives the next ID.
             for event in ("on_train_begin", "on_epoch_begin"):
-                self._call_again(event)
+                handler.call_event(event, trainer.args, trainer.state, TrainerControl())
             if RemovableHandle.next_id != next_hook:
                 reason = "a callback has registered its hooks twice, so this worker restarts"
                 print_notice(reason)
                 raise Left(reason, os.EX_TEMPFAIL)
             if interrupted:
                 interrupted()
-
-    def _call_again(self, event: str) -> None:
-        trainer = self._trainer
-        trainer.callback_handler.call_event(event, trainer.args, trainer.state, TrainerControl())
 
     # ----------------------------------------------------------------------------------- The start
 

@@ -44,6 +44,8 @@ class Run:
     Attributes:
         evaluations: The stage ("before", "after" or "end") and the committed steps of each.
         counts_steps: Whether the script changes its state before each micro-batch loop.
+        has_trainer: Whether the main process decides after each step, and ends the run.
+        fatal_decision: The key of a decision in which the worker a dies.
         is_erratic: Whether events can be many steps late, and the order of the ring is random.
         final_save_error: What the first writer reports instead of committing the final state.
         faults: What happens to the worker that reaches each of the numbered `moments`.
@@ -60,6 +62,8 @@ class Run:
     evaluations: Collection[tuple[str, int]] = ()
     verify_weights: bool = True
     counts_steps: bool = False
+    has_trainer: bool = False
+    fatal_decision: str = ""
     is_erratic: bool = False
     final_save_error: str | None = None
 
@@ -79,6 +83,8 @@ class Run:
         self.computed = defaultdict[tuple[int | str, int], list[str]](list)
         self.auditors = defaultdict[tuple[int, int], set[Worker]](set)
         self.restored: list[int] = []
+        self.decided: list[tuple[str, str]] = []  # The key of each decision, and who has made it.
+        self._followed: dict[tuple[int, int], list[object]] = {}  # By generation and next step.
         self.folded_bytes = defaultdict[type, list[int]](list)
         self.workers: list[Worker] = []
         for _ in range(self.size):
@@ -140,6 +146,9 @@ class Run:
         score, count = commit.proposal.metrics["score"]
         assert score / count == model.mean_score(before, model.SLOTS), "wrong metrics"
         self.commits[step] = commit
+        if followed := worker.followed.get(step):
+            expected = self._followed.setdefault((commit.generation, step), followed)
+            assert followed == expected, "the members have followed different decisions"
 
         is_owner = any(owner.worker == worker.name for owner in commit.owners)
         if is_owner and not worker.has_contributed:
@@ -152,6 +161,8 @@ class Run:
         ends = {event.step for event in self.events(WorkerFinished) if not event.interrupted}
         assert ends or self.service.is_stopping, "the run has not finished"
         assert ends <= {self.steps, *(worker.breaks_at for worker in self.workers)}, "early end"
+        if ends and self.has_trainer:
+            assert "finished" in self.outcomes, "no worker has run the rest of the script"
         recorded = {
             step: chain
             for event in self.events(StepsCommitted)

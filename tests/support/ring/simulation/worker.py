@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import functools
 from collections.abc import Callable, Generator
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
@@ -61,6 +62,7 @@ class Worker:
         self.is_frozen = False
         self.is_lost = False
         self.has_contributed = False
+        self.followed: dict[int, list[object]] = {}  # The decisions after each number of steps.
         self.inbox = collections.deque[Event]([run.service.world])
         self._committed_as = 0  # The incarnation of its latest commit.
 
@@ -81,6 +83,7 @@ class Worker:
         self.job = Job(context, bus)
         self.membership = Membership(self.job, lambda world: Links(self, world))
         self.membership._changed = cast(Any, _Condition(self))
+        self.membership.ends_with_main = run.has_trainer
         self._gradients = model.Gradients()
         self._ledger = _Ledger(self)
         stand_ins: tuple[Any, Any, Any, Any] = (
@@ -235,6 +238,8 @@ class Worker:
         assert np.array_equal(self.state, model.reference(position.total)), "wrong final state"
         is_saved = position.total in self.run.checkpoints
         assert is_saved or self.run.final_save_error, "the final state was not saved"
+        if self.run.has_trainer and not position.is_interrupted:
+            self._decide("rest of the script")
         self.job.announce(
             WorkerFinished,
             generation=self.job.generation,
@@ -274,7 +279,19 @@ class Worker:
         for action in self.run.actions.pop((self.name, core.position.step), ()):
             action(self)
         self._evaluate("after")
+        if self.run.has_trainer:
+            keys = [f"{core.position.step}/{kind}" for kind in ("log", "save")]
+            self.followed[core.position.step] = [
+                core.follow_main(key, functools.partial(self._decide, key)) for key in keys
+            ]
         return True
+
+    def _decide(self, key: str) -> dict[str, Any]:
+        self.run.decided.append((key, self.name))
+        if (key, self.name) == (self.run.fatal_decision, "a"):
+            self.kill()
+        self.reach_moment()
+        return {"pid": self.pid}
 
     def _compute(self, slot: int, is_redundant: bool) -> Generator[None]:
         core = self.core

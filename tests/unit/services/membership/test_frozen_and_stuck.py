@@ -217,8 +217,20 @@ def enter(cluster: FakeCluster, worker: str, phase: str) -> None:
     cluster.workers[worker].phase, cluster.workers[worker].in_phase = phase, 0.0
 
 
+@pytest.mark.parametrize(("phase", "is_evicted"), [("trainer", False), ("user", True)])
+def test_default_timeout_does_not_apply_to_the_save_of_a_trainer(
+    phase: str, is_evicted: bool
+) -> None:
+    cluster = full_ring("a-0", "b-0", stuck_after=0.0)
+    enter(cluster, "a-0", "reduce")
+    enter(cluster, "b-0", phase)
+    cluster.run(130.0)
+    assert ("b-0" not in cluster.members) == is_evicted
+
+
 @pytest.mark.parametrize(
-    ("phase", "limit"), [("compute", 10), ("user", 10), ("evaluate", 10), ("warmup", 1)]
+    ("phase", "limit"),
+    [("compute", 10), ("user", 10), ("trainer", 10), ("evaluate", 10), ("warmup", 1)],
 )
 def test_only_a_first_micro_batch_may_delay_a_recovery_for_ten_times_the_timeout(
     phase: str, limit: float

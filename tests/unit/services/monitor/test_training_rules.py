@@ -212,6 +212,16 @@ def test_no_progress_is_delayed_warning_when_all_workers_are_in_user_code() -> N
     assert "in user code" in job.alert("no-progress").reason
 
 
+def test_long_save_of_a_trainer_causes_only_a_warning() -> None:
+    job = MonitoredJob("w1-0", "w2-0", stuck_after=20.0)
+    job.advance(11)
+    phases = {"w1-0": "trainer", "w2-0": "reduce"}
+    job.advance(99, steps=0, phase=phases, in_phase=dict.fromkeys(job.workers, 90.0))
+    assert job.alert_log() == []
+    job.advance(4, steps=0, phase=phases, in_phase=dict.fromkeys(job.workers, 100.0))
+    assert job.alert("no-progress").severity == "warning"
+
+
 def test_straggler_is_identified_by_compute_time() -> None:
     job = MonitoredJob("w1-0", "w2-0", "w3-0")
     job.advance(15)

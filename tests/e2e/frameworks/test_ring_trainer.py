@@ -1,0 +1,308 @@
+"""A Trainer in ring mode, compared with the same script under plain `python`."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+from typing import Any
+
+import pytest
+
+from harness.job import Job, reknit_run
+from harness.sandbox import Sandbox
+from support.framework_jobs import run_source, script_source
+from support.ring_trainer import SOURCE, Training
+
+# These draw from the global generators, so only other rings give the same result.
+RANDOM = "dropout,random collator"
+RANDOM_ARGUMENTS = {"train_sampling_strategy": "group_by_length", "dataloader_num_workers": 1}
+PLAIN_LOOP = """
+import torch
+optimizer = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
+while True:
+    optimizer.step()
+"""
+RESTART_COMMAND = "reknit run --attach --nproc-per-node 2 "
+
+
+@pytest.fixture(scope="module")
+def reference(tmp_path_factory: pytest.TempPathFactory) -> Training:
+    with Sandbox(tmp_path_factory.mktemp("python")) as sandbox:
+        return Training(sandbox, "python").run_with_python()
+
+
+@pytest.fixture(scope="module")
+def random_reference(tmp_path_factory: pytest.TempPathFactory) -> Training:
+    with Sandbox(tmp_path_factory.mktemp("alone")) as sandbox:
+        training = Training(sandbox, "alone", RANDOM, RANDOM_ARGUMENTS)
+        training.run(1)
+        return training
+
+
+# ----------------------------------------------------------------------------- The same computation
+
+
+@pytest.mark.parametrize(
+    ("features", "arguments"),
+    [
+        ("classifier", {"eval_strategy": "epoch", "save_strategy": "epoch"}),
+        ("without count", {"train_sampling_strategy": "sequential", "eval_on_start": True}),
+        ("ignores count", {"gradient_accumulation_steps": 3, "eval_steps": 5, "save_steps": 5}),
+        ("auxiliary loss,own generator", {"num_train_epochs": 2.5}),
+        ("decay", {"dataloader_drop_last": True, "optim": "adafactor"}),
+        ("main stops", {}),
+    ],
+)
+def test_ring_has_the_samples_and_weights_of_plain_python(
+    sandbox: Sandbox, features: str, arguments: dict[str, Any]
+) -> None:
+    expected = Training(sandbox, "python", features, arguments).run_with_python()
+    training = Training(sandbox, "ring", features, arguments, FAULTS="main:forward:5")
+    training.run(2)
+    training.assert_equals(expected)
+    assert training.batches == expected.batches
+    training.assert_no_step_was_repeated()
+
+
+def test_slots_act_as_the_accumulation(sandbox: Sandbox, reference: Training) -> None:
+    source = SOURCE.replace("# ATTACH", "from reknit.transformers import attach; attach(trainer)")
+    training = Training(sandbox, "ring", "", {"gradient_accumulation_steps": 1}, source)
+    shown = training.run(2, "--slots=4", attach=False)
+    training.assert_equals(reference)
+    assert "--slots 2 gives torchrun's 4" in shown
+
+
+@pytest.mark.parametrize(
+    ("workers", "faults"),
+    [
+        (2, "other:forward:2,main:on_prediction_step:8"),
+        (3, "all:on_step_end:6,main:on_log:10"),
+        (4, "main:on_step_begin:1,main:save:12,all:after:12"),
+    ],
+)
+def test_random_numbers_depend_on_neither_the_workers_nor_their_failures(
+    sandbox: Sandbox, random_reference: Training, workers: int, faults: str
+) -> None:
+    training = Training(sandbox, "ring", RANDOM, RANDOM_ARGUMENTS, FAULTS=faults)
+    training.run(workers)
+    assert len(training.events("fault")) == faults.count(",") + 1
+    assert training.result == random_reference.result
+    assert training.logged_steps == random_reference.logged_steps
+    if "all" not in faults:
+        training.assert_no_step_was_repeated()
+
+
+def test_ring_grows_and_shrinks(sandbox: Sandbox, random_reference: Training) -> None:
+    faults = "main:forward:1:wait,main:forward:7:wait"
+    training = Training(sandbox, "ring", RANDOM, RANDOM_ARGUMENTS, FAULTS=faults)
+    job = Job(sandbox, "trainer")
+    command = training.start(2, "--job=trainer")
+    training.wait_for_fault(command)
+    job.call("scale", "4")
+    job.wait_for(lambda: len(job.worlds()[-1]["members"]) == 4, "four members")
+    training.open_gate(0)
+    training.wait_for_fault(command, 2)
+    job.call("drain", job.worlds()[0]["members"][0]["worker"])
+    job.wait_for_event("worker.leaving")
+    training.open_gate(1)
+    training.wait(command)
+
+    assert training.result == random_reference.result
+    assert len({row["pid"] for row in training.events("batch")}) == 4
+    assert training.events("saved")[0]["pid"] != training.events("fault")[0]["pid"]
+    training.assert_no_step_was_repeated()
+
+
+def test_same_command_resumes_after_sigterm(sandbox: Sandbox, random_reference: Training) -> None:
+    training = Training(sandbox, "ring", RANDOM, RANDOM_ARGUMENTS, FAULTS="main:forward:2:wait")
+    job = Job(sandbox, "trainer")
+    command = training.start(2, "--job=trainer")
+    training.wait_for_fault(command)
+    command.signal(signal.SIGTERM)
+    job.wait_for(lambda: len(job.events("worker.leaving")) >= 2, "the requests to leave")
+    training.open_gate()
+    training.wait(command, 128 + signal.SIGTERM)
+    assert not training.events("saved")
+
+    training.run(2, "--job=trainer")
+    assert training.result == random_reference.result
+    training.assert_no_step_was_repeated()
+
+
+def test_resume_undoes_the_callbacks_that_it_repeats(sandbox: Sandbox) -> None:
+    expected = Training(sandbox, "python", "decay").run_with_python()
+    training = Training(sandbox, "ring", "decay", FAULTS="all:on_step_end:11")
+    shown = training.run(2, "--checkpoint-every-steps=1")
+    training.assert_equals(expected)
+    assert "resum" in shown
+
+
+def test_stream_gives_one_result(sandbox: Sandbox) -> None:
+    arguments = {"max_steps": 12}
+    alone = Training(sandbox, "alone", "stream", arguments)
+    alone.run(1)
+    training = Training(sandbox, "ring", "stream", arguments, FAULTS="main:forward:5")
+    training.run(3)
+    assert training.result == alone.result
+    assert {sample for _, *samples in alone.batches for sample in samples} == set(range(27))
+
+
+# --------------------------------------------------------------------------------- The main process
+
+
+def test_workers_follow_the_metrics_of_the_main_process(sandbox: Sandbox) -> None:
+    arguments = {
+        "num_train_epochs": 8,
+        "metric_for_best_model": "score",
+        "lr_scheduler_type": "reduce_lr_on_plateau",
+        "lr_scheduler_kwargs": {"mode": "max", "patience": 0},
+    }
+    expected = Training(sandbox, "python", "noisy metric", arguments).run_with_python()
+    assert (expected.result["steps"], expected.result["best"]) == (16, "checkpoint-8")
+    training = Training(sandbox, "ring", "noisy metric", arguments, FAULTS="main:on_step_end:13")
+    assert "diverged" not in training.run(3)
+    training.assert_equals(expected)
+
+
+def test_all_trainers_use_the_first_output_directory(sandbox: Sandbox, reference: Training) -> None:
+    training = Training(sandbox, "ring", "own directory", FAULTS="main:on_step_end:6")
+    training.run(2)
+    training.assert_equals(reference)
+    assert len({path.parent for path in training.directory.glob("*/checkpoint-*")}) == 1
+
+
+def test_main_process_without_the_best_model_saves_nothing(sandbox: Sandbox) -> None:
+    training = Training(sandbox, "ring", "noisy metric", {"metric_for_best_model": "score"})
+    training.variables["FAULTS"] = "main:on_step_end:11:wait"
+    command = training.start(2)
+    training.wait_for_fault(command)
+    shutil.rmtree(training.directory / "checkpoint-8")
+    training.open_gate()
+    assert "the best model is missing" in training.wait(command, 1)
+    assert not (training.directory / "model.safetensors").exists()
+
+
+def test_callback_does_not_keep_two_copies_of_its_hook(sandbox: Sandbox) -> None:
+    expected = Training(sandbox, "python", "hooks").run_with_python()
+    training = Training(sandbox, "ring", "hooks", FAULTS="main:forward:5")
+    assert "registered its hooks twice" in training.run(2)
+    training.assert_equals(expected)
+
+
+@pytest.mark.parametrize("place", ["save:4", "on_prediction_step:4", "after:12"])
+def test_explicit_limit_ends_a_hang_of_the_main_process(
+    sandbox: Sandbox, reference: Training, place: str
+) -> None:
+    training = Training(sandbox, "ring", FAULTS=f"main:{place}:wait")
+    assert "stuck at step" in training.run(2, "--stuck-after=5")
+    training.assert_equals(reference)
+
+
+@pytest.mark.parametrize("place", ["save:4", "after:12"])
+def test_main_process_continues_its_save_when_a_peer_dies(
+    sandbox: Sandbox, reference: Training, place: str
+) -> None:
+    training = Training(sandbox, "ring", FAULTS=f"main:{place}:wait")
+    command = training.start(3, "--job=trainer")
+    main = training.wait_for_fault(command)["pid"]
+    os.kill(min({row["pid"] for row in training.events("on_step_end")} - {main}), signal.SIGKILL)
+    job = Job(sandbox, "trainer")
+    job.wait_for(lambda: len(job.events("worker.registered")) == 4, "the replacement")
+    training.open_gate()
+    training.wait(command)
+    training.assert_equals(reference)
+    assert [row["pid"] for row in training.events("saved")] == [main]
+
+
+# ------------------------------------------------------------------------ The Trainer's checkpoints
+
+
+def test_replacement_ignores_the_checkpoint_that_the_script_selects(
+    sandbox: Sandbox, reference: Training
+) -> None:
+    """The Trainer could not load the latest checkpoint, whose save was interrupted."""
+    training = Training(sandbox, "ring", "own resume", FAULTS="all:save:8")
+    training.directory.mkdir()
+    training.run(2, "--checkpoint-every-steps=1")
+    training.assert_equals(reference)
+
+
+def test_ring_and_plain_python_continue_from_the_checkpoints_of_each_other(
+    sandbox: Sandbox, reference: Training
+) -> None:
+    arguments = {"save_total_limit": None}
+    from_python = str(reference.directory / "checkpoint-8")
+    ring = Training(sandbox, "ring", CHECKPOINT=from_python, FAULTS="all:forward:8,main:forward:10")
+    ring.run(2)
+    assert ring.result["hash"] == reference.result["hash"]
+    assert min(row["step"] for row in ring.events("batch")) == 8
+
+    Training(sandbox, "first", "", arguments).run(2)
+    plain = Training(sandbox, "python", "", arguments, CHECKPOINT="first/checkpoint-4")
+    assert plain.run_with_python().result["hash"] == reference.result["hash"]
+
+
+# ------------------------------------------------------------------------------- What does not fit
+
+
+@pytest.mark.parametrize(
+    ("features", "arguments", "message"),
+    [
+        ("process group", {}, "a script that initializes a process group"),
+        ("outside parameter", {}, "an optimizer that updates parameters outside"),
+        ("", {"optim": "galore_adamw_layerwise"}, "which steps in the backward pass"),
+        ("", {"fsdp": "full_shard"}, "fsdp"),
+    ],
+)
+def test_unsupported_trainer_is_refused_before_its_first_step(
+    sandbox: Sandbox, features: str, arguments: dict[str, Any], message: str
+) -> None:
+    training = Training(sandbox, "ring", features, arguments)
+    shown = training.run(2, code=1)
+    assert message in shown.lower()
+    assert f"{RESTART_COMMAND}{training.script}" in shown
+    assert not training.events("batch")
+
+
+@pytest.mark.parametrize(
+    ("feature", "message"),
+    [("second training", "a second training"), ("ends epoch", "ends an epoch early")],
+)
+def test_unsupported_script_is_refused_as_soon_as_that_is_known(
+    sandbox: Sandbox, feature: str, message: str
+) -> None:
+    training = Training(sandbox, "ring", feature)
+    shown = training.run(2, code=1)
+    assert message in shown
+    assert RESTART_COMMAND in shown
+    assert not training.events("saved")
+
+
+def test_several_workers_cannot_share_a_single_slot(sandbox: Sandbox) -> None:
+    shown = Training(sandbox, "ring", "", {"gradient_accumulation_steps": 1}).run(2, code=1)
+    assert "add --slots 2 for the global batch of torchrun" in shown
+
+
+@pytest.mark.parametrize(
+    ("source", "message"),
+    [
+        ("pass", "no Trainer of transformers has trained"),
+        (PLAIN_LOOP, "the script trains without a Trainer"),
+        (script_source("unedited_trainers"), "except for the Trainer of transformers"),
+    ],
+    ids=["no training", "plain loop", "lightning"],
+)
+def test_script_without_a_trainer_of_transformers_is_refused(
+    sandbox: Sandbox, source: str, message: str
+) -> None:
+    launcher = reknit_run(2, "--ring", "--attach")
+    shown = run_source(sandbox, launcher, source, "out", "lightning", code=1).shown
+    assert message in shown
+    assert RESTART_COMMAND in shown
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_state_between_micro_batches_is_reported(sandbox: Sandbox, workers: int) -> None:
+    shown = Training(sandbox, "ring", "carries state").run(workers)
+    assert "gradients are not reproducible" in shown
