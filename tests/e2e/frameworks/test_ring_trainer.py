@@ -50,7 +50,7 @@ def random_reference(tmp_path_factory: pytest.TempPathFactory) -> Training:
         ("without count", {"train_sampling_strategy": "sequential", "eval_on_start": True}),
         ("ignores count", {"gradient_accumulation_steps": 3, "eval_steps": 5, "save_steps": 5}),
         ("auxiliary loss,own generator", {"num_train_epochs": 2.5}),
-        ("decay", {"dataloader_drop_last": True, "optim": "adafactor"}),
+        ("decay", {"dataloader_drop_last": True, "per_device_eval_batch_size": 1}),
         ("main stops", {}),
     ],
 )
@@ -76,8 +76,8 @@ def test_slots_act_as_the_accumulation(sandbox: Sandbox, reference: Training) ->
 @pytest.mark.parametrize(
     ("workers", "faults"),
     [
-        (2, "other:forward:2,main:on_prediction_step:8"),
-        (3, "all:on_step_end:6,main:on_log:10"),
+        (3, "other:forward:2,main:on_prediction_step:8"),
+        (2, "all:on_step_end:6,main:on_log:10"),
         (4, "main:on_step_begin:1,main:save:12,all:after:12"),
     ],
 )
@@ -252,6 +252,7 @@ def test_ring_and_plain_python_continue_from_the_checkpoints_of_each_other(
         ("process group", {}, "a script that initializes a process group"),
         ("outside parameter", {}, "an optimizer that updates parameters outside"),
         ("", {"optim": "galore_adamw_layerwise"}, "which steps in the backward pass"),
+        ("counting buffer", {}, "changes in the forward pass"),
         ("", {"fsdp": "full_shard"}, "fsdp"),
     ],
 )
@@ -262,7 +263,7 @@ def test_unsupported_trainer_is_refused_before_its_first_step(
     shown = training.run(2, code=1)
     assert message in shown.lower()
     assert f"{RESTART_COMMAND}{training.script}" in shown
-    assert not training.events("batch")
+    assert not training.events("on_step_end")
 
 
 @pytest.mark.parametrize(

@@ -134,6 +134,8 @@ class Subclass(Trainer):
             loss, outputs = super().compute_loss(model, inputs, True, num_items_in_batch)
         if "auxiliary loss" in FEATURES:
             loss = loss + 0.1 * outputs.logits.logsumexp(-1).square().mean()
+        if "counting buffer" in FEATURES:
+            model.count += 1
         if "carries state" in FEATURES:
             loss, self.previous_loss = loss * (1 + self.previous_loss), loss.item() / 10
         return (loss, outputs) if return_outputs else loss
@@ -189,6 +191,8 @@ else:
     model = transformers.GPT2LMHeadModel(config)
 if "without count" in FEATURES:
     model = WithoutCount(model)
+if "counting buffer" in FEATURES:
+    model.register_buffer("count", torch.zeros(()))
 
 
 def save_pretrained(*args, _original=getattr(model, "save_pretrained", None), **kwargs):

@@ -360,8 +360,12 @@ class _RingTraining:
             return loss * count  # The ring reports the mean, and the Trainer adds its losses.
 
         self._additions.stage = "inside step"
-        with self._local(), wrapped(accelerator, "backward", backward):
-            step = self._ring.compute_step(compute)
+        try:
+            with self._local(), wrapped(accelerator, "backward", backward):
+                step = self._ring.compute_step(compute)
+        except UsageError as error:  # The ring's own hints are for a hand-written loop.
+            error.add_note(f"hint: for this Trainer, {current_session.restart_mode_hint()}")
+            raise
         self._additions.stage = "between steps"
         accelerator.sync_gradients = True
         _compat.set_token_count(trainer, tokens + round(step.metrics["tokens"] * count))
