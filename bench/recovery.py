@@ -41,7 +41,6 @@ it runs the same four scripts, without a target. `--parts` selects among:
                  from a kill right after the first step, and `recovery_s` from a kill with ready
                  standbys (the median). `added_pss_mb` is the memory beyond that of torchrun.
                  `plain` also measures the CPU use and the wakeups of everything but the ranks.
-    trainer      A Trainer with distilgpt2, including the repeated steps (see script_restarts.py).
     compiled     A script with `torch.compile` after a long setup, including early failures.
     resize       The recovery of the transformers script after the loss of a node. It has no target.
     throughput   Steps per second without failures.

@@ -46,9 +46,6 @@ BENCHMARKS = {
     "restart": Benchmark(
         "recovery.py --systems reknit-restart,torchrun,ft_launcher --parts plain", tables.restart
     ),
-    "restart_trainer": Benchmark(
-        "recovery.py --systems reknit-restart,torchrun --parts trainer", tables.restart_trainer
-    ),
     "restart_compiled": Benchmark(
         "recovery.py --systems reknit-restart,torchrun --parts compiled", tables.restart_compiled
     ),
@@ -64,6 +61,11 @@ BENCHMARKS = {
     "disturbances": Benchmark("disturbances.py", tables.disturbances_in_brief, is_long=True),
     "recovery": Benchmark(
         "recovery.py --systems reknit,torchrun,torchft --count 9", tables.recovery
+    ),
+    "trainer_lora": Benchmark("trainer_recovery.py --workload lora", tables.trainer),
+    "trainer_full": Benchmark("trainer_recovery.py --workload full --repeats 1", tables.trainer),
+    "trainer_sleeping": Benchmark(
+        "trainer_recovery.py --workload sleeping --repeats 1", tables.trainer
     ),
     "join": Benchmark("join.py --joins 3", tables.join),
     "throughput": Benchmark("throughput.py --workers 2 --once", tables.throughput),

@@ -38,15 +38,15 @@ SCRIPTS = {
     "side-effects": ("import_side_effects",),
 }
 """The modules that each variant of the training script imports in addition to torch."""
-PARTS = (*SCRIPTS, *script_restarts.PARTS, "resize", "throughput")
+PARTS = (*SCRIPTS, "compiled", "resize", "throughput")
 MAX_RATIOS = {"recovery_s": 0.10, "early_recovery_s": 1.0, "first_step_s": 1.3}
 """The highest ratio of each of reknit's times to that of torchrun."""
-MAX_SCRIPT_RATIOS = {"trainer": 0.9, "compiled": 0.45}
+MAX_COMPILED_RATIO = 0.45
 """The same for `recovery_s` in script_restarts.py, where both launchers repeat a long setup."""
 MAX_CPU_RATIO = 8.0
 MIN_THROUGHPUT = 0.95
 TARGETS = "; ".join(f"{name} ≤ {ratio} × torchrun" for name, ratio in MAX_RATIOS.items()) + (
-    f"; recovery_s of the scripts ≤ {MAX_SCRIPT_RATIOS} × torchrun; background CPU use ≤ "
+    f"; recovery_s of `compiled` ≤ {MAX_COMPILED_RATIO} × torchrun; background CPU use ≤ "
     f"{MAX_CPU_RATIO} × torchrun; throughput ≥ {MIN_THROUGHPUT} × torchrun"
 )
 _PAUSE = "--pause=0.05"
@@ -118,7 +118,8 @@ def measure(
         report[script] = runs | _compare(runs["reknit"], runs["torchrun"])
         for name in peers.keys() - {"torchrun"}:
             report[script][f"vs_{name}"] = _compare(runs["reknit"], runs[name])
-    report |= {part: run() for part, run in script_restarts.PARTS.items() if part in parts}
+    if "compiled" in parts:
+        report["compiled"] = script_restarts.measure_compiled()
     if "resize" in parts:
         with new_workspace("reknit-resize") as sandbox:
             report["resize"] = _lose_node(sandbox)
@@ -146,8 +147,10 @@ def misses(report: Report) -> list[str]:
                 f"{script}: a restarted rank had not imported the package in advance with its own "
                 "RANK"
             )
-    limits = [(part, "recovery_s", limit) for part, limit in MAX_SCRIPT_RATIOS.items()]
-    for part, name, limit in [*limits, ("plain", "background_cpu_percent", MAX_CPU_RATIO)]:
+    for part, name, limit in (
+        ("compiled", "recovery_s", MAX_COMPILED_RATIO),
+        ("plain", "background_cpu_percent", MAX_CPU_RATIO),
+    ):
         if part in report:
             ours, theirs = (report[part][launcher][name] for launcher in ("reknit", "torchrun"))
             if ours > limit * theirs:

@@ -78,17 +78,6 @@ def restart(report: Report) -> Rows:
         }
 
 
-def restart_trainer(report: Report) -> Rows:
-    for launcher in ("reknit", "torchrun"):
-        run = report["restart_mode"]["trainer"][launcher]
-        yield {
-            "Launcher": launcher,
-            "Restart (s)": f"{run['recovery_s']:.1f}",
-            "Repeated steps": str(run["steps_repeated"]),
-            "Restart with the repeated steps (s)": f"{run['caught_up_s']:.1f}",
-        }
-
-
 def restart_compiled(report: Report) -> Rows:
     runs = report["restart_mode"]["compiled"]
     for moment, prefix in (("With ready standbys", ""), ("Right after the first step", "early_")):
@@ -210,6 +199,40 @@ def recovery(report: Report) -> Rows:
             "Repeated steps": spread((fault["steps_lost"] for fault in faults), 0),
             "Until a worker's first replacement trains (s)": spread(replacements, 1),
         }
+
+
+def trainer(report: Report) -> Rows:
+    runs, ratios, goals = report["runs"], report["ratios"], report["goals"]
+    rounds = len(runs["torchrun"])
+    heading = f"`{report['workload']}`, {rounds} {'kill' if rounds == 1 else 'kills'} per system"
+
+    def values(title: str, key: str, digits: int) -> dict[str, str]:
+        cells = {_name(name): spread((run[key] for run in runs[name]), digits) for name in runs}
+        return {heading: title, **cells}
+
+    def relative(title: str, key: str) -> dict[str, str]:
+        cells = {_name(name): spread(ratios[name][key]) for name in ratios}
+        if goal := goals.get(key):
+            bound = f"≥ {goal['at_least']}" if "at_least" in goal else f"≤ {goal['at_most']}"
+            cells[_name("reknit")] += f"; goal {bound}: {'met' if goal['met'] else '**missed**'}"
+        return {heading: title, **cells, "torchrun": "1"}
+
+    yield values("Until any step is done (s)", "recovery_s", 1)
+    yield values("Repeated steps", "steps_repeated", 0)
+    yield values("Until the failed step is done (s)", "failed_step_s", 1)
+    yield relative("The same / torchrun", "failed_step_s")
+    lost = values("Whole time lost (s)", "lost_s", 1)
+    for name in runs:
+        if slower := sum(not run["has_old_speed"] for run in runs[name]):
+            lost[_name(name)] += f"; {slower} of {rounds} still slower at the end"
+    yield lost
+    yield relative("The same / torchrun", "lost_s")
+    yield values("Mean step before the kill (s)", "step_s", 2)
+    yield relative("Throughput / DDP", "throughput")
+    if "memory_mb" in goals:
+        yield values("Memory without the standbys (peak PSS, MB)", "memory_mb", 0)
+        yield relative("The same / DDP", "memory_mb")
+        yield values("Memory of the standbys (USS, MB)", "standbys_mb", 0)
 
 
 def join(report: Report) -> Rows:

@@ -36,4 +36,5 @@ for step in steps:
     optimizer.step()
     optimizer.zero_grad()
     time.sleep(0.1)  # This stands for a GPU's work.
-    mark("step", step)
+    if dist.get_rank() == 0:
+        mark("step", step)

@@ -1,4 +1,4 @@
-"""Appends named moments of rank 0 to `marks.jsonl`."""
+"""Appends named moments of a process to `marks.jsonl`."""
 
 import json
 import os
@@ -6,15 +6,13 @@ import time
 from pathlib import Path
 
 
-def mark(name, step=None):
-    if os.environ["RANK"] != "0":
-        return
+def mark(name, step=None, **details):
     row = {
         "name": name,
         "step": step,
         "time": time.time(),
         "pid": os.getpid(),
-        "attempt": int(os.environ["TORCHELASTIC_RESTART_COUNT"]),
+        "attempt": int(os.environ.get("TORCHELASTIC_RESTART_COUNT", "0")),
     }
     with Path("marks.jsonl").open("a") as file:
-        file.write(json.dumps(row) + "\n")
+        file.write(json.dumps(row | details) + "\n")

@@ -60,7 +60,7 @@ def test_delivery_detects_a_slower_service_or_a_larger_membership(
 
 
 @on_any_machine
-@pytest.mark.parametrize(("factor", "misses"), [(1, 0), (2, 3)])
+@pytest.mark.parametrize(("factor", "misses"), [(1, 0), (2, 2)])
 def test_restart_mode_is_limited_by_torchrun(slowness: float, factor: int, misses: int) -> None:
     def part(name: str, ratio: float) -> dict[str, Any]:
         return {"reknit": {name: factor * ratio * slowness}, "torchrun": {name: slowness}}
@@ -68,7 +68,6 @@ def test_restart_mode_is_limited_by_torchrun(slowness: float, factor: int, misse
     ratios = restart_comparison.MAX_RATIOS
     report = {
         "plain": part("background_cpu_percent", 6.0) | {"ratios": ratios},
-        "trainer": part("recovery_s", 0.5),
         "compiled": part("recovery_s", 0.3),
     }
     assert len(restart_comparison.misses(report)) == misses
