@@ -6,7 +6,7 @@ import transformers as hf
 from fault_injection import kill_once_at
 import reknit.transformers  # reknit
 
-METHOD, OUT, RANK = sys.argv[1], Path(os.environ["OUT"]), os.environ["RANK"]
+METHOD, OUT, RANK = sys.argv[1], Path(os.environ["OUT"]), os.environ.get("RANK", "0")
 words = ["[PAD]", "[EOS]", *(f"w{index}" for index in range(30))]
 backend = tokenizers.Tokenizer(tokenizers.models.WordLevel({word: index for index, word in enumerate(words)}, "[PAD]"))
 backend.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()

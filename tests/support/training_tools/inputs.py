@@ -56,27 +56,33 @@ def llamafactory_settings(inputs: Path) -> dict[str, Any]:
     }
 
 
-def write_inputs(directory: Path) -> Path:
-    """Write `model`, and one dataset in the formats `chat` and `alpaca`. Return the directory."""
+def write_inputs(directory: Path, dropout: float = 0.1) -> Path:
+    """Write `model`, and one dataset in the formats `chat`, `preferences` and `alpaca`.
+
+    Return the directory. With dropout, an exact resume must restore the random generators.
+    """
     generator = random.Random(0)
-    rows, chats = [], []
+    rows, chats, preferences = [], [], []
     for _ in range(_SAMPLES):
         numbers = generator.sample(range(100), generator.randint(2, 8))
         question, answer = f"Sort {numbers}", str(sorted(numbers))
         rows.append({"instruction": question, "input": "", "output": answer})
         messages = [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
         chats.append(json.dumps({"messages": messages}))
+        preference = {"prompt": question, "chosen": f" {answer}", "rejected": f" {numbers}"}
+        preferences.append(json.dumps(preference))
 
-    for name in ("model", "chat", "alpaca"):
+    for name in ("model", "chat", "preferences", "alpaca"):
         (directory / name).mkdir(parents=True)
     (directory / "chat/train.jsonl").write_text("\n".join(chats))
+    (directory / "preferences/train.jsonl").write_text("\n".join(preferences))
     (directory / "alpaca/sort.json").write_text(json.dumps(rows))
     (directory / "alpaca/dataset_info.json").write_text('{"sort": {"file_name": "sort.json"}}')
-    _write_model(directory / "model", chats)
+    _write_model(directory / "model", chats, dropout)
     return directory
 
 
-def _write_model(directory: Path, texts: list[str]) -> None:
+def _write_model(directory: Path, texts: list[str], dropout: float) -> None:
     import torch
     from tokenizers import ByteLevelBPETokenizer
     from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
@@ -102,7 +108,7 @@ def _write_model(directory: Path, texts: list[str]) -> None:
         num_hidden_layers=2,
         num_attention_heads=2,
         max_position_embeddings=256,
-        attention_dropout=0.1,  # An exact resume must restore the random generators.
+        attention_dropout=dropout,
         pad_token_id=0,
     )
     torch.manual_seed(0)

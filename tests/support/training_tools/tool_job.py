@@ -38,6 +38,7 @@ class ToolJob:
         environment: Path = Path(sys.prefix),
         **variables: str,
     ) -> None:
+        self.output = sandbox.directory / "out"
         self._sandbox = sandbox
         self._records = sandbox.directory / "records"
         self._records.mkdir()
@@ -91,6 +92,22 @@ class ToolJob:
         assert "resume differs" not in output, output
         self._sandbox.assert_no_processes()
 
+    def run_with_killed_main(self, step: int, command: Sequence[str]) -> Command:
+        """Kill the main process of a ring of two, and check that the other worker continues."""
+        (self._records / f"kill-{step}-main").touch()
+        job = self.run(command)
+        assert f"is the Trainer's main process after step {step}" in job.shown, job.shown
+
+        by_process = defaultdict(list)
+        for done, pid in map(json.loads, (self._records / "steps").read_text().splitlines()):
+            by_process[pid].append(done)
+        last_step = max(map(max, by_process.values()))
+        killed, survivor = sorted(steps for steps in by_process.values() if steps[0] == 1)
+        assert killed == list(range(1, step)), job.shown
+        assert survivor == list(range(1, last_step + 1)), job.shown
+        self._sandbox.assert_no_processes()
+        return job
+
     def samples(self) -> dict[int, list[list[int]]]:
         """Return the sorted samples of all ranks by step, including those of repetitions."""
         by_step = defaultdict(list)
@@ -101,7 +118,7 @@ class ToolJob:
 
     def weights(self) -> bytes:
         """Return the contents of the final weight file."""
-        [file] = self._sandbox.directory.glob("out/*.safetensors")
+        [file] = self.output.glob("*.safetensors")
         return file.read_bytes()
 
 
@@ -109,3 +126,9 @@ def attached(ranks: int, *arguments: str) -> list[str]:
     """Return the command that runs a tool under reknit, in the tool's environment."""
     flags = ["--attach", "--job=tool", f"--snapshot-every={_SNAPSHOT_EVERY}"]
     return ["python", "-m", "reknit", "run", *flags, f"--nproc-per-node={ranks}", *arguments]
+
+
+def in_ring(*arguments: str) -> list[str]:
+    """Return the command that runs a tool on two workers in ring mode, in its environment."""
+    flags = ["--ring", "--attach", "--job=tool", "--nproc-per-node=2"]
+    return ["python", "-m", "reknit", "run", *flags, *arguments]

@@ -5,6 +5,9 @@ that directory, which the affected rank removes at the start of the step:
 
     kill-STEP-RANK   The rank kills itself.
     pause-STEP-RANK  The rank creates the file `paused`, and waits until the test removes it.
+    kill-STEP-main   The Trainer's main process kills itself.
+
+After each step, each process appends `[step, pid]` to `$RECORDS/steps`.
 """
 
 import json
@@ -20,11 +23,15 @@ if os.environ.get("WITHOUT_TRITON"):
     sys.modules["triton"] = None
 
 
-def before_batch(step, samples):
-    records, rank = Path(os.environ["RECORDS"]), os.environ["RANK"]
-    if (kill := records / f"kill-{step}-{rank}").exists():
+def kill_if_requested(step, rank):
+    if (kill := Path(os.environ["RECORDS"], f"kill-{step}-{rank}")).exists():
         kill.unlink()
         os.kill(os.getpid(), signal.SIGKILL)
+
+
+def before_batch(step, samples):
+    records, rank = Path(os.environ["RECORDS"]), os.environ.get("RANK", "0")
+    kill_if_requested(step, rank)
     if (pause := records / f"pause-{step}-{rank}").exists():
         paused = pause.rename(records / "paused")
         while paused.exists():
@@ -40,6 +47,17 @@ def training_step(original, trainer, args, kwargs):
     return original(*args, **kwargs)
 
 
+def call_event(original, _, args, kwargs):
+    event, _, state, *_ = args
+    if event == "on_step_begin" and state.is_world_process_zero:
+        kill_if_requested(state.global_step + 1, "main")
+    if event == "on_step_end":
+        with Path(os.environ["RECORDS"], "steps").open("a") as file:
+            file.write(json.dumps([state.global_step, os.getpid()]) + "\n")
+    return original(*args, **kwargs)
+
+
 @wrapt.when_imported("transformers.trainer")
 def wrap_trainer(module):
     wrapt.wrap_function_wrapper(module, "Trainer.training_step", training_step)
+    wrapt.wrap_function_wrapper(module, "CallbackHandler.call_event", call_event)
