@@ -103,7 +103,7 @@ class Membership:
             case WorkerRefused(worker=job.worker, incarnation=job.incarnation):
                 self.fail(RefusedByJob(event.reason))
             case WorkerFinished(interrupted=False) if self.ends_with_main or not job.is_up_to_date:
-                # No peer is left to send the state, and no main process to succeed.
+                # This worker can neither receive the state nor become the main process any more.
                 self.has_peer_finished = True
                 self.fail(Left("the run has ended"))
             case JobFinished(run=job.context.run, outcome="failed") if self.has_finished:

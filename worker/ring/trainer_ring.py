@@ -69,6 +69,11 @@ class TrainerRing(Ring):
         """Whether this worker is the main process, as of its latest wait for the peers."""
         return self._loop.core.is_main
 
+    @property
+    def is_leaving(self) -> bool:
+        """Whether this worker has been asked to leave, for example by SIGTERM."""
+        return self._session.leave_reason is not None
+
     def load_step(self) -> dict[int, Any]:
         """Start the next step, and return all its micro-batches by slot. Do not modify them.
 

@@ -51,7 +51,8 @@ def random_reference(tmp_path_factory: pytest.TempPathFactory) -> Training:
         ("ignores count", {"gradient_accumulation_steps": 3, "eval_steps": 5, "save_steps": 5}),
         ("auxiliary loss,own generator", {"num_train_epochs": 2.5}),
         ("decay", {"dataloader_drop_last": True, "per_device_eval_batch_size": 1}),
-        ("main stops", {}),
+        ("main stops,saves twice", {}),
+        ("saves twice", {"num_train_epochs": 2}),
     ],
 )
 def test_ring_has_the_samples_and_weights_of_plain_python(
@@ -95,7 +96,8 @@ def test_random_numbers_depend_on_neither_the_workers_nor_their_failures(
 
 def test_ring_grows_and_shrinks(sandbox: Sandbox, random_reference: Training) -> None:
     faults = "main:forward:1:wait,main:forward:7:wait"
-    training = Training(sandbox, "ring", RANDOM, RANDOM_ARGUMENTS, FAULTS=faults)
+    features = f"{RANDOM},stops at sigterm"  # The drained main process must not end the run.
+    training = Training(sandbox, "ring", features, RANDOM_ARGUMENTS, FAULTS=faults)
     job = Job(sandbox, "trainer")
     command = training.start(2, "--job=trainer")
     training.wait_for_fault(command)
@@ -114,8 +116,11 @@ def test_ring_grows_and_shrinks(sandbox: Sandbox, random_reference: Training) ->
     training.assert_no_step_was_repeated()
 
 
-def test_same_command_resumes_after_sigterm(sandbox: Sandbox, random_reference: Training) -> None:
-    training = Training(sandbox, "ring", RANDOM, RANDOM_ARGUMENTS, FAULTS="main:forward:2:wait")
+@pytest.mark.parametrize("features", [RANDOM, f"{RANDOM},stops at sigterm"])
+def test_same_command_resumes_after_sigterm(
+    sandbox: Sandbox, random_reference: Training, features: str
+) -> None:
+    training = Training(sandbox, "ring", features, RANDOM_ARGUMENTS, FAULTS="main:forward:2:wait")
     job = Job(sandbox, "trainer")
     command = training.start(2, "--job=trainer")
     training.wait_for_fault(command)

@@ -27,6 +27,10 @@ FEATURES = os.environ.get("FEATURES", "").split(",")
 FAULTS = [fault.split(":") for fault in os.environ.get("FAULTS", "").split(",") if fault]
 VOCABULARY = 32
 
+received_signals = []
+if "stops at sigterm" in FEATURES:
+    signal.signal(signal.SIGTERM, lambda number, _: received_signals.append(number))
+
 
 def record(event, **fields):
     row = {"event": event, "pid": os.getpid(), "step": trainer.state.global_step}
@@ -75,6 +79,13 @@ class Observer(TrainerCallback):
             control.should_training_stop = control.should_save = control.should_evaluate = True
         if "ends epoch" in FEATURES:
             control.should_epoch_stop = True
+        if received_signals:
+            control.should_training_stop = True
+
+    def on_epoch_end(self, args, state, control, **_):
+        if "saves twice" in FEATURES:
+            trainer.log({"at_end": 1})
+            control.should_save = True
 
     def on_log(self, args, state, control, logs, **_):
         reach("on_log")

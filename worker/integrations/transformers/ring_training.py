@@ -91,8 +91,8 @@ class _RingTraining:
         self._until_train_ends = until_train_ends
         # A resumed Trainer repeats callbacks whose effects the state already has. This undoes them.
         self._until_resumed = ExitStack()
-        # Whether the workers may run different code, as in a slot or a callback. No worker may then
-        # wait for the main process.
+        # True while the workers may run different code, as in a slot or a callback. A worker that
+        # waited there for the main process could wait forever.
         self._is_local = False
         self._period = ""  # The end of the step or of the epoch, which identifies the decisions.
         self._decisions = collections.Counter[str]()  # How many of each kind that period has had.
@@ -164,7 +164,8 @@ class _RingTraining:
 
         def decide() -> dict[str, Any]:
             self._take_role(call if event in _WRITING_EVENTS else None)
-            return dataclasses.asdict(control)
+            # A callback may stop the training because of SIGTERM, which must not end the others'.
+            return {} if self._ring.is_leaving else dataclasses.asdict(control)
 
         vars(control).update(self._follow_main(event, decide))
         return control
@@ -221,7 +222,7 @@ class _RingTraining:
             "model": trainer.model,
             "optimizer": optimizer,
             "scheduler": trainer.lr_scheduler,
-            "scaler": trainer.accelerator.scaler,
+            "scaler": trainer.accelerator.scaler,  # The ring initializes it for idle workers.
             "trainer": self._progress,
             "additions": additions,
         }
@@ -268,7 +269,7 @@ class _RingTraining:
         self._files.protect_later()
 
     def _resume(self) -> None:
-        """Let the Trainer repeat its way to the point at which the state was captured."""
+        """Prepare to undo the callbacks that the Trainer repeats on its way to the saved step."""
         args = self._trainer.args
         path = self._requested.path
         if path and self._ring.is_main_process:
@@ -373,7 +374,7 @@ class _RingTraining:
 
     def _evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         metrics = original(*args, **kwargs)
-        if not self._is_local:  # A subclass or a callback may add metrics after `on_evaluate`.
+        if metrics is not None and not self._is_local:  # They may change after `on_evaluate`.
             self._adopt_metrics("result", metrics)
         return metrics
 
@@ -388,10 +389,9 @@ class _RingTraining:
 
         def save() -> dict[str, Any]:
             self._take_role()
-            earlier_best = state.best_model_checkpoint
             with self._local():
                 original(*args, **kwargs)
-            if state.best_model_checkpoint == earlier_best:
+            if state.best_global_step != state.global_step:
                 return {}
             return {"path": state.best_model_checkpoint, "digest": self._files.identify_best(None)}
 
@@ -407,7 +407,8 @@ class _RingTraining:
         """End the run, before ``original`` replaces the weights with those of the best model."""
         trainer = self._trainer
         self._until_resumed.close()
-        self._progress.position.finished = True
+        # If SIGTERM has made a callback stop the training, a resume must continue it.
+        self._progress.position.finished |= not self._ring.is_leaving
         self._ring.finish()
         self._is_local = True
         self._take_role()
@@ -464,7 +465,7 @@ class _Additions:
 
 
 class _EpochOrders:
-    """A batch sampler that yields the batches of the Trainer's loader for any later epoch.
+    """A batch sampler with the batches of the Trainer's loader. Its epochs must be increasing.
 
     The ring would otherwise divide the samples of an epoch's last step evenly, and reseed the
     sampler's own generators. This class runs the sampler through all epochs, as the Trainer does.
@@ -473,7 +474,8 @@ class _EpochOrders:
     def __init__(self, loader: Any, batch_sampler: Any, seed: int) -> None:
         def draw() -> Iterator[tuple[int, list[Any]]]:
             for epoch in itertools.count():
-                getattr(loader, "set_epoch", int)(epoch)
+                if hasattr(loader, "set_epoch"):
+                    loader.set_epoch(epoch)
                 seed_all(seed + epoch)
                 yield epoch, list(batch_sampler)
 
