@@ -55,12 +55,14 @@ class Position(msgspec.Struct):
     chain: int = 0
     owners: Owners = ()
     is_checkpointed: bool = False  # The state before `step` is being saved.
+    is_snapshotted: bool = False  # The nodes have copied that state to their memory.
     was_nonfinite: bool = False  # The previous step had a non-finite loss or gradient.
     ended_by: tuple[str, ...] = ()  # The workers whose scripts have ended the run with `break`.
     is_interrupted: bool = False  # The run ends only because its workers must leave.
 
     audits_since: int = 0  # The step from which the intervals between audits count.
     unverified_since: int = 0  # The step after the latest audit.
+    base_unverified_since: int = 0  # The step after the latest comparison of the frozen base.
     contested_slot: int | None = None  # All owners repeat this slot, to find the faulty worker.
     has_passed_audit: bool = False  # A handshake has accepted the differences in this step.
     is_deterministic: bool = True  # If the script is not, audits are meaningless.
@@ -91,11 +93,14 @@ class Position(msgspec.Struct):
         self.step += 1
         self.chain = commit.chain
         self.is_checkpointed = commit.checkpoint
+        self.is_snapshotted = not commit.proposal.saving.delays_snapshot
         self.was_nonfinite = bool(commit.proposal.nonfinite)
         self.contested_slot = None
         self.assign(commit.next_owners)
         if commit.compared:
             self.unverified_since = self.step
+        if commit.proposal.digests and commit.proposal.digests.base:
+            self.base_unverified_since = self.step
         if is_data_exhausted:
             self.total = self.step
         elif commit.stops and not self.is_at_end:
@@ -124,6 +129,7 @@ class SaveStatus(msgspec.Struct, frozen=True, array_like=True):
     activity: SaveActivity = SaveActivity.IDLE
     delays_snapshot: bool = False  # All nodes pause for a snapshot together, when none delays it.
     uptime: float = 0.0  # Seconds since the latest failure that needed a restore.
+    base_writer: str = ""  # The first worker whose snapshots contain a frozen base, if any.
 
     def merge(self, other: SaveStatus) -> SaveStatus:
         """Combine two statuses. A worker that has missed a checkpoint cannot make the next due."""
@@ -136,6 +142,7 @@ class SaveStatus(msgspec.Struct, frozen=True, array_like=True):
             max(self.activity, other.activity),
             self.delays_snapshot or other.delays_snapshot,
             max(self.uptime, other.uptime),
+            self.base_writer or other.base_writer,
         )
 
 
@@ -146,6 +153,7 @@ class Digests(NamedTuple):
     sketch: int = 0  # One byte for each of eight regions, to show how widely weights differ.
     optimizer: int = 0
     layout: int = 0  # Of the buffer that is summed.
+    base: int = 0  # Of the frozen base. `weights` covers it too, but only if it was computed.
 
 
 class SlotNote(NamedTuple):
@@ -342,6 +350,7 @@ class Report(msgspec.Struct, kw_only=True, omit_defaults=True):
     steps_in_memory: int = 0
     restorable_steps: int = -1
     saved_steps: int = 0
+    can_write_base: bool = False  # Its snapshots contain a frozen base.
     initial_digest: int = 0  # Of its untrained state, until its script starts a step.
 
     digests: Digests | None = None  # Set after a proposal, and at the end.
@@ -436,6 +445,7 @@ class Mismatch(NamedTuple):
     digest: int
     expected: int
     attribution: Literal["majority", "script"] = "majority"
+    unverified_steps: int = 0  # How many of the latest committed steps it may have affected.
 
 
 def outvoted(reports: Sequence[Report]) -> dict[str, Mismatch]:
@@ -450,15 +460,22 @@ def outvoted(reports: Sequence[Report]) -> dict[str, Mismatch]:
 
     mismatches = {}
     weights = _majority("weights", {name: own.weights for name, own in digests.items()}, reports)
-    sketch = next(own.sketch for own in digests.values() if own.weights == weights)
+    correct = next(own for own in digests.values() if own.weights == weights)
+    position = reports[0].position
     independent = [digests[report.worker].weights for report in reports if report.is_verified]
     for worker, own in digests.items():
         if own.weights != weights:
-            regions = sum(map(bool, (own.sketch ^ sketch).to_bytes(8)))
+            regions = sum(map(bool, (own.sketch ^ correct.sketch).to_bytes(8)))
             # Faulty memory does not flip the same bit in two workers.
             by_script = regions >= _SCRIPT_THRESHOLD or independent.count(own.weights) > 1
+            # Unlike the other weights, the frozen base may have differed in earlier steps too.
+            first = position.step if own.base == correct.base else position.base_unverified_since
             mismatches[worker] = Mismatch(
-                "weights", own.weights, weights, "script" if by_script else "majority"
+                "weights",
+                own.weights,
+                weights,
+                "script" if by_script else "majority",
+                position.step - first,
             )
 
     states = {name: own.optimizer for name, own in digests.items() if name not in mismatches}
@@ -509,21 +526,27 @@ def reassign(previous: Owners, reports: Sequence[Report], slots: int) -> Owners:
 
     Each gap goes to the idle members inside it, or else to the owners on both of its sides. If that
     takes longer than to repeat the step, as after the loss of a node, all slots are divided evenly.
+    That also happens if a worker has joined before the step's first slot, so that it is not idle.
     """
     ring = [report.worker for report in reports]
     willing = [report.worker for report in reports if not (report.is_spare or report.is_leaving)]
     survivors = [owner for owner in previous if owner.worker in ring]
     ranks = [ring.index(owner.worker) for owner in survivors]
-    if not survivors or ranks != sorted(ranks):
+    idle = set(willing).difference(owner.worker for owner in survivors)
+    has_joiner = any(
+        each.worker in idle and each.entry_step == each.position.step for each in reports
+    )
+    is_unstarted = not any(report.has_computed for report in reports)
+    if not survivors or ranks != sorted(ranks) or (has_joiner and is_unstarted):
         return nonempty(split(slots, willing or ring))
 
     counts = collections.Counter({owner.worker: owner.end - owner.first for owner in survivors})
     for left, right in itertools.pairwise([None, *survivors, None]):
         first, start = (0, 0) if left is None else (left.end, ring.index(left.worker) + 1)
         end, stop = (slots, None) if right is None else (right.first, ring.index(right.worker))
-        idle = [worker for worker in ring[start:stop] if worker in willing]
+        inside = [worker for worker in ring[start:stop] if worker in willing]
         neighbors = [owner.worker for owner in (left, right) if owner is not None]
-        for share in split(end - first, idle or neighbors):
+        for share in split(end - first, inside or neighbors):
             counts[share.worker] += share.end - share.first
 
     most_before = max(owner.end - owner.first for owner in previous)

@@ -102,9 +102,21 @@ def is_due(position: Position) -> bool:
     After a start or a join, the interval doubles, because a difference in a script's untracked
     state can take many steps to appear.
     """
+    return _is_scheduled(position) and position.is_deterministic
+
+
+def compares_base(position: Position) -> bool:
+    """Return whether the members compare their frozen base, which is too large for every step.
+
+    A copy of the state must not contain a flipped bit, and an audit must not blame a gradient for it.
+    """
+    is_copied = position.is_checkpointed or position.is_snapshotted
+    return is_copied or position.is_at_end or _is_scheduled(position)
+
+
+def _is_scheduled(position: Position) -> bool:
     elapsed = position.step - position.audits_since
-    is_scheduled = elapsed.bit_count() <= 1 or position.step % AUDIT_INTERVAL == 0
-    return is_scheduled and position.is_deterministic
+    return elapsed.bit_count() <= 1 or position.step % AUDIT_INTERVAL == 0
 
 
 class Cause(enum.Enum):

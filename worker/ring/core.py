@@ -15,7 +15,7 @@ import contextlib
 import dataclasses
 import functools
 from collections.abc import Callable, Generator, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import RefusedByJob, ReknitError, StateError, UsageError
@@ -280,7 +280,10 @@ class RingCore:
         nonfinite = self.gradients.finish()
         weights, sketch = self.replica.weights_digest() if verifies else (0, 0)
         optimizer = self.replica.optimizer_digest() if verifies and with_optimizer else 0
-        return Digests(weights, sketch, optimizer, self.gradients.shape.digest), nonfinite
+        base = self.replica.base_digest() if verifies and audits.compares_base(self.position) else 0
+        return Digests(
+            weights ^ base, sketch, optimizer, self.gradients.shape.digest, base
+        ), nonfinite
 
     def _propose(self) -> Commit | None:
         """Compare the members' digests, and decide their requests. Return None to skip the sum."""
@@ -373,6 +376,7 @@ class RingCore:
         self._results.clear()
         if commit.compared and self.audit.attempts:
             self._is_proven = True
+        self.replica.shrink_base()
         self.saving.commit(commit)
         self.batches.advance_after_commit(commit.step, commit.proposal.lanes)
         self.position.advance(commit, is_data_exhausted=self.batches.is_exhausted())
@@ -435,6 +439,7 @@ class RingCore:
             steps_in_memory=self.position.step if self._is_intact else 0,
             restorable_steps=self._restorable_steps,
             saved_steps=self.saving.saved_steps,
+            can_write_base=self.saving.can_write_base,
             initial_digest=self._initial_digest,
             is_verified=self._is_verified,
             is_proven=self._is_proven,
@@ -526,7 +531,9 @@ class RingCore:
         before = agreement.owner_of_each_slot(position.owners)
         owners = agreement.reassign(position.owners, reports, self.batches.schedule.slots)
         after = agreement.owner_of_each_slot(owners)
-        self.reassigned |= {slot for slot, worker in enumerate(before) if worker != after[slot]}
+        ring = {report.worker for report in reports}
+        if any(report.has_computed for report in reports) or not ring.issuperset(before):
+            self.reassigned |= {slot for slot, worker in enumerate(before) if worker != after[slot]}
         position.assign(owners, [report.worker for report in reports if not report.is_proven])
         self.gradients.keep(position.slots_of(self.job.worker, self._used_slots))
 
@@ -563,7 +570,10 @@ class RingCore:
                 inside_step=step if activity == "step" else None,
             )
             total = step if self.batches.is_exhausted() else self.batches.schedule.steps
-            self._adopt(Position(total, step, chain, unverified_since=step), activity)
+            self._adopt(
+                Position(total, step, chain, unverified_since=step, base_unverified_since=step),
+                activity,
+            )
             if step > 0:
                 self._initial_digest = 0
         self.ledger.rewind(step)
@@ -579,6 +589,19 @@ class RingCore:
         if "start" in sending and "step" in receiving:
             return  # The state still lacks the script's changes before its micro-batch loop.
         forwards = reports[(links.rank + 1) % links.size].worker not in sources
+
+        # Only the tensors that some receiver lacks are sent, so a frozen base usually is not.
+        self.job.set_phase("user")
+        held = {} if own.worker in sources else self.replica.held_tensors()
+        self.job.set_phase("recover")
+
+        def intersect(earlier: set[int] | None) -> set[int] | None:
+            if own.worker in sources:
+                return earlier
+            return set(held) if earlier is None else earlier.intersection(held)
+
+        omitted = links.fold(cast(Any, set[int] | None), intersect) or set()
+        self.job.set_phase("user")
 
         # Between two pieces, the script's `state_dict` or `load_state_dict` may hang.
         def send(piece: bytes | memoryview) -> None:
@@ -598,13 +621,14 @@ class RingCore:
         if own.worker in sources:
             if forwards:
                 send(msgpack_codec.pack([self.ledger.export(), self.batches.export()]))
-                self.replica.send_state(send)
+                self.replica.send_state(send, omitted)
             return
 
         position = agreement.leader(reports).position
         records, data_position = msgpack_codec.unpack(receive())
         try:
-            differences = self.replica.load_state(receive, compare=by_script)
+            own_copies = {key: held[key] for key in omitted}
+            differences = self.replica.load_state(receive, own_copies, compare=by_script)
         except StateError as error:
             subject = f"the run's state before step {position.step}"
             self._refuse(f"this worker cannot load {subject}: {error}", error.hint)
@@ -662,8 +686,9 @@ class RingCore:
                 "the micro-batch on a different one",
             )
         if job.worker in faulty:
-            mismatch = Mismatch("data" if cause is Cause.DATA else "gradient", 0, 0)
-            self._report_diverged(mismatch, observer=correct[0], unverified_steps=unverified_steps)
+            quantity: Final = "data" if cause is Cause.DATA else "gradient"
+            mismatch = Mismatch(quantity, 0, 0, unverified_steps=unverified_steps)
+            self._report_diverged(mismatch, observer=correct[0])
             self._refuse(reason)
         if faulty:
             return False
@@ -683,9 +708,7 @@ class RingCore:
             )
         return True
 
-    def _report_diverged(
-        self, mismatch: Mismatch, *, observer: str, unverified_steps: int = 0
-    ) -> None:
+    def _report_diverged(self, mismatch: Mismatch, *, observer: str) -> None:
         """Publish this worker's own mismatch, so that the event precedes its `WorkerCaughtUp`."""
         self.job.announce(
             WorkerDiverged,
@@ -697,7 +720,7 @@ class RingCore:
             expected_digest=mismatch.expected,
             attribution=mismatch.attribution,
             observer=observer,
-            unverified_steps=unverified_steps,
+            unverified_steps=mismatch.unverified_steps,
         )
 
     def _blame_script(self, differences: list[str]) -> None:
@@ -747,7 +770,9 @@ class RingCore:
         if all(report.saved_steps < position.step for report in reports):
             # The other scripts have started a further step, and may have changed their values.
             ended = [report for report in reports if report.worker in position.ended_by] or reports
-            writers = [report.worker for report in ended if report.digests == ended[0].digests]
+            equal = [report for report in ended if report.digests == ended[0].digests]
+            equal.sort(key=lambda report: not report.can_write_base)
+            writers = [report.worker for report in equal]
             error = self.saving.save_final(
                 position.step,
                 position.chain,

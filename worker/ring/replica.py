@@ -1,14 +1,20 @@
 """Hashes, captures, loads and transfers one worker's copy of the training state.
 
 A transfer is a message with the size of the state's ``Description`` (or with the reason why there
-is none), followed by that description and by each tensor, in pieces. The sender reads its live
-tensors. The receiver loads only after the last piece, so a broken link leaves its state intact,
-and the restore can read tied tensors repeatedly.
+is none), followed by that description and by each tensor, in pieces. It omits the tensors that the
+receiver already holds. The sender reads its live tensors. The receiver loads only after the last
+piece, so a broken link leaves its state intact, and the restore can read tied tensors repeatedly.
+
+The *frozen base* consists of the parameters that were frozen at the start, and that no committed
+step has trained since, if they are a large part of the model. Membership affects only the costs.
+Each copy and each transfer compares checksums, so a script may still change such a parameter.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+import dataclasses
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -25,10 +31,12 @@ from reknit.worker.process import script_misuse
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import one_line
 from reknit.worker.process.global_generators import preserve_rng
+from reknit.worker.state.checkpoints.frozen_base import is_worth_sharing
 from reknit.worker.state.checks.numerics import Level, worst_level
 from reknit.worker.state.items.capture import capture
 from reknit.worker.state.items.restore import Restorer, RestoreSource
-from reknit.worker.state.snapshots.contents import CapturedState
+from reknit.worker.state.snapshots.contents import CapturedState, digest
+from reknit.worker.state.tensors.dtensors import shard_identity
 from reknit.worker.state.tensors.tensor_bytes import (
     checksums,
     download_row_sums,
@@ -52,7 +60,12 @@ _NUMPY_DTYPES = (torch.float32, torch.int64, torch.bool)  # The common dtypes of
 
 
 class Replica:
-    """The state that all workers share. ``notify`` prints a line on the main process."""
+    """The state that all workers share. ``notify`` prints a line on the main process.
+
+    Attributes:
+        base: The names of the parameters in the frozen base, which are equal on all members.
+        base_seconds: How long the latest `base_digest` has taken.
+    """
 
     def __init__(
         self,
@@ -67,8 +80,13 @@ class Replica:
         self._notify = notify
         # A parameter that is not finite before the first step is assumed to be a mask.
         self._masks = [name for name, weight in tracked.parameters() if worst_level([weight])]
-        self._version = 0  # Of the modules, when `_parameters` was listed.
-        self._parameters: list[torch.Tensor] = []
+        sizes = {name: weight.nbytes for name, weight in tracked.parameters()}
+        frozen = sizes.keys() - dict(tracked.trained())
+        is_base = is_worth_sharing(sum(sizes[name] for name in frozen), sum(sizes.values()))
+        self.base = frozen if is_base else set()
+        self.base_seconds = 0.0
+        self._version = (0, 0)  # That of the modules and the base, when `_parameters` was listed.
+        self._parameters: list[torch.Tensor] = []  # Outside the base.
         # The results of `_on_host` for the digest in progress.
         self._host_parameters: list[torch.Tensor] = []
         self._host_buffers: list[torch.Tensor] = []
@@ -76,12 +94,29 @@ class Replica:
         self._bytes: list[memoryview] = []
         self._addresses: list[int] = []
 
+    def shrink_base(self) -> None:
+        """Remove the parameters that a committed step has trained from the frozen base."""
+        if self.base:
+            self.base = self.base.difference(self._gradients.names)
+
+    def _select(self, *, in_base: bool) -> list[torch.Tensor]:
+        return [each for name, each in self.tracked.parameters() if (name in self.base) == in_base]
+
+    def base_digest(self) -> int:
+        """Return a hash of the frozen base, or 0 if there is none. This waits for the device."""
+        if not self.base:
+            return 0
+        started = time.monotonic()
+        result = digest(checksums(self._select(in_base=True)))
+        self.base_seconds = time.monotonic() - started
+        return result
+
     def start_digest(self) -> None:
-        """Start to hash the weights on their devices. Wait for the downloads afterward."""
-        version = self.tracked.rescan_modules()
+        """Start to hash the other weights on their devices. Wait for the downloads afterward."""
+        version = self.tracked.rescan_modules(), len(self.base)
         if version != self._version:
             self._version = version
-            self._parameters = [parameter for _, parameter in self.tracked.parameters()]
+            self._parameters = self._select(in_base=False)
         self._host_parameters = self._on_host(self._parameters)
         self._host_buffers = self._on_host(
             [buffer for _, buffer in self._gradients.buffers.committed]
@@ -96,7 +131,7 @@ class Replica:
         return [tensor if tensor.is_cpu else next(sums) for tensor in tensors]
 
     def weights_digest(self) -> tuple[int, int]:
-        """Return a hash of the parameters and the committed buffers, and a sketch. Neither is 0."""
+        """Return a hash of those weights and the committed buffers, and a sketch. Neither is 0."""
         if [tensor.data_ptr() for tensor in self._host_parameters] != self._addresses:
             arrays = [raw(_in_memory_order(tensor)) for tensor in self._host_parameters]
             self._addresses = [array.ctypes.data for array in arrays]
@@ -162,12 +197,14 @@ class Replica:
         """Return whether the state is good to resume from. Buffers and masks may contain Inf."""
         tracked = self.tracked
         weights: dict[str, torch.Tensor] = dict(tracked.parameters())
+        for name in self.base:  # NaN in the base would soon reach the trained weights.
+            weights.pop(name, None)
         masks = [weights.pop(name, None) for name in self._masks]
         masks += [buffer for _, buffer in tracked.buffers()]
         return worst_level(weights.values()) is Level.FINITE and worst_level(masks) < Level.NAN
 
     def capture(self) -> CapturedState:
-        """Describe the state without copying it, or raise `StateError` if it cannot be saved."""
+        """Describe and checksum the state, or raise `StateError` if it cannot be saved."""
         tracked = self.tracked
         tracked.check_optimizer_parameters()
         if tracked.unresumable_reason:
@@ -182,8 +219,16 @@ class Replica:
             "initially_trained": tracked.initially_trained,
             "initial_groups": tracked.initial_groups,
             "caches": sorted(tracked.caches),
+            "base": sorted(self.base),
         }
-        return capture(tracked.items, values, gradients=False)
+        captured = capture(tracked.items, values, gradients=False)
+        base = {captured.indices.get(shard_identity(each)) for each in self._select(in_base=True)}
+        tensors = tuple(
+            replace(stored, in_base=index in base)
+            for index, stored in enumerate(captured.with_checksums())
+        )
+        description = replace(captured.description, tensors=tensors)
+        return dataclasses.replace(captured, description=description)
 
     def load(self, saved: RestoreSource) -> None:
         """Load a captured state without changing ``.grad``, or raise `StateError`."""
@@ -215,8 +260,21 @@ class Replica:
         for parameter, requires_grad in edited:
             parameter.requires_grad_(requires_grad)
         tracked.caches = set(metadata["caches"])
+        self.base = set(metadata.get("base", self.base))  # Version 0.5.0 did not save it.
+        self._version = (0, 0)
 
-    def send_state(self, send: Callable[[bytes | memoryview], None]) -> None:
+    def held_tensors(self, *, only_base: bool = False) -> dict[int, torch.Tensor]:
+        """Return the live tensors that a transfer can omit, by a digest of name and contents."""
+        try:
+            captured = self.capture()
+        except Exception:  # noqa: BLE001 - A `state_dict()` may fail before the first step.
+            return {}
+        pairs = zip(captured.description.tensors, captured.tensors, strict=True)
+        return {_key(stored): live for stored, live in pairs if stored.in_base or not only_base}
+
+    def send_state(
+        self, send: Callable[[bytes | memoryview], None], omitted: Collection[int] = ()
+    ) -> None:
         """Send the state to a peer's `load_state`. The pieces may be views of live tensors."""
         try:
             captured = self.capture()
@@ -227,13 +285,24 @@ class Replica:
             return
         description = bytearray(msgpack_codec.encode(captured.description))
         send(msgpack_codec.encode(len(description)))
-        for tensor in (torch.frombuffer(description, dtype=torch.uint8), *captured.tensors):
+        pairs = zip(captured.description.tensors, captured.tensors, strict=True)
+        tensors = [live for stored, live in pairs if _key(stored) not in omitted]
+        for tensor in (torch.frombuffer(description, dtype=torch.uint8), *tensors):
             for start in range(0, tensor.nbytes, PIECE_BYTES):
                 send(raw(on_device(tensor, start, min(start + PIECE_BYTES, tensor.nbytes))).data)
 
-    def load_state(self, receive: Callable[[], bytes], *, compare: bool) -> list[str]:
-        """Receive and load a peer's state. With ``compare``, describe the scalars that differed."""
-        received = ReceivedState(receive)
+    def load_state(
+        self,
+        receive: Callable[[], bytes],
+        omitted: Mapping[int, torch.Tensor] = {},
+        *,
+        compare: bool,
+    ) -> list[str]:
+        """Receive and load a peer's state. With ``compare``, describe the scalars that differed.
+
+        ``omitted`` has this worker's own copies of the tensors that the peer does not send.
+        """
+        received = ReceivedState(receive, omitted)
         differences = []
         own = Contents(self.tracked.other_items()).values if compare else {}
         for name, (_, state, *_) in received.description.items.items():
@@ -251,27 +320,46 @@ class ReceivedState:
 
     resized = False
 
-    def __init__(self, receive: Callable[[], bytes]) -> None:
+    def __init__(
+        self, receive: Callable[[], bytes], omitted: Mapping[int, torch.Tensor] = {}
+    ) -> None:
         header = msgpack_codec.decode(receive(), int | str)
         if isinstance(header, str):
             raise StateError(header)
         description = msgpack_codec.decode(_fill(_allocate(header), receive), Description)
+        # The omitted tensors of the frozen base stay where they are, by path. Others are copied.
+        self._in_place: dict[str, torch.Tensor] = {}
         tensors = []
         size = 0
         for stored in description.tensors:
             tensors.append(replace(stored, offset=size))
-            size += aligned(stored.size)
+            if stored.in_base and _key(stored) in omitted:
+                self._in_place[stored.path] = omitted[_key(stored)]
+            else:
+                size += aligned(stored.size)
         self.description = replace(description, tensors=tuple(tensors))
         self._memory = _allocate(size)
         for stored in tensors:
-            _fill(self._bytes_of(stored), receive)
+            if _key(stored) not in omitted:
+                _fill(self._bytes_of(stored), receive)
+            elif not stored.in_base:
+                self._bytes_of(stored)[:] = raw(omitted[_key(stored)])
 
     def _bytes_of(self, stored: StoredTensor) -> Buffer:
         return self._memory[stored.offset : stored.offset + stored.size]
 
     def read_into(self, stored: StoredTensor, target: torch.Tensor) -> None:
         """Copy a received tensor into one of the same shape."""
-        if stored.size:
+        if (own := self._in_place.get(stored.path)) is not None:
+            # For example, a hook of `load_state_dict` or a Trainer's callback may overwrite it.
+            if checksums([own]) != [stored.checksum]:
+                raise StateError(
+                    f"the script has changed the frozen {stored.path} while this worker obtained the state",
+                    hint="change that tensor only before the training or inside a step",
+                )
+            if shard_identity(own) != shard_identity(target):
+                target.detach().copy_(own)
+        elif stored.size:
             values = torch.frombuffer(self._bytes_of(stored), dtype=parse_dtype(stored.dtype))
             upload(target.detach(), values.view(stored.shape))
 
@@ -279,6 +367,10 @@ class ReceivedState:
         """Copy several received tensors."""
         for stored, target in targets:
             self.read_into(stored, target)
+
+
+def _key(stored: StoredTensor) -> int:
+    return digest(stored.path, stored.dtype, stored.shape, stored.checksum)
 
 
 def _allocate(size: int) -> Buffer:

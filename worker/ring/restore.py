@@ -32,8 +32,10 @@ from reknit.config.child_process_env import WorkerContext
 from reknit.events import CheckpointRestored, WorldChanged
 from reknit.job.sampling.sample_order import schedule_of
 from reknit.worker.process.current_session import BROKER_TIMEOUT
-from reknit.worker.process.script_misuse import warn_once
+from reknit.worker.process.script_misuse import print_notice, warn_once
 from reknit.worker.state.checkpoints.finder import CheckpointSource
+from reknit.worker.state.checkpoints.frozen_base import live_weights
+from reknit.worker.state.items.items import Items
 from reknit.worker.state.snapshots.memory import SnapshotFile
 from reknit.worker.state.snapshots.parts import Part, PartCopy, position_in, restore_order
 from reknit.worker.state.snapshots.protocol import read_header
@@ -133,7 +135,10 @@ class SavedStates:
             self._job.store_error = store_error  # The next attempt can take minutes to fail.
             opened, damaged = self._through_outages(
                 lambda: read_latest(
-                    context.checkpoint_dir, context.job, open_checkpoint, RunSelection.of(context)
+                    context.checkpoint_dir,
+                    context.job,
+                    lambda path: open_checkpoint(path, self._replica.tracked.items),
+                    RunSelection.of(context),
                 )
             )
             skipped += damaged
@@ -299,6 +304,19 @@ def _latest_manifest(context: WorkerContext) -> tuple[Manifest | None, str | Non
     return next(iter(manifests), None), None
 
 
-def open_checkpoint(path: Path) -> tuple[Manifest, SavedState]:
-    """Verify all files of a checkpoint, so that damage is found before any object changes."""
-    return verify(path), SavedState(CheckpointSource(path), rank=0, current_world_size=1)
+def open_checkpoint(path: Path, items: Items | None = None) -> tuple[Manifest, SavedState]:
+    """Verify a checkpoint, so that damage is found before any object changes.
+
+    All checkpoints share their frozen base, so the weights of ``items`` can replace a damaged one.
+    """
+    source = CheckpointSource(path)
+    saved = SavedState(source, rank=0, current_world_size=1)
+    if items is None or not source.manifest.base_files:
+        return verify(path), saved
+    saved.verify(dict, lambda: live_weights(items))
+    if saved.damage:
+        print_notice(
+            f"warning: {min(saved.damage.values())}; the run uses the script's frozen weights, "
+            "whose checksums match"
+        )
+    return source.manifest, saved

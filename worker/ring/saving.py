@@ -22,7 +22,7 @@ from reknit._utils import log, msgpack_codec
 from reknit._utils.errors import CheckpointError, StateError
 from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.chunks import MIN_CHUNK_BYTES
-from reknit.checkpoint.description import Piece, aligned, pieces_of
+from reknit.checkpoint.description import Piece, Slice, aligned, pieces_of
 from reknit.checkpoint.manifest import INDEX_NUMBER, checkpoint_id, run_of
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import WorkerContext
@@ -42,6 +42,7 @@ from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share, St
 from reknit.worker.state.snapshots import memory
 from reknit.worker.state.snapshots.contents import (
     Bucket,
+    BufferContents,
     Holders,
     PartContents,
     append_metadata,
@@ -102,7 +103,8 @@ class Saving:
         )
 
         self.saved_steps = 0
-        self._requested_steps = 0
+        # A preemption may leave no time to write the frozen base, so an early checkpoint does that.
+        self._requested_steps = preloaded_steps + 1 if replica.base else 0
         self._record_taken(0)
         self._previous: Commit | None = None  # The latest step, until `begin_step` has seen it.
         self._in_progress: Commit | None = None  # The step after which a checkpoint was taken.
@@ -130,6 +132,11 @@ class Saving:
                 pending = self._periodic
                 if pending and pending.checkpoint == event.checkpoint and not pending.last_error:
                     self._committer.discard(pending, peer_error=event.reason)
+
+    @property
+    def can_write_base(self) -> bool:
+        """Whether this worker can write the frozen base from its snapshots, without a new copy."""
+        return bool(self._replica.base) and self._snapshots.is_writer
 
     def restorable_step(self) -> int:
         """Return the step of the latest state that this worker can restore, or -1 for none."""
@@ -187,6 +194,7 @@ class Saving:
             activity=activity,
             delays_snapshot=delays_snapshot,
             uptime=self._uptime(),
+            base_writer=self._context.worker if self.can_write_base else "",
         )
 
     def commit(self, commit: Commit) -> None:
@@ -327,14 +335,17 @@ class Saving:
     def _capture(
         self, step: int, chain: int, generation: int, *, is_planned: bool = False
     ) -> tuple[PartContents, int]:
-        """Lay out the state, and return how many of its leading bytes are equal on all members."""
+        """Lay out the state, and return how many bytes after the base are equal on all members."""
         captured = self._replica.capture()
-        stored = captured.with_checksums()
+        stored = list(captured.description.tensors)
         common = {*captured.description.parameters, *captured.optimizer_tensors}
         order = sorted(range(len(stored)), key=lambda i: (i not in common, stored[i].path))
+        groups = [[i for i in order if stored[i].in_base == in_base] for in_base in (True, False)]
+        buckets = [Bucket(id=0, key=0, indices=group) for group in groups if group]
         holders = {0: Holders.of([0], rank=0)}
-        stored, slices = place(stored, [Bucket(id=0, key=0, indices=order)], holders, rank=0)
+        stored, slices = place(stored, buckets, holders, rank=0)
         leading = [stored[index] for index in order[: len(common)]]
+        base_size = slices[-1].offset
 
         description = replace(
             captured.description,
@@ -350,11 +361,12 @@ class Saving:
             snapshot=(generation, step),
             uptime=self._uptime() if is_planned else 0.0,
             replicated_digest=digest([(entry.size, entry.checksum) for entry in leading]),
+            base_size=base_size,
             ring=RingHeader(self._job.terms, chain, self._preloaded_steps, is_recorded),
         )
         part, metadata = append_metadata(header, slices, description)
         contents = PartContents(part, holders, captured.tensors, description, metadata)
-        return contents, sum(aligned(entry.size) for entry in leading)
+        return contents, sum(aligned(entry.size) for entry in leading) - base_size
 
     def _take_snapshot(self, after: Commit) -> None:
         cost = 0.0
@@ -368,6 +380,7 @@ class Saving:
         self._schedule_snapshot(cost)
 
     def _schedule_snapshot(self, cost: float) -> None:
+        cost += self._replica.base_seconds  # The step after a snapshot compares the base.
         interval = self._schedule.snapshot_interval(cost, self._uptime())
         self._snapshot_due_at = time.monotonic() + max(interval, _MIN_SNAPSHOT_INTERVAL)
 
@@ -376,6 +389,7 @@ class Saving:
         owners = [owner.worker for owner in after.owners if owner.worker not in after.released]
         if worker not in owners:
             return
+        owners.sort(key=lambda owner: owner != after.proposal.saving.base_writer)
         step = after.step + 1
         started = self._start_timer()
         try:
@@ -407,14 +421,6 @@ class Saving:
         if context.worker not in writers:
             return None
 
-        # The first writer has the last share, which extends over the values that may differ.
-        is_first = context.worker == writers[0]
-        number = writers[::-1].index(context.worker)
-        share_size = common_size // len(writers) // _SHARE_ALIGNMENT * _SHARE_ALIGNMENT
-        start = number * share_size
-        size = part.size - start if is_first else share_size
-        wanted = replace(part.slices[0], start=start, size=size)
-        pieces = list(pieces_of(contents.description.tensors, [wanted]))
         pending = PendingCheckpoint(
             checkpoint=checkpoint_id(context.run, *part.snapshot),
             step=part.step,
@@ -423,27 +429,53 @@ class Saving:
             fingerprint=part.replicated_digest,
             workers=len(candidates),
             ring=part.ring,
+            is_urgent=self._leaving_since < math.inf,
         )
-        if file := self._snapshots.write_for(pending, contents):
+        file = self._snapshots.write_for(pending, contents)
+        # An earlier checkpoint may still need the pages.
+        if file or self._committer.unfinished:
             self._memory.drop()
-            buffer = file.allocate(part.size)[start : start + size]
-        else:
-            if self._committer.unfinished:  # An earlier checkpoint may still need the pages.
-                self._memory.drop()
-            buffer = self._memory.reserve(size)
-            if self._snapshots.describe_shortage(part.size):  # Otherwise reuse avoids page faults.
-                self._memory.drop()
-            memory.copy_pieces(contents.tensors, pieces, buffer)
-
         chunk_bytes = self._committer.writer.chunk_bytes
-        offsets = range(0, size, chunk_bytes(size))
-        chunks = (buffer.data[offset : offset + offsets.step] for offset in offsets)
-        files = dict(enumerate(chunks, number * math.ceil(share_size / chunk_bytes(share_size))))
+
+        def read(wanted: Slice, own: memory.SnapshotMemory) -> tuple[Buffer, Callable[[], bool]]:
+            pieces = list(pieces_of(contents.description.tensors, [replace(wanted, offset=0)]))
+            if file:
+                buffer = file.allocate(part.size)[wanted.offset + wanted.start :][: wanted.size]
+            else:
+                buffer = own.reserve(wanted.size)
+                memory.copy_pieces(contents.tensors, pieces, buffer)
+            return buffer, _make_check(contents, pieces, buffer)
+
+        def split(buffer: Buffer, first_number: int) -> dict[int, memoryview]:
+            offsets = range(0, len(buffer), chunk_bytes(len(buffer)))
+            return dict(
+                enumerate((buffer.data[at : at + offsets.step] for at in offsets), first_number)
+            )
+
+        def count_chunks(size: int) -> int:
+            return math.ceil(size / chunk_bytes(size))
+
+        # The first writer has the last share, which extends over the values that may differ.
+        is_first = context.worker == writers[0]
+        number = writers[::-1].index(context.worker)
+        share_size = common_size // len(writers) // _SHARE_ALIGNMENT * _SHARE_ALIGNMENT
+        rest = part.slices[-1]
+        start = number * share_size
+        size = rest.size - start if is_first else share_size
+        buffer, check = read(replace(rest, start=start, size=size), self._memory)
+        if not file and self._snapshots.describe_shortage(part.size):
+            self._memory.drop()  # Otherwise it is reused, which avoids page faults.
+        files = split(buffer, count_chunks(part.base_size) + number * count_chunks(share_size))
+        shares = [Share(files, check)]
         if is_first:
             metadata = contents.metadata
-            buffer.data[part.description_offset - start :][: len(metadata)] = metadata
+            buffer.data[part.description_offset - rest.offset - start :][: len(metadata)] = metadata
             files[INDEX_NUMBER] = memoryview(msgpack_codec.encode([part]))
-        pending.shares = [Share(files, _make_check(contents, pieces, buffer))]
+        # It also has the whole base, whose files must not depend on the number of writers.
+        if is_first and part.base_size:
+            buffer, check = read(part.slices[0], memory.SnapshotMemory())
+            shares.append(Share({}, check, split(buffer, 0)))
+        pending.shares = shares
         return pending
 
     def _write_final(self, pending: PendingCheckpoint, check: Callable[[], object]) -> str | None:
@@ -540,6 +572,7 @@ class _NodeSnapshots:
         self.is_writer = False
         self.unconfirmed: tuple[memory.SnapshotFile, Part] | None = None
         self._checked_size = 0
+        self._present: dict[memory.SnapshotFile, BufferContents] = {}  # What need not be copied.
         self._reader: PendingCheckpoint | None = None
         self._file_of_reader: memory.SnapshotFile | None = None
 
@@ -592,7 +625,7 @@ class _NodeSnapshots:
                 self._disable(error)
             return 0.0
         seconds = time.thread_time() - started
-        contents.write(file.allocate(size))
+        _, self._present[file] = contents.write(file.allocate(size), self._present.pop(file, ()))
         self.unconfirmed = file, contents.part
         return seconds
 

@@ -129,12 +129,17 @@ class TrainerRing(Ring):
 
     @contextmanager
     def undoing_changes(self) -> Iterator[None]:
-        """Restore the declared state at the end of this context, from a copy in host memory."""
+        """Restore the declared state at the end of this context, from a copy in host memory.
+
+        Raises:
+            StateError: If the frozen base has changed, which is too large to copy.
+        """
         replica = self._loop.core.replica
         pieces = collections.deque[bytes]()
-        replica.send_state(lambda piece: pieces.append(bytes(piece)))
+        base = replica.held_tensors(only_base=True) if replica.base else {}
+        replica.send_state(lambda piece: pieces.append(bytes(piece)), base)
         yield
-        replica.load_state(pieces.popleft, compare=False)
+        replica.load_state(pieces.popleft, base, compare=False)
 
     def finish(self) -> None:
         """Save the final state, and return only on the main process or on its successor.

@@ -74,9 +74,12 @@ def _diverged_workers(view: View) -> Findings:
                 f"a single occurrence can be transient; if it recurs on {event.node}, test that "
                 "node's memory"
             )
+        effect = "no corrupted data was committed"
+        if event.unverified_steps:
+            effect = describe_unverified(event)
         reason = (
             f"{name} on {event.node} had {_DIFFERENCES[event.quantity]} step {event.step} "
-            f"({evidence}); no corrupted data was committed; the worker is resyncing"
+            f"({evidence}); {effect}; the worker is resyncing"
         )
         yield Finding(AlertType.WORKER_DIVERGED, name, reason, hint)
 

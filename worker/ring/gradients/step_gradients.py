@@ -99,7 +99,7 @@ class StepGradients:
 
     Attributes:
         shape: The current layout.
-        parameters: The trained parameters, in the order of the model.
+        parameters, names: The trained parameters, in the order of the model.
         computed: The slots that the sums contain.
         averages: Whether ``.grad`` receives the weighted mean of the slots, instead of their sum.
     """
@@ -130,7 +130,7 @@ class StepGradients:
         self._structure = -1
         self._trainable: dict[str, torch.nn.Parameter] = {}  # Including the frozen ones.
         self._had_gradient: list[bool] = []  # In the latest slot that had any.
-        self._names = [name for name, _ in tracked.trained()]  # Of `parameters`.
+        self.names = [name for name, _ in tracked.trained()]
         self._buffers_version = -1
         self._schema = b""
 
@@ -148,7 +148,7 @@ class StepGradients:
         self._rescan()
         self.buffers.commit()
         if self.buffers.version != self._buffers_version:
-            self._set_layout([name for name in self._names if name in self._trainable])
+            self._set_layout([name for name in self.names if name in self._trainable])
 
     def begin_slot(self) -> None:
         """Reset the gradients and the module buffers."""
@@ -177,7 +177,7 @@ class StepGradients:
             for (name, p), had in zip(self._trainable.items(), self._had_gradient, strict=True)
             if had or p.requires_grad
         ]
-        if names != self._names or self.buffers.version != self._buffers_version:
+        if names != self.names or self.buffers.version != self._buffers_version:
             self.buffers.check_shapes()
             self._set_layout(names)
 
@@ -223,7 +223,7 @@ class StepGradients:
                 hint="all micro-batches of a step must train the same parameters, and persistent "
                 "buffers must keep their shapes",
             )
-        self._names = names
+        self.names = names
         self._buffers_version = self.buffers.version
         self.parameters = parameters
         self._device = common_device(parameters)
@@ -472,7 +472,7 @@ class StepGradients:
                 part.to(self._device).to(_summed_dtype(part, torch.float32)) for part in values
             ]
         if accumulator:
-            values, counts = accumulator.add(self._names, values, counts)
+            values, counts = accumulator.add(self.names, values, counts)
         totals = host.gradients.tensors
         if values is not host.gradients.values:
             totals = self._gradients.split(values)

@@ -63,8 +63,7 @@ class FrozenBase:
             for stored, checksum in zip(tensors, checksums, strict=True)
             if self._checksums.get(stored.path) == checksum
         ]
-        size = sum(map(_whole_size, unchanged))
-        if size < _MIN_BYTES or size <= _MIN_SHARE * sum(map(_whole_size, tensors)):
+        if not is_worth_sharing(sum(map(_whole_size, unchanged)), sum(map(_whole_size, tensors))):
             unchanged = []
         self._checksums = {stored.path: self._checksums[stored.path] for stored in unchanged}
 
@@ -91,6 +90,11 @@ class FrozenBase:
         is_due = bool(exists and is_needed and is_ready)
         self._has_decided = is_due or not (exists and is_needed)
         return is_due
+
+
+def is_worth_sharing(base_bytes: int, total_bytes: int) -> bool:
+    """Return whether frozen weights of this size form a base."""
+    return base_bytes >= _MIN_BYTES and base_bytes > _MIN_SHARE * total_bytes
 
 
 def live_weights(items: Items) -> Iterator[torch.Tensor]:

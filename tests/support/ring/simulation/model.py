@@ -129,6 +129,15 @@ class Replica:
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
 
+    def shrink_base(self) -> None:
+        pass
+
+    def base_digest(self) -> int:
+        return 0
+
+    def held_tensors(self) -> dict[int, Array]:
+        return {digest(row.tobytes(), n): row.copy() for n, row in enumerate(self._worker.state)}
+
     def start_digest(self) -> None:
         pass
 
@@ -145,15 +154,21 @@ class Replica:
     def find_nonfinite_parameter(self, position: object) -> str:
         return "weights" if np.isnan(self._worker.state[0]).any() else ""
 
-    def send_state(self, send: Callable[[bytes], None]) -> None:
-        for row in self._worker.state:
+    def send_state(self, send: Callable[[bytes], None], omitted: set[int]) -> None:
+        for key, row in self.held_tensors().items():
             assert self._worker.job.phase == "user", "a hang of the sender would have no limit"
-            send(row.tobytes())
+            send(key.to_bytes(8) + (b"" if key in omitted else row.tobytes()))
         send(self._worker.counter.to_bytes())
 
-    def load_state(self, receive: Callable[[], bytes], *, compare: bool) -> list[str]:
+    def load_state(
+        self, receive: Callable[[], bytes], omitted: dict[int, Array], *, compare: bool
+    ) -> list[str]:
         # Like the real replica, this one changes nothing until all pieces have arrived.
-        rows = [np.frombuffer(receive(), np.float32) for _ in self._worker.state]
+        pieces = [receive() for _ in self._worker.state]
+        rows = [
+            omitted.get(int.from_bytes(piece[:8]), np.frombuffer(piece[8:], np.float32))
+            for piece in pieces
+        ]
         counter = int.from_bytes(receive())
         self._worker.on_state_replaced()
         self._worker.state[:] = rows
@@ -167,6 +182,7 @@ class Saving:
 
     def __init__(self, worker: Worker) -> None:
         self.saved_steps = 0
+        self.can_write_base = False
         self._worker = worker
         self._checkpoints = worker.run.checkpoints
         self._awaited = 0
