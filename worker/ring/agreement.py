@@ -532,21 +532,16 @@ def reassign(previous: Owners, reports: Sequence[Report], slots: int) -> Owners:
     willing = [report.worker for report in reports if not (report.is_spare or report.is_leaving)]
     survivors = [owner for owner in previous if owner.worker in ring]
     ranks = [ring.index(owner.worker) for owner in survivors]
-    idle = set(willing).difference(owner.worker for owner in survivors)
-    has_joiner = any(
-        each.worker in idle and each.entry_step == each.position.step for each in reports
-    )
-    is_unstarted = not any(report.has_computed for report in reports)
-    if not survivors or ranks != sorted(ranks) or (has_joiner and is_unstarted):
+    if not survivors or ranks != sorted(ranks) or _can_employ_joiner(previous, reports, slots):
         return nonempty(split(slots, willing or ring))
 
     counts = collections.Counter({owner.worker: owner.end - owner.first for owner in survivors})
     for left, right in itertools.pairwise([None, *survivors, None]):
         first, start = (0, 0) if left is None else (left.end, ring.index(left.worker) + 1)
         end, stop = (slots, None) if right is None else (right.first, ring.index(right.worker))
-        inside = [worker for worker in ring[start:stop] if worker in willing]
+        idle = [worker for worker in ring[start:stop] if worker in willing]
         neighbors = [owner.worker for owner in (left, right) if owner is not None]
-        for share in split(end - first, inside or neighbors):
+        for share in split(end - first, idle or neighbors):
             counts[share.worker] += share.end - share.first
 
     most_before = max(owner.end - owner.first for owner in previous)
@@ -558,6 +553,16 @@ def reassign(previous: Owners, reports: Sequence[Report], slots: int) -> Owners:
         Range(worker=worker, first=end - counts[worker], end=end)
         for worker, end in zip(ring, ends, strict=True)
     )
+
+
+def _can_employ_joiner(previous: Owners, reports: Sequence[Report], slots: int) -> bool:
+    """Return whether an even division wastes no work, and keeps the owners to audit the joiner."""
+    owners = {owner.worker for owner in previous}
+    entries = [report.entry_step for report in reports if report.worker not in owners]
+    is_undisturbed = not any(
+        each.has_computed or each.is_leaving or each.is_spare for each in reports
+    )
+    return reports[0].position.step in entries and is_undisturbed and len(reports) <= slots
 
 
 def owner_of_each_slot(owners: Owners) -> list[str]:

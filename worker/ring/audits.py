@@ -108,7 +108,7 @@ def is_due(position: Position) -> bool:
 def compares_base(position: Position) -> bool:
     """Return whether the members compare their frozen base, which is too large for every step.
 
-    A copy of the state must not contain a flipped bit, and an audit must not blame a gradient for it.
+    A saved state must not contain a flipped bit, and an audit must not blame a gradient for one.
     """
     is_copied = position.is_checkpointed or position.is_snapshotted
     return is_copied or position.is_at_end or _is_scheduled(position)

@@ -354,7 +354,7 @@ class ReceivedState:
             # For example, a hook of `load_state_dict` or a Trainer's callback may overwrite it.
             if checksums([own]) != [stored.checksum]:
                 raise StateError(
-                    f"the script has changed the frozen {stored.path} while this worker obtained the state",
+                    f"the script has changed the frozen {stored.path} during a join or a restore",
                     hint="change that tensor only before the training or inside a step",
                 )
             if shard_identity(own) != shard_identity(target):

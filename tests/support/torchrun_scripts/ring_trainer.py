@@ -13,7 +13,10 @@ import hashlib
 import json
 import os
 import signal
+import socket
+import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import torch
@@ -37,6 +40,16 @@ def record(event, **fields):
     row |= {"is_main": trainer.is_world_process_zero(), **fields}
     with Path(f"{OUT}.events").open("a") as file:
         file.write(json.dumps(row) + "\n")
+
+
+def received_bytes():
+    """Return how many bytes the open TCP connections of this process have received."""
+    total = 0
+    for descriptor in Path("/proc/self/fd").iterdir():
+        with suppress(OSError), socket.fromfd(int(descriptor.name), 0, 0) as connection:
+            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 136)
+            total += int.from_bytes(info[128:], sys.byteorder)  # tcpi_bytes_received
+    return total
 
 
 def reach(place):
@@ -65,7 +78,7 @@ class Observer(TrainerCallback):
     """Like many callbacks, it opens its log at the start, and only on the main process."""
 
     def on_train_begin(self, args, state, control, **_):
-        record("on_train_begin")
+        record("on_train_begin", received=received_bytes())
         if state.is_world_process_zero:
             self.log = Path(f"{OUT}.log").open("a", buffering=1)  # noqa: SIM115
 
@@ -196,7 +209,21 @@ config = transformers.GPT2Config(
 config.update({"resid_pdrop": dropout, "embd_pdrop": dropout, "attn_pdrop": dropout})
 config.bos_token_id = config.eos_token_id = 0
 config.tie_word_embeddings = "without count" not in FEATURES
-if "classifier" in FEATURES:
+if "lora" in FEATURES or "qlora" in FEATURES:
+    import peft
+
+    if "lora" in FEATURES:  # This has the size of distilgpt2.
+        model = transformers.GPT2LMHeadModel(transformers.GPT2Config(n_layer=6))
+        for module in model.modules():
+            if isinstance(module, torch.nn.Dropout):
+                module.p = 0.0
+    else:
+        quantization = transformers.BitsAndBytesConfig(**json.loads(os.environ["QUANTIZATION"]))
+        model = transformers.AutoModelForCausalLM.from_pretrained(
+            os.environ["MODEL"], quantization_config=quantization
+        )
+    model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM"))
+elif "classifier" in FEATURES:
     model = transformers.GPT2ForSequenceClassification(config)
 else:
     model = transformers.GPT2LMHeadModel(config)

@@ -61,9 +61,11 @@ CHAIN = 77
 class Worker:
     """A worker without a broker, whose model depends only on the number of its steps."""
 
-    def __init__(self, context: WorkerContext, slots: int) -> None:
+    def __init__(self, context: WorkerContext, slots: int, *, has_base: bool) -> None:
         torch.manual_seed(0)
         self.model = torch.nn.Sequential(torch.nn.Linear(50, 70), torch.nn.BatchNorm1d(70))
+        if has_base:  # Its size is not a multiple of the alignment.
+            self.model.base = torch.nn.Parameter(torch.randn(50_001), requires_grad=False)
         self.optimizer = torch.optim.Adam(self.model.parameters())
         self.notes: list[torch.Tensor] = []
         tracked = Tracked(model=self.model, optimizer=self.optimizer, notes=self.notes)
@@ -116,6 +118,7 @@ class Ring:
         self.store = SnapshotStore(self.agent)
         RunRecords(root, JOB).mark(RUN, has_term=False)
         self.workers: dict[str, Worker] = {}
+        self.has_base = False
         self.step = 0
         self.now = time.monotonic()
         self.generation = 1
@@ -124,7 +127,9 @@ class Ring:
 
     def new_worker(self, name: str = "new", slots: int = 4, **settings: Any) -> Worker:
         settings = self.settings | {"memory": tuple(self.store.paths().values())} | settings
-        worker = Worker(WorkerContext(worker=name, incarnation=1, **settings), slots)
+        worker = Worker(
+            WorkerContext(worker=name, incarnation=1, **settings), slots, has_base=self.has_base
+        )
         self.cleanup.callback(worker.ledger.close)
         self.cleanup.callback(worker.saving.close)
         return worker
@@ -724,3 +729,102 @@ def test_saver_waits_while_another_renews_its_claim(ring: Ring, monkeypatch, suc
         assert writer.enter_context(claim.claim_save(replace(ring.agent, node="other"), "c"))
         assert ring.run_saver() == [3 if succeeds else 2]
         assert not list(ring.root.rglob("*.saving-*"))
+
+
+# A frozen base
+
+
+@pytest.fixture
+def frozen(ring: Ring, monkeypatch: pytest.MonkeyPatch) -> Ring:
+    monkeypatch.setattr("reknit.worker.state.checkpoints.frozen_base._MIN_BYTES", 100_000)
+    ring.has_base = True
+    return ring
+
+
+def save_next_step(ring: Ring) -> None:
+    """Take a checkpoint, and wait until it is committed and all workers know that."""
+    step = ring.step + 1
+    for worker in ring.workers.values():
+        worker.saving.on_event(CheckpointRequested(at_step=step))
+    assert ring.run(2) == [step]
+    until(lambda: step in [each.step for each in ring.manifests() if each], "the checkpoint")
+    for worker in ring.workers.values():
+        until(lambda w=worker: w.saving.status(step).activity is SaveActivity.IDLE, "its writers")
+        worker.saving.saved_steps = step
+    ring.run(1)
+
+
+def base_files(ring: Ring) -> dict[str, int]:
+    return {path.name: path.stat().st_mtime_ns for path in (ring.root / JOB / "base").iterdir()}
+
+
+def test_base_is_written_early(frozen: Ring) -> None:
+    frozen.start("ab")
+    assert frozen.run(3, SaveActivity.IDLE) == [1]
+
+
+@pytest.mark.parametrize("has_snapshots", [True, False])
+def test_base_is_written_once_by_any_number_of_workers(frozen: Ring, has_snapshots: bool) -> None:
+    frozen.start("abc", **({} if has_snapshots else {"memory": ()}))
+    save_next_step(frozen)
+    written = base_files(frozen)
+    del frozen.workers["c"]
+    save_next_step(frozen)
+    assert frozen.finish() == [None, None]
+
+    assert base_files(frozen) == written
+    assert [manifest.base_files.keys() for manifest in frozen.manifests()] == [written.keys()] * 3
+    assert all(manifest.bytes < 100_000 for manifest in frozen.manifests())
+    frozen.assert_resumes(frozen.step, memory=())
+
+
+def test_base_is_copied_once_for_each_snapshot_file(
+    frozen: Ring, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    copied: list[int] = []
+    copy = memory.copy_pieces
+
+    def record(tensors: Any, pieces: Any, buffer: Any) -> None:
+        copied.extend(piece.size for piece in pieces)
+        copy(tensors, pieces, buffer)
+
+    monkeypatch.setattr(memory, "copy_pieces", record)
+    monkeypatch.setattr(contents, "copy_pieces", record)
+    _, second = frozen.start("ab")
+    assert second.saving._snapshots.try_to_lock()  # It must become the first writer.
+    save_next_step(frozen)
+    frozen.run(5)
+    save_next_step(frozen)
+    assert copied.count(second.model.base.nbytes) == 2
+    assert frozen.assert_resumes(frozen.step - 1).memory
+
+
+def test_changed_base_is_saved(frozen: Ring) -> None:
+    workers = frozen.start("ab")
+    save_next_step(frozen)
+    frozen.run(3)
+    for worker in workers:
+        worker.model.base.data[-1] += 1
+    frozen.run(3)
+    assert frozen.assert_resumes(frozen.step - 1).memory
+    frozen.finish()
+    frozen.assert_resumes(frozen.step, memory=())
+
+
+def test_script_replaces_a_damaged_base(frozen: Ring, capsys: pytest.CaptureFixture[str]) -> None:
+    frozen.start("a")
+    save_next_step(frozen)
+    frozen.finish()
+    (frozen.root / JOB / "base" / min(base_files(frozen))).unlink()
+    frozen.assert_resumes(frozen.step, memory=())
+    assert "uses the script's frozen weights" in capsys.readouterr().err
+
+
+def test_agent_reuses_the_base_when_it_saves_a_snapshot(frozen: Ring) -> None:
+    frozen.start("ab")
+    save_next_step(frozen)
+    written = base_files(frozen)
+    frozen.run(3)
+    step, _ = frozen.run_saver()
+    assert base_files(frozen) == written
+    frozen.assert_resumes(step, memory=())

@@ -97,8 +97,9 @@ def test_plain_values_are_transferred_and_generators_are_not() -> None:
 
 def test_gradients_are_not_saved() -> None:
     model = small(0)
+    loss = model(torch.randn(4, 3)).sum()
     before = replica_of(Tracked(model=model)).capture().description.tensors
-    model(torch.randn(4, 3)).sum().backward()
+    loss.backward()
     assert replica_of(Tracked(model=model)).capture().description.tensors == before
 
 
