@@ -200,6 +200,12 @@ class Tracked:
         """Return each tensor's dtype and shape, or raise `StateError` if it cannot be saved."""
         signature = {}
         for name, tensor in (*self.parameters(), *self.buffers()):
+            if type(tensor).__module__.startswith("bitsandbytes."):
+                raise UsageError(
+                    f"ring mode does not support {name}, because bitsandbytes has quantized it "
+                    "and cannot load its scales from a peer",
+                    hint="load the base without quantization, or train QLoRA in restart mode",
+                )
             check_tensor(tensor, name)
             signature[name] = _form(tensor)
         return signature

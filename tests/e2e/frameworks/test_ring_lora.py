@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
 import torch
 from safetensors.torch import load_file
 
@@ -55,25 +54,10 @@ def test_join_and_checkpoints_omit_the_base(sandbox: Sandbox) -> None:
     print(f"join: {received} of {with_moments}; checkpoints: {size_of(root)} of {base_bytes}")
 
 
-@pytest.mark.parametrize(
-    "quantization",
-    ['{"load_in_4bit": true, "bnb_4bit_use_double_quant": true}', '{"load_in_8bit": true}'],
-)
-def test_qlora_has_the_weights_of_plain_python(sandbox: Sandbox, quantization: str) -> None:
+def test_qlora_is_refused_with_the_command_for_restart_mode(sandbox: Sandbox) -> None:
     require("bitsandbytes")
-    import transformers
-
-    config = transformers.LlamaConfig(
-        vocab_size=32,
-        hidden_size=64,
-        intermediate_size=64,
-        num_hidden_layers=1,
-        num_attention_heads=2,
-    )
-    transformers.LlamaForCausalLM(config).save_pretrained(sandbox.directory / "model")
-    variables = {"MODEL": "model", "QUANTIZATION": quantization}
-    expected = Training(sandbox, "python", "qlora", ARGUMENTS, **variables).run_with_python()
-    training = Training(sandbox, "ring", "qlora", ARGUMENTS, **variables)
-    run_with_a_join(training)
-    training.assert_equals(expected)
-    training.assert_no_step_was_repeated()
+    training = Training(sandbox, "ring", "quantized", ARGUMENTS)
+    shown = training.run(2, code=1)
+    assert "bitsandbytes has quantized it" in shown
+    assert "reknit run --attach --nproc-per-node 2" in shown
+    assert not training.events("batch")

@@ -209,24 +209,20 @@ config = transformers.GPT2Config(
 config.update({"resid_pdrop": dropout, "embd_pdrop": dropout, "attn_pdrop": dropout})
 config.bos_token_id = config.eos_token_id = 0
 config.tie_word_embeddings = "without count" not in FEATURES
-if "lora" in FEATURES or "qlora" in FEATURES:
-    import peft
-
-    if "lora" in FEATURES:  # This has the size of distilgpt2.
-        model = transformers.GPT2LMHeadModel(transformers.GPT2Config(n_layer=6))
-        for module in model.modules():
-            if isinstance(module, torch.nn.Dropout):
-                module.p = 0.0
-    else:
-        quantization = transformers.BitsAndBytesConfig(**json.loads(os.environ["QUANTIZATION"]))
-        model = transformers.AutoModelForCausalLM.from_pretrained(
-            os.environ["MODEL"], quantization_config=quantization
-        )
-    model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM"))
-elif "classifier" in FEATURES:
+if "lora" in FEATURES:  # This has the size of distilgpt2.
+    config = transformers.GPT2Config(n_layer=6, resid_pdrop=0, embd_pdrop=0, attn_pdrop=0)
+if "classifier" in FEATURES:
     model = transformers.GPT2ForSequenceClassification(config)
 else:
     model = transformers.GPT2LMHeadModel(config)
+if "quantized" in FEATURES:
+    model.save_pretrained(directory := f"{OUT}.{os.getpid()}")
+    quantization = transformers.BitsAndBytesConfig(load_in_4bit=True)
+    model = type(model).from_pretrained(directory, quantization_config=quantization)
+if "lora" in FEATURES or "quantized" in FEATURES:
+    import peft
+
+    model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM"))
 if "without count" in FEATURES:
     model = WithoutCount(model)
 if "counting buffer" in FEATURES:

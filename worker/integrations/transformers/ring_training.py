@@ -128,7 +128,12 @@ class _RingTraining:
         self._requested, train_from_state = request_checkpoint(
             trainer, original, args, kwargs, is_withheld=self._ring.is_state_available()
         )
-        return train_from_state()
+        try:
+            return train_from_state()
+        except UsageError as error:  # The ring's own hints are for a hand-written loop.
+            if error.hint != (hint := current_session.restart_mode_hint()):
+                error.add_note(f"hint: if this Trainer does not fit ring mode, {hint}")
+            raise
 
     # ------------------------------------------------------------------------------- The callbacks
 
@@ -361,12 +366,8 @@ class _RingTraining:
             return loss * count  # The ring reports the mean, and the Trainer adds its losses.
 
         self._additions.stage = "inside step"
-        try:
-            with self._local(), wrapped(accelerator, "backward", backward):
-                step = self._ring.compute_step(compute)
-        except UsageError as error:  # The ring's own hints are for a hand-written loop.
-            error.add_note(f"hint: for this Trainer, {current_session.restart_mode_hint()}")
-            raise
+        with self._local(), wrapped(accelerator, "backward", backward):
+            step = self._ring.compute_step(compute)
         self._additions.stage = "between steps"
         accelerator.sync_gradients = True
         _compat.set_token_count(trainer, tokens + round(step.metrics["tokens"] * count))
