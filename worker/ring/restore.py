@@ -12,7 +12,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.lr_scheduler import LambdaLR, LRScheduler
 
 from reknit._utils import log, msgpack_codec
 from reknit._utils.errors import (
@@ -264,7 +264,12 @@ class SavedStates:
                 f"identical results, pass --gradient-dtype {saved.gradient_dtype}",
             )
         objects = self._replica.tracked.non_modules
-        names = [name for name, value in objects.items() if isinstance(value, LRScheduler)]
+        names = [
+            name
+            for name, value in objects.items()
+            # The function of a `LambdaLR` is not saved, so its schedule is that of this run.
+            if isinstance(value, LRScheduler) and not isinstance(value, LambdaLR)
+        ]
         saved_total, total = schedule_of(saved).steps, self._batches.schedule.steps
         if names and (manifest.step, saved_total) != (step, total):
             warn_once(

@@ -175,4 +175,4 @@ class TrainerRing(Ring):
             # This worker has become the main process in a step that the run has not completed. Its
             # next process runs the rest of the script.
             current_session.at_script_end.pop_all()
-            raise SystemExit(os.EX_TEMPFAIL)
+            raise Left(error.reason, os.EX_TEMPFAIL)

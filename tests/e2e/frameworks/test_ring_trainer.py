@@ -143,10 +143,29 @@ def test_resume_undoes_the_callbacks_that_it_repeats(sandbox: Sandbox) -> None:
     assert "resum" in shown
 
 
+def test_finished_run_can_be_extended(sandbox: Sandbox) -> None:
+    arguments = {"lr_scheduler_type": "constant", "load_best_model_at_end": False}
+    expected = Training(sandbox, "python", "", arguments).run_with_python()
+    Training(sandbox, "ring", "", arguments | {"max_steps": 6}).run(2, "--job=trainer")
+    training = Training(sandbox, "ring", "", arguments)
+    assert "warning" not in training.run(2, "--job=trainer", "--resume=latest")
+    assert training.result["hash"] == expected.result["hash"]
+    training.assert_no_step_was_repeated()
+
+
+def test_micro_batch_without_labels_does_not_distort_the_logged_loss(sandbox: Sandbox) -> None:
+    expected = Training(sandbox, "python", "ignores count,no labels").run_with_python()
+    training = Training(sandbox, "ring", "ignores count,no labels")
+    assert "critical" not in training.run(2)
+    assert training.result["hash"] == expected.result["hash"]
+    # A step adds two or four losses of about log(32), and each log averages two steps.
+    assert all(9 < loss < 15 for loss in training.result["losses"]), training.result["losses"]
+
+
 def test_stream_gives_one_result(sandbox: Sandbox) -> None:
-    arguments = {"max_steps": 12}
+    arguments = {"max_steps": 12, "eval_strategy": "epoch", "save_strategy": "epoch"}
     alone = Training(sandbox, "alone", "stream", arguments)
-    alone.run(1)
+    assert "a stream without a length is a single epoch" in alone.run(1)
     training = Training(sandbox, "ring", "stream", arguments, FAULTS="main:forward:5")
     training.run(3)
     assert training.result == alone.result
@@ -186,6 +205,14 @@ def test_main_process_without_the_best_model_saves_nothing(sandbox: Sandbox) -> 
     training.open_gate()
     assert "the best model is missing" in training.wait(command, 1)
     assert not (training.directory / "model.safetensors").exists()
+
+
+def test_successor_keeps_an_attribute_that_a_repeated_callback_changes(sandbox: Sandbox) -> None:
+    expected = Training(sandbox, "python", "undeclared attribute").run_with_python()
+    # No replacement, which would lack the attribute, can join after the last step.
+    training = Training(sandbox, "ring", "undeclared attribute", FAULTS="main:forward:11")
+    training.run(2)
+    training.assert_equals(expected)
 
 
 def test_callback_does_not_keep_two_copies_of_its_hook(sandbox: Sandbox) -> None:

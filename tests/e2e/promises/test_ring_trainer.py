@@ -25,4 +25,5 @@ def test_trainer_has_the_weights_of_plain_python_when_its_main_process_dies_twic
     assert sorted(row["is_main"] for row in first_starts) == [False, False, True]
     victims = [row["pid"] for row in training.events("fault")]
     (saver,) = training.events("saved")
+    assert [row["pid"] for row in training.events("finally")] == [victims[1], saver["pid"]]
     assert {*victims, saver["pid"]} == {row["pid"] for row in first_starts}

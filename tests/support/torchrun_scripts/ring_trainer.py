@@ -82,6 +82,10 @@ class Observer(TrainerCallback):
         if state.is_world_process_zero:
             self.log = Path(f"{OUT}.log").open("a", buffering=1)  # noqa: SIM115
 
+    def on_epoch_begin(self, *_, **__):
+        if "undeclared attribute" in FEATURES:
+            trainer.factor *= 0.5
+
     def on_step_begin(self, *_, **__):
         reach("on_step_begin")
 
@@ -146,6 +150,7 @@ class WithoutCount(torch.nn.Module):
 
 class Subclass(Trainer):
     previous_loss = 0.0
+    factor = 1.0
 
     def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
         if model.training:
@@ -162,6 +167,7 @@ class Subclass(Trainer):
             model.count += 1
         if "carries state" in FEATURES:
             loss, self.previous_loss = loss * (1 + self.previous_loss), loss.item() / 10
+        loss = loss * self.factor
         return (loss, outputs) if return_outputs else loss
 
     def get_train_dataloader(self):
@@ -186,6 +192,8 @@ def collate(samples):
     batch = {"input_ids": labels.clamp(min=0), "attention_mask": (labels >= 0).long()}
     if "random collator" in FEATURES:
         labels[:, 2:][torch.rand(labels[:, 2:].shape) < 0.3] = -100
+    if "no labels" in FEATURES and tokens[0][0] % 5 == 0:
+        labels[:] = -100
     return batch | {"labels": batch["input_ids"][:, 0] % 2 if "classifier" in FEATURES else labels}
 
 
@@ -280,7 +288,10 @@ trainer = Subclass(
 checkpoint = os.environ.get("CHECKPOINT")
 if "own resume" in FEATURES:
     checkpoint = get_last_checkpoint(OUT) or checkpoint
-output = trainer.train(checkpoint)
+try:
+    output = trainer.train(checkpoint)
+finally:
+    record("finally")
 reach("after")
 if "second training" in FEATURES:
     trainer.train()

@@ -12,6 +12,7 @@ import copy
 import dataclasses
 import functools
 import itertools
+import math
 import numbers
 import os
 import time
@@ -30,7 +31,7 @@ from transformers.trainer_utils import has_length
 
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.integrations.trainers import wrapped
-from reknit.worker.process import current_session
+from reknit.worker.process import current_session, script_runner
 from reknit.worker.process.failure import Left
 from reknit.worker.process.global_generators import preserve_rng, seed_all
 from reknit.worker.process.metrics import log_scalars
@@ -62,10 +63,16 @@ def train(
     if trainer in _running:  # Both `attach` and `--attach` have wrapped this call.
         return original(*args, **kwargs)
     _reject_unsupported(trainer)
-    with TrainerRing(State() if state is None else state) as ring, ExitStack() as until_train_ends:
-        _running.append(trainer)
-        until_train_ends.callback(_running.clear)
-        return _RingTraining(trainer, ring, until_train_ends).run(original, args, kwargs)
+    try:
+        with TrainerRing(State() if state is None else state) as ring, ExitStack() as until_end:
+            _running.append(trainer)
+            until_end.callback(_running.clear)
+            return _RingTraining(trainer, ring, until_end).run(original, args, kwargs)
+    except Left as left:
+        # A `finally` block of the script could replace the result with this worker's weights.
+        if current_session.history.has_trained:
+            script_runner.exit_interpreter(script_runner.report(left))
+        raise
 
 
 class _RingTraining:
@@ -154,7 +161,11 @@ class _RingTraining:
         self._ring.allow_long_pause()
         if event not in _DECIDING_EVENTS:
             with self._local():
-                return call()
+                control = call()
+            if event == "on_train_begin":
+                owners = self._trainer, *self._trainer.callback_handler.callbacks
+                self._initial_attributes = [(vars(owner), vars(owner).copy()) for owner in owners]
+            return control
 
         if event in ("on_step_end", "on_epoch_end"):
             self._period = f"{state.global_step}/{event}"
@@ -200,9 +211,14 @@ class _RingTraining:
         self._prepare_directory()
 
         # Callbacks open their logs and progress bars at the start, and only on the main process.
-        _compat.reset_trackers(trainer)
         handler = trainer.callback_handler
-        with self._local(), preserve_rng(), self._ring.undoing_changes():
+        with (
+            self._local(),
+            preserve_rng(),
+            self._ring.undoing_changes(),
+            self._keeping_attributes(),
+        ):
+            _compat.reset_trackers(trainer)
             next_hook = RemovableHandle.next_id  # Each hook of torch receives the next ID.
             for event in ("on_train_begin", "on_epoch_begin"):
                 handler.call_event(event, trainer.args, trainer.state, TrainerControl())
@@ -212,6 +228,20 @@ class _RingTraining:
                 raise Left(reason, os.EX_TEMPFAIL)
             if interrupted:
                 interrupted()
+
+    @contextmanager
+    def _keeping_attributes(self) -> Iterator[None]:
+        """Restore the attributes of the Trainer and its callbacks that the training has assigned.
+
+        The other attributes may change, because a main process initializes more of them.
+        """
+        assigned = [
+            (live, {name: value for name, value in live.items() if value is not initial.get(name)})
+            for live, initial in self._initial_attributes
+        ]
+        yield
+        for live, values in assigned:
+            live.update(values)
 
     # ----------------------------------------------------------------------------------- The start
 
@@ -269,6 +299,10 @@ class _RingTraining:
             f"--slots {self._torchrun_slots} gives torchrun's {self._torchrun_slots * size}"
         )
 
+        strategies = trainer.args.eval_strategy, trainer.args.save_strategy
+        if "epoch" in strategies and not has_length(trainer.callback_handler.train_dataloader):
+            _warn("a stream without a length is a single epoch, so evaluate and save by steps")
+
     def _prepare_directory(self) -> None:
         self._files.remove_temporary_files()
         self._files.protect_later()
@@ -291,16 +325,15 @@ class _RingTraining:
 
     def _run_epoch(self, original: Callable[..., Any], call: _compat.Arguments) -> None:
         trainer = self._trainer
-        control = trainer.control
         steps_per_epoch = call.num_update_steps_per_epoch
         if self._start_time is None:
             self._additions.start(self._declared)
             if self._additions.stage != "inside step":
                 self._until_resumed.close()
-            self._progress.extend_if_longer(steps_per_epoch, print_notice)
             self._start_time = call.start_time - self._progress.position.seconds
-        if self._progress.position.finished or trainer.state.global_step >= trainer.state.max_steps:
-            control.should_training_stop = True
+        max_steps = trainer.state.max_steps
+        if trainer.state.global_step >= max_steps or self._additions.finished_with == max_steps:
+            trainer.control.should_training_stop = True
             return
 
         epoch, done = divmod(trainer.state.global_step, steps_per_epoch)
@@ -363,7 +396,11 @@ class _RingTraining:
             loss: torch.Tensor = original(model, inputs, *args, **kwargs)
             step.log(tokens=(_compat.token_count(trainer) - tokens, 1))
             _compat.set_token_count(trainer, tokens)
-            return loss * count  # The ring reports the mean, and the Trainer adds its losses.
+            # For example, the mean over a micro-batch without labels is NaN, but has no gradient.
+            if trainer.args.logging_nan_inf_filter and not loss.isfinite():
+                return torch.zeros_like(loss)
+            step.log(loss=(loss * count, 1))  # The ring averages, but the Trainer adds its losses.
+            return loss * count
 
         self._additions.stage = "inside step"
         with self._local(), wrapped(accelerator, "backward", backward):
@@ -371,7 +408,7 @@ class _RingTraining:
         self._additions.stage = "between steps"
         accelerator.sync_gradients = True
         _compat.set_token_count(trainer, tokens + round(step.metrics["tokens"] * count))
-        return torch.tensor(step.loss, device=device)
+        return torch.tensor(step.metrics.get("loss", math.nan), device=device)
 
     def _evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         metrics = original(*args, **kwargs)
@@ -409,7 +446,8 @@ class _RingTraining:
         trainer = self._trainer
         self._until_resumed.close()
         # If SIGTERM has made a callback stop the training, a resume must continue it.
-        self._progress.position.finished |= not self._ring.is_leaving
+        if not self._ring.is_leaving:
+            self._additions.finished_with = trainer.state.max_steps
         self._ring.finish()
         self._is_local = True
         self._take_role()
@@ -437,10 +475,12 @@ class _Additions:
 
     Attributes:
         stage: Where the Trainer was when the state was captured.
+        finished_with: The ``max_steps`` of a finished training. Another value continues it.
     """
 
     def __init__(self, trainer: Any) -> None:
         self.stage: Literal["new", "between steps", "inside step"] = "new"
+        self.finished_with: int | None = None
         self._trainer = trainer
         self._items: dict[str, Any] = {}
         self._received: dict[str, Any] = {}
@@ -453,11 +493,16 @@ class _Additions:
 
     def state_dict(self) -> dict[str, Any]:
         items = self._received | {name: item.state_dict() for name, item in self._items.items()}
-        directory = os.fspath(self._trainer.args.output_dir)
-        return {"stage": self.stage, "output_dir": directory, "items": items}
+        return {
+            "stage": self.stage,
+            "finished_with": self.finished_with,
+            "output_dir": os.fspath(self._trainer.args.output_dir),
+            "items": items,
+        }
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         self.stage = saved["stage"]
+        self.finished_with = saved["finished_with"]
         self._trainer.args.output_dir = saved["output_dir"]
         if not self._items:
             self._received = saved["items"]
