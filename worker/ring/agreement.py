@@ -55,7 +55,7 @@ class Position(msgspec.Struct):
     chain: int = 0
     owners: Owners = ()
     is_checkpointed: bool = False  # The state before `step` is being saved.
-    is_snapshotted: bool = False  # The nodes have copied that state to their memory.
+    is_snapshotted: bool = False  # The nodes may have copied that state to their memory.
     was_nonfinite: bool = False  # The previous step had a non-finite loss or gradient.
     ended_by: tuple[str, ...] = ()  # The workers whose scripts have ended the run with `break`.
     is_interrupted: bool = False  # The run ends only because its workers must leave.
@@ -99,7 +99,7 @@ class Position(msgspec.Struct):
         self.assign(commit.next_owners)
         if commit.compared:
             self.unverified_since = self.step
-        if commit.proposal.digests and commit.proposal.digests.base:
+        if commit.has_compared_base:
             self.base_unverified_since = self.step
         if is_data_exhausted:
             self.total = self.step
@@ -237,6 +237,11 @@ class Commit(msgspec.Struct):
     chain: int = 0
     compared: int = 0  # The number of audited slots.
     computed_again: int = 0  # The number of slots that a recovery has reassigned.
+
+    @property
+    def has_compared_base(self) -> bool:
+        """Whether all members have shown in this step that they have the same frozen base."""
+        return bool(self.proposal.digests and self.proposal.digests.base)
 
 
 def decide(

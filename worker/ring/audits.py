@@ -111,7 +111,7 @@ def compares_base(position: Position) -> bool:
     A saved state must not contain a flipped bit, and an audit must not blame a gradient for one.
     """
     is_copied = position.is_checkpointed or position.is_snapshotted
-    return is_copied or position.is_at_end or _is_scheduled(position)
+    return is_copied or _is_scheduled(position)
 
 
 def _is_scheduled(position: Position) -> bool:

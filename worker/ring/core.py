@@ -211,7 +211,7 @@ class RingCore:
         while not self.membership.has_finished and (self.position.is_at_end or not can_continue):
             with self._surviving_failures():
                 self.gradients.begin_step(self.position.step, 0)
-                digests, _ = self._hash_state(with_optimizer=True)
+                digests, _ = self._hash_state(with_optimizer=True, with_base=True)
                 reports = self._recover("end", digests=digests)
                 if self._is_settled:
                     self._save_final_state(reports)
@@ -272,7 +272,7 @@ class RingCore:
             if not links.is_aborted:
                 yield from compute(slot, True)
 
-    def _hash_state(self, *, with_optimizer: bool) -> tuple[Digests, list[int]]:
+    def _hash_state(self, *, with_optimizer: bool, with_base: bool) -> tuple[Digests, list[int]]:
         """Wait for the device, and return the digests and the slots that are not finite."""
         verifies = self.job.context.verify_weights
         if verifies:
@@ -280,7 +280,7 @@ class RingCore:
         nonfinite = self.gradients.finish()
         weights, sketch = self.replica.weights_digest() if verifies else (0, 0)
         optimizer = self.replica.optimizer_digest() if verifies and with_optimizer else 0
-        base = self.replica.base_digest() if verifies and audits.compares_base(self.position) else 0
+        base = self.replica.base_digest() if verifies and with_base else 0
         return Digests(
             weights ^ base, sketch, optimizer, self.gradients.shape.digest, base
         ), nonfinite
@@ -293,7 +293,9 @@ class RingCore:
         world = links.world
         slots = sorted(self.gradients.computed)
         # Hashing after the last slot also detects weights that have changed between two slots.
-        digests, nonfinite = self._hash_state(with_optimizer=position.is_checkpointed)
+        digests, nonfinite = self._hash_state(
+            with_optimizer=position.is_checkpointed, with_base=audits.compares_base(position)
+        )
         is_finite = not nonfinite and all(attempt.is_finite for attempt in self.audit.attempts)
         if not is_finite and not self._has_retried:
             # A transient fault disappears, whereas an overflow or a bad sample recurs and reaches
@@ -340,7 +342,8 @@ class RingCore:
             position.total = position.step
             return None
 
-        self._is_verified = True
+        if digests.base or not self.replica.base:  # Until then, a copied base must not vote.
+            self._is_verified = True
         commit = agreement.decide(
             proposal,
             position,
@@ -376,7 +379,7 @@ class RingCore:
         self._results.clear()
         if commit.compared and self.audit.attempts:
             self._is_proven = True
-        self.replica.shrink_base()
+        self.replica.shrink_base(was_compared=commit.has_compared_base)
         self.saving.commit(commit)
         self.batches.advance_after_commit(commit.step, commit.proposal.lanes)
         self.position.advance(commit, is_data_exhausted=self.batches.is_exhausted())

@@ -5,9 +5,10 @@ is none), followed by that description and by each tensor, in pieces. It omits t
 receiver already holds. The sender reads its live tensors. The receiver loads only after the last
 piece, so a broken link leaves its state intact, and the restore can read tied tensors repeatedly.
 
-The *frozen base* consists of the parameters that were frozen at the start, and that no committed
-step has trained since, if they are a large part of the model. Membership affects only the costs.
-Each copy and each transfer compares checksums, so a script may still change such a parameter.
+The *frozen base* consists of the parameters that were frozen at the start, if they are a large part
+of the model. Ordinary steps do not read it. Each copy and each transfer compares checksums, so a
+script may still change such a parameter. It leaves the base when a step trains it, or when all
+members have the same new value, as with a moving average.
 """
 
 from __future__ import annotations
@@ -63,7 +64,8 @@ class Replica:
     """The state that all workers share. ``notify`` prints a line on the main process.
 
     Attributes:
-        base: The names of the parameters in the frozen base, which are equal on all members.
+        base: The checksum of each parameter in the frozen base, by name, or None before its first
+            comparison. This is equal on all members.
         base_seconds: How long the latest `base_digest` has taken.
     """
 
@@ -83,7 +85,8 @@ class Replica:
         sizes = {name: weight.nbytes for name, weight in tracked.parameters()}
         frozen = sizes.keys() - dict(tracked.trained())
         is_base = is_worth_sharing(sum(sizes[name] for name in frozen), sum(sizes.values()))
-        self.base = frozen if is_base else set()
+        self.base: dict[str, int | None] = dict.fromkeys(sorted(frozen) if is_base else ())
+        self._base_checksums: dict[str, int] = {}  # From the latest `base_digest`.
         self.base_seconds = 0.0
         self._version = (0, 0)  # That of the modules and the base, when `_parameters` was listed.
         self._parameters: list[torch.Tensor] = []  # Outside the base.
@@ -94,10 +97,16 @@ class Replica:
         self._bytes: list[memoryview] = []
         self._addresses: list[int] = []
 
-    def shrink_base(self) -> None:
-        """Remove the parameters that a committed step has trained from the frozen base."""
-        if self.base:
-            self.base = self.base.difference(self._gradients.names)
+    def shrink_base(self, *, was_compared: bool) -> None:
+        """Remove the parameters that a committed step has trained, or has found to be changed."""
+        if was_compared:
+            self.base = {
+                name: checksum
+                for name, checksum in self._base_checksums.items()
+                if self.base[name] in (None, checksum)
+            }
+        for name in self.base.keys() & self._gradients.names:
+            del self.base[name]
 
     def _select(self, *, in_base: bool) -> list[torch.Tensor]:
         return [each for name, each in self.tracked.parameters() if (name in self.base) == in_base]
@@ -107,9 +116,10 @@ class Replica:
         if not self.base:
             return 0
         started = time.monotonic()
-        result = digest(checksums(self._select(in_base=True)))
+        weights = {name: each for name, each in self.tracked.parameters() if name in self.base}
+        self._base_checksums = dict(zip(weights, checksums(list(weights.values())), strict=True))
         self.base_seconds = time.monotonic() - started
-        return result
+        return digest(list(self._base_checksums.values()))
 
     def start_digest(self) -> None:
         """Start to hash the other weights on their devices. Wait for the downloads afterward."""
@@ -219,7 +229,7 @@ class Replica:
             "initially_trained": tracked.initially_trained,
             "initial_groups": tracked.initial_groups,
             "caches": sorted(tracked.caches),
-            "base": sorted(self.base),
+            "base": self.base,
         }
         captured = capture(tracked.items, values, gradients=False)
         base = {captured.indices.get(shard_identity(each)) for each in self._select(in_base=True)}
@@ -260,7 +270,7 @@ class Replica:
         for parameter, requires_grad in edited:
             parameter.requires_grad_(requires_grad)
         tracked.caches = set(metadata["caches"])
-        self.base = set(metadata.get("base", self.base))  # Version 0.5.0 did not save it.
+        self.base = dict(metadata.get("base", self.base))  # Version 0.5.0 did not save it.
         self._version = (0, 0)
 
     def held_tensors(self, *, only_base: bool = False) -> dict[int, torch.Tensor]:
@@ -286,7 +296,15 @@ class Replica:
         description = bytearray(msgpack_codec.encode(captured.description))
         send(msgpack_codec.encode(len(description)))
         pairs = zip(captured.description.tensors, captured.tensors, strict=True)
-        tensors = [live for stored, live in pairs if _key(stored) not in omitted]
+        sent = [(stored, live) for stored, live in pairs if _key(stored) not in omitted]
+        # This worker may be the only one left, so that no comparison can confirm its base.
+        if replaced := [stored.path for stored, _ in sent if stored.in_base]:
+            script_misuse.print_notice(
+                f"warning: this worker replaces the frozen {replaced[0]} of another worker, which "
+                "differs; unless the script changes it or initializes it randomly, the workers "
+                "have loaded different weights, or a bit has flipped"
+            )
+        tensors = [live for _, live in sent]
         for tensor in (torch.frombuffer(description, dtype=torch.uint8), *tensors):
             for start in range(0, tensor.nbytes, PIECE_BYTES):
                 send(raw(on_device(tensor, start, min(start + PIECE_BYTES, tensor.nbytes))).data)

@@ -77,4 +77,10 @@ def train(
                 model.layer.requires_grad_(True)
         if step.index == flips_at:
             model.layer.weight.data.view(torch.int32)[0, 0] ^= 1 << 22
-    return {"final": digest(model), "read": read, "compared": compared, "computed": computed}
+    return {
+        "final": digest(model),
+        "read": read,
+        "compared": compared,
+        "computed": computed,
+        "base": list(ring._session.loop.core.replica.base),
+    }

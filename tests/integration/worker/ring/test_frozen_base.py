@@ -44,11 +44,20 @@ def transfer(sender: Model, receiver: Model) -> int:
 
 
 @pytest.mark.parametrize(("seed", "is_sent"), [(0, False), (1, True)])
-def test_base_is_sent_only_if_it_differs(tmp_path: Path, seed: int, is_sent: bool) -> None:
+def test_base_is_sent_only_if_it_differs_and_then_with_a_warning(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], seed: int, is_sent: bool
+) -> None:
     sender = Model(str(tmp_path / "a"), 0)
     sender.head.weight.data += 1
     size = transfer(sender, Model(str(tmp_path / "b"), seed))
     assert size > sender.table.nbytes if is_sent else size < 10_000
+    assert ("replaces the frozen model.table" in capsys.readouterr().err) == is_sent
+
+
+def test_moving_average_leaves_the_base(tmp_path: Path) -> None:
+    result = alone(SCRIPT, tmp_path, changes_base=True)
+    # The script edits the table, trains `layer`, and averages only the weight of `average`.
+    assert result["base"] == ["model.average.bias"]
 
 
 def test_omitted_base_that_a_load_hook_overwrites_is_refused(tmp_path: Path) -> None:

@@ -128,8 +128,9 @@ class Gradients:
 class Replica:
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
+        self.base: dict[str, int] = {}
 
-    def shrink_base(self) -> None:
+    def shrink_base(self, *, was_compared: bool) -> None:
         pass
 
     def base_digest(self) -> int:
