@@ -228,7 +228,8 @@ class Attempts(Struct):
     restarts_without_progress: int = 0
     series: FailureSeries | None = None
     hang_expiries: int = 0  # Of `--stuck-after`, since the last progress.
-    stuck_factor: int = 1  # It outlasts progress, because the next evaluation takes as long.
+    # 0 once the default limit has given way. That lasts, since the next evaluation takes as long.
+    stuck_factor: int = 1
 
     numerical_checks: NumericalChecks = NumericalChecks()  # For the ranks of the next attempt.
     rollback_step: int = 0  # The step to which the latest rollback has returned.

@@ -14,6 +14,8 @@ Ticks between steps 2 and 3 repeat the decision, and `decide_to_publish` drops t
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from reknit.bus.reducer_types import Decision, Disconnected, ReducerInput, Tick
 from reknit.events import (
     AgentJoined,
@@ -194,6 +196,9 @@ def _start_run(state: MembershipState, spec: JobSubmitted) -> None:
     # log publishes its last membership again, which another run's generation would make stale.
     generation = 0 if spec.continuation else previous.generation
     state.log_state = LogState(spec, generation, previous.last_seqs, previous.clock)
+    state.log_state.attempts.node_faults = tuple(
+        replace(fault, at=previous.clock + fault.at) for fault in spec.node_faults
+    )
     if spec.resume:
         state.log_state.resumed_fingerprint = dataset_fingerprint(previous)
     # Without the time of the latest heartbeat, the service would assume a local outage.

@@ -325,11 +325,6 @@ class LogState(Struct):
             return self.requested_workers
         return self.spec.max_nodes * self.spec.nproc_per_node
 
-    @property
-    def stuck_after(self) -> float:
-        """The current limit for hangs in restart mode; 0 if there is none."""
-        return self.spec.stuck_after * self.attempts.stuck_factor
-
     def last_seq(self, kind: type) -> int:
         """Return the stream sequence that a compare-and-set of this event type must match."""
         return self.last_seqs.get(kind, 0)

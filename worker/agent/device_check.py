@@ -17,6 +17,7 @@ from pathlib import Path
 
 TIMEOUT = 30.0
 FAULT_PREFIX = "reknit device fault: "  # The output may also have a warning or a traceback.
+ANSWER_LINE = "reknit device check: a GPU has answered"
 _PORT_RECOVERY_SECONDS = 15  # A link that flaps needs some seconds to return.
 
 
@@ -33,11 +34,13 @@ class Devices:
                 os.environ.get("CUDA_VISIBLE_DEVICES", all_indexes).replace(",", " ").split()
             )
         self.exist = bool(self._gpus or self._ports)
+        self.has_answered = False  # Whether a GPU has answered NVML in an earlier check.
 
     def command(self, rank_count: int, *, ports: bool) -> str:
         """Return the shell command of a check. Further visible GPUs may belong to another job."""
         gpus = " ".join(self._gpus[:rank_count])
-        return shlex.join([sys.executable, "-P", __file__, gpus, *(self._ports if ports else ())])
+        arguments = [gpus, str(self.has_answered), *(self._ports if ports else ())]
+        return shlex.join([sys.executable, "-P", __file__, *arguments])
 
 
 def _state(port: Path) -> str:
@@ -47,9 +50,10 @@ def _state(port: Path) -> str:
         return ""
 
 
-def _gpu_fault(gpus: Iterable[str]) -> str | None:
+def _gpu_fault(gpus: Iterable[str], *, has_answered: bool = False) -> str | None:
     import pynvml  # noqa: PLC0415 - It would delay the start of each agent.
 
+    unknown = None
     for gpu in gpus:
         name = f"GPU {gpu}"
         try:
@@ -61,6 +65,8 @@ def _gpu_fault(gpus: Iterable[str]) -> str | None:
             else:
                 handle = pynvml.nvmlDeviceGetHandleByUUID(gpu)
             pynvml.nvmlDeviceGetMemoryInfo(handle)  # NVML may have cached the previous answers.
+            has_answered = True
+            print(ANSWER_LINE, flush=True)  # noqa: T201
             query = [pynvml.NVML_FI_DEV_GET_GPU_RECOVERY_ACTION]
             (action,) = pynvml.nvmlDeviceGetFieldValues(handle, query)
             # The actions that only drain a GPU leave it usable.
@@ -72,7 +78,10 @@ def _gpu_fault(gpus: Iterable[str]) -> str | None:
         except pynvml.NVMLError as error:
             if error.value in (pynvml.NVML_ERROR_GPU_IS_LOST, pynvml.NVML_ERROR_RESET_REQUIRED):
                 return f"{name}: {error}"
-    return None
+            if error.value == pynvml.NVML_ERROR_UNKNOWN:
+                unknown = f"{name}: {error}"
+    # A GPU that has fallen off the bus gives this error, but so does NVML in some containers.
+    return unknown if has_answered else None
 
 
 def _port_fault(ports: Iterable[str]) -> str | None:
@@ -84,7 +93,7 @@ def _port_fault(ports: Iterable[str]) -> str | None:
     return f"an InfiniBand port is down: {', '.join(ports)}"
 
 
-if __name__ == "__main__" and (
-    fault := _gpu_fault(sys.argv[1].split()) or _port_fault(sys.argv[2:])
-):
-    sys.exit(FAULT_PREFIX + fault)
+if __name__ == "__main__":
+    _, gpus, has_answered, *ports = sys.argv
+    if fault := _gpu_fault(gpus.split(), has_answered=has_answered == "True") or _port_fault(ports):
+        sys.exit(FAULT_PREFIX + fault)

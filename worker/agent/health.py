@@ -74,6 +74,7 @@ class DeviceCheck(HealthCheck):
         """Return the evidence against a device, if there is any."""
         self._command = f"exec {self._devices.command(rank_count, ports=ports)}"
         checked = await self.run()
+        self._devices.has_answered |= device_check.ANSWER_LINE in checked.output
         return checked.output.partition(device_check.FAULT_PREFIX)[2] or None
 
 

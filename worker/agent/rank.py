@@ -68,6 +68,7 @@ class RankProgress:
         self.steps = RateMeter()
         self.collectives = RateMeter()
         self._loop_started_at: float | None = None
+        self._has_left_loop = False
         self._idle_seconds = self._idle_checked_at = 0.0
 
     def observe_counter(self, counter: CounterReading) -> None:
@@ -79,6 +80,7 @@ class RankProgress:
 
     def observe_looping(self, now: float, looping: bool) -> None:
         """Record whether the script is in `state.loop()`."""
+        self._has_left_loop = not looping
         if not looping:
             self._loop_started_at = None
         elif self._loop_started_at is None:
@@ -92,6 +94,8 @@ class RankProgress:
         A rank is idle while it is in its loop, is not saving, and neither completes a step nor
         starts a collective. The agent sees that even if the rank hangs while it holds the GIL.
         """
+        if stall and self._has_left_loop:
+            stall = msgspec.structs.replace(stall, after_training=True)
         if self._loop_started_at is None or self.counter.is_saving:
             self._idle_seconds = 0.0
             return stall

@@ -278,6 +278,7 @@ class StallTracker:
             sequence=oldest.sequence,
             timed_out=any(map(has_timed_out, pending)),
             open_ended=oldest.is_p2p,
+            timeout=oldest.timeout,
         )
 
     def waits_in_collective(self, counters: list[Counters]) -> bool:

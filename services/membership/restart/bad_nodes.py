@@ -1,25 +1,36 @@
-"""Decides which nodes are bad, and what the job may pay to leave them.
+"""Decides which nodes are bad, and which remedies that justifies.
 
-Stronger evidence justifies a more expensive remedy:
+This table is the whole policy. A job uses the first permitted remedy that it has:
 
-    Evidence                                      Spare   Shrink        Exit for a replacement
-    A killed rank is slow to exit.                yes     no            no
-    The node is slow (`--predict-failures act`).  yes     no            no
-    One device error                              yes     no            no
-    Other failures that repeat only there         yes     for a while   no
-    Five of them at different steps in an hour    yes     yes           yes
-    Two device errors                             yes     yes           yes
-    A failed check, or an unkillable rank         yes     yes           yes
+    Evidence against a node                                      Spare   Shrink, or else exit
+    A killed rank is slow to exit.                               yes     no
+    The node is slow (`--predict-failures act`).                 yes     no
+    One hardware error                                           yes     no
+    Two hardware errors, a failed check, or an unkillable rank   yes     yes
+    Trial: the node alone has failed three times in an hour.     yes     yes
+    Trial: a repeated failure of the node alone, or a repeated   yes     yes
+    accelerator error on any nodes, is about to end the job.
 
-A check counts until it passes, and a fault for a day. Evidence must distinguish a node from the
-others. Suppose that a bad sample makes rank 3 fail twice on node b, so that the spare c takes over.
-When rank 3 fails on c too, all three faults are attributed to the script, and b is *cleared*.
+    What is no evidence
+    A kill from outside, a hang without a suspect, and running out of memory after progress
+    A check that all nodes fail, and unkillable ranks on several nodes or while storage fails
+    An error that is attributed to the script, which happens if
+      - several nodes or a job's only node raise it, unless it is an accelerator error;
+      - it recurs on another node after a trial, or after slowness; or
+      - it recurs as a hardware error after two nodes, or groups of nodes, in turn have had it.
+
+A check counts until it passes, and a fault for a day. An error *recurs* if it has the same
+signature, and either has the same rank or follows within an hour. A node fails *alone* if other
+nodes have had its error at most once. A hardware error on all nodes is only an accelerator error.
+
+A *trial* lets another node decide, so it does not mark a node as faulty. Suppose that a bad sample
+makes rank 3 fail three times on node b, so that the spare c takes over. When the error recurs on c,
+it is attributed to the script, and b is *cleared*.
 """
 
 from __future__ import annotations
 
 import functools
-import itertools
 import math
 from collections.abc import Collection, Iterator
 from typing import Literal, NamedTuple
@@ -31,28 +42,21 @@ from reknit.events import NodeFault, NodeJudged
 from reknit.services.membership.attempts import Attempt
 from reknit.services.membership.state import LogState
 
+from .root_cause import is_accelerator_error
+
 HOUR = 3600.0
 DAY = 24 * HOUR
-_FAILURES_FOR_REPLACEMENT = 5
-# A job that has shrunk learns only from another attempt whether the node was at fault. It makes
-# that attempt after these seconds, which each further failure multiplies by the factor.
-_FIRST_PROBATION = 600.0
-_PROBATION_FACTOR = 4
+_FAILURES_FOR_TRIAL = 3
 _MAX_FAULTS_PER_NODE = 10  # Each membership carries the faults.
 
 
 class Verdict(NamedTuple):
-    """Why a node is bad. A spare replaces any such node. Times are on the broker's clock."""
+    """Why a node is bad. A spare replaces any such node."""
 
     evidence: str
-    is_conclusive: bool  # It justifies an exit for a replacement.
+    is_conclusive: bool  # It justifies shrinking, and an exit for a replacement.
     is_hardware: bool = False
-    until: float = math.inf
-    probation_end: float = -math.inf
-
-    def justifies_shrinking(self, now: float) -> bool:
-        """Return whether a job without a spare should rather run without the node."""
-        return self.is_conclusive or now < self.probation_end
+    until: float = math.inf  # On the broker's clock.
 
 
 def judge(log_state: LogState, now: float) -> dict[str, Verdict]:
@@ -104,75 +108,90 @@ def _judge_node(node: str, faults: tuple[NodeFault, ...]) -> Verdict | None:
     own = [fault for fault in faults if fault.node == node]
     latest = own[-1]
     until = latest.at + DAY
-    series_start = next(fault.at for fault in own if fault.series == latest.series)
-    in_day, in_hour, in_series = (
-        _local_failures(node, faults, since)
-        for since in (latest.at - DAY, latest.at - HOUR, series_start)
-    )
-    is_frequent = len({fault.series for fault in in_hour}) >= _FAILURES_FOR_REPLACEMENT
-
-    if device_errors := [fault for fault in own if fault.kind == "device"]:
-        # A broken device may fail differently in the next attempt, for example as unavailable.
-        is_recent = latest.at - device_errors[-1].at < HOUR
-        has_recurred = len(device_errors) > 1 or is_frequent or (is_recent and len(in_hour) > 1)
-        count = format_count(len(device_errors), "device error")
-        evidence = f"{count}, most recently: {device_errors[-1].error}"
-        return Verdict(evidence, has_recurred, is_hardware=True, until=until)
-    # With the shorter periods, an old failure elsewhere does not protect a node that keeps failing.
-    for failures, needed in (in_day, 2), (in_hour, 3), (in_series, 3):
-        if len(failures) >= needed:
-            evidence = f"{len(failures)} failures only there, most recently: {failures[-1].error}"
-            probation = _FIRST_PROBATION * _PROBATION_FACTOR ** (len(own) - 2)
-            return Verdict(evidence, is_frequent, until=until, probation_end=latest.at + probation)
+    trials = [fault for fault in own if fault.is_on_trial]
+    if errors := [fault for fault in own if fault.kind == "device"]:
+        evidence = f"{format_count(len(errors), 'device error')}, most recently: {errors[-1].error}"
+        return Verdict(evidence, len(errors) > 1 or bool(trials), is_hardware=True, until=until)
+    if trials:
+        evidence = f"repeated failures, whose cause only another node can show: {trials[-1].error}"
+        return Verdict(evidence, is_conclusive=True, until=trials[-1].at + DAY)
     if latest.kind == "slow":
         return Verdict(latest.error, is_conclusive=False, until=until)
     return None
 
 
-def _local_failures(node: str, faults: tuple[NodeFault, ...], since: float) -> list[NodeFault]:
-    """Return a node's failures that have occurred elsewhere neither alike nor at the same step."""
-    failures = [fault for fault in faults if fault.kind == "failure"]
-    # The first failure at a step excuses no other node, because its restart may expose a fault.
-    series = {fault.series for fault in failures if not fault.node} | {
-        fault.series
-        for previous, fault in itertools.pairwise(failures)
-        if fault.node != node and fault.series == previous.series
-    }
-    recent = [fault for fault in failures if fault.at >= since]
-    signatures = {fault.signature for fault in recent if fault.node != node}
-    return [each for each in recent if not (each.signature in signatures or each.series in series)]
-
-
 def record_fault(log_state: LogState, fault: NodeFault, nodes: Collection[str]) -> None:
-    """Record a fault of the latest attempt against the nodes that had it, or against the script."""
+    """Record a fault of the latest attempt against the nodes that had it, or against the script.
+
+    Empty `nodes` attribute it to the script.
+    """
     attempts = log_state.attempts
     assert attempts.latest
     faults = [each for each in attempts.node_faults if fault.at - each.at < DAY]
-    alike = [each for each in faults if each.signature == fault.signature]
+    related = [each for each in faults if _recurs(each, fault)]
 
-    # A spare can have a broken device too, so a device error cannot follow its rank.
-    if fault.kind == "device":
-        related = [each for each in alike if each.series == fault.series]
-        earlier = {each.node for each in related}
-        affected = earlier.union(nodes)
-        # The first error stops the other ranks, so a common one may show on one node at a time.
-        keeps_moving = len(earlier) > 1 and earlier.isdisjoint(nodes)
-        is_general = (
-            keeps_moving or None in earlier or _affects_all(affected, attempts.latest.nodes)
-        )
-    else:
-        related = [each for each in alike if each.rank == fault.rank]
-        has_followed_rank = any(each.node not in nodes for each in related)
-        is_general = has_followed_rank or len(nodes) != 1 or len(log_state.nodes) == 1
-
-    if is_general:
+    if not nodes or _is_caused_by_script(fault, nodes, related, log_state):
+        cleared = {each.node for each in related}
+        # The other errors of a trial are no evidence without this one.
+        related += [each for each in faults if each.is_on_trial and each.node in cleared]
         faults = [*(each for each in faults if each not in related), fault]
     else:
         faults += [replace(fault, node=node) for node in sorted(nodes)]
+        # The first error stops the other ranks, so a common one may show on one node at a time.
+        related = [each for each in faults if _recurs(each, fault)]
+        if fault.kind == "device" and _affects_all(_nodes_of(related), attempts.latest.nodes):
+            faults = [replace(each, kind="failure") if each in related else each for each in faults]
     for node in (None, *nodes):
         for oldest in [each for each in faults if each.node == node][:-_MAX_FAULTS_PER_NODE]:
             faults.remove(oldest)
     attempts.node_faults = tuple(faults)
+
+
+def _recurs(earlier: NodeFault, fault: NodeFault) -> bool:
+    is_near = earlier.rank == fault.rank or fault.at - earlier.at < HOUR
+    return is_near and earlier.signature == fault.signature
+
+
+def _nodes_of(faults: Collection[NodeFault]) -> set[str | None]:
+    return {fault.node for fault in faults}
+
+
+def _is_caused_by_script(
+    fault: NodeFault, nodes: Collection[str], related: Collection[NodeFault], log_state: LogState
+) -> bool:
+    if None in _nodes_of(related):
+        return True
+    suspected = {
+        each.node: each.at for each in related if each.is_on_trial or each.kind != "failure"
+    }
+    # The nodes of a group were suspected at the same time. A new node can be broken too.
+    turns = len(set(suspected.values()))
+    if turns > (fault.kind == "device") and not suspected.keys() >= set(nodes):
+        return True
+    is_ordinary = fault.kind == "failure" and not is_accelerator_error(fault.signature)
+    return is_ordinary and (len(nodes) > 1 or len(log_state.nodes) == 1)
+
+
+def start_trial(log_state: LogState, *, would_end_run: bool) -> None:
+    """Put nodes on trial, if the failure that was just recorded justifies that."""
+    faults = log_state.attempts.node_faults
+    fault = faults[-1]
+    related = [each for each in faults if _recurs(each, fault)]
+    is_alone = sum(each.node != fault.node for each in related) <= 1
+    own = [each for each in faults if each.node == fault.node and each.kind != "slow"]
+    recent = [each for each in own if fault.at - each.at < HOUR]
+    is_repeated = len(recent) > 1 or sum(each in related for each in own) > 1
+
+    if would_end_run and is_accelerator_error(fault.signature):
+        tried = related
+    elif is_alone and (len(recent) >= _FAILURES_FOR_TRIAL or (would_end_run and is_repeated)):
+        tried = recent
+    else:
+        return
+    log_state.attempts.node_faults = tuple(
+        replace(each, at=fault.at, is_on_trial=True) if each.node and each in tried else each
+        for each in faults
+    )
 
 
 def record_slowness(log_state: LogState, attempt: Attempt, node: str, evidence: str) -> None:
@@ -190,8 +209,8 @@ def announcements(log_state: LogState, now: float, used: Collection[str]) -> Ite
         if verdict := verdicts.get(node):
             state = "needed" if node in used else "left"
             until = verdict.until if math.isfinite(verdict.until) else None
-            is_faulty = verdict.is_hardware or verdict.is_conclusive
-            event = replace(event, evidence=verdict.evidence, is_faulty=is_faulty, until=until)
+            evidence, is_faulty = verdict.evidence, verdict.is_hardware
+            event = replace(event, evidence=evidence, is_faulty=is_faulty, until=until)
         elif previous.is_bad:
             state = "expired" if previous.until and now >= previous.until else "cleared"
         else:

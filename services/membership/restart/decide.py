@@ -143,7 +143,7 @@ class RestartTick:
         # The ranks of an unresponsive node could not save for a resize.
         if log_state.stop_request or nodes.is_in_outage:
             return None
-        if hang := detect_hang(attempt, self._local, log_state.stuck_after):
+        if hang := detect_hang(attempt, self._local, log_state):
             return hang
         # Once a rank has finished, a restart would repeat the end of the script.
         if attempt.exits or not log_state.spec.may_resize:
@@ -157,7 +157,7 @@ class RestartTick:
         log_state, nodes, ready = self._log_state, self._nodes, self._attempts.ready
         if end := retries.failure_of_run(log_state, nodes.live):
             if attempt and attempt.has_failed_to_start and not log_state.stop_request:
-                end = self._exit_for_replacement(retries.hardware_suspects(log_state)) or end
+                end = self._exit_for_replacement(retries.bad_suspects(log_state)) or end
             return None if nodes.delays_end(end) else end
         if stop := log_state.stop_request:
             return JobFinished(log_state.run, "stopped", stop.reason or "a stop was requested")
@@ -231,15 +231,13 @@ class RestartTick:
             members=members,
             added=tuple(member.worker for member in members if member.worker not in before),
             spare_announcements=self._attempts.spare_announcements,
-            node_faults=self._attempts.node_faults,
         )
         if not previous:
             return world
         cause = previous.failure.error if previous.failure else previous.planned_stop_reason
         reason = f"restarted {size}, because {cause}"
-        if previous.has_hang_expired and self._attempts.hang_expiries > 1:
-            limit = self._log_state.stuck_after
-            reason += f"; the script may need more time there, so --stuck-after is now {limit:g} s"
+        if previous.has_hang_expired and not self._attempts.stuck_factor:
+            reason += "; the script may need more time there, so only its own timeout applies now"
         return replace(
             world,
             reason=reason,
@@ -253,7 +251,8 @@ class RestartTick:
         if not (bad and self._log_state.spec.exit_on_bad_node):
             return None
         reason = "; ".join(f"node {node} must be replaced ({bad[node].evidence})" for node in bad)
-        return JobFinished(self._log_state.run, "failed", reason, bad_nodes=tuple(bad))
+        run, faults = self._log_state.run, self._attempts.node_faults
+        return JobFinished(run, "failed", reason, bad_nodes=tuple(bad), node_faults=faults)
 
     def _time_out(self, lost: tuple[Evidence, ...] = ()) -> WorldChanged:
         reason = runs.describe_join_timeout(self._log_state.spec.join_timeout, self._nodes.shortage)
@@ -276,6 +275,7 @@ class RestartTick:
             restarts_without_progress=attempts.restarts_without_progress,
             numerical_checks=attempts.numerical_checks,
             size_limits=attempts.size_limits,
+            node_faults=attempts.node_faults,
             stuck_factor=attempts.stuck_factor,
             **fields,
         )

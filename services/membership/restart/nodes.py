@@ -79,7 +79,7 @@ class Nodes:
         self._quarantined = set(log_state.quarantined_nodes(local.broker_time))
         for node, verdict in self.bad.items():
             # A script that is not known to resume has no restart left for a retry on the node.
-            if verdict.justifies_shrinking(local.broker_time) or not log_state.spec.known_to_resume:
+            if verdict.is_conclusive or not log_state.spec.known_to_resume:
                 self._quarantined.add(node)
         self._being_checked = {
             node

@@ -9,9 +9,9 @@ A failure ends the run of a script that is not known to resume. Otherwise, there
 Suppose that under the second policy, three attempts raise the same exception without progress:
 
 1. A rank on node a fails. The ranks restart immediately.
-2. A rank on node a fails again. The ranks restart after a pause, and without that node if the job
-   can leave it. See `bad_nodes`.
-3. A rank on node b fails, so the script is at fault. The run ends if its retry period has expired.
+2. A rank on node a fails again, after the retry period. Instead of ending, the job tries once
+   without that node, if it can. See `bad_nodes`.
+3. A rank on node b fails, so the script is at fault, and the run ends.
 
 A numerical fault causes a *rollback* instead, which is a planned restart from an earlier step. See
 docs/design/state.md.
@@ -36,7 +36,7 @@ from reknit.services.membership.attempts import Attempt, Attempts, FailureSeries
 from reknit.services.membership.state import LogState
 
 from . import bad_nodes
-from .root_cause import DEVICE_ERRORS, nodes_failing_alike
+from .root_cause import DEVICE_ERRORS, is_accelerator_error, is_out_of_memory, nodes_failing_alike
 from .world_sizes import blame_size, can_run, could_ever_run, last_resort
 
 # The duration that counts as progress if the steps are inconclusive. A deadlock lasts until a
@@ -45,8 +45,6 @@ PROGRESS_SECONDS = 3600.0
 # Suppose that a run returns from a NaN at step 105 to step 100, and a new fault occurs at step 108,
 # before a later state is saved. Each fault appears transient, so this could repeat forever.
 MAX_ROLLBACKS_WITHOUT_PROGRESS = 4
-# The factor of `--stuck-after` after each of its expiries at one step. The next one ends the run.
-_STUCK_FACTORS = {1: 1, 2: 2, 3: 4}
 _RESTART_IS_USELESS = "a restart would not help"
 
 
@@ -54,35 +52,46 @@ def handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
     """Count an ended attempt's failure against its new world size, or else against the job."""
     spec, attempts, now = log_state.spec, log_state.attempts, log_state.clock
     node = attempt.members[failure.rank].node
-    if attempt.has_hang_expired:
-        attempts.hang_expiries += 1
-        factor = _STUCK_FACTORS.get(attempts.hang_expiries, 1)
-        attempts.stuck_factor = max(attempts.stuck_factor, factor)
+    attempts.hang_expiries += attempt.has_hang_expired
+    # The user has not chosen the default limit for hangs, so it must not end a healthy job.
+    has_default_expired = attempt.has_hang_expired and bool(spec.resumable_stuck_after)
+    if has_default_expired:
         attempts.series = None  # The wait must not use up the retry period.
-    _blame(log_state, attempt, failure, {node, *nodes_failing_alike(attempt, failure)})
+        attempts.stuck_factor = 0 if attempts.hang_expiries > 1 else 1
+    is_evidence = _is_evidence(attempts, attempt, failure)
+    if is_evidence:
+        _blame(log_state, failure, {node, *nodes_failing_alike(attempt, failure)})
+        bad_nodes.start_trial(log_state, would_end_run=False)
 
+    is_device_error = failure.signature in DEVICE_ERRORS
     has_left = node in attempt.lost or log_state.has_left(node)
     may_shrink = spec.may_resize and has_left and not failure.is_script_failure
     if not (spec.known_to_resume or may_shrink):
         exit_ = attempt.exits.get(failure.worker)
         if exit_ and spec.max_restarts and not failure.fatal:
             attempt.has_failed_to_start = exit_.before_first_collective
+        # A hardware error gets its one restart anyway, even on the same node.
+        is_unclear = is_accelerator_error(failure.signature) and not is_device_error
+        if attempt.has_failed_to_start and is_evidence and is_unclear:
+            _start_last_trial(log_state, node)
         _give_up(log_state, failure, _RESTART_IS_USELESS if failure.fatal else NOT_KNOWN_TO_RESUME)
         return
 
     # An external failure, such as the loss of a node, causes no pause.
     series = None
-    if failure.is_script_failure and not attempt.has_hang_expired:
+    if failure.is_script_failure and not has_default_expired:
         series = (attempts.series or FailureSeries(now)).with_failure()
+    reason = _reason_to_give_up(log_state, attempt, failure, series)
     # A job that can leave the node deserves another attempt, even after its retry period.
-    may_be_node = not failure.unattributed and _can_leave(log_state, node)
-    reason = _reason_to_give_up(log_state, failure, None if may_be_node else series)
+    if reason and is_evidence and not _reason_to_give_up(log_state, attempt, failure, None):
+        _start_last_trial(log_state, node)
+        reason = None if _can_leave(log_state, node) else reason
 
     # A job that runs out of memory after a resize returns to its size without using up a restart.
-    is_device_error = failure.signature in DEVICE_ERRORS
     if not is_device_error and blame_size(log_state, attempt, failure, would_end_run=bool(reason)):
-        if node in attempts.fallback_nodes:  # It has worked at the previous size, which clears it.
-            _blame(log_state, attempt, failure, nodes=set())
+        # The node has worked at the previous size, which clears it.
+        if is_evidence and node in attempts.fallback_nodes:
+            _blame(log_state, failure, nodes=set())
         return
     attempts.series = series or attempts.series
     attempts.last_signature = failure.signature
@@ -100,22 +109,34 @@ def handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
     series.total_pause += attempt.retry_pause
 
 
-def _blame(log_state: LogState, attempt: Attempt, failure: WorkerFailed, nodes: set[str]) -> None:
-    attempts, signature = log_state.attempts, failure.signature
-    # A long evaluation on one rank looks like a hang of its node, so a longer limit comes first.
-    tries_longer_limit = attempt.has_hang_expired and attempts.hang_expiries == 2
-    if not failure.is_script_failure or failure.unattributed or tries_longer_limit:
-        return
+def _is_evidence(attempts: Attempts, attempt: Attempt, failure: WorkerFailed) -> bool:
+    """Return whether a failure counts against its node. The table in `bad_nodes` has the rules."""
+    if failure.cause is FailureCause.HANG:
+        return not failure.unattributed
+    if not failure.is_script_failure:
+        return False
+    has_progressed = not attempts.restarts_without_progress
+    return not (has_progressed and is_out_of_memory(attempt.exits[failure.worker]))
+
+
+def _blame(log_state: LogState, failure: WorkerFailed, nodes: set[str]) -> None:
+    signature = failure.signature
     fault = NodeFault(
         "device" if signature in DEVICE_ERRORS else "failure",
         log_state.clock,
         failure.error,
         failure.rank,
         "hang" if failure.cause is FailureCause.HANG else signature,  # The stack may vary.
-        # Each restart increments both counts, and progress resets the second.
-        series=log_state.restarts - attempts.restarts_without_progress,
     )
     bad_nodes.record_fault(log_state, fault, nodes)
+
+
+def _start_last_trial(log_state: LogState, node: str) -> None:
+    """Start a trial instead of ending the run, unless the job has no other nodes to try."""
+    faults = log_state.attempts.node_faults
+    bad_nodes.start_trial(log_state, would_end_run=True)
+    if not _can_leave(log_state, node):
+        log_state.attempts.node_faults = faults
 
 
 def _can_leave(log_state: LogState, node: str) -> bool:
@@ -129,25 +150,25 @@ def _can_leave(log_state: LogState, node: str) -> bool:
 
 
 def reconsider_failed_start(log_state: LogState, attempt: Attempt) -> None:
-    """Give a script that is not known to resume its one restart, if hardware has failed it.
+    """Give a script that is not known to resume its one restart, if a node has failed it.
 
     The evidence may be the result of a check, which arrives after the root cause.
     """
-    if attempt.has_failed_to_start and not log_state.restarts and hardware_suspects(log_state):
+    if attempt.has_failed_to_start and not log_state.restarts and bad_suspects(log_state):
         log_state.attempts.end = None
         log_state.restarts += 1
 
 
-def hardware_suspects(log_state: LogState) -> set[str]:
-    """Return the nodes that may have failed the latest attempt, and have hardware evidence."""
+def bad_suspects(log_state: LogState) -> set[str]:
+    """Return the nodes that may have failed the latest attempt, and are faulty or on trial."""
     attempt, verdicts = log_state.attempts.latest, bad_nodes.judge(log_state, log_state.clock)
     assert attempt
-    faulty = {node for node, verdict in verdicts.items() if verdict.is_hardware}
-    return faulty.intersection(member.node for member in attempt.suspects)
+    bad = {node for node, each in verdicts.items() if each.is_hardware or each.is_conclusive}
+    return bad.intersection(member.node for member in attempt.suspects)
 
 
 def _reason_to_give_up(
-    log_state: LogState, failure: WorkerFailed, series: FailureSeries | None
+    log_state: LogState, attempt: Attempt, failure: WorkerFailed, series: FailureSeries | None
 ) -> str | None:
     if failure.fatal:
         return _RESTART_IS_USELESS
@@ -157,13 +178,8 @@ def _reason_to_give_up(
         is_reached = log_state.restarts >= limit
         return f"the limit of {restarts} was reached (--max-restarts)" if is_reached else None
 
-    if attempts.hang_expiries > len(_STUCK_FACTORS):
-        return (
-            f"--stuck-after has expired {attempts.hang_expiries} times without progress, most "
-            f"recently after {log_state.stuck_after:g} s; if the script needs more time, for "
-            "example for an evaluation, raise --stuck-after or set it to 0"
-        )
-    is_repeated = failure.signature == attempts.last_signature
+    hangs_again = attempt.has_hang_expired and attempts.hang_expiries > 1  # The stack may vary.
+    is_repeated = hangs_again or failure.signature == attempts.last_signature
     if attempts.restarts_without_progress >= limit:
         reason = f"the job made no progress in {restarts}"
     elif series and series.is_exhausted(now, attempts.worked_seconds, repeated=is_repeated):
@@ -171,6 +187,8 @@ def _reason_to_give_up(
         reason = f"the script failed {series.count} times in {seconds:.0f} s without progress"
     else:
         return None
+    if hangs_again:
+        return f"{reason} (if it needs more time, as for an evaluation, raise --stuck-after)"
     return f"{reason} (set --max-restarts to keep restarting)"
 
 
@@ -231,7 +249,8 @@ def record_end(log_state: LogState, attempt: Attempt) -> None:
     attempts = log_state.attempts
     attempts.worked_seconds += attempt.worked_seconds
     # The time for which the ranks may have hung is not progress.
-    ran_long = log_state.clock - attempt.started_at - log_state.stuck_after >= PROGRESS_SECONDS
+    seconds = log_state.clock - attempt.started_at - log_state.spec.stuck_after
+    ran_long = seconds >= PROGRESS_SECONDS
     reached, previous = _steps_reached(attempt), attempts.last_steps
     if not reached:
         # If a script that reports its steps exits without one, it has failed in its setup.

@@ -18,12 +18,12 @@ from typing import Any
 from msgspec.structs import replace
 
 from reknit.events import Stall, WorkerExited, WorkerFailed
-from reknit.job.run.hangs import NO_SUSPECT_TEXT, diagnose, find_hang
+from reknit.job.run.hangs import NO_SUSPECT_TEXT, diagnose, find_hang, limit_for_hangs
 from reknit.job.status.text import describe_exit_code
 from reknit.services.membership.attempts import Attempt
 from reknit.services.membership.observations import LocalObservations
 from reknit.services.membership.quarantine import is_external
-from reknit.services.membership.state import key_of
+from reknit.services.membership.state import LogState, key_of
 
 # torch has neither an exception type nor an exit code for a timeout. Its messages are the only
 # evidence for the waits that the flight recorder does not show.
@@ -32,12 +32,21 @@ _WATCHDOG_TIMEOUT = re.compile(r"(collective|detected) operation timeout|WorkNCC
 _WATCHDOG_ABORT = re.compile(r"ProcessGroupNCCL::|Aborting process on rank")
 # Finds a communication error that the script has wrapped in another exception.
 _COMMUNICATION_ERROR = re.compile(r"gloo/transport/|torch\.distributed\.Dist\w*Error")
+_OUT_OF_MEMORY = re.compile(r"MemoryError|out of memory|can't allocate memory")
 _UNOBSERVED_WAIT = Stall(seconds=0.0, collective="an unknown operation", open_ended=True)
 
+# What precedes the message of the exception that has aborted a process.
+_ABORT_PREFIX = re.compile(r"what\(\): +|terminated with exception: ")
+# A line that torch, NCCL or NVML has written. A script's own message may quote the same words.
+_DRIVER_MESSAGE = re.compile(
+    r"^(?:(?:RuntimeError|torch\.\S+|\S*NVMLError\w*): )?"
+    r"((?:CUDA error|HIP error|Cuda failure|Unexpected error from cuda|Error \d|GPU ).*)",
+    re.MULTILINE,
+)
 # CUDA reports errors asynchronously, so their message identifies them better than their location.
-_CUDA_ERROR = re.compile(r"CUDA error: .*")
-# The errors that a script cannot cause. An illegal memory access, a launch failure, "unknown error"
-# and "busy or unavailable" are absent, because a bug or a wrong setting raises them too.
+_ACCELERATOR_PREFIXES = ("CUDA error: ", "HIP error: ")
+# The *hardware errors*. An illegal memory access, a launch failure, "unknown error" and "busy or
+# unavailable" are absent, because a bug or a wrong setting raises them too.
 DEVICE_ERRORS = (
     "uncorrectable ECC error",  # As in pytorch/pytorch#113128.
     "uncorrectable NVLink error",  # As in MIC-DKFZ/nnUNet#1519.
@@ -79,11 +88,10 @@ def root_cause(attempt: Attempt) -> WorkerFailed | None:
     return _secondary_failure(attempt, failed) if failed else None
 
 
-def detect_hang(attempt: Attempt, local: LocalObservations, timeout: float) -> WorkerFailed | None:
+def detect_hang(
+    attempt: Attempt, local: LocalObservations, log_state: LogState
+) -> WorkerFailed | None:
     """Return the root cause of a running attempt whose heartbeats show a hang."""
-    # Ranks block in their collectives during an outage, and then get the full timeout to continue.
-    if not timeout or local.is_recent(local.outage_at, timeout):
-        return None
     reported = {
         (rank.worker, rank.incarnation): rank.stall
         for heartbeat in local.node_heartbeats.values()
@@ -94,26 +102,44 @@ def detect_hang(attempt: Attempt, local: LocalObservations, timeout: float) -> W
     # A node that has not preloaded the script's imports starts much later than its peers.
     if any(stall and stall.initializing for stall in stalls):
         return None
+    timeout = limit_for_hangs(log_state.spec, log_state.attempts.stuck_factor, stalls)
+    # Ranks block in their collectives during an outage, and then get the full timeout to continue.
+    if not timeout or local.is_recent(local.outage_at, timeout):
+        return None
     hang = find_hang(stalls, [member.node for member in attempt.members], timeout)
     return _hang_failure(attempt, hang.rank, hang.description, hang.stack) if hang else None
 
 
 def signature_of(exit_: WorkerExited) -> str | None:
-    """Return the signature of a rank's error. An exit status alone gives ``None``."""
-    if exit_.error:
-        # The indented lines quote source code. NCCL names the CUDA error below its first line.
-        lines = [line for line in exit_.error.traceback.splitlines() if not line.startswith(" ")]
-        output = "\n".join([exit_.error.summary, *lines])
-    elif is_external(exit_) or exit_.out_of_memory:
-        return None
-    else:
-        output = exit_.stderr_tail  # NCCL's watchdog aborts the process without an exception.
-    for message in DEVICE_ERRORS:
-        if message in output:
-            return message
-    if match := _CUDA_ERROR.search(output):
-        return match[0]
+    """Return the signature of a rank's final error. An exit status alone gives ``None``."""
+    for line in _DRIVER_MESSAGE.findall(_final_error(exit_)):
+        for message in DEVICE_ERRORS:
+            if re.search(rf"\b{message}", line):
+                return message
+        if line.startswith(_ACCELERATOR_PREFIXES):
+            return str(line)
     return exit_.error.origin if exit_.error else None
+
+
+def _final_error(exit_: WorkerExited) -> str:
+    """Return the message that has ended a rank, without earlier exceptions or log lines."""
+    if error := exit_.error:
+        _, _, rest = error.traceback.rpartition(error.summary)
+        # NCCL names the CUDA error below its first line.
+        return error.summary + rest if error.communication else error.summary
+    # NCCL's watchdog aborts the process without a Python exception.
+    *earlier, message = _ABORT_PREFIX.split(exit_.stderr_tail)
+    return message if earlier and exit_.code == -SIGABRT else ""
+
+
+def is_accelerator_error(signature: str) -> bool:
+    """Return whether CUDA, HIP or NVML has reported an error, whose cause may be the script."""
+    return signature in DEVICE_ERRORS or signature.startswith(_ACCELERATOR_PREFIXES)
+
+
+def is_out_of_memory(exit_: WorkerExited) -> bool:
+    """Return whether a rank has run out of host or device memory."""
+    return exit_.out_of_memory or bool(_OUT_OF_MEMORY.search(_final_error(exit_)))
 
 
 def nodes_failing_alike(attempt: Attempt, failure: WorkerFailed) -> Iterator[str]:

@@ -239,11 +239,13 @@ def _bad_node(judgment: NodeJudged) -> Finding:
     verdict = "is faulty" if judgment.is_faulty else "may be bad"
     if judgment.state == "left":
         alert, effect = AlertType.NODE_LEFT, "so the job continues without it"
-        hint = "have the machine checked; `reknit report` lists its host and the evidence"
+        hint = "`reknit report` lists its host and the evidence"
     else:
         alert = AlertType.NODE_FAULTY if judgment.is_faulty else AlertType.NODE_SUSPECTED
         effect = "but the job still uses it"
-        hint = "check the machine; if the job has a spare node, it takes over at the next restart"
+        hint = "if the job has a spare node, it takes over at the next restart"
+    if judgment.is_faulty:
+        hint = f"have the machine checked; {hint}"
     return Finding(alert, name, f"{name} {verdict}, {effect}: {judgment.evidence}", hint)
 
 

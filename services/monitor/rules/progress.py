@@ -5,7 +5,7 @@ from __future__ import annotations
 from reknit._utils.formatting import format_count
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.events import WorkerHeartbeat
-from reknit.job.run.hangs import find_hang
+from reknit.job.run.hangs import find_hang, limit_for_hangs
 from reknit.job.status.alerts import AlertType
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import (
@@ -42,8 +42,12 @@ def _hung_rank(view: View) -> Findings:
     stalls = {(rank.worker, rank.incarnation): rank.stall for rank in view.heartbeats}
     by_rank = [stalls.get((member.worker, member.incarnation)) for member in members]
     if hang := find_hang(by_rank, [member.node for member in members], spec.hang_alert_after):
-        remedy = "to end hangs automatically, set --stuck-after"
-        if limit := spec.stuck_after * world.stuck_factor:
+        known = [stall for stall in by_rank if stall]
+        remedy = "the ranks wait until the script's own timeout"
+        if timeouts := [stall.timeout for stall in known if stall.timeout]:
+            remedy += f" of {min(timeouts):g} s"
+        remedy += "; to end hangs sooner, set --stuck-after"
+        if limit := limit_for_hangs(spec, world.stuck_factor, known):
             remedy = f"the ranks are stopped when they have waited for {limit:g} s (--stuck-after)"
         yield Finding(
             AlertType.RANK_HUNG,

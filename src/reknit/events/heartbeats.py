@@ -66,6 +66,10 @@ class Stall(Record, frozen=True):
     connecting: bool = False
     # The rank waits in a call such as `recv`, which may take any time in a healthy job.
     open_ended: bool = False
+    # The rank has left `state.loop()` or its Trainer, and has not entered another one.
+    after_training: bool = False
+    # The timeout of the collective's process group in seconds, if it is known.
+    timeout: float | None = None
     # The script has not called `init_process_group` yet.
     starting: bool = False
 

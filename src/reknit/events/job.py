@@ -9,7 +9,7 @@ from reknit._utils.formatting import format_node_counts
 
 from .common import Event, GradientDtype, Mode, Record
 from .state import CheckpointCommitted, History, HistoryRequest, NumericalFault
-from .world import WorldChanged
+from .world import NodeFault, WorldChanged
 
 JOIN_TIMEOUT = 600.0  # The default of torchrun, in seconds.
 _DEFAULT_STUCK_AFTER = 120.0
@@ -121,6 +121,8 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     exit_on_bad_node: bool = False
     # The number of nodes that the scheduler has started, including spares. 0 means unknown.
     allocated_nodes: int = 0
+    # The evidence from before a requeue. Its times are relative to this event.
+    node_faults: tuple[NodeFault, ...] = ()
     # Unless it is 0, this replaces `stuck_after` once the script is known to resume.
     resumable_stuck_after: float = 0.0
     # Unless it is 0, this replaces `join_timeout` once the script is known to resume.
@@ -336,6 +338,8 @@ class JobFinished(Event, frozen=True, tag="job.finished"):
     numerical_fault: NumericalFault | None = None
     # Restart mode: the run has ended so that a scheduler can replace these nodes.
     bad_nodes: tuple[str, ...] = ()
+    # With `bad_nodes`: the evidence, which the next run needs in order to clear these nodes.
+    node_faults: tuple[NodeFault, ...] = ()
 
 
 class Alert(Event, frozen=True, tag="monitor.alert"):

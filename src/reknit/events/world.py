@@ -122,8 +122,8 @@ class NodeFault(Record, frozen=True):
     error: str
     rank: int
     signature: str = ""  # Equal for repetitions.
-    series: int = 0  # Equal for the failures between which the job has made no progress.
     node: str | None = None  # None if the script, its data or the whole cluster is the cause.
+    is_on_trial: bool = False  # The job tries other nodes, to learn whether the error recurs.
 
 
 class WorldChanged(Event, frozen=True, tag="world.changed"):
@@ -197,9 +197,9 @@ class WorldChanged(Event, frozen=True, tag="world.changed"):
     # Restart mode: the sequence numbers of the `node.ready` events of the nodes that were spares
     # when the previous attempt started. A replay that skips old events must still read them.
     spare_announcements: tuple[int, ...] = ()
-    # Restart mode, if `running`: the faults of about the last day.
+    # Restart mode: the faults of about the last day.
     node_faults: tuple[NodeFault, ...] = ()
-    # Restart mode: the factor by which repeated expiries have extended `--stuck-after`.
+    # Restart mode: multiplies `--stuck-after`. It is 0 once a default limit has given way.
     stuck_factor: int = 1
 
 

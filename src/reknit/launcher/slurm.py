@@ -37,7 +37,7 @@ from reknit.config.hosts import join
 from reknit.config.settings import Settings, modes_of
 from reknit.config.torchrun_flags import name_from
 from reknit.config.value_types import NodeSpan
-from reknit.events import JobSubmitted
+from reknit.events import JobSubmitted, NodeFault
 from reknit.events.job import JOIN_TIMEOUT as USUAL_JOIN_TIMEOUT
 from reknit.job.run.lifecycle import hash_command
 from reknit.job.run.retries import NOT_KNOWN_TO_RESUME, as_resumable
@@ -82,6 +82,8 @@ class Record(msgspec.Struct, frozen=True):
     checkpoint_step: int = 0
     requeues_without_progress: int = 0  # Including this one.
     bad_nodes: tuple[str, ...] = ()  # Of all allocations so far, oldest first.
+    # The evidence, with times relative to the end, so that it does not expire in the queue.
+    node_faults: tuple[NodeFault, ...] = ()
 
 
 def cause_of_end(status: Status, code: int) -> Cause | None:
@@ -218,7 +220,7 @@ class Allocation:
 
     def describe_run(self, spec: JobSubmitted) -> JobSubmitted:
         """Add the limits that would interrupt a script, and that apply only once it resumes."""
-        spec = replace(spec, allocated_nodes=self._size)
+        spec = replace(spec, allocated_nodes=self._size, node_faults=self._previous.node_faults)
         if spec.mode == "restart" and not self._settings.given("stuck_after"):
             spec = replace(spec, resumable_stuck_after=STUCK_AFTER)
         if not self._has_join_timeout:  # Until then, only the rendezvous has the shorter timeout.
@@ -341,7 +343,8 @@ class Allocation:
             without = f" without {excluded}" if excluded else ""
             output.warn(f"requeueing Slurm job {self._id}{without} (cause: {cause})")
             if _change("scontrol", "requeue", self._id):
-                if record.bad_nodes:  # Slurm accepts this only for a job that is no longer running.
+                # Slurm accepts this only for a job that is no longer running.
+                if record.bad_nodes or self._previous.bad_nodes:
                     _change("scontrol", "update", f"JobId={self._id}", f"ExcNodeList={excluded}")
                 return code
             refusal = "scontrol has failed"
@@ -393,17 +396,27 @@ class Allocation:
             has_progressed = time.monotonic() - self._started_at >= _ASSUMED_PROGRESS
         count = previous.requeues_without_progress + (cause != "preemption")  # It is no failure.
 
-        bad = []
+        bad, faults = list(previous.bad_nodes), previous.node_faults
         if status.spec and status.mode == "restart":
+            end = status.finished
+            unwanted = end.bad_nodes if end else ()
+            cleared = [name for name, each in status.judgments.items() if each.state == "cleared"]
+            bad = [node for node in bad if name_from(node) not in cleared]
             nodes = {name_from(node): node for node in _expand(self._hosts)}
             for name, judgment in status.judgments.items():
-                if judgment.is_faulty and judgment.state != "cleared" and name in nodes:
+                if (
+                    (judgment.is_faulty or name in unwanted)
+                    and name not in cleared
+                    and name in nodes
+                ):
                     bad.append(nodes[name])
             absent = nodes.keys() - status.nodes.keys()
             if cause == "lost node" and len(absent) <= self._size / 2:  # They prevented the start.
                 bad += [nodes[name] for name in sorted(absent)]
-        bad_nodes = (*previous.bad_nodes, *bad)
-        return Record(cause, self._node, step, 0 if has_progressed else count, bad_nodes)
+            if latest := end if unwanted else status.world:
+                now = time.time()
+                faults = tuple(replace(each, at=each.at - now) for each in latest.node_faults)
+        return Record(cause, self._node, step, 0 if has_progressed else count, tuple(bad), faults)
 
     def _is_running(self) -> bool:
         """Read the job again, and return whether it has been neither canceled nor requeued."""

@@ -37,6 +37,7 @@ class FaultyJob(Cluster):
 
     def __init__(self, nodes: str, spares: str = "", **spec: Any) -> None:
         self.step = 0
+        self.reports_cause_first = False
         super().__init__(nodes, **spec)
         self.join(spares)
 
@@ -55,7 +56,7 @@ class FaultyJob(Cluster):
         self.wait(0.25)
 
     def stop(self, symptoms: Mapping[str, Symptom], *, but: str = "") -> None:
-        """End the ranks. The peers of the failing ones report their secondary errors first."""
+        """End the ranks. By default, the secondary errors of the peers are reported first."""
         exits = []
         for member in self.attempts[-1].members:
             fields = (
@@ -70,7 +71,7 @@ class FaultyJob(Cluster):
                 before_first_collective=not self.step,
             )
             if member.node not in but:
-                exits.insert(len(exits) if is_cause else 0, event)
+                exits.insert(0 if is_cause == self.reports_cause_first else len(exits), event)
         self.worked = 0.0
         self.desk.publish(*exits)
         self.wait(0.25)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -19,6 +20,8 @@ from reknit.events import (
     JobSubmitted,
     Member,
     MilestoneReached,
+    NodeFault,
+    NodeJudged,
     WorldChanged,
 )
 from reknit.job.run.retries import spec_after
@@ -311,3 +314,21 @@ def test_node_without_shared_storage_requeues_only_if_its_own_control_plane_fail
     )
     container().finish(run, code)
     assert site.requeues == requeues
+
+
+@pytest.mark.usefixtures("site")
+def test_node_on_trial_is_excluded_until_the_next_allocation_clears_it(container: Any) -> None:
+    def finish(*events: Event) -> slurm.Allocation:
+        stop = SimpleNamespace(signal=15, fatal_error="")
+        status = status_after(STARTED, RESUMES, *events)
+        container().finish(SimpleNamespace(status=status, stop=stop, hosts_broker=True), 68)
+        allocation: slurm.Allocation = container()
+        return allocation
+
+    fault = NodeFault("failure", time.time() - 600, "busy", 1, "busy", "n2", is_on_trial=True)
+    end = JobFinished("r", "failed", bad_nodes=("n2",), node_faults=(fault,))
+    second = finish(NodeJudged("n2", "r", "left"), end)
+    (carried,) = second.describe_run(SPEC).node_faults
+    assert (second._previous.bad_nodes, carried.node) == (("n2",), "n2")
+    assert carried.at <= -600
+    assert finish(NodeJudged("n2", "r", "cleared"))._previous.bad_nodes == ()

@@ -20,7 +20,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from msgspec import Struct
 
 from reknit._utils.formatting import format_names
-from reknit.events import Stall
+from reknit.events import JobSubmitted, Stall
 
 # Multiplies the timeout for the first step of a loop, which can include compilation, or skipping
 # the batches before a resume. It also applies while NCCL creates a communicator.
@@ -36,6 +36,14 @@ class Hang(Struct, frozen=True):
     rank: int | None  # The first suspect, or None if the evidence does not identify one node.
     description: str  # Names all suspects and the evidence.
     stack: str  # Python stack of the first suspect; empty if it has not reported one.
+
+
+def limit_for_hangs(spec: JobSubmitted, factor: int, stalls: Iterable[Stall | None]) -> float:
+    """Return the seconds after which a hang ends the ranks, or 0 if nothing limits it now."""
+    # An evaluation or an upload may follow a training, so the default limit is suspended then.
+    if spec.resumable_stuck_after and any(stall and stall.after_training for stall in stalls):
+        return 0.0
+    return spec.stuck_after * factor
 
 
 def find_hang(stalls: Sequence[Stall | None], nodes: Sequence[str], timeout: float) -> Hang | None:

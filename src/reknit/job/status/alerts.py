@@ -123,7 +123,7 @@ class AlertType(enum.Enum):
         "warning",
         variant="suspected",
         description="A node may be bad, but the job still uses it.",
-        action="Check the machine and the script. A spare node can show which one is the cause.",
+        action="Add a spare node, which shows whether the machine or the script is the cause.",
     )
     NODE_FAULTY = AlertDefinition(
         "bad-node",
@@ -137,7 +137,7 @@ class AlertType(enum.Enum):
         "warning",
         variant="left",
         description="The job continues without a node that is or may be bad.",
-        action="Give the evidence in `reknit report` to the administrator of the machine.",
+        action="Unless the node is cleared, give the evidence in `reknit report` to its owner.",
     )
 
     # Connectivity

@@ -225,7 +225,9 @@ class Timeline:
 
     def _on_node_judged(self, event: NodeJudged, cluster: Cluster, at: float) -> None:
         node = cluster.nodes.get(event.node)
-        host = node.labels.get(HOSTNAME, node.host) if node else "unknown"
+        # After a requeue, the verdict is about a node of the previous run.
+        hosts = dict(self.bad_nodes.keys())
+        host = node.labels.get(HOSTNAME, node.host) if node else hosts.get(event.node, "unknown")
         entry = self.bad_nodes.get((event.node, host))
         is_left = event.state == "left"
         if entry and not entry["is_cleared"] and (entry["was_left"] or not is_left):

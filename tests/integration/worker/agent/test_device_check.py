@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import os
 from pathlib import Path
+from types import SimpleNamespace
 
+import pynvml
 import pytest
 
 from reknit.worker.agent import device_check
@@ -53,3 +55,28 @@ async def test_check_passes_when_it_times_out(
     port.unlink()
     os.mkfifo(port)
     assert await check.find_fault(1, ports=True) is None
+
+
+@pytest.mark.parametrize(
+    ("gpus", "has_answered", "fault"),
+    [
+        ("0", False, None),
+        ("0", True, "GPU 0: Unknown Error"),
+        ("01", False, "GPU 0: Unknown Error"),
+    ],
+)
+def test_unknown_error_fails_only_if_nvml_is_known_to_work(
+    monkeypatch: pytest.MonkeyPatch, gpus: str, has_answered: bool, fault: str | None
+) -> None:
+    def handle_of(index: int) -> int:
+        if index == 0:
+            raise pynvml.NVMLError(pynvml.NVML_ERROR_UNKNOWN)
+        return index
+
+    unsupported = SimpleNamespace(nvmlReturn=pynvml.NVML_ERROR_NOT_SUPPORTED)
+    monkeypatch.setattr(pynvml, "nvmlInit", lambda: None)
+    monkeypatch.setattr(pynvml, "nvmlDeviceGetHandleByIndex", handle_of)
+    monkeypatch.setattr(pynvml, "nvmlDeviceGetUUID", str)
+    monkeypatch.setattr(pynvml, "nvmlDeviceGetMemoryInfo", str)
+    monkeypatch.setattr(pynvml, "nvmlDeviceGetFieldValues", lambda *_: [unsupported])
+    assert device_check._gpu_fault(gpus, has_answered=has_answered) == fault

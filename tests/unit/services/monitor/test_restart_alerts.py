@@ -155,14 +155,15 @@ def test_restart_budget_applies_only_to_an_explicit_limit(*, explicit: bool, ale
 
 
 @pytest.mark.parametrize(
-    ("stuck_after", "advice"), [(0, "set --stuck-after"), (45, "waited for 90 s")]
+    ("stuck_after", "factor", "advice"),
+    [(0, 1, "set --stuck-after"), (45, 1, "waited for 45 s"), (45, 0, "own timeout of 600 s")],
 )
 def test_hang_alert_advises_stuck_after_only_when_it_is_not_set(
-    stuck_after: float, advice: str
+    stuck_after: float, factor: int, advice: str
 ) -> None:
     job = Job(stuck_after=stuck_after)
-    job.start(stuck_factor=2)
-    stalls = (Stall(seconds=40, collective="all_reduce"), Stall(seconds=40))
+    job.start(stuck_factor=factor)
+    stalls = (Stall(seconds=40, collective="all_reduce", timeout=600), Stall(seconds=40))
     ranks = tuple(
         WorkerHeartbeat(f"a-{i}", 2, 0, 0, 0, stall=stall) for i, stall in enumerate(stalls)
     )

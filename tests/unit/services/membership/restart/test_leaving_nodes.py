@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ from reknit.events import (
     Continuation,
     JobStopRequested,
     MilestoneReached,
+    NodeJudged,
     NodeReady,
     NodeUnhealthy,
     RankError,
@@ -33,8 +35,12 @@ from support.simulation.faulty_job import (
     raised,
 )
 
+BUSY = raised("RuntimeError: CUDA error: CUDA-capable device(s) is/are busy or unavailable")
+LOST_GPU = raised("pynvml.NVMLError_GpuIsLost: GPU is lost")
+NCCL_ECC = aborted("NCCL error\nLast error:\nCuda failure 'uncorrectable ECC error encountered'")
+TYPO = raised("NameError: name 'modle' is not defined")
 SCRIPT_ERRORS = {
-    "typo": raised("NameError: name 'modle' is not defined"),
+    "typo": TYPO,
     "bad sample": raised("OSError: image file is truncated"),
     "device memory": raised("torch.OutOfMemoryError: CUDA out of memory"),
     "host memory": {"code": -9, "out_of_memory": True},
@@ -76,7 +82,7 @@ def with_checks(nodes: str, spares: str = "", **spec: Any) -> FaultyJob:
 # --- The remedies ---
 
 
-@pytest.mark.parametrize("error", [ECC, NVLINK_ABORT])
+@pytest.mark.parametrize("error", [ECC, NVLINK_ABORT, NCCL_ECC, LOST_GPU])
 def test_spare_replaces_a_node_after_one_device_error_for_a_day(error: Symptom) -> None:
     job = training("ab", "c")
     job.restart(a=error)
@@ -147,17 +153,47 @@ def test_job_continues_on_a_node_that_nothing_can_replace() -> None:
     assert (job.end, job.nodes, set(job.judgments)) == (None, "ab", {"b needed"})
 
 
-@pytest.mark.parametrize(("interval", "bad_nodes"), [(600, ("b",)), (1200, None), (0, None)])
-def test_exit_without_hardware_evidence_needs_five_steps_in_an_hour(
+@pytest.mark.parametrize(("interval", "bad_nodes"), [(0, ("b",)), (1700, ("b",)), (1900, None)])
+def test_three_failures_in_an_hour_start_a_trial_that_marks_no_node_as_faulty(
     interval: float, bad_nodes: object
 ) -> None:
     job = training("ab")
-    fail_repeatedly(job, 5, interval, b=SEGFAULT)
+    fail_repeatedly(job, 3, interval, b=SEGFAULT)
     assert (job.end and job.end.bad_nodes) == bad_nodes
+    assert not any(each.is_faulty for each in job.desk.events(NodeJudged))
+
+
+@pytest.mark.parametrize("can_leave", [True, False])
+def test_repeated_failure_starts_a_trial_instead_of_ending_the_job(can_leave: bool) -> None:
+    job = FaultyJob("ab", exit_on_bad_node=can_leave)  # It has not worked, and has no retry period.
+    fail_repeatedly(job, 2, 0, b=SEGFAULT)
+    assert (job.end.bad_nodes, job.judgments) == ((("b",), ["b left"]) if can_leave else ((), []))
+
+
+@pytest.mark.parametrize(
+    ("nodes", "error", "bad_nodes"),
+    [
+        ("ab", ECC, "ab"),
+        ("ab", BUSY, "ab"),
+        ("a", BUSY, "a"),
+        ("ab", SEGFAULT, ""),
+        ("a", TYPO, ""),
+    ],
+)
+def test_error_on_all_nodes_starts_a_trial_only_if_their_accelerators_report_it(
+    nodes: str, error: Symptom, bad_nodes: str
+) -> None:
+    job = training(nodes)
+    while not job.end:
+        job.restart(**dict.fromkeys(nodes, error))
+    assert job.end.bad_nodes == tuple(bad_nodes)
+    assert not any(each.is_faulty for each in job.desk.events(NodeJudged))
 
 
 @pytest.mark.parametrize(("earlier", "interval"), [(60, 0), (HOUR, 900)])
-def test_earlier_failure_elsewhere_costs_one_more_restart(earlier: float, interval: float) -> None:
+def test_one_earlier_failure_elsewhere_does_not_excuse_a_node(
+    earlier: float, interval: float
+) -> None:
     job = training("ab", "c")
     job.restart(a=SEGFAULT)
     job.train(earlier)
@@ -170,29 +206,30 @@ def test_earlier_failure_elsewhere_costs_one_more_restart(earlier: float, interv
 def test_node_that_cannot_start_after_a_failure_elsewhere_is_left() -> None:
     job = training("ab", "c")
     job.restart(a=SEGFAULT)
-    fail_repeatedly(job, 2, 0, b=raised("RuntimeError: CUDA unknown error"))
+    fail_repeatedly(job, 3, 0, b=raised("RuntimeError: CUDA unknown error"))
     assert job.nodes == "ac"
 
 
 def test_peers_that_lose_their_connection_in_the_same_line_do_not_excuse_a_node() -> None:
     job = training("ab", "c")
     error = RankError("RuntimeError: cuDNN error", "", PEER_LOST.origin)  # As in `backward()`.
-    fail_repeatedly(job, 2, 5, b={"code": 1, "error": error})
+    fail_repeatedly(job, 3, 5, b={"code": 1, "error": error})
     assert job.nodes == "ac"
 
 
-def test_job_that_has_shrunk_without_hardware_evidence_tries_the_node_again() -> None:
+def test_job_without_a_spare_shrinks_for_a_trial_and_grows_if_the_error_recurs() -> None:
     job = training("abc", min_nodes=2)
-    fail_repeatedly(job, 2, HOUR, b=SEGFAULT)
-    job.train(500)
+    fail_repeatedly(job, 3, 60, b=SEGFAULT)
+    job.train(1000)
     assert (job.nodes, job.world.status) == ("ac", "running")
-    job.train(200)
-    assert job.world.reason == "node b joined"
+    job.restart(c=SEGFAULT)
+    assert (sorted(job.nodes), job.judgments) == (list("abc"), ["b left", "b cleared"])
 
 
-def test_explicit_limit_of_restarts_precedes_the_exit_for_a_replacement() -> None:
+@pytest.mark.parametrize("error", [ECC, BUSY])
+def test_explicit_limit_of_restarts_precedes_the_exit_for_a_replacement(error: Symptom) -> None:
     job = training("ab", stop_on_repeat=False, max_restarts=1)
-    fail_repeatedly(job, 2, 5, b=ECC)
+    fail_repeatedly(job, 2, 5, b=error)
     assert not job.end.bad_nodes
 
 
@@ -200,15 +237,14 @@ def test_explicit_limit_of_restarts_precedes_the_exit_for_a_replacement() -> Non
 
 
 @each_script_error
-@pytest.mark.parametrize("shape", [{"spares": "de"}, {"min_nodes": 1}, {}])
+@pytest.mark.parametrize("shape", [{"spares": "de"}, {"min_nodes": 1}])
 def test_error_at_one_step_displaces_at_most_one_node(error: Symptom, shape: Any) -> None:
     job = training("abc", **shape)
     while not job.end:
         assert len(job.attempts) < 30
         job.restart(**{job.nodes[1]: error})
     assert not job.end.bad_nodes
-    if shape:
-        assert job.judgments == ["b left", "b cleared"]
+    assert job.judgments == ["b left", "b cleared"]
 
 
 @pytest.mark.parametrize("interval", [60, 900, 5 * HOUR])
@@ -217,14 +253,49 @@ def test_bug_of_rank_0_displaces_one_node_even_over_days(interval: float) -> Non
     for line in range(15):  # CUDA reports the error at any later call.
         error = raised("RuntimeError: CUDA error: an illegal memory access was encountered", line)
         fail_repeatedly(job, 1, interval, **{job.nodes[0]: error})
-    assert job.judgments == ["a left", "a cleared"]
+    assert job.judgments == (["a left", "a cleared"] if interval < HOUR else [])
 
 
-def test_outage_with_changing_errors_displaces_one_node() -> None:
-    job = training("abc", "de")
-    for node in "aabbbccc":
-        job.restart(**{node: raised(f"Error{node}: the data source is down")})
-    assert job.judgments == ["a left", "a cleared"]
+def test_two_unrelated_errors_of_rank_0_in_a_day_blame_no_node() -> None:
+    job = training("abcd", "e")
+    job.restart(a=raised("HTTPError: the logger has replied with 503"))
+    fail_repeatedly(job, 1, 20 * HOUR, a=raised("TimeoutError: the upload has timed out"))
+    assert not job.judgments
+
+
+def test_error_that_the_nodes_report_in_turn_blames_none() -> None:
+    job = training("ab")
+    for node in itertools.cycle("ababbb"):
+        job.restart(**{node: TYPO})
+        if job.end:
+            break
+    assert (job.end.bad_nodes, job.judgments) == ((), [])
+
+
+@pytest.mark.parametrize("memory", ["device memory", "host memory"])
+def test_memory_leak_of_rank_0_blames_no_node(memory: str) -> None:
+    job = training("ab", "c")
+    fail_repeatedly(job, 12, 60, a=SCRIPT_ERRORS[memory])
+    assert (job.nodes, job.judgments) == ("ab", [])
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        raised("ValueError: cannot parse sample: my GPU is lost after a suspend"),
+        raised("ValueError: GPU is lost after a suspend"),
+        raised("RuntimeError: cannot parse 'CUDA error: uncorrectable ECC error encountered'"),
+        raised("RuntimeError: logging subsystem not yet initialized"),
+        raised("RuntimeError: GPU subsystem not yet initialized"),
+        {"code": 1, "stderr_tail": "GPU has fallen off the bus\nshard 7 is missing"},
+        {"code": -6, "stderr_tail": "GPU has fallen off the bus\n  what():  a bad index"},
+        {"code": 1, "error": RankError("E: no", "RuntimeError: GPU is lost\n\nE: no", "E")},
+    ],
+)
+def test_only_the_final_error_of_a_driver_is_hardware_evidence(error: Symptom) -> None:
+    job = training("ab", "c")
+    job.restart(b=error)
+    assert (job.nodes, job.judgments) == ("ab", [])
 
 
 @pytest.mark.parametrize("error", [ECC, ILLEGAL_ACCESS, SEGFAULT, SCRIPT_ERRORS["host memory"]])
@@ -245,7 +316,7 @@ def test_bad_sample_does_not_confirm_an_old_device_error() -> None:
     job = training("ab")
     job.restart(b=ECC)
     job.train(5 * HOUR)
-    fail_repeatedly(job, 3, 0, b=SCRIPT_ERRORS["bad sample"])
+    fail_repeatedly(job, 2, 0, b=SCRIPT_ERRORS["bad sample"])
     assert job.end is None
 
 
@@ -375,6 +446,18 @@ def test_node_that_prevents_the_first_start_is_replaced(is_stopped: bool) -> Non
     assert (len(job.attempts), job.end.bad_nodes) == (2, () if is_stopped else ("b",))
 
 
+@pytest.mark.parametrize(
+    ("error", "seconds", "can_leave", "bad_nodes"),
+    [(BUSY, 0, True, ("b",)), (BUSY, 0, False, ()), (BUSY, 1, True, ()), (TYPO, 0, True, ())],
+)
+def test_only_an_accelerator_error_before_the_first_collective_earns_a_trial(
+    error: Symptom, seconds: int, can_leave: bool, bad_nodes: object
+) -> None:
+    job = FaultyJob("ab", known_to_resume=False, exit_on_bad_node=can_leave, allocated_nodes=2)
+    fail_repeatedly(job, 1, seconds, b=error)
+    assert (len(job.attempts), job.end.bad_nodes) == (1, bad_nodes)
+
+
 # --- Slow nodes and hangs ---
 
 
@@ -402,9 +485,11 @@ def test_slow_node_stays_without_a_spare_or_the_setting(spares: str, setting: st
     assert job.world.status == "running"
 
 
-def evaluate(job: FaultyJob, seconds: float) -> bool:
+def evaluate(job: FaultyJob, seconds: float, *, after_training: bool = False) -> bool:
     """Let the other ranks wait for rank 0, and return whether the service has tolerated that."""
-    job.stalls = dict.fromkeys(range(1, 4), Stall(seconds, "barrier"))
+    job.stalls = dict.fromkeys(
+        range(1, 4), Stall(seconds, "barrier", after_training=after_training)
+    )
     job.broker_time += 1800
     job.wait(1)
     job.stalls = {}
@@ -414,26 +499,35 @@ def evaluate(job: FaultyJob, seconds: float) -> bool:
     return False
 
 
-def test_limit_for_hangs_doubles_and_stays_without_blaming_a_node() -> None:
-    job = training("ab", "c", stuck_after=1800)
-    assert [evaluate(job, 3000) for _ in range(3)] == [False, False, True]
-    assert "--stuck-after is now 3600 s" in job.world.reason
+DEFAULT_LIMIT = {"stuck_after": 1800, "resumable_stuck_after": 1800}
+
+
+def test_default_limit_for_hangs_gives_way_for_the_rest_of_the_run() -> None:
+    job = training("ab", "c", **DEFAULT_LIMIT)
+    assert [evaluate(job, DAY) for _ in range(3)] == [False, False, True]
+    assert "only its own timeout applies now" in job.world.reason
     fail_repeatedly(job, 1, HOUR, b=KILLED)
-    assert evaluate(job, 3000)
+    assert evaluate(job, DAY)
     assert not job.judgments
 
 
-@pytest.mark.parametrize("seconds", [7000, 7300])
-def test_limit_for_hangs_doubles_twice_and_then_ends_the_job(seconds: int) -> None:
-    job = training("ab", stuck_after=1800)
-    assert [evaluate(job, seconds) for _ in range(4)] == [False, False, False, seconds < 7200]
-    if seconds > 7200:
-        assert "raise --stuck-after" in job.end.reason
-        assert not job.end.bad_nodes
+def test_default_limit_for_hangs_stays_if_it_expires_at_different_steps() -> None:
+    job = training("ab", **DEFAULT_LIMIT)
+    for _ in range(4):
+        job.train(HOUR)
+        assert not evaluate(job, DAY)
 
 
-def test_node_that_always_hangs_causes_three_restarts() -> None:
+@pytest.mark.parametrize("limit", [DEFAULT_LIMIT, {"stuck_after": 1800}])
+def test_only_the_default_limit_for_hangs_is_suspended_after_a_training(limit: Any) -> None:
+    job = training("ab", **limit)
+    assert evaluate(job, DAY, after_training=True) == (limit is DEFAULT_LIMIT)
+
+
+def test_explicit_limit_for_hangs_ends_the_job_after_a_trial() -> None:
     job = training("ab", "c", stuck_after=1800)
-    for _ in range(3):
-        evaluate(job, DAY)
+    assert [evaluate(job, DAY) for _ in range(2)] == [False, False]
     assert job.nodes == "cb"
+    assert not evaluate(job, DAY)
+    assert "raise --stuck-after" in job.end.reason
+    assert job.judgments == ["a left", "a cleared"]
