@@ -129,8 +129,9 @@ class Replica:
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
         self.base: dict[str, int] = {}
+        self.has_trained_base = False
 
-    def shrink_base(self, *, was_compared: bool) -> None:
+    def shrink_base(self, *, was_compared: bool, is_alone: bool) -> None:
         pass
 
     def base_digest(self) -> int:
