@@ -209,6 +209,11 @@ def test_all_workers_learn_whether_the_final_state_was_saved(seed: int, error: s
     assert [worker.core.save_error for worker in run.workers] == [error] * 3
 
 
+def test_leaving_worker_does_not_write_the_final_checkpoint(seed: int) -> None:
+    run = Run(seed, steps=4).after(4, "a", Worker.drain).play()
+    assert set().union(*run.shares.values()) == {"b", "c"}
+
+
 @pytest.mark.parametrize("fault", [Worker.reset_link, Worker.kill])
 def test_fault_near_the_final_save_while_a_planned_generation_is_pending(fault: Action) -> None:
     def create() -> Run:

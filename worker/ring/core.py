@@ -294,7 +294,8 @@ class RingCore:
         slots = sorted(self.gradients.computed)
         # Hashing after the last slot also detects weights that have changed between two slots.
         digests, nonfinite = self._hash_state(
-            with_optimizer=position.is_checkpointed, with_base=audits.compares_base(position)
+            with_optimizer=position.is_checkpointed,
+            with_base=audits.compares_base(position) or self.replica.has_trained_base,
         )
         is_finite = not nonfinite and all(attempt.is_finite for attempt in self.audit.attempts)
         if not is_finite and not self._has_retried:
@@ -379,7 +380,9 @@ class RingCore:
         self._results.clear()
         if commit.compared and self.audit.attempts:
             self._is_proven = True
-        self.replica.shrink_base(was_compared=commit.has_compared_base)
+        self.replica.shrink_base(
+            was_compared=commit.has_compared_base, is_alone=len(commit.owners) == 1
+        )
         self.saving.commit(commit)
         self.batches.advance_after_commit(commit.step, commit.proposal.lanes)
         self.position.advance(commit, is_data_exhausted=self.batches.is_exhausted())
@@ -775,7 +778,9 @@ class RingCore:
             ended = [report for report in reports if report.worker in position.ended_by] or reports
             equal = [report for report in ended if report.digests == ended[0].digests]
             equal.sort(key=lambda report: not report.can_write_base)
-            writers = [report.worker for report in equal]
+            # The grace period of a leaving writer could end before the checkpoint is committed.
+            staying = [report for report in equal if not report.is_leaving]
+            writers = [report.worker for report in staying or equal]
             error = self.saving.save_final(
                 position.step,
                 position.chain,

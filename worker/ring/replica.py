@@ -7,8 +7,8 @@ piece, so a broken link leaves its state intact, and the restore can read tied t
 
 The *frozen base* consists of the parameters that were frozen at the start, if they are a large part
 of the model. Ordinary steps do not read it. Each copy and each transfer compares checksums, so a
-script may still change such a parameter. It leaves the base when a step trains it, or when all
-members have the same new value, as with a moving average.
+script may still change such a parameter. It leaves the base when a comparison finds the same new
+value on all members, as with a moving average or a layer that was unfrozen.
 """
 
 from __future__ import annotations
@@ -56,6 +56,7 @@ RING = "ring.steps"  # The item that holds what only ring mode needs in order to
 SKETCH_REGIONS = 8
 PIECE_BYTES = 2**20
 
+_TRAINED = -1  # In place of the checksum of a parameter in the base that a step has trained.
 _REGION_BYTES = 64
 _NUMPY_DTYPES = (torch.float32, torch.int64, torch.bool)  # The common dtypes of buffers.
 
@@ -97,16 +98,27 @@ class Replica:
         self._bytes: list[memoryview] = []
         self._addresses: list[int] = []
 
-    def shrink_base(self, *, was_compared: bool) -> None:
-        """Remove the parameters that a committed step has trained, or has found to be changed."""
-        if was_compared:
-            self.base = {
-                name: checksum
-                for name, checksum in self._base_checksums.items()
-                if self.base[name] in (None, checksum)
-            }
+    def shrink_base(self, *, was_compared: bool, is_alone: bool) -> None:
+        """After a commit, remove the parameters that a comparison has found to be changed."""
+        for name, checksum in self._base_checksums.items() if was_compared else ():
+            if self.base[name] in (None, checksum):
+                self.base[name] = checksum
+            elif self.base.pop(name) != _TRAINED and is_alone:
+                script_misuse.warn_once(
+                    "changed base",
+                    f"the frozen {name} has changed, and no other worker can confirm that; unless "
+                    "the script has changed it, a bit has flipped",
+                )
         for name in self.base.keys() & self._gradients.names:
-            del self.base[name]
+            if self.base[name] == _TRAINED:  # The run does not verify its weights.
+                del self.base[name]
+            else:
+                self.base[name] = _TRAINED
+
+    @property
+    def has_trained_base(self) -> bool:
+        """Whether a parameter must leave the base. A last comparison dates any flipped bit."""
+        return _TRAINED in self.base.values()
 
     def _select(self, *, in_base: bool) -> list[torch.Tensor]:
         return [each for name, each in self.tracked.parameters() if (name in self.base) == in_base]

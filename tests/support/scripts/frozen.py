@@ -45,6 +45,7 @@ def train(
     table_seed: int = 0,
     changes_base: bool = False,
     flips_at: int | None = None,
+    unfreezes_at: int | None = None,
     **_: Any,
 ) -> dict[str, Any]:
     """Train, and return the final weights, and the steps in which the table was read.
@@ -52,6 +53,7 @@ def train(
     Args:
         changes_base: Whether to edit a frozen tensor, to unfreeze a layer and to keep an average.
         flips_at: The step after which one bit of the frozen layer flips.
+        unfreezes_at: The step after which that layer is unfrozen.
     """
     path = str(gate.directory / f"table-{ring.id}")
     model = Model(path, table_seed)
@@ -75,6 +77,8 @@ def train(
             if step.index == 1:
                 model.table.data[5] = 7.0
                 model.layer.requires_grad_(True)
+        if step.index == unfreezes_at:
+            model.layer.requires_grad_(True)
         if step.index == flips_at:
             model.layer.weight.data.view(torch.int32)[0, 0] ^= 1 << 22
     return {

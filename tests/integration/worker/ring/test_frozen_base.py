@@ -54,10 +54,13 @@ def test_base_is_sent_only_if_it_differs_and_then_with_a_warning(
     assert ("replaces the frozen model.table" in capsys.readouterr().err) == is_sent
 
 
-def test_moving_average_leaves_the_base(tmp_path: Path) -> None:
+def test_changed_tensors_leave_the_base_and_a_single_worker_warns(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     result = alone(SCRIPT, tmp_path, changes_base=True)
     # The script edits the table, trains `layer`, and averages only the weight of `average`.
     assert result["base"] == ["model.average.bias"]
+    assert "no other worker can confirm that" in capfd.readouterr().err
 
 
 def test_omitted_base_that_a_load_hook_overwrites_is_refused(tmp_path: Path) -> None:
@@ -105,3 +108,15 @@ def test_flipped_bit_in_the_base_is_found_and_reported_with_its_steps(group: Wor
     assert event.step == min(step for step in compared if step > flipped_after) < AUDIT_INTERVAL
     assert event.good_step == max(step for step in compared if step <= flipped_after) + 1
     assert len({result["final"] for result in results.values()}) == 1
+
+
+@pytest.mark.slow
+def test_flipped_bit_keeps_its_steps_when_its_layer_is_unfrozen(group: WorkerGroup) -> None:
+    group.options |= {"steps": 30, "unfreezes_at": 19}
+    group.start("w0", "w1")
+    group.start("w2", flips_at=17)
+    group.world("w0", "w1", "w2")
+    group.finish("w0", "w1", "w2")
+    (event,) = group.of(WorkerDiverged)
+    assert event.worker == "w2"
+    assert event.good_step <= 18

@@ -129,8 +129,9 @@ class Replica:
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
         self.base: dict[str, int] = {}
+        self.has_trained_base = False
 
-    def shrink_base(self, *, was_compared: bool) -> None:
+    def shrink_base(self, *, was_compared: bool, is_alone: bool) -> None:
         pass
 
     def base_digest(self) -> int:
@@ -238,7 +239,8 @@ class Saving:
         worker = self._worker
         shares = worker.run.shares[generation]
         worker.reach_moment()
-        shares.add(worker.name)
+        if worker.name in writers:
+            shares.add(worker.name)
         if worker.name == writers[0]:
             worker.poll(lambda: shares.issuperset(writers), check)
             if worker.run.final_save_error:
