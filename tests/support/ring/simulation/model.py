@@ -239,7 +239,8 @@ class Saving:
         worker = self._worker
         shares = worker.run.shares[generation]
         worker.reach_moment()
-        shares.add(worker.name)
+        if worker.name in writers:
+            shares.add(worker.name)
         if worker.name == writers[0]:
             worker.poll(lambda: shares.issuperset(writers), check)
             if worker.run.final_save_error:
