@@ -124,6 +124,7 @@ SCENARIOS = {
     "ecc-at-first-start": Scenario(
         "ECC errors from the first start", [], {PLAIN: WITHOUT_N2}, ("n2.ecc-at-start", "go")
     ),
+    "busy": Scenario("A GPU becomes unavailable", [create("n2.busy")], {PLAIN: WITHOUT_N2}),
     "unkillable-rank": Scenario(
         "A rank cannot be killed",
         [create("n2.unkillable")],

@@ -12,6 +12,7 @@ DIRECTORY, LOOP, HOST = Path(sys.argv[1]), sys.argv[2], socket.gethostname()
 STEPS, PACE, SHARDS = int(os.environ["STEPS"]), 0.5, 2
 RATE = 2**-4  # A product with it is exact, so all loops round alike.
 ECC = "CUDA error: uncorrectable ECC error encountered"
+BUSY = "CUDA error: CUDA-capable device(s) is/are busy or unavailable"
 steps_since_start = itertools.count()
 
 
@@ -33,6 +34,8 @@ def wait_for_other_jobs():
 def begin_step():
     if next(steps_since_start) >= 5 and has("ecc"):
         raise RuntimeError(ECC)
+    if has("busy"):
+        raise RuntimeError(BUSY)
     if has("bug"):
         raise ZeroDivisionError("a bug in the script")
     if has("unkillable"):

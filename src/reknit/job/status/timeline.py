@@ -227,13 +227,13 @@ class Timeline:
         node = cluster.nodes.get(event.node)
         # After a requeue, the verdict is about a node of the previous run.
         hosts = dict(self.bad_nodes.keys())
-        host = node.labels.get(HOSTNAME, node.host) if node else hosts.get(event.node, "unknown")
+        host = node.labels.get(HOSTNAME, node.host) if node else hosts.get(event.node, "")
         entry = self.bad_nodes.get((event.node, host))
         is_left = event.state == "left"
         if entry and not entry["is_cleared"] and (entry["was_left"] or not is_left):
             entry["evidence"] = event.evidence
             entry["is_cleared"] = event.state == "cleared"
-        elif is_left or (event.is_bad and event.is_faulty):
+        elif node and (is_left or (event.is_bad and event.is_faulty)):
             self.bad_nodes[event.node, host] = BadNode(
                 node=event.node,
                 host=host,
