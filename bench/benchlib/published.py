@@ -76,6 +76,7 @@ BENCHMARKS = {
         tables.reduction,
     ),
     "reduction": Benchmark("reduction.py --only training --jobs servers", tables.reduction),
+    "diloco": Benchmark("diloco.py", tables.diloco),
     "heartbeats": Benchmark("heartbeats.py --events 10 --seconds 5", tables.heartbeats),
     "scale": Benchmark("scale.py --only checkpoints restarts", tables.scale),
     "soak_restart": Benchmark("soak.py --mode restart --minutes 15", tables.soak, is_long=True),

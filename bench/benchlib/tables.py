@@ -284,6 +284,24 @@ def reduction(report: Report) -> Rows:
         }
 
 
+def diloco(report: Report) -> Rows:
+    names = {
+        "reknit": "DiLoCo in ring mode",
+        "ddp": "DDP",
+        "ddp_accumulated": "DDP with accumulation",
+        "torchft": f"torchft's DiLoCo ({report['torchft']})",
+    }
+    heading = f"{report['batches_per_worker']} batches per worker at {report['mbit']:g} Mbit/s"
+    for system, runs in report["runs"].items():
+        yield {
+            heading: names[system],
+            "Batches per sum": str(runs[0]["batches_per_sum"]),
+            "Sent by both workers (MB)": spread((run["sent_mb"] for run in runs), 1),
+            "Training time (s)": spread((run["seconds"] for run in runs), 0),
+            "Held-out loss": spread((run["held_out_loss"] for run in runs), 3),
+        }
+
+
 def heartbeats(report: Report) -> Rows:
     cells = {"Workers": f"{report['workers']:,}"}
     for who, key in (("the first", "first_ms"), ("half", "p50_ms"), ("99%", "p99_ms")):

@@ -31,11 +31,11 @@ little CPU time.
 
 
 @contextlib.contextmanager
-def network() -> Iterator[Hosts]:
+def network(mbit: float | None = None) -> Iterator[Hosts]:
     """Create an empty network, or skip the test if this machine does not allow namespaces."""
     with contextlib.ExitStack() as stack:
         try:
-            hosts = stack.enter_context(Hosts())
+            hosts = stack.enter_context(Hosts(mbit=mbit))
         except NoHosts as error:
             pytest.skip(str(error))
         yield hosts
