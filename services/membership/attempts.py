@@ -268,7 +268,9 @@ class Attempts(Struct):
     def forgive_failures(self) -> None:
         """Stop counting the earlier failures against the job."""
         self.last_signature = self.series = None
-        self.restarts_without_progress = self.hang_expiries = 0
+        self.restarts_without_progress = 0
+        if self.last_steps:  # Otherwise, the next hang may be the same long evaluation.
+            self.hang_expiries = 0
 
     def reset_rollbacks(self, checks: NumericalChecks) -> None:
         """Continue with these checks, and stop counting the earlier rollbacks."""

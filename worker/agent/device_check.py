@@ -53,7 +53,7 @@ def _state(port: Path) -> str:
 def _gpu_fault(gpus: Iterable[str], *, has_answered: bool = False) -> str | None:
     import pynvml  # noqa: PLC0415 - It would delay the start of each agent.
 
-    unknown = None
+    answered, unknown = [], None
     for gpu in gpus:
         name = f"GPU {gpu}"
         try:
@@ -65,7 +65,7 @@ def _gpu_fault(gpus: Iterable[str], *, has_answered: bool = False) -> str | None
             else:
                 handle = pynvml.nvmlDeviceGetHandleByUUID(gpu)
             pynvml.nvmlDeviceGetMemoryInfo(handle)  # NVML may have cached the previous answers.
-            has_answered = True
+            answered.append(gpu)
             print(ANSWER_LINE, flush=True)  # noqa: T201
             query = [pynvml.NVML_FI_DEV_GET_GPU_RECOVERY_ACTION]
             (action,) = pynvml.nvmlDeviceGetFieldValues(handle, query)
@@ -78,10 +78,10 @@ def _gpu_fault(gpus: Iterable[str], *, has_answered: bool = False) -> str | None
         except pynvml.NVMLError as error:
             if error.value in (pynvml.NVML_ERROR_GPU_IS_LOST, pynvml.NVML_ERROR_RESET_REQUIRED):
                 return f"{name}: {error}"
-            if error.value == pynvml.NVML_ERROR_UNKNOWN:
+            if error.value == pynvml.NVML_ERROR_UNKNOWN and gpu not in answered:
                 unknown = f"{name}: {error}"
     # A GPU that has fallen off the bus gives this error, but so does NVML in some containers.
-    return unknown if has_answered else None
+    return unknown if answered or has_answered else None
 
 
 def _port_fault(ports: Iterable[str]) -> str | None:

@@ -8,20 +8,22 @@ This table is the whole policy. A job uses the first permitted remedy that it ha
     One hardware error                                           yes     no
     Two hardware errors, a failed check, or an unkillable rank   yes     yes
     Trial: the node alone has failed three times in an hour.     yes     yes
-    Trial: a repeated failure of the node alone, or a repeated   yes     yes
+    Trial: a repeated failure of the node alone, or an           yes     yes
     accelerator error on any nodes, is about to end the job.
 
     What is no evidence
     A kill from outside, a hang without a suspect, and running out of memory after progress
     A check that all nodes fail, and unkillable ranks on several nodes or while storage fails
-    An error that is attributed to the script, which happens if
-      - several nodes or a job's only node raise it, unless it is an accelerator error;
-      - it recurs on another node after a trial, or after slowness; or
-      - it recurs as a hardware error after two nodes, or groups of nodes, in turn have had it.
+    An error of several nodes at once or of a job's only node, unless it is an accelerator error
+    An error that is attributed to the script, because it has recurred on another node after a
+    trial. A hardware error needs two such moves. Slowness that recurs on a spare is treated alike.
 
 A check counts until it passes, and a fault for a day. An error *recurs* if it has the same
 signature, and either has the same rank or follows within an hour. A node fails *alone* if other
 nodes have had its error at most once. A hardware error on all nodes is only an accelerator error.
+
+A script that is not known to resume has one restart, and only before its first collective. One
+hardware error then justifies every remedy, and only an accelerator error starts a trial.
 
 A *trial* lets another node decide, so it does not mark a node as faulty. Suppose that a bad sample
 makes rank 3 fail three times on node b, so that the spare c takes over. When the error recurs on c,
@@ -130,11 +132,17 @@ def record_fault(log_state: LogState, fault: NodeFault, nodes: Collection[str]) 
     faults = [each for each in attempts.node_faults if fault.at - each.at < DAY]
     related = [each for each in faults if _recurs(each, fault)]
 
-    if not nodes or _is_caused_by_script(fault, nodes, related, log_state):
+    is_ordinary = fault.kind == "failure" and not is_accelerator_error(fault.signature)
+    is_shared = is_ordinary and (len(nodes) != 1 or len(log_state.nodes) == 1)
+    has_moved = _has_moved(fault, nodes, related)
+    if is_shared or has_moved or not nodes:
         cleared = {each.node for each in related}
         # The other errors of a trial are no evidence without this one.
         related += [each for each in faults if each.is_on_trial and each.node in cleared]
-        faults = [*(each for each in faults if each not in related), fault]
+        faults = [
+            *(each for each in faults if each not in related),
+            replace(fault, is_on_trial=has_moved),
+        ]
     else:
         faults += [replace(fault, node=node) for node in sorted(nodes)]
         # The first error stops the other ranks, so a common one may show on one node at a time.
@@ -156,20 +164,15 @@ def _nodes_of(faults: Collection[NodeFault]) -> set[str | None]:
     return {fault.node for fault in faults}
 
 
-def _is_caused_by_script(
-    fault: NodeFault, nodes: Collection[str], related: Collection[NodeFault], log_state: LogState
-) -> bool:
-    if None in _nodes_of(related):
-        return True
+def _has_moved(fault: NodeFault, nodes: Collection[str], related: Collection[NodeFault]) -> bool:
+    """Return whether an error has recurred, now or earlier, after the job has left its nodes."""
     suspected = {
         each.node: each.at for each in related if each.is_on_trial or each.kind != "failure"
     }
     # The nodes of a group were suspected at the same time. A new node can be broken too.
     turns = len(set(suspected.values()))
-    if turns > (fault.kind == "device") and not suspected.keys() >= set(nodes):
-        return True
-    is_ordinary = fault.kind == "failure" and not is_accelerator_error(fault.signature)
-    return is_ordinary and (len(nodes) > 1 or len(log_state.nodes) == 1)
+    is_elsewhere = not suspected.keys() >= set(nodes)
+    return None in suspected or (is_elsewhere and turns > (fault.kind == "device"))
 
 
 def start_trial(log_state: LogState, *, would_end_run: bool) -> None:

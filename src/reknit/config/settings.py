@@ -205,14 +205,12 @@ class JobSettings:
         0.0,
         "Seconds that the other workers wait for an unresponsive worker before it is treated as "
         "failed. With 0, ring mode uses 120 seconds, except while a Trainer evaluates or saves, "
-        "and restart mode has no limit. In restart "
-        "mode, each further expiry at the same step doubles the limit, at most twice, and the next "
-        "expiry ends a job without --max-restarts.",
+        "and restart mode has no limit.",
     )
     exit_on_bad_node: bool = _setting(
         False,
-        "Save and exit with code 68 if a node is faulty, and the job has no spare and cannot "
-        "shrink. Set it if a scheduler will replace the node.",
+        "Save and exit with code 68 if a node is faulty or keeps failing, and the job has no spare "
+        "and cannot shrink. Set it if a scheduler will replace the node.",
         modes=RESTART,
     )
     unresponsive_timeout: PositiveFloat = _setting(

@@ -123,7 +123,8 @@ class NodeFault(Record, frozen=True):
     rank: int
     signature: str = ""  # Equal for repetitions.
     node: str | None = None  # None if the script, its data or the whole cluster is the cause.
-    is_on_trial: bool = False  # The job tries other nodes, to learn whether the error recurs.
+    # The job tries other nodes, to learn whether the error recurs. Without `node`, it has recurred.
+    is_on_trial: bool = False
 
 
 class WorldChanged(Event, frozen=True, tag="world.changed"):

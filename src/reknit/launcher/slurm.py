@@ -227,7 +227,9 @@ class Allocation:
             spec = replace(
                 spec, join_timeout=USUAL_JOIN_TIMEOUT, resumable_join_timeout=JOIN_TIMEOUT
             )
-        return as_resumable(spec) if spec.known_to_resume else spec
+        # A checkpoint of an earlier allocation shows that the script resumes.
+        resumes = spec.known_to_resume or self._previous.checkpoint_step
+        return as_resumable(spec) if resumes else spec
 
     @property
     def _has_join_timeout(self) -> bool:
@@ -398,24 +400,20 @@ class Allocation:
 
         bad, faults = list(previous.bad_nodes), previous.node_faults
         if status.spec and status.mode == "restart":
-            end = status.finished
-            unwanted = end.bad_nodes if end else ()
-            cleared = [name for name, each in status.judgments.items() if each.state == "cleared"]
-            bad = [node for node in bad if name_from(node) not in cleared]
+            end, now = status.finished, time.time()
+            if latest := end if end and end.bad_nodes else status.world:
+                faults = tuple(replace(each, at=each.at - now) for each in latest.node_faults)
+            tried = {each.node for each in faults if each.is_on_trial}
             nodes = {name_from(node): node for node in _expand(self._hosts)}
+            cleared = {name for name, each in status.judgments.items() if each.state == "cleared"}
+            # A node that the job has received again is judged by this allocation.
+            bad = [node for node in bad if name_from(node) not in cleared.union(nodes)]
             for name, judgment in status.judgments.items():
-                if (
-                    (judgment.is_faulty or name in unwanted)
-                    and name not in cleared
-                    and name in nodes
-                ):
+                if (judgment.is_faulty or name in tried) and name in nodes.keys() - cleared:
                     bad.append(nodes[name])
             absent = nodes.keys() - status.nodes.keys()
             if cause == "lost node" and len(absent) <= self._size / 2:  # They prevented the start.
                 bad += [nodes[name] for name in sorted(absent)]
-            if latest := end if unwanted else status.world:
-                now = time.time()
-                faults = tuple(replace(each, at=each.at - now) for each in latest.node_faults)
         return Record(cause, self._node, step, 0 if has_progressed else count, tuple(bad), faults)
 
     def _is_running(self) -> bool:

@@ -317,7 +317,9 @@ def test_node_without_shared_storage_requeues_only_if_its_own_control_plane_fail
 
 
 @pytest.mark.usefixtures("site")
-def test_node_on_trial_is_excluded_until_the_next_allocation_clears_it(container: Any) -> None:
+def test_node_on_trial_is_excluded_until_the_next_allocation_clears_it(
+    container: Any, monkeypatch: Any
+) -> None:
     def finish(*events: Event) -> slurm.Allocation:
         stop = SimpleNamespace(signal=15, fatal_error="")
         status = status_after(STARTED, RESUMES, *events)
@@ -331,4 +333,12 @@ def test_node_on_trial_is_excluded_until_the_next_allocation_clears_it(container
     (carried,) = second.describe_run(SPEC).node_faults
     assert (second._previous.bad_nodes, carried.node) == (("n2",), "n2")
     assert carried.at <= -600
+    monkeypatch.setenv("SLURM_STEP_NODELIST", "n1 n3 n4")
+    assert finish()._previous.bad_nodes == ("n2",)
     assert finish(NodeJudged("n2", "r", "cleared"))._previous.bad_nodes == ()
+
+
+@pytest.mark.usefixtures("site")
+def test_checkpoint_shows_the_next_allocation_that_the_script_resumes(container: Any) -> None:
+    finish_after_signal(container(), 5)
+    assert container().describe_run(SPEC).known_to_resume

@@ -41,7 +41,8 @@ class Hang(Struct, frozen=True):
 def limit_for_hangs(spec: JobSubmitted, factor: int, stalls: Iterable[Stall | None]) -> float:
     """Return the seconds after which a hang ends the ranks, or 0 if nothing limits it now."""
     # An evaluation or an upload may follow a training, so the default limit is suspended then.
-    if spec.resumable_stuck_after and any(stall and stall.after_training for stall in stalls):
+    # An exception also ends the training, but only on its own rank.
+    if spec.resumable_stuck_after and all(stall.after_training for stall in stalls if stall):
         return 0.0
     return spec.stuck_after * factor
 

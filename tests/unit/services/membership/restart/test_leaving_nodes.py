@@ -210,6 +210,14 @@ def test_node_that_cannot_start_after_a_failure_elsewhere_is_left() -> None:
     assert job.nodes == "ac"
 
 
+def test_outage_on_all_nodes_does_not_excuse_the_node_on_which_it_stays() -> None:
+    job = training("ab", "c")
+    error = raised("OSError: Stale file handle")
+    fail_repeatedly(job, 2, 0, a=error, b=error)
+    fail_repeatedly(job, 3, 0, b=error)
+    assert job.nodes == "ac"
+
+
 def test_peers_that_lose_their_connection_in_the_same_line_do_not_excuse_a_node() -> None:
     job = training("ab", "c")
     error = RankError("RuntimeError: cuDNN error", "", PEER_LOST.origin)  # As in `backward()`.
@@ -516,6 +524,21 @@ def test_default_limit_for_hangs_stays_if_it_expires_at_different_steps() -> Non
     for _ in range(4):
         job.train(HOUR)
         assert not evaluate(job, DAY)
+
+
+def test_default_limit_for_hangs_gives_way_to_a_script_that_counts_no_steps() -> None:
+    job = FaultyJob("ab", **DEFAULT_LIMIT)
+    for is_tolerated in False, False, True:
+        job.broker_time += 2 * HOUR  # Without steps, this time counts as progress.
+        assert evaluate(job, DAY) == is_tolerated
+
+
+def test_rank_that_an_exception_has_taken_out_of_its_loop_suspends_no_limit() -> None:
+    job = training("ab", **DEFAULT_LIMIT)
+    job.stalls = dict.fromkeys(range(1, 4), Stall(DAY, "all_reduce"))
+    job.stalls[0] = Stall(DAY, after_training=True)
+    job.wait(1)
+    assert job.world.status == "paused"
 
 
 @pytest.mark.parametrize("limit", [DEFAULT_LIMIT, {"stuck_after": 1800}])
