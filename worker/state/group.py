@@ -26,8 +26,8 @@ from reknit.worker.process.script_misuse import warn_once
 _EXACT_INTEGERS = 2**53
 # The true length of a padded message, which precedes its data.
 _LENGTH = struct.Struct("<I")
-# This is gloo's default. A shorter timeout of the script must not apply, because the ranks also
-# wait for checkpoints in this group.
+# This is gloo's default. A shorter timeout of the script must not apply to the whole group, because
+# the ranks also wait for checkpoints in it.
 _MIN_TIMEOUT = datetime.timedelta(minutes=30)
 
 
@@ -84,10 +84,14 @@ class Group:
         with gloo_interface(self._host):
             self._group = dist.new_group(backend="gloo", timeout=max(timeout, _MIN_TIMEOUT))
 
-    def maximum(self, values: Sequence[float]) -> list[float]:
-        """Return the elementwise maximum over all ranks."""
+    def maximum(self, values: Sequence[float], *, is_patient: bool = True) -> list[float]:
+        """Return the elementwise maximum over all ranks.
+
+        Unless the call ``is_patient``, it times out as soon as a collective of the script would.
+        """
         tensor = torch.tensor(values, dtype=torch.float64, device="cpu")
-        return self._reduce(tensor, dist.ReduceOp.MAX).tolist()
+        timeout = None if is_patient else default_group_timeout()
+        return self._reduce(tensor, dist.ReduceOp.MAX, timeout).tolist()
 
     def minimum(self, value: float) -> float:
         """Return the minimum of one number over all ranks."""
@@ -233,9 +237,15 @@ class Group:
         (longest,) = self.maximum([max(len(data) for data in encoded)])
         return [_as_tensor(_LENGTH.pack(len(data)) + data.ljust(int(longest))) for data in encoded]
 
-    def _reduce(self, tensor: torch.Tensor, operation: Any) -> torch.Tensor:
+    def _reduce(
+        self, tensor: torch.Tensor, operation: Any, timeout: datetime.timedelta | None = None
+    ) -> torch.Tensor:
         if self.size > 1:
-            self._wait(dist.all_reduce(tensor, operation, group=self._group, async_op=True))
+            options = dist.AllreduceOptions()  # `dist.all_reduce` accepts no timeout.
+            options.reduceOp = operation
+            if timeout:
+                options.timeout = timeout
+            self._wait(self._group.allreduce([tensor], options))
         return tensor
 
     def _wait(self, work: Any) -> None:

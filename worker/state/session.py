@@ -427,7 +427,12 @@ class Session:
             loss_priority=self._losses.priority,
             has_accelerator=self._steps.device is not None,
         )
-        measured = Measurements.unpack(self.group.maximum(local.pack()))
+        # Under torchrun, the ranks would wait for a late rank in the script's next collective, so
+        # the script's timeout applies here. No such collective need follow a loop's last step or
+        # its end, where `postpone` is set. A loop without a length does not reveal its last step,
+        # so the ranks are also patient at the step after which the previous attempt has ended.
+        is_patient = postpone or step == self._reached_step
+        measured = Measurements.unpack(self.group.maximum(local.pack(), is_patient=is_patient))
         self._losses.select(measured.loss_priority)
         measured.check_steps_are_equal()
         return measured

@@ -18,6 +18,7 @@ from reknit.checkpoint.manifest import MANIFEST
 from reknit.events import CheckpointCommitted, CheckpointFailed, JobSubmitted
 from reknit.worker.process import agent_channel as channel
 from reknit.worker.state.checkpoints import committer, writer
+from reknit.worker.state.group import Group
 from support.forked_job import JOB, Attempt, ForkedJob, Rank
 from support.forked_training import (
     Fault,
@@ -153,7 +154,7 @@ def test_final_checkpoint_is_retried_after_the_script_has_destroyed_its_groups(
     def script(rank: Rank) -> None:
         train({10: together(on_rank(0, storage.fail), Rank.barrier)})(rank)
         dist.destroy_process_group()
-        rank.patch.delattr(dist, "all_reduce")  # A destroyed gloo group can still reduce.
+        rank.patch.delattr(Group, "_reduce")  # A destroyed gloo group can still reduce.
         on_rank(0, storage.repair)(rank)
 
     attempt = job.run(script, "aa")
