@@ -175,7 +175,7 @@ def _launch(
         if slurm:
             launch.spec = slurm.describe_run(launch.spec)
             slurm.announce(launch.spec.checkpoint_dir, job)
-        launcher = Launcher(launch, console)
+        launcher = Launcher(launch, console, slurm)
         namer.record_start(directory)
         code = asyncio.run(launcher.main())
         namer.record_exit(
@@ -193,12 +193,13 @@ def _launch(
 class Launcher:
     """The processes of one node. Signal handlers and tasks end them only through `_stop`."""
 
-    def __init__(self, launch: LaunchSpec, console: Console) -> None:
+    def __init__(self, launch: LaunchSpec, console: Console, slurm: Allocation | None) -> None:
         self.run: Participation | None = None
         self.has_entered_run = False  # Stays False if the run finished before this node joined.
         self._launch = launch
         self._node_settings = node = launch.settings.node
         self._console = console
+        self._slurm = slurm
         self._started_at = time.monotonic()
         self._stop = StopCauses()
         self._tasks = Tasks()
@@ -396,6 +397,9 @@ class Launcher:
             await self._supervisor.start(program, has_drained)
         if launch.hosts:
             self._tasks.start(self._publish_host_list(launch.hosts))
+        if self._slurm:
+            self._tasks.start(self._slurm.watch_outages(run))
+            self._tasks.start(self._slurm.finish_in_time(run, self._node_settings.grace))
         self._tasks.start(self._stop_at_preemption())
         self._tasks.start(self._stop_if_storage_stalls(run))
 

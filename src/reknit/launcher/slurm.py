@@ -3,13 +3,20 @@
 Each node calls `Allocation.configure` before its run, and `Allocation.finish` after it. The batch
 script dies with the first node, so any node must be able to requeue. They agree through a *record*
 of each allocation next to the checkpoints. The first node to write it acts, and the records of the
-earlier allocations limit the requeues and the exclusions. See docs/how-to/slurm.md.
+earlier allocations limit the requeues and the exclusions.
+
+Slurm's controller cannot serve all nodes of a large job at once. The nodes therefore take *turns*:
+each waits a second longer than the previous one, and asks only if no earlier node has stored the
+result. Only the first three nodes, the *watchers*, ask about an outage or a signal.
+See docs/how-to/slurm.md.
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
+import math
 import os
 import re
 import shutil
@@ -17,7 +24,8 @@ import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Literal
 
 import msgspec
@@ -26,8 +34,12 @@ from msgspec.structs import replace
 from reknit._utils import output
 from reknit._utils.errors import MISSING_NODES_EXIT_CODE, ReknitError, UsageError
 from reknit.checkpoint.storage import (
+    RETRY_TIMEOUT,
     StoragePath,
+    T,
     call_with_retries,
+    call_within,
+    in_thread,
     read_if_exists,
     storage_path,
     write_record,
@@ -41,20 +53,23 @@ from reknit.events import JobSubmitted
 from reknit.events.job import JOIN_TIMEOUT as USUAL_JOIN_TIMEOUT
 from reknit.job.run.lifecycle import hash_command
 from reknit.job.run.retries import NOT_KNOWN_TO_RESUME, as_resumable
+from reknit.job.run.terms import EXPIRY_SECONDS, RENEW_SECONDS, LauncherLease
 from reknit.job.status.model import Status
 
 from .participation import Participation
 from .preflight import count_workers
-from .term_lease import has_live_term
+from .term_lease import has_live_term, read_leases
 
 JOIN_TIMEOUT = 180.0  # No node can join an allocation, so a long wait for one is useless.
 STUCK_AFTER = 1800.0
 MAX_REQUEUES_WITHOUT_PROGRESS = 3
 MAX_EXCLUSIONS = 8
 _REQUEUE_SECONDS = 10  # The part of the notice that remains after the grace period.
+_HURRIED_TIMEOUT = 2.0  # After the grace period, four accesses to a record must fit in that part.
 _DEFAULT_NOTICE = 60  # Of `--signal` without a time.
-# Slurm may signal a minute early, and does not reveal a `--signal` on the command line of sbatch.
-_NOTICE_TOLERANCE = 600
+_LAST_TURN = 30  # Nodes that do not share the storage wait for their turn in vain.
+_WATCHERS = 3
+_OUTAGE_ALERTS = ("heartbeats-missed", "insufficient-workers")
 _ASSUMED_PROGRESS = 600.0  # Seconds after which a script that counts no steps has made progress.
 _COMMAND_TIMEOUT = 60.0
 _CONTROLLER_PAUSES = (5.0, 15.0, 60.0, 120.0, 240.0)  # The controller may be restarting.
@@ -84,6 +99,16 @@ class Record(msgspec.Struct, frozen=True):
     bad_nodes: tuple[str, ...] = ()  # Of all allocations so far, oldest first.
 
 
+class _JobFacts(msgspec.Struct, frozen=True):
+    """What all nodes need to know from Slurm's controller at their start."""
+
+    job: dict[str, str]
+    notice: int
+    first_address: str
+    can_replace_node: bool
+    has_no_kill: bool
+
+
 def cause_of_end(status: Status, code: int) -> Cause | None:
     """Return why the run has ended, or ``None`` if it is open and this node has only left it."""
     end = status.finished
@@ -98,15 +123,6 @@ def cause_of_end(status: Status, code: int) -> Cause | None:
     if code == MISSING_NODES_EXIT_CODE:
         return "lost node"
     return "ended" if end else None
-
-
-def cause_of_signal(job: Mapping[str, str], notice: int, now: float) -> Cause | None:
-    """Return why Slurm has signaled a running job, or ``None`` if a person has done so."""
-    if job.get("PreemptTime", "").isdecimal():
-        return "preemption"
-    end = job.get("EndTime", "")
-    is_near_limit = end.isdecimal() and int(end) - now <= notice + _NOTICE_TOLERANCE
-    return "time limit" if is_near_limit else None
 
 
 def reason_against_requeue(record: Record, status: Status) -> str | None:
@@ -133,7 +149,8 @@ class Allocation:
                 "--slurm needs a job step with one task on each node",
                 hint="start the command with `srun --ntasks-per-node=1` in a batch script",
             )
-        self.is_first = env["SLURM_NODEID"] == "0"
+        self._turn = min(int(env["SLURM_NODEID"]), _LAST_TURN)
+        self.is_first = not self._turn
         self._size = int(size)
         self._node = env["SLURMD_NODENAME"]
         self._hosts = env["SLURM_STEP_NODELIST"]
@@ -143,13 +160,10 @@ class Allocation:
             self._id = f"{env['SLURM_ARRAY_JOB_ID']}_{task}"
         self._settings = settings
         self._started_at = time.monotonic()
-
-        self._job = _show("job", self._id, _COMMAND_PAUSES)
-        self._is_batch = self._job.get("BatchFlag", "0") != "0"
-        self._spans_job = self._job.get("NumNodes", size) == size
-        script = _run("scontrol", "write", "batch_script", self._id, "-") or ""
-        self._options = " ".join(re.findall(r"^#SBATCH([^#\n]*)", script, re.MULTILINE))
-        self._notice = parse_notice(self._options, env.get("SBATCH_SIGNAL"))
+        self._deadline = math.inf  # On the first node, the end of a signal's grace period.
+        # How often each lease was read during outages. A renewal changes the key.
+        self._lease_readings: Counter[LauncherLease | None] = Counter()
+        self._removed: set[str] = set()  # The nodes that Slurm has taken from the running job.
 
         # A batch script may run several trainings, and may skip other steps after a requeue.
         name = settings.job.job or env["SLURM_STEP_ID"]
@@ -157,10 +171,44 @@ class Allocation:
         digest = hash_command(json.dumps(identity).encode(), self._id.encode())[:10]
         root = storage_path(settings.checkpoint.checkpoint_dir or str(home.root / "requeues"))
         self._directory = root / f".slurm-{self._id}-{digest}"
-        earlier = map(self._read, reversed(range(self._restarts)))  # Slurm's requeues have none.
-        self._previous = next(filter(None, earlier), Record("ended", ""))
+        self._announcement = self._directory / f"{self._restarts}.run"
+        # An allocation has no record if Slurm itself has requeued it, or if the storage has failed.
+        self._previous, self._unrecorded = Record("ended", ""), 0
+        for age in range(1, self._restarts + 1):
+            if record := self._read(age):
+                self._previous = record
+                break
+            self._unrecorded += 1
+        self._facts = self._learn_facts()
+        self._job = job = self._facts.job
+        self._is_batch = job.get("BatchFlag", "0") != "0"
+        self._spans_job = job.get("NumNodes", size) == size
 
     # --- The start ---
+
+    def _learn_facts(self) -> _JobFacts:
+        """Read the facts that an earlier node has stored, or else ask the controller."""
+        # Unlike the job's ID, which Slurm may reuse, the port of srun changes with each start.
+        path = self._directory / f"{self._restarts}-{os.getenv('SLURM_SRUN_COMM_PORT')}.facts"
+        for _ in range(self._turn):
+            with contextlib.suppress(ReknitError, OSError):
+                return msgspec.json.decode(call_within(path.read_bytes, path), type=_JobFacts)
+            time.sleep(1.0)
+
+        self._job = _show("job", self._id)
+        script = _retry("scontrol", "write", "batch_script", self._id, "-") or ""
+        options = " ".join(re.findall(r"^#SBATCH([^#\n]*)", script, re.MULTILINE))
+        first = first_host(self._hosts)
+        facts = _JobFacts(
+            self._job,
+            parse_notice(options, os.getenv("SBATCH_SIGNAL")),
+            _show("node", first).get("NodeAddr", first),
+            self._can_replace_node(),
+            bool(re.search(r" (--no-kill|-k)\b", options) or os.getenv("SBATCH_NO_KILL")),
+        )
+        with contextlib.suppress(ReknitError, OSError):
+            write_record(path, msgspec.json.encode(facts), overwrite=True)
+        return facts
 
     @property
     def has_completed(self) -> bool:
@@ -177,10 +225,10 @@ class Allocation:
         defaults: dict[str, Any] = {
             "nnodes": NodeSpan(self._size, self._size),
             "node": name_from(self._node),
-            "exit_on_bad_node": self._can_replace_node(),
+            "exit_on_bad_node": self._facts.can_replace_node and not self._obstacle(),
         }
-        if self._notice:
-            defaults["grace"] = float(max(self._notice - _REQUEUE_SECONDS, self._notice / 2))
+        if notice := self._facts.notice:
+            defaults["grace"] = float(max(notice - _REQUEUE_SECONDS, notice / 2))
         if settings.mode == "ring":
             defaults["data_dir"] = tempfile.gettempdir()  # The state directory is usually shared.
             if 1 < (nodes := settings.job.nnodes.maximum) < self._size:
@@ -209,12 +257,12 @@ class Allocation:
 
     def _open_allocation(self, settings: Settings) -> None:
         # The log has no other trace of the first node's death, because srun dies with it.
-        if self._restarts and (last := self._read(self._restarts - 1)):
-            output.note(f"Slurm job {self._id} has been requeued (cause: {last.cause})")
+        if self._restarts and not self._unrecorded:
+            output.note(f"Slurm job {self._id} has been requeued (cause: {self._previous.cause})")
         for warning in self._warnings(settings):
             output.warn(warning)
         with contextlib.suppress(ReknitError, OSError):  # Slurm may have reused the job's ID.
-            self._path(self._restarts).unlink(missing_ok=True)
+            self._path().unlink(missing_ok=True)
 
     def describe_run(self, spec: JobSubmitted) -> JobSubmitted:
         """Add the limits that would interrupt a script, and that apply only once it resumes."""
@@ -232,17 +280,16 @@ class Allocation:
         return bool(re.search(r"\b(join_)?timeout\b", self._settings.torchrun.rdzv_conf))
 
     def _endpoint(self) -> str:
-        first = first_host(self._hosts)
         number = int(os.environ["SLURM_JOB_ID"]) * _PORTS_PER_JOB + int(os.environ["SLURM_STEP_ID"])
         port = _PORTS[number % len(_PORTS)]
         if self._settings.given("master_port"):
             port = self._settings.torchrun.master_port
-        return join(_show("node", first).get("NodeAddr", first), port)
+        return join(self._facts.first_address, port)
 
     def _warnings(self, settings: Settings) -> Iterator[str]:
         if obstacle := self._obstacle():
             yield f"reknit cannot requeue this job, because {obstacle}"
-        elif settings.mode == "restart" and not self._can_replace_node():
+        elif settings.mode == "restart" and not self._facts.can_replace_node:
             yield (
                 "this job will not be requeued to leave a bad node; that needs a further working "
                 f"node of the same kind, fewer than {MAX_EXCLUSIONS} earlier exclusions, and "
@@ -251,13 +298,12 @@ class Allocation:
         if not self._is_batch:
             return
         unless = "unless you have passed that option to sbatch"
-        if not self._notice and self._job.get("TimeLimit") != "UNLIMITED":
+        if not self._facts.notice and self._job.get("TimeLimit") != "UNLIMITED":
             yield (
                 "this job will not be requeued at its time limit; add `#SBATCH --signal=TERM@120`, "
                 + unless
             )
-        survives = re.search(r" (--no-kill|-k)\b", self._options) or os.getenv("SBATCH_NO_KILL")
-        if settings.job.nnodes.minimum < self._size and not survives:
+        if settings.job.nnodes.minimum < self._size and not self._facts.has_no_kill:
             yield (
                 "Slurm will end this job when a node dies, although the job can run without it; "
                 f"add `#SBATCH --no-kill` and `srun --no-kill`, {unless}"
@@ -278,6 +324,46 @@ class Allocation:
             return "its other nodes may run other work; let this srun use all nodes"
         return None
 
+    # --- The run ---
+
+    async def watch_outages(self, run: Participation) -> None:
+        """Follow Slurm's view and the leases while a node or the broker does not respond."""
+        while self._turn < _WATCHERS:
+            await asyncio.sleep(RENEW_SECONDS)
+            if not run.bus.connected or any(
+                name in _OUTAGE_ALERTS for name, _ in run.status.alerts
+            ):
+                await in_thread(self._inspect_outage, run)
+
+    def _inspect_outage(self, run: Participation) -> None:
+        """Stop all nodes if the run needs a node that Slurm has removed, and read the leases."""
+        is_open = self._is_running() and not run.is_leaving
+        lacks_nodes = self._size - len(self._removed) < run.spec.min_nodes
+        lacks_broker = first_host(self._hosts) in self._removed and not self._settings.given("nats")
+        if is_open and (lacks_nodes or lacks_broker):
+            # Unlike an event, a signal also reaches the nodes that have lost their broker.
+            _change("scancel", "--signal=TERM", f"{self._id}.{os.environ['SLURM_STEP_ID']}")
+        with contextlib.suppress(ReknitError, OSError):
+            _, leases = read_leases(run.spec.checkpoint_dir, run.job)
+            self._lease_readings.update(leases.values())
+
+    async def finish_in_time(self, run: Participation, grace: float) -> None:
+        """Requeue at the end of a signal's grace period, if the first node has not exited by then.
+
+        Ranks that wait for hanging storage cannot be killed, and delay the exit beyond the notice.
+        """
+        await run.stop.requested.wait()
+        if self.is_first and run.stop.signal:
+            self._deadline = time.monotonic() + grace
+            await asyncio.sleep(grace)
+            if not run.status.finished:
+                self.finish(run, 0)
+
+    def _is_void(self, lease: LauncherLease) -> bool:
+        """Return whether a lease needs no further watch, because its node is lost."""
+        has_expired = self._lease_readings[lease] > EXPIRY_SECONDS / RENEW_SECONDS
+        return has_expired or lease.node in map(name_from, self._removed)
+
     # --- The end ---
 
     def record_final(self, cause: Cause) -> bool:
@@ -287,7 +373,7 @@ class Allocation:
     def finish_without_rendezvous(self) -> int:
         """Like `finish`, for a node that has failed before it has joined a run."""
         # If the first node is alive, it needs time to fail in the same way, or to take its lease.
-        while time.monotonic() < self._started_at + JOIN_TIMEOUT and not self._read(self._restarts):
+        while time.monotonic() < self._started_at + JOIN_TIMEOUT and not self._read():
             time.sleep(1.0)
         return self._requeue("lost node", Status(""), MISSING_NODES_EXIT_CODE)
 
@@ -305,28 +391,28 @@ class Allocation:
                 if not (can_skip and _change("scontrol", "requeue", self._id)):
                     _change("scancel", self._id)
             return code
-        if not cause and (not run or run.stop.signal):
-            if not self._is_running():  # Slurm is canceling or requeueing the job.
+        if not cause and (not run or run.stop.signal) and self._is_batch and self._turn < _WATCHERS:
+            if not self._is_running():  # After a plain `scancel`, or if Slurm requeues the job.
                 return code
-            cause = cause_of_signal(self._job, self._notice, time.time())
+            # Slurm does not reveal a `--signal` on the command line of sbatch, so the notice of the
+            # time limit can arrive at any time.
+            cause = "lost node" if self._removed else "time limit"
+            if self._job.get("PreemptTime", "None") != "None":
+                cause = "preemption"
         elif not cause and run and run.hosts_broker and run.stop.fatal_error:
             cause = "lost node"  # The control plane has failed on this node.
         if not cause:
             # Slurm records the highest exit code, so a node that has left must not fail the job.
             return code if self.is_first else 0
-        # The broker's host has already waited for the nodes that it can reach.
-        have_peers_exited = not run or (run.hosts_broker and cause != "lost node")
-        return self._requeue(cause, status, code, have_peers_exited=have_peers_exited)
+        return self._requeue(cause, status, code)
 
-    def _requeue(
-        self, cause: Cause, status: Status, code: int, *, have_peers_exited: bool = False
-    ) -> int:
-        if not (have_peers_exited or self._wait_for_peers(status)):
+    def _requeue(self, cause: Cause, status: Status, code: int) -> int:
+        if not self._wait_for_peers(status):
             return code
         record = self._describe_end(cause, status)
-        is_open = not self._read(self._restarts) and self._is_running()
+        is_open = not self._read() and self._is_running()
         is_recorded = is_open and self._claim(record)
-        if not is_recorded and (decided := self._read(self._restarts)):
+        if not is_recorded and (decided := self._read()):
             return 0 if decided.cause in ("completed", "ended") else code
         if not is_open:
             return code
@@ -334,7 +420,9 @@ class Allocation:
         # Slurm signals this process as soon as it accepts one of the following commands.
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         refusal = self._obstacle() or reason_against_requeue(record, status)
-        if not is_recorded:
+        # Without a record, the nodes cannot agree, and each requeue counts as one without progress.
+        may_be_unrecorded = self.is_first and self._unrecorded < MAX_REQUEUES_WITHOUT_PROGRESS
+        if not (is_recorded or may_be_unrecorded):
             refusal = "the requeues cannot be counted"
         if not refusal:
             excluded = ",".join(self._exclusions(record.bad_nodes))
@@ -356,34 +444,33 @@ class Allocation:
         """Return whether the batch script has died, after which `--no-kill` leaves the job idle."""
         if self.is_first or not self._spans_job or not self._is_batch:
             return False
-        return self._is_running() and (
-            has_lost_broker or first_host(self._job["NodeList"]) != first_host(self._hosts)
-        )
+        return self._is_running() and (has_lost_broker or first_host(self._hosts) in self._removed)
 
     def _wait_for_peers(self, status: Status) -> bool:
         """Wait while other nodes save, or train because only this node has lost its connection.
 
         Return False if this node cannot observe them, because it does not share their storage.
         """
-        while not self._read(self._restarts):
+        while time.monotonic() < self._deadline and not self._read():
             with contextlib.suppress(ReknitError, OSError):  # An outage proves nothing.
-                announced = read_if_exists(self._directory / f"{self._restarts}.run")
+                announced = self._access(lambda: read_if_exists(self._announcement))
                 if not announced:  # Without a run, the first node has died before its start.
                     return self.is_first or not status.spec
                 checkpoint_dir, job = json.loads(announced)
-                if not has_live_term(checkpoint_dir, job, notify=lambda _text: None):
+                if not has_live_term(checkpoint_dir, job, lambda _text: None, self._is_void):
+                    if not self.is_first:  # A node writes the record after releasing its lease.
+                        time.sleep(_REQUEUE_SECONDS / 2 + self._turn)
                     break
             time.sleep(1.0)
-        if not self.is_first:
-            time.sleep(_REQUEUE_SECONDS / 2)  # A node writes the record after releasing its lease.
         return True
 
     def announce(self, checkpoint_dir: str, job: str) -> None:
         """Record where the leases are, also for a node that never reaches the rendezvous."""
         if self.is_first:
             with contextlib.suppress(ReknitError, OSError):
-                path = self._directory / f"{self._restarts}.run"
-                write_record(path, json.dumps([checkpoint_dir, job]).encode(), overwrite=True)
+                write_record(
+                    self._announcement, msgspec.json.encode([checkpoint_dir, job]), overwrite=True
+                )
 
     def _describe_end(self, cause: Cause, status: Status) -> Record:
         previous = self._previous
@@ -407,14 +494,18 @@ class Allocation:
 
     def _is_running(self) -> bool:
         """Read the job again, and return whether it has been neither canceled nor requeued."""
-        self._job = job = _show("job", self._id, _CONTROLLER_PAUSES if self._job else ())
-        return job.get("JobState") == "RUNNING" and job["Restarts"] == str(self._restarts)
+        job = _show("job", self._id, _CONTROLLER_PAUSES if self._job else ())
+        if job.get("JobState") != "RUNNING" or job["Restarts"] != str(self._restarts):
+            return False
+        self._job = job
+        self._removed = _expand(self._hosts) - _expand(job["NodeList"])
+        return True
 
     # --- Exclusions ---
 
     def _can_replace_node(self) -> bool:
         bad_nodes = self._previous.bad_nodes
-        if self._obstacle() or len(bad_nodes) >= MAX_EXCLUSIONS or self._settings.given("node"):
+        if not self._job or len(bad_nodes) >= MAX_EXCLUSIONS or self._settings.given("node"):
             return False
         is_free_to_choose = not _expand(self._job["ReqNodeList"])
         return is_free_to_choose and len(self._candidates().difference(bad_nodes)) > self._size
@@ -424,7 +515,8 @@ class Allocation:
         excluded, remaining = self._excluded_by_user(), self._candidates()
         required = _expand(self._job["ReqNodeList"])
         for node in reversed(bad_nodes[-MAX_EXCLUSIONS:]):
-            if node not in required and len(remaining - {node}) >= self._size:
+            # If sinfo keeps failing, there are no candidates, which must not erase the exclusions.
+            if node not in required and (not remaining or len(remaining - {node}) >= self._size):
                 remaining.discard(node)
                 excluded.add(node)
         return sorted(excluded)
@@ -437,7 +529,7 @@ class Allocation:
         job = self._job
         columns = "%N %m %c %G" if job.get("Features") in (None, "(null)") else "%N %m %c %G %f"
         query = "sinfo", "--noheader", "--Node", f"--partition={job['Partition']}", "-o", columns
-        rows = re.findall(r"^(\S+) (\d+) (.*)", _run(*query) or "", re.MULTILINE)
+        rows = re.findall(r"^(\S+) (\d+) (.*)", _retry(*query) or "", re.MULTILINE)
         own = _expand(self._hosts)
         suitable = {(int(memory), kind) for node, memory, kind in rows if node in own}
         nodes = {
@@ -447,28 +539,36 @@ class Allocation:
         }
         if reservation := job.get("Reservation"):
             nodes &= _expand(_show("reservation", reservation).get("Nodes", ""))
-        broken = _run(*query[:-1], "%N", "--states=down,drain,fail,no_respond") or ""
+        broken = _retry(*query[:-1], "%N", "--states=down,drain,fail,no_respond") or ""
         return nodes.difference(broken.split(), self._excluded_by_user())
 
     # --- The records ---
 
-    def _path(self, restarts: int) -> StoragePath:
-        return self._directory / f"{restarts}.json"
+    def _path(self, age: int = 0) -> StoragePath:
+        """Return where this allocation's record is, or that from `age` requeues ago."""
+        return self._directory / f"{self._restarts - age}.json"
 
-    def _read(self, restarts: int) -> Record | None:
+    def _access(self, work: Callable[[], T]) -> T:
+        """Use the storage, but do not let an outage consume the notice of a signal."""
+        timeout = min(RETRY_TIMEOUT, max(_HURRIED_TIMEOUT, self._deadline - time.monotonic()))
+        # The outer call also limits the requests to an object store.
+        return call_within(
+            lambda: call_with_retries(work, self._directory), self._directory, timeout
+        )
+
+    def _read(self, age: int = 0) -> Record | None:
         with contextlib.suppress(ReknitError, OSError, msgspec.DecodeError):
-            data = call_with_retries(self._path(restarts).read_bytes, self._directory)
-            return msgspec.json.decode(data, type=Record)
+            return msgspec.json.decode(self._access(self._path(age).read_bytes), type=Record)
         return None
 
     def _claim(self, record: Record) -> bool:
         """Write this allocation's record, and return whether no other node was faster."""
-        path, data = self._path(self._restarts), msgspec.json.encode(record)
+        path, data = self._path(), msgspec.json.encode(record)
         try:
-            call_with_retries(lambda: write_record(path, data, overwrite=False), self._directory)
+            self._access(lambda: write_record(path, data, overwrite=False))
         except (ReknitError, OSError) as error:
-            output.warn(f"failed to record the end of the allocation, as a requeue needs: {error}")
-        return self._read(self._restarts) == record
+            output.warn(f"failed to record the end of the allocation: {error}")
+        return self._read() == record
 
 
 def parse_notice(options: str, variable: str | None) -> int:
@@ -489,7 +589,7 @@ def _expand(hosts: str) -> set[str]:
     return set((_run("scontrol", "show", "hostnames", hosts) or hosts).split())
 
 
-def _show(entity: str, name: str, pauses: Sequence[float] = ()) -> dict[str, str]:
+def _show(entity: str, name: str, pauses: Sequence[float] = _COMMAND_PAUSES) -> dict[str, str]:
     """Return the fields of a job, node or reservation; empty if Slurm does not reply."""
     reply = _retry("scontrol", "show", entity, name, pauses=pauses)
     fields = re.findall(r"(?<!\S)(\w+)=(\S*)", reply or "")
@@ -498,25 +598,23 @@ def _show(entity: str, name: str, pauses: Sequence[float] = ()) -> dict[str, str
 
 def _change(*command: str) -> bool:
     """Run a command that changes the job, and return whether it has succeeded."""
-    return _retry(*command, pauses=_COMMAND_PAUSES, reports_error=True) is not None
+    return _retry(*command) is not None
 
 
-def _retry(*command: str, pauses: Sequence[float], reports_error: bool = False) -> str | None:
+def _retry(*command: str, pauses: Sequence[float] = _COMMAND_PAUSES) -> str | None:
     for pause in pauses if shutil.which(command[0]) else ():
         if (reply := _run(*command)) is not None:
             return reply
         time.sleep(pause)
-    return _run(*command, reports_error=reports_error)
+    return _run(*command)
 
 
-def _run(*command: str, reports_error: bool = False) -> str | None:
-    """Return the output of one of Slurm's commands, or ``None`` if it fails."""
+def _run(*command: str) -> str | None:
+    """Return the output of one of Slurm's commands, or ``None`` after it has printed an error."""
     try:
         return subprocess.check_output(
             command,
             stdin=subprocess.DEVNULL,
-            stderr=None if reports_error else subprocess.DEVNULL,
-            env=os.environ | {"SLURM_TIME_FORMAT": "%s"},
             timeout=_COMMAND_TIMEOUT,
             errors="replace",
         )

@@ -75,7 +75,7 @@ class TermLease:
         if standing == "superseded":
             self.remove(spec)
             return False
-        # `_read_leases` requires that the lease is written before the term is claimed.
+        # `read_leases` requires that the lease is written before the term is claimed.
         self._renewals += 1
         records.renew(term, self._holder, self._content(renewals=self._renewals, state=state))
         # Each launcher completes the idempotent claim once, even if the run already holds the term.
@@ -110,7 +110,7 @@ async def wait_for_next_term(
     started = time.monotonic()
     has_notified = False
     while True:
-        latest, leases = await in_thread(call_with_retries, lambda: _read_leases(root, job), root)
+        latest, leases = await in_thread(call_with_retries, lambda: read_leases(root, job), root)
         waited = time.monotonic() - started
         watch.observe(leases, waited)
         # Live nodes of the previous run may reconnect to this broker until the join timeout.
@@ -137,11 +137,20 @@ async def wait_for_next_term(
         await asyncio.sleep(_POLL_INTERVAL)
 
 
-def has_live_term(checkpoint_dir: str, job: str, notify: Callable[[str], None]) -> bool:
-    """Wait until the leases of a job are renewed or expire, and return whether one was renewed."""
+def has_live_term(
+    checkpoint_dir: str,
+    job: str,
+    notify: Callable[[str], None],
+    is_void: Callable[[LauncherLease], bool] = lambda _lease: False,
+) -> bool:
+    """Wait until the leases of a job are renewed or expire, and return whether one was renewed.
+
+    `is_void` selects the leases of launchers that the caller knows to be lost.
+    """
     watch = LeaseWatch()
     while True:
-        _, leases = _read_leases(checkpoint_dir, job)
+        _, leases = read_leases(checkpoint_dir, job)
+        leases = {name: lease for name, lease in leases.items() if not (lease and is_void(lease))}
         if leases and watch.read_at is None:
             notify(f"checking for up to {EXPIRY_SECONDS:g} s whether job {job} is still running")
         watch.observe(leases, time.monotonic())
@@ -151,7 +160,7 @@ def has_live_term(checkpoint_dir: str, job: str, notify: Callable[[str], None]) 
         time.sleep(_POLL_INTERVAL)
 
 
-def _read_leases(checkpoint_dir: str, job: str) -> tuple[int, dict[str, LauncherLease | None]]:
+def read_leases(checkpoint_dir: str, job: str) -> tuple[int, dict[str, LauncherLease | None]]:
     """Return the latest term and its leases, except those of launchers that have died."""
     records = RunRecords.at(checkpoint_dir, job)
     # A launcher writes its lease before it claims a term. Reading the term first therefore

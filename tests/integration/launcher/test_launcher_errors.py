@@ -45,7 +45,7 @@ async def test_refused_run_starts_no_agent_and_unwritable_run_file_only_warns(
     directory = launch.directory
     directory.run_file.mkdir()
     console = RecordingConsole()
-    launcher = Launcher(launch, console)
+    launcher = Launcher(launch, console, slurm=None)
     launcher._plane.use_external_broker(endpoint)
 
     async with joined(endpoint) as bus, launcher._tasks:
@@ -90,7 +90,7 @@ async def test_stop_signal_during_the_pause_before_a_restart_stops_the_new_agent
     launch: LaunchSpec, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     console = RecordingConsole()
-    launcher = Launcher(launch, console)
+    launcher = Launcher(launch, console, slurm=None)
     launcher.has_entered_run = True
     # The warning about the agent's death marks the start of the pause.
     monkeypatch.setattr(console, "warn", lambda _text: launcher._on_signal(SIGTERM))

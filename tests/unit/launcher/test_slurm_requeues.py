@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import errno
+import threading
+from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -19,11 +24,13 @@ from reknit.events import (
     JobSubmitted,
     Member,
     MilestoneReached,
+    NodeJudged,
     WorldChanged,
 )
 from reknit.job.run.retries import spec_after
 from reknit.job.status.model import Status
 from reknit.launcher import slurm
+from reknit.launcher.participation import StopCauses
 from reknit.launcher.term_lease import TermLease, has_live_term
 
 SPEC = JobSubmitted("r", "train.py", mode="restart", known_to_resume=False, stuck_after=0)
@@ -56,19 +63,6 @@ def test_only_faults_of_the_cluster_justify_a_requeue(
     events: list[Event], code: int, cause: str | None
 ) -> None:
     assert slurm.cause_of_end(status_after(STARTED, RESUMES, *events), code) == cause
-
-
-@pytest.mark.parametrize(
-    ("job", "cause"),
-    [
-        ({"EndTime": "1170", "PreemptTime": "None"}, "time limit"),
-        ({"EndTime": "1030", "PreemptTime": "1000"}, "preemption"),
-        ({"EndTime": "9000"}, None),
-        ({"EndTime": "Unknown"}, None),
-    ],
-)
-def test_signal_from_a_person_causes_no_requeue(job: dict[str, str], cause: str | None) -> None:
-    assert slurm.cause_of_signal(job, notice=120, now=1000.0) == cause
 
 
 @pytest.mark.parametrize(
@@ -116,6 +110,18 @@ def test_first_host(hosts: str, first: str) -> None:
     assert slurm.first_host(hosts) == first
 
 
+class Clock:
+    """Replaces the module `time`, and advances only by sleeping."""
+
+    now = 0.0
+
+    def monotonic(self) -> float:
+        return self.now
+
+    def sleep(self, seconds: float) -> None:
+        self.now += seconds
+
+
 @pytest.fixture
 def container(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
     """Return a function that creates the first of three tasks, which lacks Slurm's commands."""
@@ -124,6 +130,8 @@ def container(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
     variables |= {"SLURM_JOB_ID": "7", "SLURM_NODEID": "0", "SLURMD_NODENAME": "n1"}
     for name, value in {**variables, "PATH": str(tmp_path)}.items():
         monkeypatch.setenv(name, value)
+
+    monkeypatch.setattr(slurm, "time", Clock())
 
     def allocation(**flags: Any) -> slurm.Allocation:
         settings = resolve({"slurm": True, "job": "j", **flags}, {}, tmp_path)
@@ -198,42 +206,84 @@ def test_requeue_does_not_wait_for_the_leases_of_its_own_job(
 
 @pytest.fixture
 def site(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    """Reply to Slurm's commands for a job at its time limit, and count its requeues."""
-    site = SimpleNamespace(nodes=20, down="", fields="", timeouts=0, requeues=0)
+    """Reply to Slurm's commands for a running job, and count its requeues."""
+    site = SimpleNamespace(nodes=20, down="", fields="", timeouts=0, sinfo_timeouts=0, requeues=0)
+    site.script, site.commands = "", []
 
-    def run(*command: str, **_options: bool) -> str | None:
+    def run(*command: str) -> str | None:
+        if command[1:3] == ("show", "hostnames"):  # This does not contact the controller.
+            return command[3].replace("n[1-3]", "n1,n2,n3").replace(",", " ")
+        site.commands.append(" ".join(command))
         if site.timeouts:
             site.timeouts -= 1
             return None
+        reply = ""
         match command:
             case "scontrol", "show", "job", _:
-                return (
+                reply = (
                     f"{site.fields} JobState=RUNNING Restarts={site.requeues} BatchFlag=1 "
-                    "Requeue=1 EndTime=1 Partition=p ReqNodeList=(null) ExcNodeList=(null)"
+                    "Requeue=1 PreemptTime=None Partition=p NodeList=n[1-3] ReqNodeList=(null) "
+                    "ExcNodeList=(null)"
                 )
-            case "scontrol", "show", "hostnames", "n[1-3]":
-                return "n1 n2 n3"
+            case "scontrol", "show", "node", "n1":
+                reply = "NodeAddr=10.0.0.1"
+            case "scontrol", "write", *_:
+                reply = site.script
             case "scontrol", "requeue", _:
                 site.requeues += 1
                 monkeypatch.setenv("SLURM_RESTART_COUNT", str(site.requeues))
+            case "sinfo", *_ if site.sinfo_timeouts:
+                site.sinfo_timeouts -= 1
+                return None
             case "sinfo", *_, last:
                 rows = "".join(f"n{n + 1} {1000 + n} 8 gpu:8\n" for n in range(site.nodes))
-                return site.down if last.startswith("--states") else rows
-        return ""
+                reply = site.down if last.startswith("--states") else rows
+        return reply
 
     monkeypatch.setattr(slurm, "_run", run)
-    monkeypatch.setattr(slurm, "_CONTROLLER_PAUSES", (0.001,))
-    monkeypatch.setattr(slurm, "_COMMAND_PAUSES", (0.001,))
     monkeypatch.setattr(slurm.shutil, "which", str)
     monkeypatch.setattr(slurm.signal, "signal", lambda *_: None)  # pytest must keep SIGTERM.
     return site
 
 
-def finish_after_signal(allocation: slurm.Allocation, saved_step: int) -> None:
-    status: Any = status_after(STARTED, RESUMES)
+def signaled_run(*events: Event, saved_step: int = 5) -> Any:
+    status: Any = status_after(STARTED, RESUMES, *events)
     status.saving = SimpleNamespace(step=saved_step)
-    run: Any = SimpleNamespace(status=status, stop=SimpleNamespace(signal=15), hosts_broker=True)
-    allocation.finish(run, 143)
+    stop = StopCauses()
+    stop.add_signal(15)
+    return SimpleNamespace(status=status, stop=stop, hosts_broker=True)
+
+
+def finish_after_signal(allocation: slurm.Allocation, saved_step: int) -> None:
+    allocation.finish(signaled_run(saved_step=saved_step), 143)
+
+
+@pytest.mark.parametrize(
+    ("script", "fields", "cause"),
+    [
+        ("", "", "time limit"),  # The option was passed to sbatch, which Slurm does not reveal.
+        ("#SBATCH --signal=TERM@120", "EndTime=2099-01-01T00:00:00", "time limit"),
+        ("", "PreemptTime=2027-01-01T00:00:00", "preemption"),
+        ("", "NodeList=n1,n3", "lost node"),
+    ],
+)
+def test_signal_requeues_a_running_job_at_any_time(
+    container: Any, site: Any, capsys: Any, script: str, fields: str, cause: str
+) -> None:
+    site.script = script
+    allocation = container()
+    site.fields = fields
+    finish_after_signal(allocation, 5)
+    assert site.requeues == 1
+    assert f"(cause: {cause})" in capsys.readouterr().err
+
+
+def test_signal_ends_an_interactive_job_without_a_warning(
+    container: Any, site: Any, capsys: Any
+) -> None:
+    site.fields = "BatchFlag=0"
+    finish_after_signal(container(), 5)
+    assert (site.requeues, capsys.readouterr().err) == (0, "")
 
 
 @pytest.mark.parametrize(("state", "requeues"), [("RUNNING", 1), ("COMPLETING", 0)])
@@ -311,3 +361,167 @@ def test_node_without_shared_storage_requeues_only_if_its_own_control_plane_fail
     )
     container().finish(run, code)
     assert site.requeues == requeues
+
+
+@pytest.mark.parametrize("failures", [0, 1, 100])
+def test_failure_of_sinfo_keeps_the_old_and_the_new_exclusions(
+    container: Any, site: Any, failures: int
+) -> None:
+    allocation = container()
+    allocation._previous = slurm.Record("bad node", "n1", bad_nodes=("n9",))
+    site.fields, site.sinfo_timeouts = "ExcNodeList=n9", failures
+    run = signaled_run(
+        NodeJudged("n2", "r", "left", is_faulty=True), JobFinished("r", "failed", bad_nodes=("n2",))
+    )
+    allocation.finish(run, 68)
+    assert site.commands[-2:] == ["scontrol requeue 7", "scontrol update JobId=7 ExcNodeList=n2,n9"]
+
+
+def test_failure_of_sinfo_at_the_start_does_not_disable_the_replacement_of_nodes(
+    container: Any, site: Any
+) -> None:
+    site.sinfo_timeouts = 1
+    assert container().configure().job.exit_on_bad_node
+
+
+def test_later_node_uses_the_replies_to_the_first_and_leaves_a_signal_to_the_watchers(
+    container: Any, site: Any, monkeypatch: Any
+) -> None:
+    site.script = "#SBATCH --signal=TERM@300"
+    container()
+    site.commands.clear()
+    monkeypatch.setenv("SLURM_NODEID", "500")
+    allocation = container()
+    settings = allocation.configure()
+    finish_after_signal(allocation, 5)
+    assert (site.commands, slurm.time.now) == ([], 0)
+    assert (settings.node.grace, settings.job.exit_on_bad_node) == (290, True)
+    assert interpret(settings, unique_id="").rendezvous.host == "10.0.0.1"
+
+
+def test_later_node_asks_in_its_turn_if_only_another_step_has_stored_replies(
+    container: Any, site: Any, monkeypatch: Any
+) -> None:
+    container()
+    site.script = "#SBATCH --signal=TERM@300"
+    monkeypatch.setenv("SLURM_SRUN_COMM_PORT", "40000")
+    monkeypatch.setenv("SLURM_NODEID", "500")
+    assert (container().configure().node.grace, slurm.time.now) == (290, 30)
+
+
+@pytest.fixture
+def hang(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    """Return a function after which all accesses to records block."""
+    has_ended = threading.Event()
+
+    def start() -> None:
+        monkeypatch.setattr(slurm, "_HURRIED_TIMEOUT", 0.0)
+        monkeypatch.setattr(slurm, "call_with_retries", lambda *_: has_ended.wait())
+
+    yield start
+    has_ended.set()
+
+
+@pytest.mark.parametrize(
+    ("fields", "events", "requeues"),
+    [("", [], 1), ("JobState=COMPLETING", [], 0), ("", [JobStopRequested()], 0)],
+)
+def test_hanging_storage_does_not_delay_the_requeue_beyond_the_grace_period(
+    container: Any, site: Any, hang: Any, fields: str, events: list[Event], requeues: int
+) -> None:
+    """The launcher is still running, because its ranks cannot be killed."""
+    allocation = container()
+    allocation.announce("checkpoints", "j")
+    site.fields = fields
+    hang()
+    asyncio.run(allocation.finish_in_time(signaled_run(*events), grace=0.0))
+    assert site.requeues == requeues
+
+
+def test_grace_period_of_a_later_node_ends_without_a_requeue(
+    container: Any, site: Any, monkeypatch: Any
+) -> None:
+    """A spare may have replaced a node that was signaled alone."""
+    monkeypatch.setenv("SLURM_NODEID", "1")
+    asyncio.run(container().finish_in_time(signaled_run(), grace=0.0))
+    assert site.requeues == 0
+
+
+@pytest.mark.parametrize(("node", "requeues"), [("0", 5 + 3), ("1", 5)])
+def test_only_the_first_node_requeues_without_a_record_and_at_most_three_times(
+    container: Any, site: Any, monkeypatch: Any, node: str, requeues: int
+) -> None:
+    def deny(*_args: object, **_options: object) -> None:
+        raise OSError(errno.EACCES, "Permission denied")
+
+    for step in range(1, 6):
+        finish_after_signal(container(), step)
+    monkeypatch.setenv("SLURM_NODEID", node)
+    monkeypatch.setattr(slurm, "write_record", deny)
+    for _ in range(5):
+        container().finish(None, 143)
+    assert site.requeues == requeues
+
+
+def interrupted_run(directory: Path, min_nodes: int = 3) -> Any:
+    spec = JobSubmitted("r", "train.py", checkpoint_dir=str(directory), term=1, min_nodes=min_nodes)
+    return SimpleNamespace(spec=spec, job="j", is_leaving=False)
+
+
+@pytest.mark.parametrize(
+    ("fields", "min_nodes", "flags", "stops"),
+    [
+        ("", 3, {}, False),  # Slurm still waits for the node, as in a short outage.
+        ("NodeList=n1,n3", 3, {}, True),
+        ("NodeList=n1,n3", 2, {}, False),
+        ("NodeList=n2,n3", 2, {}, True),
+        ("NodeList=n2,n3", 2, {"nats": "nats://login:4222"}, False),
+        ("NodeList=n1 JobState=COMPLETING", 3, {}, False),
+    ],
+)
+def test_outage_ends_early_only_if_slurm_has_removed_a_needed_node(
+    container: Any,
+    site: Any,
+    tmp_path: Path,
+    fields: str,
+    min_nodes: int,
+    flags: dict[str, str],
+    stops: bool,
+) -> None:
+    allocation = container(**flags)
+    site.fields = fields
+    allocation._inspect_outage(interrupted_run(tmp_path, min_nodes))
+    assert ("scancel --signal=TERM 7.0" in site.commands) == stops
+
+
+@pytest.mark.parametrize(
+    ("readings", "is_renewed", "fields", "is_watched"),
+    [
+        (7, False, "", False),
+        (6, False, "", True),
+        (20, True, "", True),
+        (1, True, "NodeList=n1,n3", False),
+    ],
+)
+def test_lease_is_watched_again_unless_it_has_expired_or_its_node_is_removed(
+    container: Any,
+    site: Any,
+    tmp_path: Path,
+    readings: int,
+    is_renewed: bool,
+    fields: str,
+    is_watched: bool,
+) -> None:
+    allocation, run = container(), interrupted_run(tmp_path)
+    site.fields = fields
+    lease = TermLease("j", "n2", "broker", is_submitter=True)
+    for reading in range(readings):
+        if is_renewed or not reading:
+            lease.renew(run.spec, "log", "running")
+        allocation._inspect_outage(run)
+
+    def interrupt(notice: str) -> None:
+        raise TimeoutError(notice)
+
+    with pytest.raises(TimeoutError) if is_watched else contextlib.nullcontext():
+        assert not has_live_term(str(tmp_path), "j", interrupt, allocation._is_void)
