@@ -219,6 +219,55 @@ def test_job_ends_when_a_requeue_would_be_in_vain(slurm: Slurm) -> None:
     assert unknown.log().count("is not requeued (cause: time limit)") == 1
 
 
+def test_job_is_requeued_at_a_long_notice_that_only_sbatch_has_received(slurm: Slurm) -> None:
+    recipe = Recipe(options="--signal=TERM@900", edits=((" --signal=TERM@120", ""),))
+    job = Job(slurm, recipe, "go")
+    job.wait_for_step(2)
+    slurm("scontrol", "update", "job", job.id, "EndTime=now+920", user="root")
+    job.wait_for(lambda: job.show()["Restarts"] == "1", "the requeue")
+    slurm("scontrol", "update", "job", job.id, "TimeLimit=60", user="root")
+    job.touch("hurry")
+    assert job.wait_for_end() == ("COMPLETED", 1)
+    assert job.has_exact_weights()
+
+
+def test_job_is_requeued_when_its_storage_hangs_at_the_time_limit(slurm: Slurm) -> None:
+    job = Job(slurm, Recipe(), "go")
+    job.wait_for_step(CHECKPOINT_STEPS + 5)
+    slurm("sh", "-c", "mv checkpoints intact; ln -s mounts/unresponsive checkpoints")
+    job.approach_time_limit()
+    job.wait_for(lambda: job.show()["Restarts"] == "1", "the requeue")
+    slurm("sh", "-c", "rm checkpoints; mv intact checkpoints")
+    slurm("scontrol", "update", "job", job.id, "TimeLimit=60", user="root")
+    job.touch("hurry")
+    assert job.wait_for_end() == ("COMPLETED", 1)
+    assert job.has_exact_weights()
+    assert [note.value for note in job.notes("step")].count(0) == 2  # Once for each rank.
+
+
+def test_hang_at_a_coordination_point_ends_with_the_timeout_of_the_script(slurm: Slurm) -> None:
+    job = Job(slurm, Recipe(flags="--snapshot-every=1"), "go")
+    job.wait_for_step(2)
+    slurm_faults.hang("n2")(slurm, [job])
+    job.touch("hurry")
+    assert job.wait_for_end() == ("COMPLETED", 0)
+    assert job.has_exact_weights()
+    assert "a collective timed out: rank 1 did not reach" in job.log()
+
+
+@pytest.mark.parametrize("node", ["n1", "n2"])
+def test_job_does_not_wait_for_a_node_that_slurm_has_removed(slurm: Slurm, node: str) -> None:
+    """Neither the join timeout nor the grace period would end before the test's own timeout."""
+    job = Job(slurm, Recipe(flags="--rdzv-conf=join_timeout=3000 --grace=3000"), "go")
+    job.wait_for_step(CHECKPOINT_STEPS + 5)
+    slurm.power_off(node)
+    job.wait_for(lambda: job.show()["Restarts"] == "1", "the requeue")
+    job.touch("hurry")
+    assert job.wait_for_end() == ("COMPLETED", 1)
+    assert job.has_exact_weights()
+    assert "has been requeued (cause: lost node)" in job.log()
+
+
 @pytest.mark.parametrize("reaches_controller", [True, False])
 def test_disconnected_spare_leaves_the_job_alone(slurm: Slurm, reaches_controller: bool) -> None:
     job = Job(slurm, Recipe(nodes=1, has_spare=True))
