@@ -26,6 +26,7 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, Literal
 
 import msgspec
@@ -456,8 +457,9 @@ class Allocation:
                 announced = self._access(lambda: read_if_exists(self._announcement))
                 if not announced:  # Without a run, the first node has died before its start.
                     return self.is_first or not status.spec
-                checkpoint_dir, job = json.loads(announced)
-                if not has_live_term(checkpoint_dir, job, lambda _text: None, self._is_void):
+                if not self._access(
+                    partial(has_live_term, *json.loads(announced), lambda _: None, self._is_void)
+                ):
                     if not self.is_first:  # A node writes the record after releasing its lease.
                         time.sleep(_REQUEUE_SECONDS / 2 + self._turn)
                     break
