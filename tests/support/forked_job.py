@@ -426,7 +426,9 @@ def _run_child(main: Callable[[], None], variables: dict[str, str], files: Path)
         try:
             main()
             code = 0
-        except Exception:  # noqa: BLE001 - The script has failed.
+        except Exception as error:  # noqa: BLE001 - The script has failed.
+            for on_error in script_runner.error_handlers:
+                on_error(error)
             traceback.print_exc()
         for handler in reversed(script_runner.exit_handlers):
             handler(code)
@@ -440,6 +442,7 @@ def _run_child(main: Callable[[], None], variables: dict[str, str], files: Path)
 def reset_process_state(patch: pytest.MonkeyPatch) -> None:
     """Give the variables that a rank has once for each process their initial values."""
     patch.setattr(api, "_loops", None)
+    patch.setattr(script_runner, "error_handlers", [])
     patch.setattr(script_runner, "exit_handlers", [])
     patch.setattr(channel, "_to_agent", {})
     patch.setattr(channel, "_reported_sizes", {})

@@ -194,6 +194,7 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     test_resume_at: int | None = None
     allow_dataset_change: bool = False
     on_numerical_fault: Literal["rollback", "alert"] = "rollback"
+    max_skipped_steps: int = 0
     numerical_checks: NumericalChecks = NumericalChecks()
     # The name and the address of each node that runs no ranks, but may hold parts of a snapshot.
     snapshot_spares: tuple[tuple[str, str], ...] = ()

@@ -40,6 +40,8 @@ _THREAD_TIMEOUT = 1.0  # Seconds to wait at exit for the threads of gloo to beco
 # A rank calls these with the script's exit code, the latest first. Unlike `atexit` handlers, they
 # run while threads can still be started.
 exit_handlers: list[Callable[[int], None]] = []
+# A rank calls these with the exception that has ended its script. They need not return.
+error_handlers: list[Callable[[BaseException], None]] = []
 # Set once a rank has saved its state for a graceful stop.
 stop_signal_expected = threading.Event()
 

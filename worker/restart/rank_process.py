@@ -212,6 +212,8 @@ def _run_script(
     if is_rank:
         reporter.stop()
         if error is not None and not isinstance(error, SystemExit):
+            for handler in script_runner.error_handlers:
+                handler(error)
             with suppress(OSError):
                 agent_channel.send(agent, agent_channel.Raised(rank_error(error)))
     if isinstance(error, KeyboardInterrupt) and script_runner.stop_signal_expected.is_set():

@@ -254,7 +254,7 @@ class _Runner:
         self, iterable: Iterable[T], *, replay: bool, resizable: Resizable
     ) -> Iterator[T]:
         """Run a loop with snapshots. An outermost loop also starts and ends a training."""
-        loops = _ensure_process_loops(is_trainer=False)
+        loops = _ensure_process_loops()
         if loops.is_looping_over(self.items):
             yield from loops.run(iterable, replay=replay, resizable=resizable)
             return
@@ -277,11 +277,10 @@ class _Runner:
 _loops: Loops | None = None
 
 
-def _ensure_process_loops(*, is_trainer: bool) -> Loops:
+def _ensure_process_loops() -> Loops:
     """Return the loops that all ``State``s of this rank share.
 
-    The first call creates them, and is collective. ``is_trainer`` is whether a Trainer runs the
-    script's first training, so later calls ignore it.
+    The first call creates them, and is collective.
     """
     # Scripts that run without reknit's launcher should not pay for these imports.
     from .loops.nested_loops import Loops  # noqa: PLC0415
@@ -291,7 +290,7 @@ def _ensure_process_loops(*, is_trainer: bool) -> Loops:
     if _loops is None:
         agent = agent_channel.to_agent()
         assert agent is not None
-        _loops = Loops(Session(agent, is_trainer=is_trainer))
+        _loops = Loops(Session(agent))
     return _loops
 
 
@@ -375,7 +374,7 @@ class TrainerHandle:
 
         This is collective.
         """
-        return _ensure_process_loops(is_trainer=True).session.prepare_trainer()
+        return _ensure_process_loops().session.prepare_trainer()
 
     @property
     def batch_planner(self) -> BatchPlanner:
@@ -383,7 +382,7 @@ class TrainerHandle:
 
         Call :meth:`prepare` first. Otherwise this access may run a collective.
         """
-        return _ensure_process_loops(is_trainer=True).session.batch_planner
+        return _ensure_process_loops().session.batch_planner
 
     def start(self, **items: Any) -> TrainerLoops:
         """Add the framework's objects to the ``State``, and look for a saved state.
@@ -399,7 +398,7 @@ class TrainerHandle:
         self.declare(**items)
         runner = self._runner
         runner.items.start_training()
-        loops = _ensure_process_loops(is_trainer=True)
+        loops = _ensure_process_loops()
         loops.start_training(runner.items, runner.options)
         return TrainerLoops(loops, on_close=runner.remove_trainer_items, resizable=self.resizable)
 

@@ -533,6 +533,19 @@ class BatchWatcher:
         declared = None if batch is None else batch.accumulation_steps(self._group.size)
         return max(declared or 1, self.meter.expected_iterations)
 
+    def expected_update(self, step: int, remaining: int) -> range:
+        """Return the steps of the update in progress, given the loop's iterations after ``step``.
+
+        The range has the right start, but is empty if the end is unknown. That includes an update
+        that reaches beyond the loop, because the script may end it early.
+        """
+        first, usual = self._optimizer_steps.update_step + 1, self.meter.usual_update
+        if usual and usual.world_size == self._group.size:
+            update = range(first, first + usual.iterations)
+            if update[-1] <= step + remaining:
+                return update
+        return range(first, first)
+
     def loop_starts(self, step: int, *, is_inside_epoch: bool) -> None:
         """Record that a loop is about to yield its first item in this process, after ``step``."""
         self._is_resumed_epoch = is_inside_epoch

@@ -12,6 +12,7 @@ from contextlib import AbstractContextManager, suppress
 from typing import Any
 
 import msgspec
+import torch
 
 from reknit._compat import torch_internals
 from reknit._utils import log
@@ -72,10 +73,10 @@ class Session:
     collective branches only on values that are equal on all ranks, such as the all-reduced
     ``Measurements``. A method does not return if the ranks stop, roll back or restart in it.
 
-    The constructor is collective. ``is_trainer`` is whether a Trainer runs the first training.
+    The constructor is collective.
     """
 
-    def __init__(self, agent: socket.socket, *, is_trainer: bool) -> None:
+    def __init__(self, agent: socket.socket) -> None:
         self.context = context = from_env(WORKER, WorkerContext)
         self.group = group = Group(context.host)
         self._socket = agent
@@ -87,8 +88,9 @@ class Session:
 
         self.attached = agent_channel.attach(agent, self._steps.counter.descriptor)
         self._report_milestone("setup", step=0)
-        requests = HistoryRequests(group, agent, self.attached, context, is_trainer=is_trainer)
-        self.attached = attached = requests.apply()
+        attached = HistoryRequests(group, agent, self.attached, context).apply()
+        self._has_new_skips = attached.history.skipped_steps != self.attached.history.skipped_steps
+        self.attached = attached
         self._reached_step = attached.reached_step  # The highest step of any earlier attempt.
 
         self._memory = ReplicatedSnapshots(group, agent, attached, context)
@@ -126,6 +128,7 @@ class Session:
             confirm_reads=self._steps.check_collectives,
             before_rollback=self._before_rollback,
         )
+        script_runner.error_handlers.append(self._on_error)
         script_runner.exit_handlers.append(self._before_exit)
 
     @property
@@ -135,10 +138,10 @@ class Session:
 
     @property
     def follows_rollback(self) -> bool:
-        """Whether this attempt has started with a requested or an automatic rollback."""
+        """Whether this attempt has started with a requested or an automatic rollback, or a skip."""
         rollback = self.attached.history.rollback
         is_requested = rollback is not None and rollback.generation == self.attached.generation
-        return is_requested or self.guard.replay is not None
+        return is_requested or self._has_new_skips or self.guard.replay is not None
 
     # The start of a training
 
@@ -222,7 +225,7 @@ class Session:
             return
         self._count_from(saved.step)
         self._schedule.stable_since = time.monotonic() - saved.header.uptime
-        self.guard.resume(saved.description)
+        self.guard.resume(saved)
 
         # A trace has the digests of the steps that will be repeated. A resize changes them all.
         if found.directory:
@@ -781,6 +784,11 @@ class Session:
         """Release the items, so that the script can free their memory."""
         self._set_items(Items({}))
         self.guard.end_training()
+
+    def _on_error(self, error: BaseException) -> None:
+        # After the optimizer step, the cause is other code, such as an evaluation.
+        if isinstance(error, torch.OutOfMemoryError) and not self.optimizer_steps.has_just_stepped:
+            self.guard.roll_back_if_skip_may_help(self.step + 1, error)
 
     def _before_exit(self, exit_code: int) -> None:
         """Report what a successful script has left undone, and wait for unfinished commits."""

@@ -155,7 +155,10 @@ class RestartTick:
 
     def _after_ranks_exited(self, attempt: Attempt | None) -> Event | None:  # noqa: PLR0911 - One per rule.
         log_state, nodes, ready = self._log_state, self._nodes, self._attempts.ready
-        if end := retries.failure_of_run(log_state, nodes.live):
+        end = retries.failure_of_run(log_state, nodes.live)
+        skip = retries.skip_instead(self._attempts, end)
+        # A skip awaits the same health checks as an end, because a bad node may have caused it.
+        if end and (not skip or nodes.delays_end(end)):
             if attempt and attempt.has_failed_to_start and not log_state.stop_request:
                 end = self._exit_for_replacement(retries.hardware_suspects(log_state)) or end
             return None if nodes.delays_end(end) else end
@@ -180,7 +183,10 @@ class RestartTick:
             busy = {member.node for member in attempt.members if member.worker not in attempt.exits}
             if busy.difference(ready) & nodes.live:
                 return self._world("paused", planned, planned=True)
-        return self._wait_or_start(attempt)
+        event = self._wait_or_start(attempt)
+        if isinstance(event, WorldChanged) and event.status == "running":
+            return replace(event, request=skip)
+        return event
 
     def _wait_or_start(self, previous: Attempt | None) -> Event | None:  # noqa: PLR0911 - One per rule.
         nodes, local = self._nodes, self._local

@@ -22,7 +22,14 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from reknit._utils.formatting import format_count
-from reknit.events import JobFinished, NodeFault, NumericalFaultReported, WorkerFailed
+from reknit.events import (
+    HistoryRequest,
+    JobFinished,
+    NodeFault,
+    NumericalFaultReported,
+    StepRanges,
+    WorkerFailed,
+)
 from reknit.events.worker import FailureCause
 from reknit.job.run.history import (
     checks_after,
@@ -199,7 +206,7 @@ def failure_of_run(log_state: LogState, live_nodes: set[str]) -> JobFinished | N
             for node in attempt.nodes & attempts.failed_device_checks.keys()
         )
         is_explained = has_lost_node or attempt.has_unhealthy_node or can_leave_device
-        if _is_looping(attempts) or (report.is_recurring_non_finite and not is_explained):
+        if _is_looping(attempts) or (report.blocks_training and not is_explained):
             reason = describe_failure(report.fault)
             return JobFinished(log_state.run, "failed", reason, numerical_fault=report.fault)
 
@@ -280,6 +287,17 @@ def record_fault(attempts: Attempts, attempt: Attempt, report: NumericalFaultRep
     attempts.rollback_step = fault.good_step
     if fault.kind == "replicas-differ" and _is_looping(attempts):
         attempts.reset_rollbacks(without_replica_comparison(checks))  # Instead of failing the run.
+
+
+def skip_instead(attempts: Attempts, end: JobFinished | None) -> HistoryRequest | None:
+    """Return the skip with which a run continues instead of failing with `end`, if there is one."""
+    if not (end and end.numerical_fault) or _is_looping(attempts):
+        return None
+    report = attempts.latest and attempts.latest.fault_report
+    if not (report and report.outcome == "skippable" and report.fault.skip_steps):
+        return None
+    steps = StepRanges.of([report.fault.skip_steps])
+    return HistoryRequest(f"{report.run}-{report.generation}", skip_steps=steps)
 
 
 def _is_looping(attempts: Attempts) -> bool:

@@ -256,6 +256,13 @@ class JobSettings:
         modes=RESTART,
         metavar="rollback|alert",
     )
+    max_skipped_steps: NonNegativeInt = _setting(
+        0,
+        "Number of optimizer steps that a run may skip because their NaN or "
+        "torch.OutOfMemoryError recurs after a rollback. Two consecutive steps are never skipped, "
+        "and each range of --skip-steps counts as one step.",
+        modes=RESTART,
+    )
     allow_dataset_change: bool = _setting(
         False,
         "Let reknit.State resume although the length of the dataset has changed. Training "
@@ -518,9 +525,9 @@ class CheckpointSettings:
     )
     skip_steps: Steps = _setting(
         "",
-        "Steps that state.loop() skips, such as 121 or 121,200-250. Steps count from 1, and "
-        "ranges are inclusive. The steps are recorded with the run, so later resumes skip them "
-        "too. `none` clears the recorded steps.",
+        "Steps that state.loop() or an attached Trainer skips, such as 121 or 121,200-250. Steps "
+        "count from 1, and ranges are inclusive. The steps are recorded with the run, so later "
+        "resumes skip them too. `none` clears the recorded steps.",
         modes=RESTART,
         metavar="STEPS",
     )

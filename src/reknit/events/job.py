@@ -113,6 +113,8 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     on_resume_mismatch: Literal["alert", "stop"] = "alert"
     # Restart mode: the response to a suspect state.
     on_numerical_fault: Literal["rollback", "alert"] = "rollback"
+    # Restart mode: how many optimizer steps the run may skip because their fault has recurred.
+    max_skipped_steps: int = 0
     # Restart mode: resume although the length of the dataset has changed.
     allow_dataset_change: bool = False
     # Restart mode: fail the run if the ranks cannot detect hangs.

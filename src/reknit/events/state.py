@@ -215,7 +215,7 @@ class StepRanges(Record, frozen=True):
 
 
 class HistoryRequest(Record, frozen=True):
-    """An operator's request to roll back or to skip steps.
+    """A request to roll back or to skip steps, from an operator or `--max-skipped-steps`.
 
     The ranks apply it once, when they start.
     """
@@ -289,19 +289,19 @@ class HistoryChangeRefused(Event, frozen=True, tag="job.history_refused"):
 # --- Numerical checks ---
 
 
-FaultKind = Literal["non-finite", "replicas-differ"]
-FaultOutcome = Literal["detected", "transient", "recurred", "ignored"]
+FaultKind = Literal["non-finite", "replicas-differ", "out-of-memory"]
+FaultOutcome = Literal["detected", "transient", "recurred", "skippable", "ignored"]
 
 
 class NumericalFault(Record, frozen=True):
-    """Describes a training state that is suspect. Steps count from 1."""
+    """Describes a suspect training state, or a step that ran out of memory. Steps count from 1."""
 
     kind: FaultKind
     # The earliest step after which the state is known to be suspect.
     step: int
     # The step of the latest good snapshot or checkpoint, or 0 if the script would start again.
     good_step: int
-    # The name of the first suspect tensor.
+    # The name of the first suspect tensor. Empty if the step ran out of memory.
     tensor: str
     # Set only if there is evidence against this rank.
     rank: int | None = None
@@ -309,8 +309,7 @@ class NumericalFault(Record, frozen=True):
     node: str | None = None
     # The dataset indices of that rank's batch, if they are known.
     samples: tuple[int, ...] = ()
-    # The first and last step that `--skip-steps` must skip to avoid the fault, if the loop supports
-    # that option.
+    # The first and last step that `--skip-steps` must skip to avoid the fault, if they are known.
     skip_steps: tuple[int, int] | None = None
 
 
@@ -328,24 +327,26 @@ class NumericalFaultReported(Event, frozen=True, tag="job.numerical_fault"):
     run: str
     # The generation of the attempt that reports.
     generation: int
-    # A `detected` fault is replayed, and is then `transient` or has `recurred`. An `ignored` one is
-    # not replayed.
+    # A `detected` fault is replayed, and is then `transient` or has `recurred`. A `skippable` one
+    # has recurred, and `--max-skipped-steps` permits its skip. An `ignored` one is not replayed.
     outcome: FaultOutcome
     fault: NumericalFault
 
     @property
-    def is_recurring_non_finite(self) -> bool:
-        """Whether the replay has produced non-finite values again."""
+    def blocks_training(self) -> bool:
+        """Whether the fault has recurred, so that only a skip or another node can help."""
+        if self.outcome == "skippable":
+            return True
         return self.outcome == "recurred" and self.fault.kind == "non-finite"
 
     @property
     def ends_attempt(self) -> bool:
         """Whether the ranks have stopped training, and wait for their agents to kill them."""
-        return self.outcome == "detected" or self.is_recurring_non_finite
+        return self.outcome == "detected" or self.blocks_training
 
     def requires_health_check(self, node: str) -> bool:
         """Return whether a node must pass its health check before it runs ranks again."""
-        if self.is_recurring_non_finite:
+        if self.blocks_training:
             return True
         return self.outcome != "transient" and node == self.fault.node
 

@@ -6,7 +6,7 @@ import math
 from typing import Literal
 
 from .common import Event, Layout, Member, Mode, Record
-from .state import NumericalChecks
+from .state import HistoryRequest, NumericalChecks
 
 # --- World sizes in restart mode. See docs/design/restart-mode.md ---
 
@@ -185,6 +185,8 @@ class WorldChanged(Event, frozen=True, tag="world.changed"):
     first_generation: int = 1
     # Restart mode: how the ranks check their state.
     numerical_checks: NumericalChecks = NumericalChecks()
+    # Restart mode: the skip with which `--max-skipped-steps` avoids the previous attempt's fault.
+    request: HistoryRequest | None = None
     # Restart mode: the limits on the world size, including the sizes at which attempts have failed.
     size_limits: SizeLimits = SizeLimits()
     # Restart mode: the name and the address of each node that runs no ranks, but may hold parts of

@@ -135,7 +135,9 @@ class Console(Screen):
         elif world.awaiting and self.is_leaving:
             return
         elif world.status == "running":
-            if fault := world.numerical_checks.replay:
+            if world.request:
+                self.warn(f"{world.reason}; this has recurred, so the step is skipped")
+            elif fault := world.numerical_checks.replay:
                 action = f"rolling back to step {fault.good_step} and checking each repeated step"
                 self.warn(f"{world.reason}; {action}")
             else:

@@ -177,6 +177,8 @@ class RunSummary:
         if self.outcome != "failed":
             for line in status.numerical_faults.summarize():
                 yield f"  {line}", "yellow"
+        if skipped := status.history.skipped_steps:
+            yield f"  steps that this run skips: {skipped}", "yellow"
         for node in status.timeline.bad_nodes.values():
             yield f"  {describe_bad_node(node)}", "yellow"
         if warning := status.saving.non_finite_warning:

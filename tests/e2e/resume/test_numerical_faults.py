@@ -96,7 +96,7 @@ def test_bad_sample_fails_the_job_and_names_its_micro_batch(jobs: GpuJobs, devic
     job = run(jobs, f"bad_sample=75 accumulate=4 {device}", code=1)
 
     found = faults(jobs, "step", "rank", "samples", "skip_steps")
-    assert found["recurred"] == [(10, 1, [73, 75, 77, 79], [10, 10])], job.shown
+    assert found["recurred"] == [(10, 1, [73, 75, 77, 79], [9, 12])], job.shown
     assert saved_steps(jobs) == {8: True}
 
 

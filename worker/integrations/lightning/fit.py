@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
+import torch
 import wrapt
 from torch.utils.data import DataLoader, DistributedSampler
 
@@ -460,8 +461,23 @@ class Fit:
             loops.step_completed(irregular=started == 0 or self._has_saved_in_step)
             self._has_saved_in_step = False
         self._has_run_batch = True
-        loops.start_step()
-        original(fetcher)
+        is_automatic = trainer.lightning_module.automatic_optimization
+        if loops.start_step(None if is_automatic else "manual optimization"):
+            self._skip_batch(original, fetcher)
+        else:
+            original(fetcher)
+
+    def _skip_batch(self, run_batch: Callable[[Any], None], fetcher: Any) -> None:
+        strategy = self._trainer.strategy
+        # With several ranks, Lightning rejects a `training_step` that returns None.
+        loss = torch.zeros((), device=strategy.root_device)
+        with (
+            wrapped(strategy, "training_step", lambda *_, **__: loss),
+            wrapped(strategy, "backward", lambda *_, **__: None),
+            # Lightning checks that the closure has run.
+            wrapped(strategy, "optimizer_step", lambda _, _optimizer, closure, **__: closure()),
+        ):
+            run_batch(fetcher)
 
     def _training_step(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         output = original(*args, **kwargs)

@@ -8,12 +8,13 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Any
 
+import torch
 from accelerate import skip_first_batches
 from transformers import Trainer, TrainerCallback
 
 from reknit._utils.errors import UsageError
 from reknit._utils.imports import class_if_imported
-from reknit.worker.integrations.trainers import RequestedCheckpoint, announce
+from reknit.worker.integrations.trainers import RequestedCheckpoint, announce, wrapped
 from reknit.worker.process.current_session import is_ring_worker
 from reknit.worker.process.metrics import log_scalars
 from reknit.worker.state.api import State, TrainerHandle
@@ -143,6 +144,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             on_epoch_begin          Starts the epoch in State.
             _run_epoch              Chooses the epoch's number and first batch.
                 _get_batch_samples  Counts the previous step, and fetches the next one's batches.
+                on_step_end         Restores the methods that a skipped step has replaced.
         _finalize                   Saves the final state.
 
     A Trainer may train several times. `on_train_begin` sets the fields that describe one training.
@@ -161,6 +163,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         # These undo changes to the script's arguments, which a later training may use again.
         self._until_first_epoch = ExitStack()
         self._until_train_ends = ExitStack()
+        self._until_step_ends = ExitStack()
 
         # `State` and `_run_epoch` skip the consumed batches, so the Trainer must not.
         self._skip_batches = getattr(trainer, "get_resumed_dataloader", skip_first_batches)
@@ -181,7 +184,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         )
         self._is_training = self._must_adapt = True
         try:
-            with self._until_train_ends, self._until_first_epoch:
+            with self._until_train_ends, self._until_first_epoch, self._until_step_ends:
                 return train()
         finally:
             self._is_training = self._must_adapt = False
@@ -216,6 +219,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._loops = loops = self.handle.start(**items)
         for setting in inexact_settings(trainer):
             loops.warn(setting)
+        self._prevents_skips = _setting_that_prevents_skips(trainer)
         self._files = files = CheckpointFiles(trainer, loops.report)
 
         self._resumes = resumes = loops.restore_counters(["trainer"])
@@ -354,8 +358,19 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             is_irregular = starts_epoch or is_save_step or self._has_evaluated
             self._has_evaluated = False
             self._loops.step_completed(irregular=is_irregular)
-        self._loops.start_step()
+        if self._loops.start_step(self._prevents_skips):
+            self._skip_step()
         return original(self._batches, *args, **kwargs)
+
+    def _skip_step(self) -> None:
+        trainer, stack = self._trainer, self._until_step_ends
+        loss = torch.zeros((), device=trainer.args.device)
+        stack.enter_context(wrapped(trainer, "training_step", lambda *_, **__: loss))
+        # Some optimizers count a step, or change the weights, even without gradients.
+        stack.enter_context(wrapped(trainer.optimizer, "step", lambda *_, **__: None))
+
+    def on_step_end(self, *_: Any, **__: Any) -> None:
+        self._until_step_ends.close()
 
     def on_log(self, *_: Any, logs: dict[str, Any], **__: Any) -> None:
         log_scalars(logs)
@@ -424,6 +439,16 @@ def reject_unsupported(trainer: Any) -> None:
         raise UsageError(
             "reknit.transformers does not support FSDP1", hint='set fsdp_config={"version": 2}'
         )
+
+
+def _setting_that_prevents_skips(trainer: Any) -> str | None:
+    if trainer.is_deepspeed_enabled:  # The engine counts the batches, and steps the scheduler.
+        return "DeepSpeed"
+    if trainer.accelerator.scaler:  # It expects gradients in each step.
+        return "fp16"
+    if _compat.generation_buffers(trainer):  # The position in them would fall behind the loader.
+        return "buffered completions"
+    return None
 
 
 def inexact_settings(trainer: Any) -> Iterator[str]:

@@ -8,10 +8,11 @@ from __future__ import annotations
 import math
 import socket
 import sys
+import traceback
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
-from typing import Any
+from typing import Any, NoReturn
 
 import msgspec
 import torch
@@ -22,12 +23,14 @@ from reknit._utils.errors import ReknitError
 from reknit.checkpoint.description import Description
 from reknit.checkpoint.storage import LISTING_TIMEOUT, in_background
 from reknit.events import FaultKind, FaultOutcome, LossSpike, LossSpikesChanged, NumericalFault
+from reknit.job.run.history import may_skip
 from reknit.worker.process.agent_channel import Attached, FaultFound, SpikesChanged, receive, send
 from reknit.worker.process.metrics import recorder
-from reknit.worker.state.group import Group
+from reknit.worker.state.group import Group, report
 from reknit.worker.state.items.items import Items, nested_tensors
 from reknit.worker.state.items.optimizers import parameters_of
 from reknit.worker.state.loss_history import LossHistory
+from reknit.worker.state.snapshots.saved import SavedState
 from reknit.worker.state.tensors.dtensors import is_dtensor
 
 from .numerics import FiniteCheck, Level, ReplicaCheck, readable_shard, worst_level
@@ -57,7 +60,8 @@ class NumericalGuard:
     Attributes:
         replay: The fault whose replay is in progress, if any.
         good_step: The step of the latest saved state, which the caller sets.
-        can_skip_steps: Whether a report may suggest ``--skip-steps``. A Trainer clears it.
+        update: The steps between two optimizer steps that are in progress, which a skip must omit
+            together. The loops set it in a replay. It is empty if its end is unknown.
     """
 
     def __init__(
@@ -73,6 +77,7 @@ class NumericalGuard:
         self._agent = agent
         self._confirm_reads = confirm_reads
         self._before_rollback = before_rollback
+        self._attached = attached
         self._only_alerts = attached.on_numerical_fault == "alert"
         self._alerted_kinds: set[FaultKind] = set()
         self._compares_replicas = attached.numerical_checks.compare_replicas
@@ -80,6 +85,7 @@ class NumericalGuard:
         self.good_step = 0
         self._good_step_at_early_check: int | None = None
         self._tracer: _OriginTracer | None = None
+        self._samples: Sequence[int] = ()  # In a replay, those of the step in progress.
         self._suspect: str | None = None  # This rank's result of the latest `scan_tensors`.
         self._is_finite = True  # All ranks' result of the latest `roll_back_if_faulty`.
         self.start_training(Items({}))
@@ -90,13 +96,16 @@ class NumericalGuard:
         self._finite = FiniteCheck()
         self._replicas = ReplicaCheck()
         self._has_baseline = False
-        self.can_skip_steps = True
-        if self.replay and self.replay.kind == "non-finite":
+        self.update = range(0)
+        self._is_resized = self._starts_inside_update = False
+        if self.replay and self.replay.kind != "replicas-differ":
             self._tracer = _OriginTracer(items)
 
-    def resume(self, saved: Description) -> None:
+    def resume(self, saved: SavedState) -> None:
         """Continue the checks of a saved state."""
-        self._finite = FiniteCheck(saved)
+        self._finite = FiniteCheck(saved.description)
+        self._is_resized = saved.resized
+        self._starts_inside_update = saved.header.inside_accumulation
 
     def end_training(self) -> None:
         """Release the items, but keep the findings of the latest :meth:`scan_tensors`."""
@@ -109,12 +118,17 @@ class NumericalGuard:
         """In a replay, examine a batch before the script can modify it."""
         if self._tracer:
             self._tracer.record_batch(batch, samples)
+            self._samples = self._tracer.samples
 
     def step_starts(self) -> None:
         """Prepare the checks of a step, after any saved state has been restored."""
         self._ensure_baseline()
         if self._tracer:
             self._tracer.watch()
+
+    def end_update(self, step: int) -> None:
+        """Record that an optimizer has stepped in ``step``, which ends :attr:`update`."""
+        self.update = range(self.update.start, step + 1)
 
     def check_replayed_step(self, step: int) -> None:
         """In a replay, check a step for the replayed kind of fault. This is collective."""
@@ -153,6 +167,21 @@ class NumericalGuard:
         """Check for non-finite values between two snapshots. This is collective."""
         self._good_step_at_early_check = self.good_step
         self._compare_suspects(step, self._find_suspect())
+
+    def roll_back_if_skip_may_help(self, step: int, error: BaseException) -> None:
+        """Handle an out-of-memory error as a fault, or return to let it fail the rank."""
+        # After a resize, the job should return to its previous size instead.
+        if not self._attached.max_skipped_steps or self._is_resized:
+            return
+        samples = tuple(self._samples[:_MAX_SAMPLES])
+        fault = NumericalFault(
+            "out-of-memory", step, self.good_step, "", self._group.rank, samples=samples
+        )
+        if not self.replay:
+            traceback.print_exception(error)
+            self._end_attempt("detected", fault, on_all_ranks=False)
+        elif (self.replay.kind, self.replay.step) == (fault.kind, step):
+            self._skip_if_permitted(fault, on_all_ranks=False)
 
     # Snapshots
 
@@ -223,9 +252,6 @@ class NumericalGuard:
     def _handle(self, fault: NumericalFault, *, on_all_ranks: bool = True) -> None:
         """Report a fault, and block until the agent kills this rank, unless training continues."""
         has_recurred = self.replay is not None and self.replay.kind == fault.kind
-        if has_recurred and self._tracer and self.can_skip_steps:
-            fault = replace(fault, skip_steps=(fault.step, fault.step))
-
         if self._only_alerts:
             if fault.kind not in self._alerted_kinds:
                 self._alerted_kinds.add(fault.kind)
@@ -237,14 +263,42 @@ class NumericalGuard:
             self.replay = None
             self._send("recurred", fault)
             return
+        if has_recurred:
+            fault = self._skip_if_permitted(fault, on_all_ranks=on_all_ranks)
+        outcome: FaultOutcome = "recurred" if has_recurred else "detected"
+        self._end_attempt(outcome, fault, on_all_ranks=on_all_ranks)
 
+    def _skip_if_permitted(self, fault: NumericalFault, *, on_all_ranks: bool) -> NumericalFault:
+        """End the attempt to skip a fault that has recurred, or return it with any known steps."""
+        limit = self._attached.max_skipped_steps
+        # A rollback could not undo the part of an update that a saved state contains.
+        is_saved = self._starts_inside_update or self.update.start <= self.good_step
+        if fault.step not in self.update or is_saved:
+            reason = "reknit cannot determine all steps between its two optimizer steps"
+            if self.update.start:  # The user may know better. A Trainer that cannot skip has 0.
+                fault = replace(fault, skip_steps=(fault.step, fault.step))
+        else:
+            steps = self.update.start, self.update[-1]
+            fault = replace(fault, skip_steps=steps)
+            if may_skip(steps, self._attached.history.skipped_steps, limit):
+                self._end_attempt("skippable", fault, on_all_ranks=on_all_ranks)
+            reason = "it adjoins a skipped step, or --max-skipped-steps is used up"
+        if limit:
+            (self._group.report if on_all_ranks else report)(
+                f"step {fault.step} is not skipped, because {reason}"
+            )
+        return fault
+
+    def _end_attempt(
+        self, outcome: FaultOutcome, fault: NumericalFault, *, on_all_ranks: bool
+    ) -> NoReturn:
         # A killed process loses its buffered output. The script may have replaced the streams.
         for stream in (sys.stdout, sys.stderr):
             with suppress(AttributeError, OSError, ValueError):
                 stream.flush()
         if on_all_ranks:
             self._before_rollback()  # After the report, the agent may kill the rank at any time.
-        self._send("recurred" if has_recurred else "detected", fault)
+        self._send(outcome, fault)
         # Returning or raising would let the script save the suspect state, for example in a
         # `finally` block. Unlike a sleep, discarding messages also notices if the agent exits.
         while True:
@@ -298,6 +352,7 @@ class _OriginTracer:
     gradients in step 44. The weights fail the check only then, but the evidence names step 41.
 
     Attributes:
+        samples: The dataset indices of the step in progress.
         evidence: Describes the earliest step whose non-finite values can still reach the weights.
     """
 
@@ -311,7 +366,7 @@ class _OriginTracer:
         # Autograd's threads append to this list, which is read only after the backward pass.
         self._gradient_sums: list[torch.Tensor] = []
         self._symptoms: set[str] = set()
-        self._samples: list[int] = []
+        self.samples: list[int] = []
         self._bad_samples: list[int] = []
 
     def watch(self) -> None:
@@ -338,7 +393,7 @@ class _OriginTracer:
                 self._hooks[parameter] = parameter.register_hook(record_gradient)
 
     def record_batch(self, batch: object, samples: Sequence[int]) -> None:
-        self._samples += samples
+        self.samples += samples
         if worst_level(tensor for _, tensor in nested_tensors(batch, "batch")) > Level.FINITE:
             self._symptoms.add("batch")
             self._bad_samples += samples
@@ -355,7 +410,7 @@ class _OriginTracer:
             # the local gradients therefore decide instead, if the hooks have seen any.
             is_masked = is_state_good and self._gradient_sums and self._symptoms == {"batch"}
             if (self._symptoms and not is_masked) or not is_accumulation_good:
-                samples = self._bad_samples or self._samples
+                samples = self._bad_samples or self.samples
                 self.evidence = Evidence(step, self._symptoms, tuple(samples[:_MAX_SAMPLES]))
         self._clear_step()
 

@@ -547,6 +547,11 @@ class OptimizerSteps:
         self.update_step = 0
         self.longest_interval = 1
 
+    @property
+    def has_just_stepped(self) -> bool:
+        """Whether an optimizer has stepped since the latest :meth:`observe`."""
+        return any(hook.was_called for hook in self._hooks.values())
+
     def search_again(self) -> None:
         """Search the declared objects for optimizers again, because the script may have more."""
         self._nested = None

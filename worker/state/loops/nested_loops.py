@@ -186,6 +186,9 @@ class Loops:
                 self.mark_iteration(loop)
             self.start_step()
             self._has_loop_error = False  # The script has handled any error, since it continues.
+            if session.guard.replay:
+                remaining = frame.length - frame.started if frame.length else 0
+                session.guard.update = session.batches.expected_update(session.step + 1, remaining)
             is_skipped = not self.resume and skips.try_skip(history, loop)
             if not is_skipped:
                 yield item
@@ -231,6 +234,8 @@ class Loops:
         self.session.batches.iteration_completed(
             step, frame.samples_per_step, is_last=is_last, is_skipped=is_skipped
         )
+        if self.session.optimizer_steps.update_step == step:
+            self.session.guard.end_update(step)
         # The code after a loop may use the variables of its last iteration, so one must remain
         # after a resume. A loop of one iteration is exempt, because it could otherwise never save.
         is_last_to_run = is_last or self._skips.covers_rest(frame, after=step)

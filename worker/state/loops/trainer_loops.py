@@ -58,7 +58,7 @@ class TrainerLoops:
         self.note_caveat = session.resume_check.note_caveat
         self.is_true_on_all = session.group.is_true_on_all
         self.mark_save = session.mark_trainer_save
-        session.guard.can_skip_steps = False  # `start_step` rejects `--skip-steps`.
+        self._skipped_steps = session.attached.history.skipped_steps
 
     def warn(self, reason: str) -> None:
         """Print a reason why a resume may not be exact, once and on rank 0."""
@@ -135,22 +135,33 @@ class TrainerLoops:
 
         return batches()
 
-    def start_step(self) -> None:
-        """Record that the framework is about to train on a batch."""
+    def start_step(self, prevents_skips: str | None) -> bool:
+        """Record that the framework is about to train on a batch, and return whether to skip it.
+
+        A skipped step advances the framework's counters and schedulers, but runs neither the model
+        nor the optimizer. ``prevents_skips`` names a setting with which that is impossible.
+        """
         self._loops.start_step()
-        step = self._session.step + 1
-        if step in self._session.attached.history.skipped_steps:
+        session = self._session
+        step = session.step + 1
+        is_skipped = step in self._skipped_steps
+        if not prevents_skips:
+            session.guard.update = range(step, step + 1)
+        elif is_skipped or session.attached.max_skipped_steps:
             raise UsageError(
-                f"step {step} cannot be skipped, because it belongs to a Trainer and not to "
-                "state.loop()",
-                hint="resume with --skip-steps none, and repair or replace the samples in the "
-                "dataset",
+                f"a Trainer with {prevents_skips} cannot skip steps",
+                hint="resume with --skip-steps none and without --max-skipped-steps, and repair "
+                "or replace any bad samples in the dataset",
             )
+        if is_skipped:
+            session.group.report_once(f"the Trainer skips step {step}")
+        return is_skipped
 
     def step_completed(self, *, irregular: bool = False) -> None:
         """Count a step, and save or stop if that is due. An evaluation makes it ``irregular``."""
         self._session.step_work = 1.0  # A step has the same global batch at every world size.
-        self._loops.complete_step(irregular=irregular, resumable=True)
+        is_skipped = self._session.step + 1 in self._skipped_steps
+        self._loops.complete_step(irregular=irregular or is_skipped, resumable=True)
 
     def end_epoch(self) -> None:
         """End the epoch, without fetching another batch."""

@@ -33,6 +33,7 @@ from reknit.events import (
     Record,
     RollbackPoint,
     StepRanges,
+    WorldChanged,
 )
 
 _MAX_SAMPLES = 64  # In the description of a fault.
@@ -68,7 +69,9 @@ def with_event(history: History, run: str, event: Event) -> History:
             # A continuation resubmits the run after the loss of its event log, so its history may
             # lack the latest changes.
             return replace(event.history, may_be_stale=event.continuation is not None)
-        case JobRestartRequested(request=HistoryRequest() as request) if event.run == run:
+        case JobRestartRequested(request=request) | WorldChanged(request=request) if (
+            request and event.run == run
+        ):
             return replace(history, pending=(*_without_request(history, request).pending, request))
         case HistoryChanged() if event.run == run:
             return _with_change(history, run, event)
@@ -203,13 +206,16 @@ def describe_change(event: HistoryChanged) -> str:
 
 
 # --- Automatic rollbacks ---
-# A *fault* is a tensor that is non-finite or differs between the replicas. The job then rolls back
-# and *replays* the steps up to the fault, with a check after each. The ranks report these outcomes:
+# A *fault* is a tensor that is non-finite or differs between the replicas. With
+# `--max-skipped-steps`, so is a step that runs out of memory. The job then rolls back and *replays*
+# the steps up to the fault, with a check after each. The ranks report these outcomes:
 #
 #   detected     The attempt ends, and the next one replays the fault.
 #   transient    The replay has passed, so training continues.
 #   recurred     The replay has the fault too. Non-finite values end the attempt again. If the
 #                replicas differ, training continues without comparing them.
+#   skippable    The fault has recurred and ends the attempt. Unless a node explains the fault, the
+#                next attempt starts with a `HistoryRequest` that skips its steps.
 #   ignored      Training continues without a replay.
 
 
@@ -231,12 +237,23 @@ def without_replica_comparison(checks: NumericalChecks) -> NumericalChecks:
     return NumericalChecks(replay=replay, compare_replicas=False)
 
 
+def may_skip(steps: tuple[int, int], skipped: StepRanges, limit: int) -> bool:
+    """Return whether `--max-skipped-steps` permits another range in addition to `skipped`.
+
+    A range that adjoins a skipped one is refused. Only a step that succeeds after a skip shows that
+    the data was the cause, whereas a run that has diverged or never fits would skip all its steps.
+    """
+    return len(skipped.ranges) < len((skipped | StepRanges.of([steps])).ranges) <= limit
+
+
 def describe_fault(fault: NumericalFault) -> str:
     """Return a clause that names the tensor and the step of a fault, and its origin if known."""
-    problem = "differed between the replicas"
-    if fault.kind == "non-finite":
-        problem = "contained NaN or infinity"
-    text = f"{fault.tensor} {problem} after step {fault.step}"
+    problems = {
+        "non-finite": f"{fault.tensor} contained NaN or infinity after",
+        "replicas-differ": f"{fault.tensor} differed between the replicas after",
+        "out-of-memory": "a rank ran out of memory in",
+    }
+    text = f"{problems[fault.kind]} step {fault.step}"
     if fault.rank is None:
         return text
     origin = f"rank {fault.rank} on {fault.node}"
@@ -259,9 +276,10 @@ def describe_report(report: NumericalFaultReported) -> str:
     consequences = {
         "detected": f"rolling back to step {report.fault.good_step}",
         "transient": "the fault was transient, and a rollback has corrected it",
+        "skippable": "this recurred, so --max-skipped-steps skips the step on healthy nodes",
         "ignored": "training continued without a rollback",
         "recurred": "this recurred after a rollback, so the replicas are no longer compared",
     }
-    if report.is_recurring_non_finite:
+    if report.blocks_training:
         consequences["recurred"] = "the fault recurred after a rollback"
     return f"{describe_fault(report.fault)}; {consequences[report.outcome]}"

@@ -402,7 +402,8 @@ class Timeline:
                 recovery.compared_steps = event.compared_steps
                 recovery.findings = event.findings
             case NumericalFaultReported(ends_attempt=True):
-                if self._disrupt(at).kind != "rollback":  # The first report names the cause.
+                # The first report names the cause, but not a skip.
+                if self._disrupt(at).kind != "rollback" or event.outcome == "skippable":
                     self.incident.label("rollback", describe_report(event), event.fault.node or "")
             case NumericalFaultReported() if event.outcome != "ignored":
                 if recovery.kind == "rollback":

@@ -77,9 +77,7 @@ class Rank:
         attached = agent_channel.Attached(
             self.generation, {}, "", 0, 0, history=History(pending=requests)
         )
-        attached = HistoryRequests(
-            Group(), self._agent, attached, self._context, is_trainer=False
-        ).apply()
+        attached = HistoryRequests(Group(), self._agent, attached, self._context).apply()
         self.restart(create_model())
         memory = mock.Mock(inherited=mock.Mock(copies=[]))
         self.trainings = Trainings(

@@ -111,4 +111,4 @@ def test_only_the_first_attempt_follows_a_rollback(generation: int, follows: boo
     history = History(rollback=RollbackPoint(generation=1000, step=0))
     agent = LocalJob().connect(generation=generation, history=history)
 
-    assert Session(agent, is_trainer=True).follows_rollback == follows
+    assert Session(agent).follows_rollback == follows
