@@ -106,18 +106,17 @@ print("sum", state.total)
 """
 
 
-def test_trainer_refuses_skip_and_rolls_back(sandbox: Sandbox) -> None:
+def test_trainer_rolls_back_and_skips(sandbox: Sandbox) -> None:
     sandbox.env[PRELOAD_VARIABLE] = "lightning,torch._dynamo"
     sandbox.script("train.py", TRAINER)
     run = sandbox.start(
         "run", "--job", "t", "--checkpoint-every-steps", "100", "--keep", "9", "train.py"
     )
     run.until("step 105.")
-    assert "Trainer" in sandbox.call("restart", "--job", "t", "--skip-steps", "490", code=2).shown
-    sandbox.call("restart", "--job", "t", "--rollback-to", "100")
+    sandbox.call("restart", "--job", "t", "--rollback-to", "100", "--skip-steps", "490")
     sandbox.open("finish")
     assert run.wait() == 0, run.shown
-    assert f"sum {sum(range(500))}" in run.shown
+    assert f"sum {sum(range(500)) - 489}" in run.shown
 
 
 def test_nodes_roll_back_to_oldest_checkpoint_in_earlier_training(sandbox: Sandbox) -> None:

@@ -61,7 +61,7 @@ def saved_steps(jobs: GpuJobs) -> dict[int, bool]:
 def test_bad_samples_are_skipped_also_after_a_kill(
     jobs: GpuJobs, trainer: str, expected: list[Any]
 ) -> None:
-    """Only the kill uses a restart. It returns to a state before the second skip, if one is due."""
+    """Only the kill uses a restart."""
     options = f"{trainer} nan_sample=19 large_sample=32 kill=6"
     job = run(jobs, options, "--max-skipped-steps=2 --max-restarts=1")
 

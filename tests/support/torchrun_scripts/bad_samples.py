@@ -107,7 +107,7 @@ if option("lightning"):
             if self.automatic_optimization:
                 return self.network(**batch)
             if current_step() not in OMITTED:
-                with self.optimizers().toggled_model(sync_grad=index % 2 == 1):
+                with self.optimizers().toggle_model(sync_grad=index % 2 == 1):
                     self.manual_backward(self.network(**batch)["loss"] / 2)
                 if index % 2:
                     self.optimizers().step()

@@ -87,6 +87,75 @@ def test_replay_finds_the_first_step_of_a_reproducible_nan(job: ForkedJob) -> No
     assert restored_step(job) == 6
 
 
+def exhaust_memory(_: Rank) -> None:
+    raise torch.OutOfMemoryError
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("step", "accumulation", "expected"),
+    [
+        pytest.param(7, 1, (7, 7), id="no accumulation"),
+        pytest.param(3, 2, (3, 4), id="start of an accumulation"),
+        pytest.param(4, 2, (3, 4), id="end of an accumulation"),
+        pytest.param(5, 2, None, id="the epoch may end the accumulation"),
+        pytest.param(1, 2, None, id="no optimizer step has been observed"),
+    ],
+)
+def test_out_of_memory_error_is_skippable_only_if_its_update_is_known(
+    job: ForkedJob, step: int, accumulation: int, expected: tuple[int, int] | None
+) -> None:
+    script = train({step: exhaust_memory}, accumulation=accumulation)
+    failed = job.run(script, max_skipped_steps=1)
+    replay = job.run(script, max_skipped_steps=1, numerical_checks=replay_of(failed))
+
+    found = [(one.outcome, one.fault.skip_steps) for one in replay.sent(channel.FaultFound)]
+    assert found == ([("skippable", expected)] if expected else [])
+    assert replay.exit_codes == [KILLED if expected else 1]
+
+
+@pytest.mark.slow
+def test_out_of_memory_error_that_does_not_recur_is_transient(job: ForkedJob) -> None:
+    failed = job.run(train({7: exhaust_memory}), max_skipped_steps=1)
+    replay = job.run(train(), max_skipped_steps=1, numerical_checks=replay_of(failed))
+
+    assert faults(replay) == [("transient", "out-of-memory", 7, 6)]
+    assert steps_of(replay) == [7, 8, 9, 10]
+
+
+@pytest.mark.slow
+def test_out_of_memory_error_in_another_step_of_the_replay_is_not_skippable(job: ForkedJob) -> None:
+    failed = job.run(train({8: exhaust_memory}), max_skipped_steps=1)
+    replay = job.run(
+        train({7: exhaust_memory}), max_skipped_steps=1, numerical_checks=replay_of(failed)
+    )
+
+    assert (faults(replay), replay.exit_codes) == ([], [1])
+
+
+def test_out_of_memory_error_after_the_optimizer_step_fails_the_rank(job: ForkedJob) -> None:
+    evaluate = together(lambda rank: rank.state.optimizer.step(), exhaust_memory)
+    attempt = job.run(train({7: evaluate}), max_skipped_steps=1)
+
+    assert (faults(attempt), attempt.exit_codes) == ([], [1])
+
+
+@pytest.mark.slow
+def test_out_of_memory_error_after_a_resize_fails_the_rank(job: ForkedJob) -> None:
+    def script(rank: Rank) -> None:
+        for step in reknit.State(snapshot_every=1).loop(range(9)):
+            if rank.size == 1:
+                exhaust_memory(rank)
+            if step == 4:
+                stop(rank)
+
+    job.run(script, "ab")
+    attempt = job.run(script, max_skipped_steps=1)
+
+    assert "the world size changed" in attempt.output
+    assert (faults(attempt), attempt.exit_codes) == ([], [1])
+
+
 @pytest.mark.parametrize(
     ("fault", "step"),
     [
