@@ -536,10 +536,12 @@ class BatchWatcher:
     def expected_update(self, step: int, remaining: int) -> range:
         """Return the steps of the update in progress, given the loop's iterations after ``step``.
 
-        The range has the right start, but is empty if the end is unknown. That includes an update
-        that reaches beyond the loop, because the script may end it early.
+        The range is empty if its end is unknown, and starts at 0 if its start is unknown too. An
+        update that reaches beyond the loop has an unknown end, because the script may end it early.
         """
         first, usual = self._optimizer_steps.update_step + 1, self.meter.usual_update
+        if step == first and self._optimizer_steps.is_accumulating(self._items, step - 1):
+            return range(0)  # Another optimizer is in the middle of its accumulation.
         if usual and usual.world_size == self._group.size:
             update = range(first, first + usual.iterations)
             if update[-1] <= step + remaining:

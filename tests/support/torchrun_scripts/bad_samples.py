@@ -66,6 +66,7 @@ if option("loop"):
                 optimizer.zero_grad()
 
 if option("transformers"):
+    import safetensors.torch
     import transformers
 
     class Trainer(transformers.Trainer):
@@ -86,6 +87,9 @@ if option("transformers"):
         reknit.transformers.attach(trainer, reknit.State(snapshot_every=2))
     trainer.train()
     optimizer, scheduler = trainer.optimizer, trainer.lr_scheduler
+    for step in range(1, 12):  # A skip must replace the checkpoint that contained its NaN.
+        saved = safetensors.torch.load_file(f"out/checkpoint-{step}/model.safetensors")
+        assert all(tensor.isfinite().all() for tensor in saved.values())
 
 if option("lightning"):
     import lightning

@@ -61,7 +61,8 @@ class NumericalGuard:
         replay: The fault whose replay is in progress, if any.
         good_step: The step of the latest saved state, which the caller sets.
         update: The steps between two optimizer steps that are in progress, which a skip must omit
-            together. The loops set it in a replay. It is empty if its end is unknown.
+            together. The loops set it in a replay. It is empty if its end is unknown, and starts at
+            0 if no skip is possible.
     """
 
     def __init__(
@@ -275,7 +276,7 @@ class NumericalGuard:
         is_saved = self._starts_inside_update or self.update.start <= self.good_step
         if fault.step not in self.update or is_saved:
             reason = "reknit cannot determine all steps between its two optimizer steps"
-            if self.update.start:  # The user may know better. A Trainer that cannot skip has 0.
+            if self.update.start:  # The user may know that this step suffices.
                 fault = replace(fault, skip_steps=(fault.step, fault.step))
         else:
             steps = self.update.start, self.update[-1]

@@ -133,6 +133,26 @@ def test_out_of_memory_error_in_another_step_of_the_replay_is_not_skippable(job:
     assert (faults(replay), replay.exit_codes) == ([], [1])
 
 
+@pytest.mark.slow
+def test_step_inside_the_accumulation_of_another_optimizer_is_not_skippable(job: ForkedJob) -> None:
+    def script(rank: Rank) -> None:
+        model = torch.nn.Linear(1, 1)
+        fast, slow = torch.optim.SGD([model.weight]), torch.optim.SGD([model.bias])
+        state = reknit.State(model=model, fast=fast, slow=slow, snapshot_every=4)
+        for step in state.loop(range(1, 13)):
+            if step == 8:
+                exhaust_memory(rank)
+            model(torch.ones(1)).backward()
+            for optimizer in [fast, slow] if step % 4 == 0 else [fast]:
+                optimizer.step()
+                optimizer.zero_grad()
+
+    failed = job.run(script, max_skipped_steps=1)
+    replay = job.run(script, max_skipped_steps=1, numerical_checks=replay_of(failed))
+
+    assert (faults(replay), replay.exit_codes) == ([], [1])
+
+
 def test_out_of_memory_error_after_the_optimizer_step_fails_the_rank(job: ForkedJob) -> None:
     evaluate = together(lambda rank: rank.state.optimizer.step(), exhaust_memory)
     attempt = job.run(train({7: evaluate}), max_skipped_steps=1)
