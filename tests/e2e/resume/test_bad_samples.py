@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import pytest
@@ -69,7 +70,7 @@ def test_bad_samples_are_skipped_also_after_a_kill(
     assert results(job)[0][1:] == [10, 10 if trainer == "loop" else 12]
     assert skips(jobs) == expected
     assert "1 restart" in job.shown
-    assert job.shown.count("so the step is skipped") == 2
+    assert len(re.findall(r"sample indices .* so the step is skipped", job.shown)) == 2
     assert "non-finite-values" not in job.shown
 
 

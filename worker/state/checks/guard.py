@@ -284,10 +284,8 @@ class NumericalGuard:
             if may_skip(steps, self._attached.history.skipped_steps, limit):
                 self._end_attempt("skippable", fault, on_all_ranks=on_all_ranks)
             reason = "it adjoins a skipped step, or --max-skipped-steps is used up"
-        if limit:
-            (self._group.report if on_all_ranks else report)(
-                f"step {fault.step} is not skipped, because {reason}"
-            )
+        if limit and (self._group.rank == 0 or not on_all_ranks):
+            report(f"step {fault.step} is not skipped, because {reason}")
         return fault
 
     def _end_attempt(

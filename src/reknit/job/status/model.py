@@ -184,9 +184,7 @@ class NumericalFaults:
         """Drop the faults whose recovery an operator's request replaces, or which it undoes."""
         for kind, report in list(self.latest.items()):
             is_undone = rollback_to is not None and report.fault.step > rollback_to
-            # The summary must still name the samples of a skipped step.
-            is_replaced = report.ends_attempt and report.outcome != "skippable"
-            if is_replaced or (report.outcome == "ignored" and is_undone):
+            if report.ends_attempt or (report.outcome == "ignored" and is_undone):
                 del self.latest[kind]
 
     def summarize(self) -> list[str]:
