@@ -533,6 +533,21 @@ class BatchWatcher:
         declared = None if batch is None else batch.accumulation_steps(self._group.size)
         return max(declared or 1, self.meter.expected_iterations)
 
+    def expected_update(self, step: int, remaining: int) -> range:
+        """Return the steps of the update in progress, given the loop's iterations after ``step``.
+
+        The range is empty if its end is unknown, and starts at 0 if its start is unknown too. An
+        update that reaches beyond the loop has an unknown end, because the script may end it early.
+        """
+        first, usual = self._optimizer_steps.update_step + 1, self.meter.usual_update
+        if step == first and self._optimizer_steps.is_accumulating(self._items, step - 1):
+            return range(0)  # Another optimizer is in the middle of its accumulation.
+        if usual and usual.world_size == self._group.size:
+            update = range(first, first + usual.iterations)
+            if update[-1] <= step + remaining:
+                return update
+        return range(first, first)
+
     def loop_starts(self, step: int, *, is_inside_epoch: bool) -> None:
         """Record that a loop is about to yield its first item in this process, after ``step``."""
         self._is_resumed_epoch = is_inside_epoch
