@@ -26,6 +26,7 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, Literal
 
 import msgspec
@@ -99,7 +100,7 @@ class Record(msgspec.Struct, frozen=True):
     bad_nodes: tuple[str, ...] = ()  # Of all allocations so far, oldest first.
 
 
-class _JobFacts(msgspec.Struct, frozen=True):
+class _JobFacts(msgspec.Struct):
     """What all nodes need to know from Slurm's controller at their start."""
 
     job: dict[str, str]
@@ -457,7 +458,9 @@ class Allocation:
                 if not announced:  # Without a run, the first node has died before its start.
                     return self.is_first or not status.spec
                 checkpoint_dir, job = json.loads(announced)
-                if not has_live_term(checkpoint_dir, job, lambda _text: None, self._is_void):
+                if not self._access(
+                    partial(has_live_term, checkpoint_dir, job, lambda _text: None, self._is_void)
+                ):
                     if not self.is_first:  # A node writes the record after releasing its lease.
                         time.sleep(_REQUEUE_SECONDS / 2 + self._turn)
                     break
