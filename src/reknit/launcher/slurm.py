@@ -102,7 +102,7 @@ class Record(msgspec.Struct, frozen=True):
     node_faults: tuple[NodeFault, ...] = ()
 
 
-class _JobFacts(msgspec.Struct, frozen=True):
+class _JobFacts(msgspec.Struct):
     """What all nodes need to know from Slurm's controller at their start."""
 
     job: dict[str, str]
@@ -462,8 +462,9 @@ class Allocation:
                 announced = self._access(lambda: read_if_exists(self._announcement))
                 if not announced:  # Without a run, the first node has died before its start.
                     return self.is_first or not status.spec
+                checkpoint_dir, job = json.loads(announced)
                 if not self._access(
-                    partial(has_live_term, *json.loads(announced), lambda _: None, self._is_void)
+                    partial(has_live_term, checkpoint_dir, job, lambda _text: None, self._is_void)
                 ):
                     if not self.is_first:  # A node writes the record after releasing its lease.
                         time.sleep(_REQUEUE_SECONDS / 2 + self._turn)
