@@ -63,7 +63,7 @@ BENCHMARKS = {
         "recovery.py --systems reknit,torchrun,torchft --count 9", tables.recovery
     ),
     "trainer_lora": Benchmark("trainer_recovery.py --workload lora", tables.trainer),
-    "trainer_full": Benchmark("trainer_recovery.py --workload full --repeats 1", tables.trainer),
+    "trainer_full": Benchmark("trainer_recovery.py --workload full", tables.trainer),
     "trainer_sleeping": Benchmark(
         "trainer_recovery.py --workload sleeping --repeats 1", tables.trainer
     ),
