@@ -111,7 +111,8 @@ def test_run_fails_if_every_step_has_the_fault(
     assert error in job.shown[job.shown.rindex("failed") - 500 :], job.shown
     assert "it adjoins a skipped step" in job.shown
     assert len({tuple(steps) for _, steps, _ in skips(jobs)}) == 1
-    assert saved_steps(jobs)[8 if trainer == "loop" else 4]
+    # The states before and after the skipped step have the same weights.
+    assert max(saved_steps(jobs)) in ((8, 10) if trainer == "loop" else (4, 5))
     assert all(saved_steps(jobs).values())
 
 
