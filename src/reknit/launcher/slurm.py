@@ -174,7 +174,8 @@ class Allocation:
         self._directory = root / f".slurm-{self._id}-{digest}"
         self._announcement = self._directory / f"{self._restarts}.run"
         # An allocation has no record if Slurm itself has requeued it, or if the storage has failed.
-        self._previous, self._unrecorded = Record("ended", ""), 0
+        self._previous = Record("ended", "")
+        self._unrecorded = 0
         for age in range(1, self._restarts + 1):
             if record := self._read(age):
                 self._previous = record
