@@ -57,6 +57,7 @@ class ProcessHistory:
     has_trained: bool = False  # It has called `Ring.steps`.
     has_left: bool = False  # The worker was drained or the run was stopped.
     must_leave: bool = False  # SIGTERM preceded the session, even if the script ignored it.
+    is_attached: bool = False  # With `--ring --attach`, the script does not know about reknit.
 
 
 history = ProcessHistory()

@@ -105,6 +105,7 @@ def main(
         from reknit.worker.process.auto_attach import AutoAttach  # noqa: PLC0415
 
         AutoAttach().install()
+        current_session.history.is_attached = True
     if imports:
         imports.set_inheritable(False)
         recorder.start(imports, directory)
@@ -161,6 +162,8 @@ def _drain() -> None:
     if session := current_session.current():
         session.drain("SIGTERM")
     elif not current_session.history.has_left and not sigterm.has_script_handler():
+        if current_session.history.is_attached:
+            os._exit(_TERMINATED)  # As under `python`, no `finally` block saves untrained weights.
         current_session.history.must_leave = True
         raise SystemExit(_TERMINATED)
 

@@ -29,6 +29,8 @@ if padding := os.environ.get("PADDING_BYTES"):
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
 with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
     for step in ring.steps(data, micro_batch=1, slots=2, epochs=1, seed=0):
+        if padding:  # A frozen base that never changes would be absent from the final checkpoint.
+            model.padding.data[0] = step.index
         for (x,) in step:
             read_data()
             step.backward(model(x).square().mean())

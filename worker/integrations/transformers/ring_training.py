@@ -15,6 +15,7 @@ import itertools
 import math
 import numbers
 import os
+import signal
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -55,6 +56,8 @@ _WRITING_EVENTS = ("on_log", "on_save")
 
 _running: list[Any] = []  # The Trainer that is in `train`, if any.
 
+_TERMINATED = 128 + signal.SIGTERM  # The code 0 would show that the script has run to its end.
+
 
 def train(
     trainer: Any, state: State | None, original: Callable[..., Any], /, *args: Any, **kwargs: Any
@@ -70,9 +73,8 @@ def train(
             return _RingTraining(trainer, ring, until_end).run(original, args, kwargs)
     except Left as left:
         # A `finally` block of the script could replace the result with this worker's weights.
-        if current_session.history.has_trained:
-            script_runner.exit_interpreter(script_runner.report(left))
-        raise
+        has_trained = current_session.history.has_trained
+        script_runner.exit_interpreter(script_runner.report(left) if has_trained else _TERMINATED)
 
 
 class _RingTraining:
