@@ -18,7 +18,7 @@ from support.framework_jobs import preloading, script_source
 
 SOURCE = script_source("ring_trainer")
 _ENVIRONMENT = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
-_PRELOADED = "transformers.trainer,transformers.models.gpt2.modeling_gpt2,reknit.worker.ring.api"
+_PRELOADED = "transformers.trainer,transformers.models.gpt2.modeling_gpt2"
 
 
 class Training:

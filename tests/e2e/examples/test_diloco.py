@@ -21,7 +21,7 @@ from harness.state_directory import endpoint_file
 from support.runs.multi_host_job import MultiHostJob, network
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "diloco.py"
-DISTURBED = Path(__file__).parents[2] / "support" / "scripts" / "disturbed_diloco.py"
+DISTURBED = Path(__file__).parents[2] / "harness" / "disturbed_diloco.py"
 REPLICAS, INNER_STEPS, BATCH = 4, 3, 2
 LINK_TIMEOUT = 5.0
 """The seconds after which a link without acknowledgments counts as broken."""

@@ -116,6 +116,7 @@ class Clock:
     """Replaces the module `time`, and advances only by sleeping."""
 
     now = 0.0
+    time = staticmethod(time.time)  # The faults of nodes have times on the wall clock.
 
     def monotonic(self) -> float:
         return self.now

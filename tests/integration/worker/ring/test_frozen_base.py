@@ -15,11 +15,11 @@ from reknit.events import WorkerDiverged
 from reknit.worker.ring import saving
 from reknit.worker.ring.audits import AUDIT_INTERVAL
 from reknit.worker.ring.tracked import Tracked
-from support.scripts.frozen import Model
+from support.scripts.frozen_table import Model
 from support.worker.sent_state import replica_of
 from support.worker_group import WorkerGroup, alone
 
-SCRIPT = "support.scripts.frozen:train"
+SCRIPT = "support.scripts.frozen_table:train"
 HELD = 5
 
 

@@ -160,7 +160,7 @@ class Trainer:
         if not loops.is_skipped and self.step < 6:
             loops.start_epoch()
             for _ in loops.open_batches(range(6)):
-                loops.start_step()
+                loops.start_step(prevents_skips=None)
                 self.step += 1
                 if self.step == self._crash_at:
                     self._rank.crash()

@@ -24,7 +24,7 @@ from reknit.network.links.ring_links import RingLinks
 from reknit.worker.ring.replica import Replica
 from reknit.worker.ring.transports import tcp
 
-example = runpy.run_path(str(Path(__file__).parents[3] / "examples" / "diloco.py"))
+example = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "diloco.py"))
 inner_steps = example["parse_args"]().inner_steps
 worker = json.loads(os.environ["REKNIT_WORKER"])["worker"]
 
