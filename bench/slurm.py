@@ -34,7 +34,7 @@ def measure(name: str) -> dict[str, Any]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--only", nargs="+", choices=SCENARIOS, default=list(SCENARIOS))
-    parser.add_argument("--clusters", type=int, default=4, help="scenarios that run at once")
+    parser.add_argument("--clusters", type=int, default=3, help="scenarios that run at once")
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
     if not is_available():

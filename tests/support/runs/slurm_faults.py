@@ -14,13 +14,13 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from harness.waiting import until
-from support.runs.slurm_job import CHECKPOINT_STEPS, STEPS, Job, Recipe
+from support.runs.slurm_job import CHECKPOINT_STEPS, STEPS, STUCK_AFTER, Job, Recipe
 from support.servers.slurm import FINAL_STATES, Slurm, cluster
 
 FAULT_STEP = CHECKPOINT_STEPS * 3 // 2
 RECOVERY_STEPS = 8  # More than a node with an ECC error completes.
 # torchrun never recovers from some faults. It gets at least as long as reknit has needed.
-TORCHRUN_SECONDS = 200
+TORCHRUN_SECONDS = 300
 TORCHRUN_REQUEUES = 2
 
 Fault = Callable[[Slurm, list[Job]], None]
@@ -99,7 +99,7 @@ PLAIN = Recipe()
 SPARE = Recipe("spare", has_spare=True)
 RING = Recipe("ring", loop="ring")
 CHECK = "--health-check='test ! -e '$PWD/$SLURM_JOB_NAME'/$(hostname).ecc'"
-STUCK = "--stuck-after=45"
+STUCK = f"--stuck-after={STUCK_AFTER}"
 IN_PLACE, REQUEUED, WITHOUT_N2 = Expected(), Expected(1), Expected(1, "n2")
 
 SCENARIOS = {

@@ -16,10 +16,13 @@ from typing import Any, NamedTuple
 
 from harness.sandbox import WITHOUT_OPTIMIZER
 from harness.waiting import until
-from support.servers.slurm import FINAL_STATES, ROOT, Slurm
+from support.servers.slurm import FINAL_STATES, ROOT, TIMEOUT_DIVISOR, Slurm
 
 SCRIPT = ROOT / "tests/support/torchrun_scripts/slurm_training.py"
-JOIN_TIMEOUT = 60
+JOIN_TIMEOUT = 180 // TIMEOUT_DIVISOR
+UNRESPONSIVE_TIMEOUT = 60 // TIMEOUT_DIVISOR
+COLLECTIVE_TIMEOUT = 600 // TIMEOUT_DIVISOR  # The default of NCCL.
+STUCK_AFTER = 1800 // TIMEOUT_DIVISOR
 STEPS = 240
 CHECKPOINT_STEPS = 20
 # All nodes share the CPUs of one machine, so both systems import torch only once on each node, and
@@ -28,14 +31,14 @@ FORK = "--start-method=fork --run-path"
 ENVIRONMENT = {
     **WITHOUT_OPTIMIZER,
     "CHECKPOINT_STEPS": str(CHECKPOINT_STEPS),
-    "COLLECTIVE_TIMEOUT": "70",
+    "COLLECTIVE_TIMEOUT": str(COLLECTIVE_TIMEOUT),
     "OMP_NUM_THREADS": "1",
 }
 FLAGS = (
     f"--no-preload --rdzv-conf=join_timeout={JOIN_TIMEOUT} "
     f"--checkpoint-every-steps={CHECKPOINT_STEPS}"
 )
-RESTART_FLAGS = "--unresponsive-timeout=20 --snapshot-every=4"
+RESTART_FLAGS = f"--unresponsive-timeout={UNRESPONSIVE_TIMEOUT} --snapshot-every=4"
 TORCHRUN = f"""#!/bin/bash
 #SBATCH --ntasks-per-node=1 --requeue --signal=B:USR1@120 --open-mode=append
 trap : USR1 TERM

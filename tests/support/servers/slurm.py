@@ -23,7 +23,11 @@ ROOT = Path(__file__).resolve().parents[3]
 ADDRESS = "10.77.0.9"  # Of the login node.
 NODES = {f"n{number}": f"10.77.0.{number}" for number in range(1, 5)}
 FINAL_STATES = {"COMPLETED", "FAILED", "CANCELLED", "TIMEOUT", "NODE_FAIL"}
-NODE_TIMEOUT = 40
+# The timeouts of Slurm, reknit and the script are their defaults divided by this number. Their
+# proportions decide which system notices a fault first.
+TIMEOUT_DIVISOR = 5
+NODE_TIMEOUT = 300 // TIMEOUT_DIVISOR
+REQUEUE_PAUSE = 120 // TIMEOUT_DIVISOR  # A requeued job waits until its credentials have expired.
 REQUIREMENTS = (
     "requires root, the freezer of cgroups v1, and "
     "`apt-get install slurmctld slurmd slurm-client munge iproute2`"
@@ -33,7 +37,7 @@ CONFIG = """
 ClusterName=test
 SlurmctldHost=login
 SlurmUser=root
-AuthInfo=socket={at}/munge,cred_expire=10
+AuthInfo=socket={at}/munge,cred_expire={requeue_pause}
 StateSaveLocation={at}/state
 SlurmdSpoolDir=/tmp/spool
 SlurmctldPidFile=/tmp/ctld.pid
@@ -166,7 +170,8 @@ def cluster() -> Iterator[Slurm]:
     with tempfile.TemporaryDirectory(prefix="slurm-") as at:
         directory = Path(at)
         directory.chmod(0o1777)
-        (directory / "slurm.conf").write_text(CONFIG.format(at=at, timeout=NODE_TIMEOUT))
+        config = CONFIG.format(at=at, timeout=NODE_TIMEOUT, requeue_pause=REQUEUE_PAUSE)
+        (directory / "slurm.conf").write_text(config)
         (directory / "cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")
         hosts = {"localhost": "127.0.0.1", "login": ADDRESS, **NODES}
         # torch's store looks up the names of its clients by their IPv6 addresses.
