@@ -161,6 +161,23 @@ class Command:
     def signal(self, number: int) -> None:
         self.process.send_signal(number)
 
+    def force_stop(self) -> None:
+        """Press Ctrl-C until `reknit run` reacts, because it ignores an immediate repetition."""
+
+        def has_reacted() -> bool:
+            if "killing all processes" in self.shown or not self.is_running:
+                return True
+            self.signal(signal.SIGINT)
+            return False
+
+        until(has_reacted, "a forced stop", every=0.5)
+
+    @property
+    def warnings(self) -> list[str]:
+        """The warnings so far, except the one that depends on the file system of the tests."""
+        lines = self.shown.splitlines()
+        return [line for line in lines if "warning" in line and "will not outlive" not in line]
+
 
 def until_or_exit(
     commands: Collection[Command], condition: Callable[[], object], what: str, every: float = 0.05

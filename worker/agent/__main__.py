@@ -27,6 +27,7 @@ from reknit._utils.processes import adopt_orphans
 from reknit.config.child_process_env import AGENT, AGENT_GATE, AgentContext, from_env
 from reknit.config.sockets import make_socket_directory
 from reknit.worker.process.environment import choose_threads, foreign_variables
+from reknit.worker.process.sigterm import STOP_SIGNALS_VARIABLE
 
 from .forkserver import Forkserver
 from .guard import LastWill
@@ -71,7 +72,7 @@ def _prepare_environment(context: AgentContext) -> str:
 
     if context.mode != "ring":
         names = [signal.Signals(number).name for number in context.ranks.stop_signals]
-        environ["TORCHELASTIC_SIGNALS_TO_HANDLE"] = ",".join(names)
+        environ[STOP_SIGNALS_VARIABLE] = ",".join(names)
         return ""
 
     # NumPy's BLAS would start its thread pool in the forkserver, which must have no threads.

@@ -22,19 +22,11 @@ from reknit._utils.processes import adopt_orphans, die_with_parent
 from reknit.config.child_process_env import AgentContext, Endpoint
 from reknit.events import AgentLeft
 from reknit.worker.process.liveness_lock import LivenessLock
+from reknit.worker.process.sigterm import scheduler_signals
 
 from . import procfs
 
-STOP_SIGNAL = signal.SIGUSR1
-# The guard ignores the usual stop signals, which Slurm sends to every process of a job.
-_SIGNALS = {
-    STOP_SIGNAL,
-    signal.SIGCHLD,
-    signal.SIGINT,
-    signal.SIGTERM,
-    signal.SIGHUP,
-    signal.SIGQUIT,
-}
+STOP_SIGNAL = signal.SIGRTMIN  # No scheduler uses it.
 _PUBLISH_TIMEOUT = 1.0
 _FIRST_PAUSE = 0.2  # Seconds between attempts to connect to the broker.
 _LONGEST_PAUSE = 5.0
@@ -44,12 +36,13 @@ def become_guard(agent: int, will: str, temp_dir: str) -> None:
     """Fork, and return only in the child. The parent guards it for the agent with the given PID."""
     with suppress(PermissionError):  # The process is already a session leader.
         os.setsid()
-    signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+    signals = {STOP_SIGNAL, signal.SIGCHLD, *scheduler_signals()}
+    signal.pthread_sigmask(signal.SIG_BLOCK, signals)
     adopt_orphans()
     guard = os.getpid()
     forkserver = os.fork()
     if forkserver == 0:
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, signals)
         die_with_parent(guard)
         return
 
@@ -60,7 +53,7 @@ def become_guard(agent: int, will: str, temp_dir: str) -> None:
         publisher = threading.Thread(target=_publish_will, args=(agent, will), daemon=True)
         publisher.start()
         die_with_parent(agent, STOP_SIGNAL)
-        while signal.sigwait(_SIGNALS) != STOP_SIGNAL and forkserver not in _reap():
+        while signal.sigwait(signals) != STOP_SIGNAL and forkserver not in _reap():
             pass
         kill_descendants(seconds=10.0)
         if procfs.is_ending(agent):

@@ -77,7 +77,7 @@ def serve_shared(
 
 
 def _preload(modules: Sequence[str]) -> None:
-    sigterm.ignore_in_parent()
+    sigterm.block_in_parent()
     set_title("reknit forkserver: importing modules")
     gc.disable()  # Imports create little garbage, and collecting it repeatedly slows them down.
     for name in modules:

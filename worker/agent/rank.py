@@ -240,9 +240,8 @@ class Rank:
         """Record that the script has entered or left `state.loop()`, where alone it can save."""
         self.loop = loop
         self.progress.observe_looping(time.monotonic(), loop.looping)
-        if loop.sigterm_pending and not self.deferred_signal:
-            # A scheduler has signaled the rank directly, and `State` has deferred that signal.
-            self.deferred_signal = signal.SIGTERM
+        # A scheduler may have signaled the rank directly, and `State` has then deferred the signal.
+        self.deferred_signal = self.deferred_signal or loop.pending_signal
         if not loop.looping:
             self.send_deferred_signal()
 
@@ -260,7 +259,7 @@ class Rank:
             os.killpg(self.process.pid, signum)
         except ProcessLookupError:  # The process has not created its group yet, or has exited.
             self.process.signal(signum)
-        if signum == signal.SIGTERM and self.loop.replaces_sigterm:
+        if signum in self.loop.replaced_defaults:
             # A script without a handler must exit now, as under torchrun, but the handler that
             # `State` has installed cannot run while the rank is blocked in a collective.
             self.process.signal(signal.SIGKILL)

@@ -74,6 +74,8 @@ class Start(msgspec.Struct, frozen=True, tag=True):
     attach: bool = False
     # The record of the tracebacks on the console. It is empty if stderr has another destination.
     printed_tracebacks: str = ""
+    # The attempt's setup seed, combined with the rank.
+    seed: str = ""
 
 
 class Connecting(msgspec.Struct, frozen=True, tag=True):
@@ -198,6 +200,7 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     numerical_checks: NumericalChecks = NumericalChecks()
     # The name and the address of each node that runs no ranks, but may hold parts of a snapshot.
     snapshot_spares: tuple[tuple[str, str], ...] = ()
+    setup_seed: str = ""
 
     def with_history(self, history: History) -> Attached:
         """Return a copy with a new history of rollbacks and skipped steps.
@@ -364,10 +367,10 @@ class Looping(msgspec.Struct, frozen=True, tag=True):
     """To the agent: whether the rank is in ``state.loop()``, where it can save before it stops."""
 
     looping: bool
-    # The script has no SIGTERM handler, so `State` has installed one that defers the signal.
-    replaces_sigterm: bool = False
-    # The rank has left the loop with a deferred SIGTERM, which the agent sends again.
-    sigterm_pending: bool = False
+    # The stop signals without a handler in the script, for which `State` has installed its own.
+    replaced_defaults: tuple[int, ...] = ()
+    # The rank has left the loop with this deferred signal, which the agent sends again.
+    pending_signal: int | None = None
 
 
 class StopRequested(msgspec.Struct, frozen=True, tag=True):

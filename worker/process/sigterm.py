@@ -6,7 +6,8 @@ Scripts and libraries often install a SIGTERM handler to save and exit, which re
 handler. Before each step, reknit therefore reinstalls its handler and chains it to the script's
 handler.
 
-`ignore_in_parent` is independent of that handler, and applies to the forkservers.
+`stop_signals`, `scheduler_signals` and `block_in_parent` are independent of that handler, and serve
+both modes.
 """
 
 from __future__ import annotations
@@ -16,10 +17,13 @@ import signal
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from signal import SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2
 from types import FrameType
 from typing import Any
 
 from reknit._compat import stdlib_internals
+
+STOP_SIGNALS_VARIABLE = "TORCHELASTIC_SIGNALS_TO_HANDLE"
 
 # Makes the worker leave the job. `None` before `install_handler`, and in a forked child.
 _leave: Callable[[], None] | None = None
@@ -39,13 +43,13 @@ def install_handler(leave: Callable[[], None]) -> None:
     global _leave, _pid  # noqa: PLW0603 - Signal handlers are process-wide.
     _leave = leave
     _pid = os.getpid()
-    signal.signal(signal.SIGTERM, _handle)
+    signal.signal(SIGTERM, _handle)
     forking = threading.local()
 
     # Python discards a signal that reaches a child before its fork hooks, and `Pool.terminate()`
     # would wait forever.
     def block() -> None:
-        forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+        forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, {SIGTERM})
 
     def unblock() -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, forking.mask)
@@ -63,13 +67,13 @@ def reinstall_handler() -> None:
     Has no effect outside the main thread or without `reknit run`.
     """
     global _script_handler  # noqa: PLW0603 - Signal handlers are process-wide.
-    if _leave is None or stdlib_internals.signal_handler(signal.SIGTERM) is _handle:
+    if _leave is None or stdlib_internals.signal_handler(SIGTERM) is _handle:
         return
-    handler = signal.getsignal(signal.SIGTERM)
+    handler = signal.getsignal(SIGTERM)
     if handler is None:  # Native code installed the handler, so it cannot be chained.
         return
     with suppress(ValueError):  # Only the main thread may install a handler.
-        signal.signal(signal.SIGTERM, _handle)
+        signal.signal(SIGTERM, _handle)
         _script_handler = handler
 
 
@@ -78,29 +82,27 @@ def has_script_handler() -> bool:
     return callable(_script_handler)
 
 
-def ignore_in_parent() -> None:
-    """Ignore SIGTERM in this process, but not in its children.
+def stop_signals() -> set[int]:
+    """Return the signals of ``--signals-to-handle``, which the agent exports in restart mode."""
+    names = os.getenv(STOP_SIGNALS_VARIABLE, "SIGTERM").split(",")
+    return {signal.Signals[name] for name in names}
 
-    A forkserver thereby survives a SIGTERM that is sent to all processes of the node.
-    """
+
+def scheduler_signals() -> set[int]:
+    """Return the signals that a scheduler may send to all processes, and helpers must survive."""
+    return {SIGTERM, SIGINT, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, *stop_signals()}
+
+
+def block_in_parent() -> None:
+    """Block the `scheduler_signals` in this forkserver, but not in its children."""
     parent = os.getpid()
-    signals = {signal.SIGTERM}
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, scheduler_signals())
 
-    def before() -> None:
-        if os.getpid() == parent:  # Children inherit these fork hooks.
-            signal.pthread_sigmask(signal.SIG_BLOCK, signals)
+    def unblock() -> None:
+        if os.getppid() == parent:  # The children inherit this fork hook.
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
-    def in_parent() -> None:
-        if os.getpid() == parent:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, signals)
-
-    def in_child() -> None:
-        if os.getppid() == parent:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, signals)
-
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)
-    os.register_at_fork(before=before, after_in_parent=in_parent, after_in_child=in_child)
+    os.register_at_fork(after_in_child=unblock)
 
 
 def _handle(number: int, frame: FrameType | None) -> None:
@@ -124,6 +126,6 @@ def _restore_script_handler() -> None:
     """Restore the script's SIGTERM behavior in a forked child, such as a DataLoader worker."""
     global _leave  # noqa: PLW0603 - Signal handlers are process-wide.
     _leave = None
-    if signal.getsignal(signal.SIGTERM) is _handle:
+    if signal.getsignal(SIGTERM) is _handle:
         handler = signal.SIG_DFL if _script_handler is None else _script_handler
-        signal.signal(signal.SIGTERM, handler)
+        signal.signal(SIGTERM, handler)

@@ -36,6 +36,7 @@ from reknit.worker.process.script_runner import WorkerSpec
 
 from . import hang_detection
 from .progress_reporter import ProgressReporter
+from .setup_seeds import SetupSeeds
 
 
 def main(
@@ -61,6 +62,7 @@ def main(
     os.dup2(stderr.fileno(), 2)
     _set_up_interpreter()
     inherited = recorder.loaded_shared_modules()
+    seeds = SetupSeeds()
 
     if imports_channel is not None and spec.standby is not None:
         start = _wait_as_standby(spec, context, agent, imports_channel)
@@ -70,6 +72,8 @@ def main(
 
     if no_python:
         _execute([spec.script, *_arguments(spec, start.local_rank)], start, agent)
+    if context.seed < 0:
+        seeds.apply(start.seed)
     _run_script(spec, start, agent, imports_channel, inherited)
 
 
@@ -170,8 +174,11 @@ def continue_after_exec(arguments: int, agent: int, imports_channel: int) -> NoR
         del os.environ["PYTHONHASHSEED"]
     for descriptor in (agent, imports_channel):
         os.set_inheritable(descriptor, False)
-    script_runner.set_title(spec, from_env(WORKER, WorkerContext), "worker")
+    context = from_env(WORKER, WorkerContext)
+    script_runner.set_title(spec, context, "worker")
     _set_up_interpreter()
+    if context.seed < 0:
+        SetupSeeds().apply(start.seed)
     _run_script(spec, start, socket.socket(fileno=agent), socket.socket(fileno=imports_channel), ())
 
 

@@ -14,13 +14,13 @@ from typing import NoReturn
 
 from reknit._utils import processes
 from reknit._utils.processes import die_with_parent
+from reknit.worker.process.sigterm import scheduler_signals
 
 
 def serve(listener: socket.socket) -> NoReturn:
     """Serve a new, empty ``TCPStore`` on a listening socket until the process is killed."""
     die_with_parent(os.getppid())
-    # Slurm signals every process of a job. The ranks may need the store to save a checkpoint.
-    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2):
+    for number in scheduler_signals():  # The ranks may need the store to save a checkpoint.
         signal.signal(number, signal.SIG_IGN)
     processes.set_title("reknit store: torch.distributed's rendezvous store")
     host, port = listener.getsockname()[:2]

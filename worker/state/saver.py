@@ -101,6 +101,7 @@ def _save_snapshot(request: GroupSave, group: Group, agent: socket.socket) -> No
         attached.event_log,
         announced=attached.latest_checkpoint,
         local_ranks=context.nproc,
+        setup_seed=attached.setup_seed,
     )
 
     if memory.has_only_abandoned_copies:

@@ -70,7 +70,7 @@ class Measurements:
 
     # Stops.
     stop_requested: bool = False  # By the agent.
-    signaled: bool = False  # A rank has received SIGTERM directly.
+    signaled: bool = False  # A rank has received a stop signal directly.
     stop_timeout: float = 0.0  # The seconds for which a stop may wait for an optimizer step.
     saver_running: bool = False  # The agents are writing the latest snapshot to storage.
     saver_succeeded: bool = False  # The agents have written that snapshot.
@@ -108,7 +108,7 @@ class Measurements:
 
     @property
     def is_stopping(self) -> bool:
-        """Whether the agent has requested a stop, or a rank has received SIGTERM."""
+        """Whether the agent has requested a stop, or a rank has received a stop signal."""
         return self.stop_requested or self.signaled
 
     @property

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import signal
 import socket
 import sys
 import time
@@ -96,7 +97,12 @@ class Session:
         self._memory = ReplicatedSnapshots(group, agent, attached, context)
         agent_channel.send(agent, agent_channel.Peers(attached.generation, self._memory.addresses))
         self._checkpoints = Checkpoints(
-            group, agent, context, attached.event_log, announced=attached.latest_checkpoint
+            group,
+            agent,
+            context,
+            attached.event_log,
+            announced=attached.latest_checkpoint,
+            setup_seed=attached.setup_seed,
         )
         self._base = FrozenBase(group)
         finder = self._checkpoints.finder
@@ -277,8 +283,8 @@ class Session:
             agent_channel.send(self._socket, agent_channel.TrainingChanged(is_unfinished))
 
     def protecting_workers(self, loader: object) -> AbstractContextManager[None]:
-        """Make the ``DataLoader`` workers that start in this context ignore a deferred SIGTERM."""
-        return self._agent.sigterm.protecting_workers(loader)
+        """Make the ``DataLoader`` workers that start in this context ignore a deferred signal."""
+        return self._agent.signals.protecting_workers(loader)
 
     # Steps
 
@@ -361,6 +367,7 @@ class Session:
             repeated_steps=repeated_steps,
             saving_seconds=step_counter.read(self._steps.counter.descriptor).saving_before,
             step_work=self.step_work,
+            setup_seed=self.attached.setup_seed,
         )
         with suppress(OSError):  # A lost timing report must not interrupt the training.
             agent_channel.send(self._socket, agent_channel.MilestonePassed(event))
@@ -384,7 +391,7 @@ class Session:
         self._steps.use(self._items.device())
         self._steps.wait(remaining=1)
         agent.poll()
-        agent.announce(looping=True)  # The script may have replaced the SIGTERM handler.
+        agent.announce(looping=True)  # The script may have replaced a signal handler.
 
         accumulating = has_unreduced_gradients
         if not accumulating:
@@ -412,7 +419,7 @@ class Session:
             is_snapshot_pinned=self.resume_check.test is not None or self.guard.is_replaying(step),
             incomplete_update=self.batches.meter.is_unconfirmed,
             stop_requested=agent.stop is not None,
-            signaled=agent.sigterm.is_pending,
+            signaled=agent.signals.pending is not None,
             stop_timeout=agent.accumulation_timeout(now),
             saver_running=agent.saver == "running",
             saver_succeeded=agent.saver == "succeeded",
@@ -632,7 +639,8 @@ class Session:
             # rank meanwhile must not turn the stop into a failure.
             with suppress(RuntimeError):
                 # A script's handler could save a loader that is one batch ahead, or run too late.
-                if self.group.is_true_on_all(self._agent.sigterm.replaces_default):
+                has_no_handler = signal.SIGTERM in self._agent.signals.replaced_defaults
+                if self.group.is_true_on_all(has_no_handler):
                     self._recorder.record_next_batch(self.step, self.next_batch_digest())
                 self.group.barrier()
         # A script that handles the signal may run further steps differently than after a resume.
@@ -640,7 +648,7 @@ class Session:
         if measured.stop_requested:
             self._agent.wait_for_signal()
         else:
-            self._agent.sigterm.deliver()  # The signal was sent directly to some of the ranks.
+            self._agent.signals.deliver()  # The signal was sent directly to some of the ranks.
 
     def _start_final_save(self, measured: Measurements) -> None:
         """Keep the agent from saving an older snapshot, and cancel a checkpoint that is too slow.

@@ -1,6 +1,6 @@
 """Holds back a rank's stop signal until the ranks have saved their state.
 
-While a rank is in its loop, an agent that receives SIGTERM does not pass it on:
+While a rank is in its loop, an agent does not pass on a signal of ``--signals-to-handle``:
 
 1. The agent sends ``StopRequested``. The next coordination point shares that with all ranks.
 2. The ranks save (``Session._stop``), and reply with ``ReadyToStop``.
@@ -8,8 +8,8 @@ While a rank is in its loop, an agent that receives SIGTERM does not pass it on:
 
 If no step ends in time, the agents save the previous snapshot themselves (``saver.py``).
 
-Slurm also signals the ranks directly. A handler records that signal, which causes the same save.
-It is then delivered, or replaced by the agent's signal.
+Schedulers also signal the ranks directly. A handler records that signal, which causes the same
+save. It is then delivered, or replaced by the agent's signal.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import signal
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from multiprocessing.sharedctypes import RawValue
 from types import FrameType
@@ -32,7 +32,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from reknit.job.run.stopping import accumulation_timeout, pending_checkpoint_timeout
-from reknit.worker.process import agent_channel, script_runner
+from reknit.worker.process import agent_channel, script_runner, sigterm
 
 from .checkpoints.rank_checkpoints import Checkpoints
 
@@ -43,7 +43,7 @@ class AgentLink:
     """The agent's requests to a rank, and the rank's side of a stop.
 
     Messages reach the ranks at different steps, so the ranks must all-reduce an attribute before it
-    decides on a collective. The SIGTERM handler can poll between any two statements, so handling a
+    decides on a collective. A signal handler can poll between any two statements, so handling a
     message must remain a single assignment.
 
     Attributes:
@@ -67,7 +67,7 @@ class AgentLink:
         self.is_terminating = False
         self.is_resize_deferred = False
         self.has_stopped = False
-        self.sigterm = DeferredSigterm(self._is_signal_urgent)
+        self.signals = DeferredSignals(sigterm.stop_signals(), self._is_signal_urgent)
 
     @property
     def is_leaving(self) -> bool:
@@ -102,17 +102,16 @@ class AgentLink:
 
     def enter_loop(self) -> None:
         """Start to hold back stop signals."""
-        self.sigterm.start()
+        self.signals.start()
         self.announce(looping=True)
 
     def leave_loop(self) -> None:
         """Stop holding back signals, and pass a deferred one to the agent."""
-        was_pending = self.sigterm.stop()
-        self.announce(looping=False, sigterm_pending=was_pending)
+        self.announce(looping=False, pending_signal=self.signals.stop())
 
-    def announce(self, *, looping: bool, sigterm_pending: bool = False) -> None:
+    def announce(self, *, looping: bool, pending_signal: int | None = None) -> None:
         """Notify the agent if the way in which this rank handles a stop has changed."""
-        message = agent_channel.Looping(looping, self.sigterm.replaces_default, sigterm_pending)
+        message = agent_channel.Looping(looping, self.signals.replaced_defaults, pending_signal)
         if message != self._announced:
             self._announced = message
             # This also runs while a loop unwinds, where an error would hide the script's own.
@@ -123,7 +122,7 @@ class AgentLink:
         """Return the seconds for which this rank's stop, if any, may wait for an update."""
         if self.stop is not None:
             return accumulation_timeout(self.stop.deadline - now, self.stop.checkpoint_seconds)
-        if self.sigterm.is_pending:
+        if self.signals.pending:
             return accumulation_timeout(self._grace, None)
         return math.inf
 
@@ -150,7 +149,7 @@ class AgentLink:
 
     def wait_for_signal(self) -> None:
         """Let the agent send its stop signal. This returns only if the script handles it."""
-        self.sigterm.stop()
+        self.signals.stop()
         self.has_stopped = True
         script_runner.stop_signal_expected.set()
         agent_channel.send(self._socket, agent_channel.ReadyToStop())
@@ -160,50 +159,55 @@ class AgentLink:
                 return
 
 
-class DeferredSigterm:
-    """Records a SIGTERM in ``is_pending``, and delivers it to the previous handler later.
+class DeferredSignals:
+    """Records a stop signal in ``pending``, and delivers it to the previous handler later.
 
     The handler runs between any two statements, so neither it nor ``is_urgent`` may block. It can
     remain reachable after :meth:`stop`, and then passes signals on. Create one instance for each
     process, because its fork and exit hooks are never removed.
     """
 
-    def __init__(self, is_urgent: Callable[[], bool]) -> None:
+    def __init__(self, numbers: Collection[int], is_urgent: Callable[[], bool]) -> None:
+        self._numbers = sorted(numbers)
         self._is_urgent = is_urgent
         self._owner_pid = os.getpid()
-        # The handler that `start` has replaced: a callable or SIG_DFL, and None before `start`.
-        self._previous: Any = None
-        # Whether that handler is running. See `_handle`.
+        # The handlers that `start` has replaced. Each is a callable or SIG_DFL.
+        self._previous: dict[int, Any] = {}
+        # Whether one of those handlers is running. See `_handle`.
         self._is_in_previous = False
         # This flag is in shared memory, because the worker processes of loaders read it.
         self._deferring = RawValue(ctypes.c_bool, False)
-        self.is_pending = False
+        self.pending: int | None = None
         os.register_at_fork(after_in_child=self._uninstall)
         # At exit, multiprocessing sends SIGTERM to the loaders' workers and waits for them. It
         # would wait forever if they still ignored the signal.
         atexit.register(self.stop)
 
     @property
-    def replaces_default(self) -> bool:
-        """Whether SIGTERM would end this process immediately if it were not deferred."""
-        return self._is_installed() and self._previous == signal.SIG_DFL
+    def replaced_defaults(self) -> tuple[int, ...]:
+        """The signals that would end this process immediately if they were not deferred."""
+        return tuple(
+            number
+            for number, previous in self._previous.items()
+            if previous == signal.SIG_DFL and self._is_installed(number)
+        )
 
     def start(self) -> None:
-        """Start to defer SIGTERM.
+        """Start to defer the signals, except those that are ignored or have a native handler.
 
-        This does nothing outside the main thread, or if the signal is ignored or has a native
-        handler.
+        This does nothing outside the main thread.
         """
-        current = signal.getsignal(signal.SIGTERM)
-        if current in (None, signal.SIG_IGN) or not _in_main_thread():
+        if not _in_main_thread():
             return
         self._deferring.value = True
-        if not self._is_installed():
-            self._previous = current
-            signal.signal(signal.SIGTERM, self._handle)
+        for number in self._numbers:
+            current = signal.getsignal(number)
+            if current not in (None, signal.SIG_IGN, self._handle):
+                self._previous[number] = current
+                signal.signal(number, self._handle)
 
-    def stop(self) -> bool:
-        """Stop deferring SIGTERM, and return whether a signal was pending.
+    def stop(self) -> int | None:
+        """Stop deferring, and return the signal that was pending, if any.
 
         The caller must then raise that signal itself, because :meth:`deliver` no longer does.
         """
@@ -211,28 +215,27 @@ class DeferredSigterm:
         if os.getpid() == self._owner_pid:
             self._deferring.value = False
         self._uninstall()
-        was_pending = self.is_pending
-        self.is_pending = False
-        return was_pending
+        number, self.pending = self.pending, None
+        return number
 
     def deliver(self, frame: FrameType | None = None) -> None:
-        """Deliver a pending SIGTERM to the previous handler.
+        """Deliver the pending signal, if any, to its previous handler.
 
         The default handler ends the process. If the script's handler returns, later signals are
         deferred again.
         """
-        if not self.is_pending:
+        number, self.pending = self.pending, None
+        if number is None:
             return
-        self.is_pending = False
-        if callable(self._previous):
-            self._call_previous(signal.SIGTERM, frame)
+        if callable(self._previous[number]):
+            self._call_previous(number, frame)
         else:
             self.stop()
-            signal.raise_signal(signal.SIGTERM)
+            signal.raise_signal(number)
 
     @contextmanager
     def protecting_workers(self, loader: object) -> Iterator[None]:
-        """Make the ``DataLoader`` workers that start in this context ignore a deferred SIGTERM.
+        """Make the ``DataLoader`` workers that start in this context ignore a deferred signal.
 
         The loader would otherwise raise an exception in the rank before it has saved.
         """
@@ -243,23 +246,24 @@ class DeferredSigterm:
             return
         assert isinstance(loader, DataLoader)  # For the type checker.
         original = loader.worker_init_fn
-        loader.worker_init_fn = _WorkerInit(original, self._deferring)
+        loader.worker_init_fn = _WorkerInit(original, self._numbers, self._deferring)
         try:
             yield
         finally:
             loader.worker_init_fn = original
 
-    def _is_installed(self) -> bool:
-        return signal.getsignal(signal.SIGTERM) == self._handle
+    def _is_installed(self, number: int) -> bool:
+        return signal.getsignal(number) == self._handle
 
     def _uninstall(self) -> None:
-        if self._is_installed() and _in_main_thread():
-            signal.signal(signal.SIGTERM, self._previous)
+        for number, previous in self._previous.items():
+            if self._is_installed(number) and _in_main_thread():
+                signal.signal(number, previous)
 
     def _call_previous(self, number: int, frame: FrameType | None) -> None:
         self._is_in_previous = True
         try:
-            self._previous(number, frame)
+            self._previous[number](number, frame)
         finally:
             self._is_in_previous = False
 
@@ -271,31 +275,37 @@ class DeferredSigterm:
             return
         # Without a second `start`, the script's handler has received the signal and has called this
         # method. It is too late to defer the signal, so only continue the chain.
-        if not self._is_installed():
-            if callable(self._previous):
+        if not self._is_installed(number):
+            if callable(self._previous[number]):
                 self._call_previous(number, frame)
             return
-        self.is_pending = True
+        self.pending = number
         if not self._deferring.value or self._is_urgent():
             self.deliver(frame)
 
 
 class _WorkerInit:
-    """Replaces torch's SIGTERM handler in a worker, and calls the script's ``worker_init_fn``."""
+    """Defers the stop signals in a loader's worker, and calls the script's ``worker_init_fn``."""
 
-    def __init__(self, original: Callable[[int], None] | None, deferring: ctypes.c_bool) -> None:
+    def __init__(
+        self, original: Callable[[int], None] | None, numbers: list[int], deferring: ctypes.c_bool
+    ) -> None:
         self._original = original
+        self._numbers = numbers
         self._deferring = deferring
 
     def __call__(self, worker: int) -> None:
-        if self._deferring.value:
-            signal.signal(signal.SIGTERM, self._handle)
+        for number in self._numbers if self._deferring.value else ():
+            # The worker survives a signal for which it has inherited the script's handler.
+            is_fatal = signal.getsignal(number) in (signal.SIG_DFL, signal.default_int_handler)
+            if is_fatal or number == signal.SIGTERM:
+                signal.signal(number, self._handle)
         if self._original is not None:
             self._original(worker)
 
     def _handle(self, *_: object) -> None:
         if not self._deferring.value:
-            os._exit(0)  # torch's handler does the same if the signal comes from the rank.
+            os._exit(0)  # torch's handler does the same if SIGTERM comes from the rank.
 
 
 def _in_main_thread() -> bool:

@@ -153,6 +153,7 @@ class Manifest(Record, frozen=True):
     # A script can run several trainings in sequence, such as pretraining and fine-tuning. A resume
     # also reads the final checkpoints of the earlier trainings, whose directories are listed here.
     requires: tuple[str, ...] = ()
+    setup_seed: str = ""  # The ranks of a resume start their global generators from it.
 
     # Ring mode
     terms: RunConfiguration | None = None

@@ -108,8 +108,8 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     slots: int = 0
     # Micro-batches per block of the gradient sum. 0 uses the value in the script.
     block_size: int = 0
-    # Seed for random numbers that the script does not seed itself. With -1, ring mode derives it
-    # from the run ID, and restart mode sets no seed.
+    # Seed for random numbers that the script does not seed itself. With -1, it is derived from
+    # the run ID, and in restart mode also from the rank.
     seed: int = -1
     # Whether the workers compare their weights at every step. The value is the same on all workers.
     verify_weights: bool = False

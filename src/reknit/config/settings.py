@@ -170,7 +170,8 @@ class JobSettings:
     seed: OptionalIndex = _setting(
         -1,
         "Seed for Python, NumPy and torch, set in every process before the script starts. With "
-        "-1, no seed is set, unless --ring is used, which selects a seed for each run.",
+        "-1, each run has a new seed, which a resume keeps, and which differs between the ranks "
+        "in restart mode.",
     )
     spares: NonNegativeInt = _setting(
         0,

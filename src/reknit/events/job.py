@@ -49,8 +49,8 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     slots: int = 0
     # Micro-batches per block of the gradient sum. 0 uses the value in the script.
     block_size: int = 0
-    # Seed for random numbers that the script does not seed itself. With -1, ring mode derives it
-    # from the run ID, and restart mode sets no seed.
+    # Seed for random numbers that the script does not seed itself. With -1, it is derived from
+    # the run ID, and in restart mode also from the rank.
     seed: int = -1
 
     # Minimum number of nodes. With fewer nodes, training does not start, or it pauses.
@@ -143,6 +143,8 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     resume_size: int | None = None
     # First run of the checkpoint lineage, which the script sees as its ID. Empty means this run.
     first_run: str = ""
+    # Restart mode: the seed from which the ranks' global generators started in the resumed state.
+    setup_seed: str = ""
     # Whether the command has `--resume never`. If a scheduler requeues that command, `resume` can
     # also be set, and takes precedence.
     fresh: bool = False

@@ -141,6 +141,8 @@ class MilestoneReached(Event, frozen=True, tag="job.milestone"):
     # The work of one step on all ranks, in a unit that does not depend on the world size. It is set
     # from `first_step` on.
     step_work: float | None = None
+    # The seed from which the ranks' global generators started. Later attempts keep it.
+    setup_seed: str = ""
 
 
 class LastStepReported(Event, frozen=True, tag="job.last_step"):

@@ -18,6 +18,7 @@ from reknit.events import (
     JobScaled,
     JobSubmitted,
     LeaseLoopChanged,
+    MilestoneReached,
     ReductionSelected,
     SizeLimited,
     StepsCommitted,
@@ -63,6 +64,7 @@ class Console(Screen):
         super().__init__()
         self.is_quiet = is_quiet  # Another node prints the messages about the job.
         self.is_leaving = False  # This node waits for no other node.
+        self.checkpoint_warning = ""  # It is printed once the script is known to use `State`.
         self.printed_tracebacks = printed_tracebacks.create()
         self._grace = grace
         self._has_shown_mode = self._has_shown_throughput = False
@@ -95,6 +97,9 @@ class Console(Screen):
         if not self._has_shown_mode and status.run == spec.run:
             self._has_shown_mode = True
             self.note(mode_line(spec))
+        if self.checkpoint_warning and (spec.mode == "ring" or isinstance(event, MilestoneReached)):
+            self.warn(self.checkpoint_warning)
+            self.checkpoint_warning = ""
         match event:
             # An earlier generation predates the loss of the event log.
             case WorldChanged() if event.generation >= spec.generation_base:

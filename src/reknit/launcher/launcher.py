@@ -82,8 +82,8 @@ from .run_spec import (
     new_run_id,
     take_secret,
 )
-from .slurm import Allocation
-from .storage_checks import usable_home
+from .slurm import Allocation, AlreadyCompleted
+from .storage_checks import usable_home, volatile_directory_warning
 from .submission import JoinedRun, Submission
 from .term_lease import TermLease, broker_key
 
@@ -111,12 +111,14 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
         code, _ = _launch(settings, script_name, args, home)
         return code
 
-    if slurm.has_completed:
-        if slurm.is_first:
-            output.note(f"job {settings.job.job} completed before the requeue, so it is skipped")
-        return 0
     try:
+        slurm.skip_if_completed()
         code, run = _launch(slurm.configure(), script_name, args, home, slurm)
+    except AlreadyCompleted as notice:
+        if slurm.is_first:
+            output.warn(str(notice))
+            slurm.record_final("completed")
+        return 0
     except ReknitError as error:
         is_temporary = error.exit_code == ControlPlaneUnreachable.exit_code
         if slurm.is_first and not is_temporary:
@@ -172,6 +174,8 @@ def _launch(
             resumes=resumes,
             has_slurm_claim=bool(namer.slurm_claim),
         )
+        if not settings.checkpoint.checkpoint_dir:
+            console.checkpoint_warning = volatile_directory_warning(directory.checkpoints)
         if slurm:
             launch.spec = slurm.describe_run(launch.spec)
             slurm.announce(launch.spec.checkpoint_dir, job)
@@ -260,6 +264,8 @@ class Launcher:
         await check_transport(launch.spec.transport, launch.node)
         await self._spawn_agent()
         bus = await self._start_control_plane()
+        if self._slurm:  # This node may have waited for a duplicate of its job.
+            await asyncio.to_thread(self._slurm.skip_if_completed)
 
         while True:
             joined = await self._enter_run(bus)
@@ -537,7 +543,7 @@ class Launcher:
             if run and run.has_agent_joined:
                 self._supervisor.signal(AGENT, number)
             return
-        stop.add_signal(number)
+        stop.add_signal(number, time.monotonic())
         if stop.is_forced:
             self._console.warn("killing all processes on this node")
             self._supervisor.kill()
@@ -568,7 +574,7 @@ class Launcher:
         notice = await self._preemption.wait()
         if not self._stop.signal:
             self._stop.notice = notice
-            self._stop.add_signal(SIGTERM)
+            self._stop.add_signal(SIGTERM, time.monotonic())
 
     async def _stop_if_storage_stalls(self, run: Participation) -> None:
         """Stop if the broker cannot store events, and training has stalled because of that."""

@@ -44,6 +44,8 @@ from .term_lease import TermLease
 _RELEASE_TIMEOUT = 2.0  # This can be short, because a lease that is not removed expires.
 _RECORD_TIMEOUT = 15.0
 _RECOVERY_READ_TIMEOUT = 2.0  # An outage of the storage delays the recovery by this much.
+# Within this time, a second SIGINT is a copy that a wrapper such as `uv run` has forwarded.
+_REPETITION_SECONDS = 1.0
 _SMALL_JOB_WORKERS = 64  # In larger rings, a launcher receives only its own workers' heartbeats.
 _PROGRESS_INTERVAL = 60.0  # In restart mode, a progress line interrupts the script's output.
 
@@ -58,19 +60,20 @@ class StopCauses:
         self.is_forced = False  # A SIGINT during the stop has canceled the grace period.
         self.fatal_error: str | None = None
         self.has_lost_broker = False
+        self._signaled_at = 0.0
 
     @property
     def reason(self) -> str | None:
         """The preemption notice, or the name of the signal."""
         return self.notice or (signal.Signals(self.signal).name if self.signal else None)
 
-    def add_signal(self, number: int) -> None:
+    def add_signal(self, number: int, now: float) -> None:
         """Request a stop because of a signal."""
         # Schedulers and wrappers repeat SIGTERM, and a closing terminal sends SIGHUP twice. That
         # must not shorten the grace period.
         if not self.signal:
-            self.signal = number
-        elif number == signal.SIGINT:
+            self.signal, self._signaled_at = number, now
+        elif number == signal.SIGINT and now > self._signaled_at + _REPETITION_SECONDS:
             self.is_forced = True
         self.requested.set()
 

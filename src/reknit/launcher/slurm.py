@@ -34,6 +34,9 @@ from msgspec.structs import replace
 
 from reknit._utils import output
 from reknit._utils.errors import MISSING_NODES_EXIT_CODE, ReknitError, UsageError
+from reknit.checkpoint.commit import RunRecords
+from reknit.checkpoint.lineage import run_of_listed
+from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.checkpoint.storage import (
     RETRY_TIMEOUT,
     StoragePath,
@@ -88,6 +91,10 @@ Cause = Literal[
     "bad node",
     "communication failure",
 ]
+
+
+class AlreadyCompleted(Exception):
+    """The command repeats a completed training, so that this node has nothing to do."""
 
 
 class Record(msgspec.Struct, frozen=True):
@@ -161,7 +168,13 @@ class Allocation:
         self._id = env["SLURM_JOB_ID"]
         if task := env.get("SLURM_ARRAY_TASK_ID"):  # The plain ID can refer to the whole array.
             self._id = f"{env['SLURM_ARRAY_JOB_ID']}_{task}"
+            # The tasks have the same command, but must not resume each other's checkpoints.
+            job, suffix = settings.job.job, f"task{task}"
+            if job and not job.endswith(f"-{suffix}"):
+                settings = settings.with_value("job", name_from(job, suffix), "--slurm")
         self._settings = settings
+        self._command = command
+        self._home = home
         self._started_at = time.monotonic()
         self._deadline = math.inf  # On the first node, the end of a signal's grace period.
         # How often each lease was read during outages. A renewal changes the key.
@@ -214,10 +227,32 @@ class Allocation:
             write_record(path, msgspec.json.encode(facts), overwrite=True)
         return facts
 
-    @property
-    def has_completed(self) -> bool:
-        """Whether this training had completed before a later command requeued the job."""
-        return self._previous.cause == "completed" and bool(self._settings.job.job)
+    def skip_if_completed(self) -> None:
+        """Raise `AlreadyCompleted` if a requeue or a new submission repeats a named training."""
+        job, saving = self._settings.job.job, self._settings.checkpoint
+        if job and self._previous.cause == "completed":
+            raise AlreadyCompleted(f"job {job} completed before the requeue, so it is skipped")
+        if not job or saving.resume != "auto" or saving.rollback_to is not None:
+            return
+        with contextlib.suppress(ReknitError, OSError):  # The start reports a failing storage.
+            if run := call_within(self._find_completed_run, self._directory):
+                raise AlreadyCompleted(
+                    f"warning: job {job} has already completed this command in run {run}, so "
+                    "nothing is trained, and any edits to the script or its inputs were not used; "
+                    "add --resume never to train again from step 0"
+                )
+
+    def _find_completed_run(self) -> str | None:
+        job, saving = self._settings.job, self._settings.checkpoint
+        root = saving.checkpoint_dir or str(self._home.job(job.job).checkpoints)
+        script, *args = self._command
+        command = JobSubmitted(run="", script=script, args=tuple(args), slots=job.slots)
+        last = RunRecords.at(root, job.job).latest()
+        if not last or not last.completed or last.difference_from(command):
+            return None
+        # A script with its own checkpoints may exit with code 0 in order to continue in a chain.
+        saved_runs = map(run_of_listed, list_checkpoints(root, job.job))
+        return last.run if set(saved_runs).intersection(last.runs) else None
 
     def configure(self) -> Settings:
         """Return the user's settings with Slurm's defaults, and warn about what will not work."""

@@ -119,8 +119,8 @@ def choose_starting_point(
             f"the previous run {end}; resuming from {lineage}, checkpoint "
             f"{lineage.latest.checkpoint}; {FRESH_START_HINT}"
         )
-    elif listed and not spec.fresh:
-        notice = _describe_unused_checkpoints(listed)
+    elif listed or automatic or spec.fresh:
+        notice = _describe_new_start(spec, listed)
 
     if lineage:
         spec = _with_lineage(spec, lineage, last)
@@ -172,6 +172,7 @@ def _with_lineage(spec: JobSubmitted, lineage: Lineage, last: RunRecord | None) 
         resume_run=lineage.run,
         resume_size=lineage.latest.workers or None,
         first_run=first_run,
+        setup_seed=lineage.latest.setup_seed,
     )
 
 
@@ -278,7 +279,12 @@ def _describe_requested_resume(
     return message
 
 
-def _describe_unused_checkpoints(listed: Sequence[Listed]) -> str:
+def _describe_new_start(spec: JobSubmitted, listed: Sequence[Listed]) -> str:
+    # A script without `State` may load its own checkpoint, so these two do not promise step 0.
+    if spec.fresh:
+        return "starting a new run, as --resume never requests"
+    if not listed:
+        return f"starting a new run; reknit has no checkpoint of this job in {spec.checkpoint_dir}"
     lineages = group_lineages(usable_manifests(listed))
     if not lineages:
         problems = format_names([each.problem for each in listed], 3)

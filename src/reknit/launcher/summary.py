@@ -183,6 +183,9 @@ class RunSummary:
             yield f"  {describe_bad_node(node)}", "yellow"
         if warning := status.saving.non_finite_warning:
             yield f"  {warning}", "red"
+        has_checkpoint = status.saving.step is not None or status.saving.restored is not None
+        if self.outcome in ("stopped", "failed") and has_checkpoint and status.spec:
+            yield f"  the checkpoints are in {status.spec.checkpoint_dir}/{status.job}", ""
 
     def _restart_mode_lines(self) -> Iterator[Line]:
         # The console has already printed the root cause.

@@ -92,8 +92,9 @@ def test_second_ctrl_c_kills_everything_and_stop_finishes_the_interrupted_job(
     wait_for_scripts(run)
     run.signal(signal.SIGINT)
     run.until("SIGINT")
-    run.signal(signal.SIGINT)
+    run.force_stop()
     assert run.wait() == 130, run.shown
+    assert "Traceback" not in run.shown
     sandbox.assert_no_processes()
     assert sandbox.json("status")["state"] == "interrupted"
 

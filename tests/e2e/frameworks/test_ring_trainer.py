@@ -148,7 +148,8 @@ def test_finished_run_can_be_extended(sandbox: Sandbox) -> None:
     expected = Training(sandbox, "python", "", arguments).run_with_python()
     Training(sandbox, "ring", "", arguments | {"max_steps": 6}).run(2, "--job=trainer")
     training = Training(sandbox, "ring", "", arguments)
-    assert "warning" not in training.run(2, "--job=trainer", "--resume=latest")
+    shown = training.run(2, "--job=trainer", "--resume=latest")
+    assert shown.count("warning") == shown.count("will not outlive")  # In a temporary directory.
     assert training.result["hash"] == expected.result["hash"]
     training.assert_no_step_was_repeated()
 

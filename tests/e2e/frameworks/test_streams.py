@@ -119,7 +119,7 @@ def test_litdata_yields_the_samples_of_a_fixed_size_run(sandbox: Sandbox) -> Non
             sandbox, reknit_run(ranks, *_FLAGS), _LITDATA, "actual", code=int(stop > 0), **variables
         )
         assert not stop or f"saved step {stop} " in job.shown, job.shown
-        assert "warning:" not in job.shown, job.shown
+        assert not [line for line in job.warnings if "warning:" in line], job.shown
     assert result_line(job.shown.splitlines()) == reference
 
 

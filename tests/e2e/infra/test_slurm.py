@@ -202,6 +202,39 @@ def test_batch_script_of_the_readme_survives_a_fault(name: str) -> None:
     assert not any(result["problems"] for result in results.values()), results
 
 
+def test_second_submission_of_a_completed_job_trains_nothing(slurm: Slurm) -> None:
+    def submit(name: str, *options: str) -> str:
+        path = job.directory / "job.sbatch"
+        command = "sbatch", "--parsable", f"-o{name}.out", "-t60", "-N2", *options, path
+        return slurm(*command, **job.environment).strip()
+
+    job = Job(slurm, Recipe(), "go")
+    job.wait_for_step(2)
+    duplicate = submit("duplicate", "--exclude=n1,n2")
+    chained = submit("chained", f"--dependency=afterany:{job.id}:{duplicate}")
+    job.wait_for_step(30)
+    job.touch("hurry")
+    until(slurm.outcome, "the end of the jobs", every=1.0)
+    for number, name in (duplicate, "duplicate"), (chained, "chained"):
+        fields = slurm.show(number)
+        assert (fields["JobState"], fields["Restarts"]) == ("COMPLETED", "0")
+        assert (slurm.directory / f"{name}.out").read_text().count("were not used") == 1
+    assert len(job.notes("start")) == 2  # Once for each rank.
+
+
+def test_task_of_an_array_does_not_resume_another_task(slurm: Slurm) -> None:
+    job = Job(slurm, Recipe(options="--array=1-2%1"), "go")
+    until(lambda: len(job.notes("step")) > 10, "some steps of the first task", every=1.0)
+    slurm("scontrol", "requeue", f"{job.id}_1")
+    until(lambda: len(job.notes("start")) > 2, "the second task", every=1.0)
+    job.touch("hurry")
+    until(slurm.outcome, "the end of both tasks", every=1.0)
+    assert slurm.states(job.name) == ["COMPLETED"] * 2
+    for task in "reknit-task1", "reknit-task2":
+        assert readable_checkpoints(slurm.directory / "checkpoints", task)
+    assert [note.value for note in job.notes("step")].count(0) == 4  # For each rank of each task.
+
+
 def test_job_ends_when_a_requeue_would_be_in_vain(slurm: Slurm) -> None:
     recipes = Recipe("canceled"), Recipe("stopped"), Recipe("unknown", loop="own")
     canceled, stopped, unknown = (Job(slurm, recipe, "go") for recipe in recipes)

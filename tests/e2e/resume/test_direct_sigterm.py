@@ -1,4 +1,4 @@
-"""`State` saves when SIGTERM is sent to the ranks themselves, as Slurm can do."""
+"""`State` saves when a stop signal is sent to the ranks themselves, as Slurm can do."""
 
 from __future__ import annotations
 
@@ -45,13 +45,18 @@ def assert_no_step_was_repeated(sandbox: Sandbox) -> None:
     ]
 
 
+@pytest.mark.parametrize(
+    "name", ["SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGXCPU"]
+)
 def test_job_resumes_at_the_same_step_when_every_process_is_signaled(
-    sandbox: Sandbox, expected: str
+    sandbox: Sandbox, expected: str, name: str
 ) -> None:
-    job = signal_in_step_7(sandbox, sandbox.processes)
+    number = signal.Signals[name]
+    job = signal_in_step_7(sandbox, sandbox.processes, number, PET_SIGNALS_TO_HANDLE=name)
     assert job.wait(TIMEOUT) != 0, job.shown
     assert "saved step 10" in job.shown
     assert "failed: exit code 0" not in job.shown, job.shown
+    assert f"the checkpoints are in {sandbox.home}" in job.shown
     sandbox.assert_no_processes()
     assert result_line(run(sandbox, LAUNCHER, "state_signaled", "", **WITH_TORCH).out) == expected
     assert_no_step_was_repeated(sandbox)

@@ -116,7 +116,7 @@ def test_each_kind_of_loader_resumes_exactly(sandbox: Sandbox) -> None:
     )
     assert actual.out == expected.out != []
     assert sandbox.json("status", "--job", JOB)["world"]["restarts"] == 2 * len(expected.out)
-    assert "warning" not in actual.shown
+    assert not actual.warnings
     assert "Resume a stream without reading it again" in actual.shown
 
 
@@ -135,7 +135,7 @@ def test_loaders_with_workers_resume_exactly_without_loading_consumed_batches(
     )
     assert result_line(actual.out) == expected, actual.shown
     assert sandbox.json("status", "--job", JOB)["world"]["restarts"] == len(kills.split(","))
-    assert "warning" not in actual.shown
+    assert not actual.warnings
     assert actual.shown.count("loading and discarding") == 1, (
         "only the loop with replay=True loads batches again"
     )

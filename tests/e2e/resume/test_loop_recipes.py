@@ -72,6 +72,6 @@ def test_recipes_resume_exactly(sandbox: Sandbox) -> None:
     assert job.out == expected.out, job.shown
     assert job.shown.count("resume verified:") == len(recipes), job.shown
     assert "resuming after step 1 " not in job.shown, job.shown
-    assert "warning" not in job.shown, job.shown
+    assert not job.warnings, job.shown
     assert "cannot save its position" not in job.shown
     assert len(list(sandbox.directory.glob("tracker-*"))) == 1

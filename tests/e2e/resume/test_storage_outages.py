@@ -135,7 +135,7 @@ def test_node_joins_and_trains_during_an_outage(
     storage.hang()
     second.signal(signal.SIGINT)
     second.until("stopping the ranks")
-    second.signal(signal.SIGINT)
+    second.force_stop()
     second.wait()
     sandbox.open("go-14")
     launch(sandbox, storage, "--nnodes=2", "--node=c")

@@ -14,7 +14,11 @@ from reknit._utils.errors import UsageError
 from reknit.checkpoint.commit import RunRecords
 from reknit.events import JobSubmitted
 from reknit.job.run.terms import LauncherLease
-from reknit.launcher.storage_checks import check_checkpoint_dir, probe_directory
+from reknit.launcher.storage_checks import (
+    check_checkpoint_dir,
+    probe_directory,
+    volatile_directory_warning,
+)
 from reknit.launcher.submission import check_shared_checkpoint_dir
 from support.faulty_file_system import mount_or_skip
 
@@ -152,3 +156,8 @@ def test_lease_can_shrink_when_file_system_cannot_truncate(tmp_path: Path) -> No
             )
             records.renew(1, "0" * 16, lease)
             assert list(records.leases(1).values()) == [lease]
+
+
+def test_directory_in_memory_causes_a_warning_also_through_a_link(tmp_path: Path) -> None:
+    (tmp_path / "home").symlink_to("/dev/shm")
+    assert "--checkpoint-dir" in volatile_directory_warning(tmp_path / "home" / "missing")

@@ -117,7 +117,7 @@ class Job:
         slurm("mkdir", self.name)
         self.touch(*files)
         nodes = recipe.nodes + recipe.has_spare
-        env = ENVIRONMENT | {"STEPS": str(steps)}
+        self.environment = env = ENVIRONMENT | {"STEPS": str(steps)}
         flags = f"{FLAGS} {'--ring' if recipe.loop == 'ring' else RESTART_FLAGS} {recipe.flags}"
         if recipe.has_spare:
             flags += f" --nnodes={recipe.nodes}"

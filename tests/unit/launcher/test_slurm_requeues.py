@@ -183,11 +183,24 @@ def test_requeue_skips_only_the_training_that_has_completed(
     container: Any, monkeypatch: Any
 ) -> None:
     container().record_final("completed")
-    assert not container().has_completed
+    container().skip_if_completed()
     monkeypatch.setenv("SLURM_RESTART_COUNT", "2")
     monkeypatch.setenv("SLURM_STEP_ID", "1")
-    assert container().has_completed
-    assert not container(job="next").has_completed
+    with pytest.raises(slurm.AlreadyCompleted, match="before the requeue"):
+        container().skip_if_completed()
+    container(job="next").skip_if_completed()
+
+
+@pytest.mark.parametrize(
+    ("given", "task", "job"),
+    [("j", "2", "j-task2"), ("j-task2", "2", "j-task2"), ("j-task2", "12", "j-task2-task12")],
+)
+def test_each_task_of_an_array_is_a_job_of_its_own(
+    container: Any, monkeypatch: Any, given: str, task: str, job: str
+) -> None:
+    monkeypatch.setenv("SLURM_ARRAY_JOB_ID", "6")
+    monkeypatch.setenv("SLURM_ARRAY_TASK_ID", task)
+    assert container(job=given).configure().job.job == job
 
 
 @pytest.mark.usefixtures("container")

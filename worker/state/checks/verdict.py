@@ -58,9 +58,10 @@ _UNDECLARED = (
     "or a data position that is not restored, as with next(iterator) on a further loader"
 )
 _OTHER_DATA = (
-    "an unseeded augmentation, which is harmless; a data position, an option or a random "
-    "generator inside the dataset; a missing sampler.set_epoch(); or a stream that depends on the "
-    "training, which needs state_dict()"
+    "a split with its own unseeded generator, which lets validation data into the training; a "
+    "data position, an option or a random generator inside the dataset; a missing "
+    "sampler.set_epoch(); a stream that depends on the training, which needs state_dict(); or an "
+    "unseeded augmentation, which is harmless"
 )
 STATE_ADVICE = (
     "declare the missing state in State, or pass replay=True to state.loop() or attach() for a "
@@ -189,7 +190,7 @@ def _judge_differences(
         if field == "next_batch":
             summary = (
                 f"the next batch of rank {rank} differs from the one before the stop, possibly "
-                "because of an unseeded augmentation or of state inside the dataset"
+                "because of an unseeded split, state in the dataset, or an unseeded augmentation"
             )
         if field not in explained:
             explanation = (

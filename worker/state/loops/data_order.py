@@ -310,7 +310,7 @@ class DataOrder:
 
     @contextmanager
     def protecting_workers(self) -> Iterator[None]:
-        """Make the workers that wrapped loaders start in this context ignore a deferred SIGTERM."""
+        """Make the workers that wrapped loaders start in this context ignore a deferred signal."""
         with ExitStack() as stack:
             for loader in {id(one): one for one in self.wrapped_loaders.values()}.values():
                 stack.enter_context(self._session.protecting_workers(loader))

@@ -49,7 +49,10 @@ def shows_resume(event: Event, run: str) -> bool:
 
 
 def spec_after(spec: JobSubmitted, event: Event) -> JobSubmitted:
-    """Update `known_to_resume`. Return the same object if the event has no effect."""
+    """Update `known_to_resume` and `setup_seed`, or return the same object if neither changes."""
+    match event:
+        case MilestoneReached(run=spec.run) if event.setup_seed != spec.setup_seed:
+            spec = replace(spec, setup_seed=event.setup_seed)
     if not spec.known_to_resume and shows_resume(event, spec.run):
         return as_resumable(spec)
     return spec
