@@ -12,6 +12,7 @@ import os
 import socket
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from importlib import import_module
 from multiprocessing.connection import Connection
 from typing import NoReturn
@@ -68,11 +69,12 @@ def serve_shared(
     die_with_parent(os.getppid())
     _preload(modules)
     set_title("reknit forkserver: preloaded torch")
-    status.send_bytes(b"ready")
-    # EOF on this pipe means that the agent has exited. Pass a copy, because each child closes it.
-    alive = os.dup(status.fileno())
-    status.close()
-    stdlib_internals.serve_forks(listener.detach(), alive, key)
+    with suppress(ConnectionError):  # The agent was killed before it had read the status.
+        status.send_bytes(b"ready")
+        # EOF on this pipe means that the agent has exited. Each child closes its copy.
+        alive = os.dup(status.fileno())
+        status.close()
+        stdlib_internals.serve_forks(listener.detach(), alive, key)
     os._exit(0)
 
 

@@ -35,7 +35,6 @@ HOME_HINT = "set REKNIT_HOME to a writable directory that supports file locks an
 _PROBE_DATA = bytes(4096)
 _STORE_TIMEOUT = 5.0
 _VOLATILE_FILE_SYSTEMS = ("tmpfs", "ramfs", "overlay", "fuse.fuse-overlayfs")
-_CONTAINER_MARKERS = ("/.dockerenv", "/run/.containerenv")
 
 
 class _Fault(CheckpointError):
@@ -72,10 +71,8 @@ def volatile_directory_warning(directory: Path) -> str:
     """Return a warning if a directory is in memory or belongs to a container, or else nothing."""
     path = directory.resolve()
     mounts = {Path(mount.mountpoint): mount.fstype for mount in psutil.disk_partitions(all=True)}
-    mountpoint = next((each for each in (path, *path.parents) if each in mounts), Path("/"))
-    # Some storage drivers give a container's root the type of the host's file system.
-    is_container_root = mountpoint == Path("/") and any(map(os.path.exists, _CONTAINER_MARKERS))
-    if not is_container_root and mounts.get(mountpoint) not in _VOLATILE_FILE_SYSTEMS:
+    file_system = next((mounts[each] for each in (path, *path.parents) if each in mounts), None)
+    if file_system not in _VOLATILE_FILE_SYSTEMS:
         return ""
     return (
         f"warning: the checkpoints in {directory} will not outlive this container or a reboot; "

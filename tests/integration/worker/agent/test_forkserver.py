@@ -158,3 +158,19 @@ def test_workers_start_when_tmpdir_was_emptied(tmp_path: Path, mode: str) -> Non
 )
 def test_forks(tmp_path: Path, scenario: str) -> None:
     run_script(tmp_path, WITH_PROCESSES, scenario)
+
+
+def test_shared_forkserver_exits_quietly_when_the_agent_dies_before_reading_its_status() -> None:
+    program = """
+import multiprocessing, os, socket
+from reknit.worker.agent.preload import serve_shared
+agent, status = multiprocessing.Pipe()
+if os.fork() == 0:
+    agent.close()
+    serve_shared((), socket.create_server(("127.0.0.1", 0)), status, b"key")
+agent.poll(None)
+agent.close()
+os.wait()
+"""
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
+    assert result.stderr == b""
