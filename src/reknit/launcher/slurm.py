@@ -169,9 +169,9 @@ class Allocation:
         if task := env.get("SLURM_ARRAY_TASK_ID"):  # The plain ID can refer to the whole array.
             self._id = f"{env['SLURM_ARRAY_JOB_ID']}_{task}"
             # The tasks have the same command, but must not resume each other's checkpoints.
-            job, suffix = settings.job.job, f"task{task}"
-            if job and not job.endswith(f"-{suffix}"):
-                settings = settings.with_value("job", name_from(job, suffix), "--slurm")
+            given, suffix = settings.job.job, f"task{task}"
+            if given and not given.endswith(f"-{suffix}"):
+                settings = settings.with_value("job", name_from(given, suffix), "--slurm")
         self._settings = settings
         self._command = command
         self._home = home

@@ -174,6 +174,9 @@ class RunSummary:
         """Describe the outcome, as in `completed: demo (300 steps, 12.5 s)`, and any problems."""
         status = self.status
         yield from self._ring_mode_lines() if status.mode == "ring" else self._restart_mode_lines()
+        has_checkpoint = status.saving.step is not None or status.saving.restored is not None
+        if self.outcome == "stopped" and has_checkpoint and status.spec:
+            yield f"  the checkpoints are in {status.spec.checkpoint_dir}/{status.job}", ""
         if self.outcome != "failed":
             for line in status.numerical_faults.summarize():
                 yield f"  {line}", "yellow"
@@ -183,9 +186,6 @@ class RunSummary:
             yield f"  {describe_bad_node(node)}", "yellow"
         if warning := status.saving.non_finite_warning:
             yield f"  {warning}", "red"
-        has_checkpoint = status.saving.step is not None or status.saving.restored is not None
-        if self.outcome in ("stopped", "failed") and has_checkpoint and status.spec:
-            yield f"  the checkpoints are in {status.spec.checkpoint_dir}/{status.job}", ""
 
     def _restart_mode_lines(self) -> Iterator[Line]:
         # The console has already printed the root cause.

@@ -266,7 +266,7 @@ def signaled_run(*events: Event, saved_step: int = 5) -> Any:
     status: Any = status_after(STARTED, RESUMES, *events)
     status.saving = SimpleNamespace(step=saved_step)
     stop = StopCauses()
-    stop.add_signal(15)
+    stop.add_signal(15, now=0.0)
     return SimpleNamespace(status=status, stop=stop, hosts_broker=True)
 
 

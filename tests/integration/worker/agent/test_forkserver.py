@@ -167,7 +167,7 @@ from reknit.worker.agent.preload import serve_shared
 agent, status = multiprocessing.Pipe()
 if os.fork() == 0:
     agent.close()
-    serve_shared((), socket.create_server(("127.0.0.1", 0)), status, b"key")
+    serve_shared((), socket.create_server(("127.0.0.1", 0)), status, b"")
 agent.poll(None)
 agent.close()
 os.wait()

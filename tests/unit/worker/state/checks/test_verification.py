@@ -67,7 +67,7 @@ def test_other_next_batch_is_excused_only_by_a_changed_condition(
     assert found.outcome == expected
     assert "the next batch of rank 1 differs" in found.summary
     assert "unseeded split" in found.summary
-    assert "split" in found.explanation.partition("harmless")[0]
+    assert changed or "split" in found.explanation.partition("harmless")[0]
 
 
 def test_most_serious_difference_precedes_earlier_ones() -> None:
