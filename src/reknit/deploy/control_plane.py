@@ -91,6 +91,7 @@ class ControlPlane:
         restart_mode_only: bool = False,
     ) -> None:
         self.storage_problem: str | None = None  # Why the hosted broker cannot store events.
+        self.directory_lock = contextlib.ExitStack()  # Held while this process hosts the broker.
         self._directory = directory
         self._supervisor = supervisor
         self._notify = notify
@@ -98,7 +99,6 @@ class ControlPlane:
         self._ping_interval = 5 if restart_mode_only else 1
         self._is_external = False
         self._broker: Broker | None = None
-        self._directory_lock = contextlib.ExitStack()
         # A storage check can block, so it runs on a separate thread.
         self._checker = BackgroundWriter("broker-storage")
         self._dashboard: DashboardMessage | None = None
@@ -162,7 +162,7 @@ class ControlPlane:
             )
             broker.start()
             self._broker = broker
-            self._directory_lock = lock.pop_all()
+            self.directory_lock = lock.pop_all()
         if credentials is None:
             self.endpoint = broker.endpoint
         directory.save_endpoint(self.endpoint)
@@ -338,7 +338,7 @@ class ControlPlane:
         def stop_and_unlock() -> None:
             if warning := broker.stop():
                 self._warn(warning)
-            self._directory_lock.close()
+            self.directory_lock.close()
 
         # The thread allows a timeout, because a hung state directory would block the stop forever.
         try:

@@ -399,6 +399,7 @@ class Launcher:
             self._tasks.start(self._publish_host_list(launch.hosts))
         if self._slurm:
             self._tasks.start(self._slurm.watch_outages(run))
+            self._tasks.start(self._unlock_after_grace())
             self._tasks.start(self._slurm.finish_in_time(run, self._node_settings.grace))
         self._tasks.start(self._stop_at_preemption())
         self._tasks.start(self._stop_if_storage_stalls(run))
@@ -569,6 +570,17 @@ class Launcher:
         if not self._stop.signal:
             self._stop.notice = notice
             self._stop.add_signal(SIGTERM)
+
+    async def _unlock_after_grace(self) -> None:
+        """Release the locks that the next allocation needs, before Slurm kills this process.
+
+        A killed process keeps its locks for as long as any of its threads waits for storage.
+        """
+        await self._stop.requested.wait()
+        if self._stop.signal:
+            await asyncio.sleep(self._node_settings.grace)
+            state_files.writer.submit(self._name_lock.close)
+            state_files.writer.submit(self._plane.directory_lock.close)
 
     async def _stop_if_storage_stalls(self, run: Participation) -> None:
         """Stop if the broker cannot store events, and training has stalled because of that."""

@@ -237,8 +237,7 @@ def test_job_is_requeued_when_its_storage_hangs_at_the_time_limit(slurm: Slurm) 
     slurm("sh", "-c", "mv checkpoints intact; ln -s mounts/unresponsive checkpoints")
     job.approach_time_limit()
     job.wait_for(lambda: job.show()["Restarts"] == "1", "the requeue")
-    # This aborts the pending requests. A blocked launcher would keep the state directory's locks.
-    slurm("sh", "-c", "umount --no-canonicalize --force mounts/unresponsive; true", user="root")
+    # The requests of the old launchers remain blocked, so their files stay open.
     slurm("sh", "-c", "rm checkpoints; mv intact checkpoints")
     slurm("scontrol", "update", "job", job.id, "TimeLimit=60", user="root")
     job.touch("hurry")
