@@ -346,7 +346,7 @@ class Allocation:
         is_open = self._is_running() and not run.is_leaving
         lacks_nodes = self._size - len(self._removed) < run.spec.min_nodes
         lacks_broker = first_host(self._hosts) in self._removed and not self._settings.given("nats")
-        if is_open and (lacks_nodes or lacks_broker):
+        if is_open and self._removed and (lacks_nodes or lacks_broker):
             # Unlike an event, a signal also reaches the nodes that have lost their broker.
             _change("scancel", "--signal=TERM", f"{self._id}.{os.environ['SLURM_STEP_ID']}")
         with contextlib.suppress(ReknitError, OSError):

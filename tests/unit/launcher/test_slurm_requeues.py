@@ -475,6 +475,7 @@ def interrupted_run(directory: Path, min_nodes: int = 3) -> Any:
     ("fields", "min_nodes", "flags", "stops"),
     [
         ("", 3, {}, False),  # Slurm still waits for the node, as in a short outage.
+        ("", 4, {"nats": "nats://login:4222"}, False),  # Another Slurm job provides a node.
         ("NodeList=n1,n3", 3, {}, True),
         ("NodeList=n1,n3", 2, {}, False),
         ("NodeList=n2,n3", 2, {}, True),
