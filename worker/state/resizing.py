@@ -533,18 +533,19 @@ class BatchWatcher:
         declared = None if batch is None else batch.accumulation_steps(self._group.size)
         return max(declared or 1, self.meter.expected_iterations)
 
-    def expected_update(self, step: int, remaining: int) -> range:
-        """Return the steps of the update in progress, given the loop's iterations after ``step``.
+    def expected_update(self, step: int, loop: range) -> range:
+        """Return the steps of the update in progress, given the known steps of the ``loop``.
 
         The range is empty if its end is unknown, and starts at 0 if its start is unknown too. An
-        update that reaches beyond the loop has an unknown end, because the script may end it early.
+        update that crosses an end of the loop has an unknown end, because the script may count its
+        accumulation within each epoch.
         """
         first, usual = self._optimizer_steps.update_step + 1, self.meter.usual_update
         if step == first and self._optimizer_steps.is_accumulating(self._items, step - 1):
             return range(0)  # Another optimizer is in the middle of its accumulation.
         if usual and usual.world_size == self._group.size:
             update = range(first, first + usual.iterations)
-            if update[-1] <= step + remaining:
+            if first in loop and update[-1] in loop:
                 return update
         return range(first, first)
 

@@ -174,7 +174,7 @@ class NumericalGuard:
         # After a resize, the job should return to its previous size instead.
         if not self._attached.max_skipped_steps or self._is_resized:
             return
-        samples = tuple(self._samples[:_MAX_SAMPLES])
+        samples = tuple(self._samples[:_MAX_SAMPLES]) if self.replay else ()
         fault = NumericalFault(
             "out-of-memory", step, self.good_step, "", self._group.rank, samples=samples
         )

@@ -187,8 +187,9 @@ class Loops:
             self.start_step()
             self._has_loop_error = False  # The script has handled any error, since it continues.
             if session.guard.replay:
-                remaining = frame.length - frame.started if frame.length else 0
-                session.guard.update = session.batches.expected_update(session.step + 1, remaining)
+                first = session.step + 2 - frame.started  # The step of the loop's first item.
+                steps = range(first, first + (frame.length or frame.started))
+                session.guard.update = session.batches.expected_update(session.step + 1, steps)
             is_skipped = not self.resume and skips.try_skip(history, loop)
             if not is_skipped:
                 yield item

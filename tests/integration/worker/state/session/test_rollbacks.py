@@ -99,6 +99,7 @@ def exhaust_memory(_: Rank) -> None:
         pytest.param(3, 2, (3, 4), id="start of an accumulation"),
         pytest.param(4, 2, (3, 4), id="end of an accumulation"),
         pytest.param(5, 2, None, id="the epoch may end the accumulation"),
+        pytest.param(6, 2, None, id="the epoch may have restarted the accumulation"),
         pytest.param(1, 2, None, id="no optimizer step has been observed"),
     ],
 )
@@ -121,6 +122,17 @@ def test_out_of_memory_error_that_does_not_recur_is_transient(job: ForkedJob) ->
 
     assert faults(replay) == [("transient", "out-of-memory", 7, 6)]
     assert steps_of(replay) == [7, 8, 9, 10]
+
+
+@pytest.mark.slow
+def test_out_of_memory_error_after_a_replay_does_not_name_its_samples(job: ForkedJob) -> None:
+    failed = job.run(train({7: exhaust_memory}), max_skipped_steps=1)
+    replay = job.run(
+        train({10: exhaust_memory}), max_skipped_steps=1, numerical_checks=replay_of(failed)
+    )
+
+    later = replay.sent(channel.FaultFound)[-1].fault
+    assert (later.step, later.samples) == (10, ())
 
 
 @pytest.mark.slow
