@@ -79,7 +79,6 @@ class NumericalGuard:
         self._confirm_reads = confirm_reads
         self._before_rollback = before_rollback
         self._attached = attached
-        self._only_alerts = attached.on_numerical_fault == "alert"
         self._alerted_kinds: set[FaultKind] = set()
         self._compares_replicas = attached.numerical_checks.compare_replicas
         self.replay = attached.numerical_checks.replay
@@ -253,7 +252,7 @@ class NumericalGuard:
     def _handle(self, fault: NumericalFault, *, on_all_ranks: bool = True) -> None:
         """Report a fault, and block until the agent kills this rank, unless training continues."""
         has_recurred = self.replay is not None and self.replay.kind == fault.kind
-        if self._only_alerts:
+        if self._attached.on_numerical_fault == "alert":
             if fault.kind not in self._alerted_kinds:
                 self._alerted_kinds.add(fault.kind)
                 self._send("ignored", fault)
