@@ -125,8 +125,8 @@ class Measurements:
                 f"the ranks have completed between {self.lowest_step} and {self.step} "
                 "iterations of state.loop(), but all ranks must run the same iterations",
                 hint=(
-                    "give each rank the same number of batches, and do not wrap loops that only "
-                    "some ranks run"
+                    "give each rank the same number of batches, even inside DDP's join(), and do "
+                    "not wrap loops that only some ranks run"
                 ),
             )
 

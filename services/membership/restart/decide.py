@@ -53,7 +53,7 @@ from reknit.events import (
     WorkerUnreachable,
     WorldChanged,
 )
-from reknit.job.run.retries import NOT_KNOWN_TO_RESUME, spec_after
+from reknit.job.run.retries import explain_no_restart, spec_after
 from reknit.job.run.sizes import limits_after
 from reknit.services.membership import runs
 from reknit.services.membership.attempts import Attempt, Attempts
@@ -175,7 +175,7 @@ class RestartTick:
             )
         if attempt.is_stopped_by_node and not log_state.spec.may_resize:
             # If all nodes leave, as at a preemption, the run is only interrupted.
-            reason = f"{planned}; {NOT_KNOWN_TO_RESUME}"
+            reason = f"{planned}; {explain_no_restart(log_state.spec)}"
             return JobFinished(log_state.run, "failed", reason) if ready else None
         if planned and not attempt.stopping:
             # The attempt of a lost event log counts as ended, although no event has stopped it. A

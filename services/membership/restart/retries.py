@@ -37,7 +37,7 @@ from reknit.job.run.history import (
     describe_fault,
     without_replica_comparison,
 )
-from reknit.job.run.retries import NOT_KNOWN_TO_RESUME
+from reknit.job.run.retries import explain_no_restart
 from reknit.job.run.sizes import in_effect, without_failures
 from reknit.services.membership.attempts import Attempt, Attempts, FailureSeries, StepRange
 from reknit.services.membership.state import LogState
@@ -81,7 +81,8 @@ def handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
         is_unclear = is_accelerator_error(failure.signature) and not is_device_error
         if attempt.has_failed_to_start and is_evidence and is_unclear:
             _start_last_trial(log_state, node)
-        _give_up(log_state, failure, _RESTART_IS_USELESS if failure.fatal else NOT_KNOWN_TO_RESUME)
+        explanation = _RESTART_IS_USELESS if failure.fatal else explain_no_restart(spec)
+        _give_up(log_state, failure, explanation)
         return
 
     # An external failure, such as the loss of a node, causes no pause.

@@ -294,6 +294,15 @@ def _probe_bucket_order() -> None:
             _expect("the rebuilt bucket order", internals.bucket_order(model), order or "1 0")
 
 
+def _probe_join() -> None:
+    import torch
+
+    with _single_rank_group():
+        model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1))
+        model.join()
+        _expect("the configuration of join()", internals.joins_uneven_inputs(model))
+
+
 def _probe_wrapper_names() -> None:
     import torch
 
@@ -350,6 +359,11 @@ BUCKET_ORDER = Feature(
     "saving the order of DDP's gradient buckets",
     "with three or more ranks, a resumed run can differ by rounding",
     _probe_bucket_order,
+)
+Feature(
+    "detecting DDP's join()",
+    "with uneven inputs, state.loop() fails or hangs only at the end of the first epoch",
+    _probe_join,
 )
 LOADER_ITERATOR = Feature(
     "saving the state of persistent loader workers",

@@ -222,6 +222,16 @@ def set_bucket_order(model: Any, order: str) -> bool:
         model.reducer._update_process_group(model.process_group)
 
 
+def joins_uneven_inputs(model: Any) -> bool:
+    """Return whether DDP's latest ``join()`` lets some ranks continue after others have finished.
+
+    The result does not change when that context ends. It is false if torch lacks the attributes.
+    """
+    config = getattr(model, "_join_config", None)
+    stops_together = getattr(config, "throw_on_early_termination", True)
+    return getattr(config, "enable", False) and not stops_together
+
+
 # --- Data loading ---
 
 

@@ -92,8 +92,9 @@ async def stop(
 ) -> None:
     """Stop a job gracefully.
 
-    All workers leave at a step boundary, after saving a final checkpoint from which the job can
-    resume.
+    In ring mode, or with reknit.State or an attached Trainer, all workers leave at a step boundary,
+    after saving a final checkpoint from which the job can resume. Any other script receives
+    SIGTERM.
     """
     reason = reason or "requested by reknit stop"
     async with open_active_job(settings, require_running=False) as (reader, status, liveness):
@@ -351,9 +352,9 @@ async def drain(
 ) -> None:
     """Gracefully remove a node or worker from a job.
 
-    The target leaves after the current step, so nothing is recomputed. The last worker cannot be
-    drained; use `reknit stop` instead. Draining the last node saves a final checkpoint and stops
-    training.
+    In ring mode, or with reknit.State or an attached Trainer, the target leaves after the current
+    step, so nothing is recomputed. Any other script starts again. The last worker cannot be
+    drained; use `reknit stop` instead. Draining the last node stops training as that command does.
     """
     async with open_active_job(settings) as (reader, status, _):
         await reader.bus.publish(

@@ -200,10 +200,7 @@ def _check_no_broker_runs(home: Home) -> None:
     if running:
         raise UsageError(
             f"cannot secure this machine while unsecured brokers are running: {', '.join(running)}",
-            hint=(
-                "stop them with `reknit stop` or `reknit down`; their jobs can be resumed "
-                "afterwards"
-            ),
+            hint="stop them with `reknit stop` or `reknit down`, and start their jobs again later",
         )
 
 

@@ -220,8 +220,8 @@ class Console(Screen):
             return
         if spec.mode != "ring":
             text = (
-                f"{reason}: stopping the ranks on this node (they have {self._grace:g} s to save "
-                "and exit; pressing Ctrl-C now kills them)"
+                f"{reason}: stopping the ranks on this node (they have {self._grace:g} s to exit; "
+                "pressing Ctrl-C now kills them, even during a save)"
             )
             if peers and spec.may_resize:
                 text += (
@@ -291,16 +291,16 @@ class Console(Screen):
 def mode_line(spec: JobSubmitted) -> str:
     """Return the first message of a run, which describes what follows a failure."""
     if spec.mode == "ring":
-        return (
-            "ring mode: after a failure, the other workers finish the current step, and no step "
-            "is lost"
-        )
+        return "ring mode: after a failure, any surviving workers continue, and lose no step"
+    condition = "a Trainer is attached" if spec.attach else "the script uses reknit.State"
     if spec.max_restarts == 0:
         line = "restart mode: a failure ends the job (--max-restarts 0)"
     elif spec.known_to_resume:
-        line = "restart mode: after a failure, all ranks restart, and the script resumes"
+        line = (
+            f"restart mode: after a failure, all ranks restart; unless {condition}, the script "
+            "must load its own checkpoint"
+        )
     else:
-        condition = "a Trainer is attached" if spec.attach else "the script uses reknit.State"
         line = (
             f"restart mode: once {condition}, it resumes after a failure; until "
             "then, a failure ends the job (see --max-restarts)"

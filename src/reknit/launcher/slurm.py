@@ -53,7 +53,7 @@ from reknit.config.value_types import NodeSpan
 from reknit.events import JobSubmitted, NodeFault
 from reknit.events.job import JOIN_TIMEOUT as USUAL_JOIN_TIMEOUT
 from reknit.job.run.lifecycle import hash_command
-from reknit.job.run.retries import NOT_KNOWN_TO_RESUME, as_resumable
+from reknit.job.run.retries import as_resumable, explain_no_restart
 from reknit.job.run.terms import EXPIRY_SECONDS, RENEW_SECONDS, LauncherLease
 from reknit.job.status.model import Status
 
@@ -133,7 +133,7 @@ def reason_against_requeue(record: Record, status: Status) -> str | None:
     # The membership service requests a replacement only if the script resumes or has not trained.
     may_have_trained = status.size_limits.generation and record.cause != "bad node"
     if may_have_trained and status.spec and not status.spec.known_to_resume:
-        return NOT_KNOWN_TO_RESUME
+        return explain_no_restart(status.spec)
     if record.cause == "communication failure" and record.requeues_without_progress:
         return "this allocation has made no progress"
     if record.requeues_without_progress > MAX_REQUEUES_WITHOUT_PROGRESS:

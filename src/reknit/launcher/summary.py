@@ -25,11 +25,7 @@ from reknit.deploy.job_reader import read_timeline
 from reknit.events import HistoryRequest, JobFinished, StepRanges
 from reknit.job.leases.progress import progress_of, summary_lines
 from reknit.job.status.failures import WorkerFailure
-from reknit.job.status.goodput import (
-    describe_goodput,
-    summarize,
-    upper_bound_caveat,
-)
+from reknit.job.status.goodput import describe_goodput, summarize
 from reknit.job.status.json_report import decisive_test, summarize_checks
 from reknit.job.status.model import Status
 from reknit.job.status.text import (
@@ -391,12 +387,12 @@ def goodput_line(status: Status) -> str | None:
     # A script that reports no steps may never have trained, so only its incidents are of interest.
     if not report["goodput"] or (report["goodput_is_upper_bound"] and not report["incident_count"]):
         return None
+    if report["goodput_is_upper_bound"]:  # The bound is high even if the script started again.
+        return f"  goodput: unknown, because reknit cannot see the script's steps ({command})"
     total = format_duration(report["wall_seconds"])
     if (runs := len(report["runs"])) > 1:
         total += f" in {runs} runs"
-    return (
-        f"  goodput: {describe_goodput(report)} of {total}{upper_bound_caveat(report)} ({command})"
-    )
+    return f"  goodput: {describe_goodput(report)} of {total} ({command})"
 
 
 def describe_stored(listed: Sequence[Listed]) -> str:

@@ -168,4 +168,4 @@ def test_values_are_unknown_when_the_script_has_no_state(sandbox: Sandbox) -> No
     (incident,) = report["incidents"]
     assert (incident["kind"], incident["repeated_steps"]) == ("failure", None)
     assert "reknit.State" in report["advice"][0]
-    assert "goodput: at most" in run.err[-1]
+    assert "goodput: unknown" in run.err[-1]

@@ -42,6 +42,7 @@ from reknit.launcher.console import (
     REPEAT_INTERVAL,
     is_in_progress,
     live_line,
+    mode_line,
     progress_bar,
     progress_key,
 )
@@ -553,3 +554,20 @@ def test_unchanged_wait_is_repeated_only_after_a_minute() -> None:
         paused = status(world(status="paused", awaiting=f"{nodes} more"))
         console.refresh(paused, plane, start + minutes * REPEAT_INTERVAL)
         assert (len(console.lines), console.lines[-1]) == (count, f"waiting for {nodes} more")
+
+
+@pytest.mark.parametrize("attach", [False, True])
+def test_first_line_promises_no_resume_when_max_restarts_is_set(attach: bool) -> None:
+    spec = JobSubmitted(
+        "r", "t.py", mode="restart", max_restarts=3, stop_on_repeat=False, attach=attach
+    )
+    assert "resume" not in mode_line(spec)
+    assert "must load its own checkpoint" in mode_line(spec)
+
+
+def test_stop_notice_promises_no_save_in_restart_mode() -> None:
+    console = RecordingConsole()
+    spec = JobSubmitted("r", "t.py", mode="restart")
+    console.announce_stop(spec, "SIGTERM", set(), "Ctrl-C", hosts_broker=True)
+    (line,) = console.lines
+    assert "they have 30 s to exit" in line

@@ -14,6 +14,7 @@ import numpy as np
 
 from reknit._utils.errors import NEW_RUN_HINT, UsageError
 from reknit.worker.integrations.trainers import wrapped
+from reknit.worker.process.script_misuse import advise
 from reknit.worker.state.items.capture import serialization_problem
 from reknit.worker.state.items.held_modules import name_by_class
 from reknit.worker.state.items.random_state import preserved
@@ -79,7 +80,8 @@ class TrainerState:
         if unsaved:
             self._warn(
                 f"the entries {unsaved} of on_save_checkpoint cannot be saved without pickle, so a "
-                "resume takes them from the restarted script; that is exact unless they change"
+                "resume takes them from the restarted script; no action is needed unless training "
+                f"changes them; if it does, {advise('store them as tensors or plain values')}"
             )
         for key in unsaved:
             del hooks[key]

@@ -296,6 +296,8 @@ class ResumeCheck:
             line = f"{_PREFIXES[verdict.outcome]}: {verdict.summary}"
             if verdict.explanation and verdict.severity > Severity.NONE:
                 line += f" (see `reknit report --job {self._context.job}`)"
+            elif verdict.outcome == "verified" and not self._restarted_for:
+                line += "; reknit compares only a sample of the repeated steps"
             self._group.report(line)
         self._published = findings
         self._unpublished = Severity.NONE

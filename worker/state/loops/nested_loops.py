@@ -14,12 +14,13 @@ import torch
 from msgspec import msgpack
 from torch.utils.data import DataLoader
 
-from reknit._compat.torch_internals import has_rng_tracker
+from reknit._compat.torch_internals import has_rng_tracker, joins_uneven_inputs
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.state.checks.restore_check import ScriptChanges
 from reknit.worker.state.checks.verdict import Condition
 from reknit.worker.state.items import random_state
 from reknit.worker.state.items.items import Items, Options
+from reknit.worker.state.items.modules import ddp_models
 from reknit.worker.state.schedule import ResizeWindow
 from reknit.worker.state.session import Session
 
@@ -37,7 +38,7 @@ from .loaders import (
     source_of,
 )
 from .open_loop import Frame, Moment, OpenLoop
-from .resume import LoopPosition, LoopResume, LoopValues
+from .resume import REMOVE_OWN_RESUME_HINT, LoopPosition, LoopResume, LoopValues
 
 # After this many consecutive steps, a loop stops recording the start of each iteration, to keep
 # short steps fast. If an inner loop starts nevertheless, saves wait until that iteration has ended.
@@ -171,6 +172,9 @@ class Loops:
         if not self.resume:
             session.batches.loop_starts(session.step, is_inside_epoch=frame.is_inside_epoch)
         history = skips.enter_loop(self._stack)
+        # A model remains configured after its `join()`, which may only have enclosed an evaluation.
+        if not history["has_steps"] and not history["has_inner_loop"]:
+            self._check_join(frame)
         # A resize, or a save that needed the end of an accumulation, may be waiting for this point.
         if not frame.started and not self.resume:
             session.offer_resize(self._locate, resumable=self._can_save())
@@ -216,8 +220,37 @@ class Loops:
             raise StateError(
                 f"cannot resume at step {self.resume.saved.step}: the script did not return to "
                 "the loop that saved it",
-                hint="after a restart, the script must run the same loops with the same lengths; "
-                "pass any variable that controls a loop to reknit.State",
+                hint=f"{REMOVE_OWN_RESUME_HINT}; otherwise, pass any variable that controls a "
+                "loop to reknit.State, so that the same loops run with the same lengths",
+            )
+
+    def _check_join(self, frame: Frame) -> None:
+        """Reject uneven inputs in DDP's ``join()``, whose joined ranks cannot save. Collective.
+
+        Without ``join()``, different lengths are valid if the script leaves the loop in time.
+        """
+        group = self._group
+        # All ranks of a model's process group enter its `join()`, so they agree on this condition.
+        if group.size == 1 or not any(
+            joins_uneven_inputs(model) and model.process_group.size() == group.size
+            for model in ddp_models(self.context.items.modules()).values()
+        ):
+            return
+        problem = "state.loop() does not support uneven inputs, even inside DDP's join()"
+        hint = (
+            "give each rank the same number of batches, or pass only the loop over epochs to "
+            "state.loop(), with join() and a plain loop over the batches inside it"
+        )
+        lengths = group.all_gather(frame.length, int | None)
+        if None in lengths:
+            group.report_once(
+                f"warning: {problem}, so the job will fail or hang if this loop ends earlier on "
+                f"one rank; {hint}"
+            )
+        elif min(lengths) != max(lengths):
+            raise UsageError(
+                f"the ranks have between {min(lengths)} and {max(lengths)} batches, but {problem}",
+                hint=hint,
             )
 
     def _complete_iteration(
@@ -236,6 +269,11 @@ class Loops:
         )
         if self.session.optimizer_steps.update_step == step:
             self.session.guard.end_update(step)
+            if self.session.optimizer_steps.longest_interval > 1:
+                self._group.report_once(
+                    "reknit counts each iteration of state.loop() as a step, so its step numbers "
+                    "are higher than the number of optimizer steps"
+                )
         # The code after a loop may use the variables of its last iteration, so one must remain
         # after a resume. A loop of one iteration is exempt, because it could otherwise never save.
         is_last_to_run = is_last or self._skips.covers_rest(frame, after=step)

@@ -39,6 +39,10 @@ from .loaders import (
 )
 from .open_loop import Frame, Moment, OpenLoop, SavedLoop, TransferMethod
 
+REMOVE_OWN_RESUME_HINT = (
+    "if the script also resumes from its own checkpoint, as with range(first_epoch, epochs), "
+    "remove that code, because state.loop() skips the completed iterations itself"
+)
 _ESTIMATED_POSITION = (
     'with resizable="approximate", the rest of this epoch may repeat some samples and omit others'
 )
@@ -347,8 +351,8 @@ class LoopResume:
         if loop.frame.fingerprint != old.fingerprint and not self.saved.resized:
             raise StateError(
                 f"the {type(loop.iterable).__name__} of the loop differs from the saved one",
-                hint="compute it only from constants, declared scalars and random generators that "
-                "State saves",
+                hint=f"{REMOVE_OWN_RESUME_HINT}; otherwise, compute the iterable only from "
+                "constants, declared scalars and random generators that State saves",
             )
 
     def _return_to(self, moment: Moment | None) -> None:

@@ -54,7 +54,7 @@ export async function drain(target) {
 async function scale() {
   const now = (job.ring ?? []).length - (job.world?.spares ?? 0);
   const values = await dialog("Scale the job", [
-    make("p", {}, `The job has ${count(now, "worker")}${job.slots ? `, and can use at most ${job.slots} (one per slot)` : ""}. Training continues during scaling.`),
+    make("p", {}, `The job has ${count(now, "worker")}${job.slots ? `, and can use at most ${job.slots} (one per slot)` : ""}. In restart mode, scaling restarts all ranks.`),
     make("label", {}, "Number of workers, excluding spares", make("input", { type: "number", name: "workers", min: 1, max: job.slots || null, value: now || 1, required: "" })),
   ], "Scale");
   if (values) submit({ action: "scale", workers: Number(values.get("workers")) });
@@ -66,7 +66,7 @@ async function checkpoint() {
 }
 
 async function stop() {
-  const text = "The workers will finish the current step, save a final checkpoint, and exit. The next run resumes from that checkpoint.";
+  const text = "The workers will exit. In ring mode, or with reknit.State or an attached Trainer, they first save a final checkpoint, from which the job can resume.";
   if (await dialog(`Stop ${job.job}?`, [make("p", {}, text)], "Stop the run", true)) submit({ action: "stop" });
 }
 

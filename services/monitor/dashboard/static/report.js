@@ -59,7 +59,7 @@ function goodput() {
   setText($("goodput-note"), share === null ? "" : [
     `of ${duration(wall)}${runs.length > 1 ? ` in ${count(runs.length, "run")}` : ""} was training`,
     queued > 0 && queued < wall ? `, or ${percent(share * wall / (wall - queued))} without the ${duration(queued)} in which the job had no nodes.` : ".",
-    isBound ? " No loop of reknit.State has reported its steps." : "",
+    isBound ? " No loop of reknit.State has reported its steps, so this includes repeated steps." : "",
   ].join(""));
 }
 

@@ -18,13 +18,6 @@ from msgspec.structs import replace
 
 from reknit.events import Event, JobSubmitted, LastStepReported, MilestoneReached
 
-HOW_TO_ENABLE_RESTARTS = (
-    "to enable restarts, use reknit.State or an attached Trainer (--attach), both of which take "
-    "effect once training has started, or pass --max-restarts N if the script loads its own "
-    "checkpoints"
-)
-NOT_KNOWN_TO_RESUME = f"the script is not known to resume ({HOW_TO_ENABLE_RESTARTS})"
-
 # The longest time in seconds for which a repeated failure is retried.
 MAX_RETRY_PERIOD = 600.0
 # The seconds of work after which a run gets that whole period.
@@ -36,6 +29,25 @@ _SHORTEST_FIRST_PAUSE = 1.0
 _LONGEST_FIRST_PAUSE = 10.0
 # The successive pauses as multiples of that pause. The last factor repeats.
 _PAUSE_FACTORS = (0, 1, 2, 4, 6)
+
+
+def advise_on_restarts(spec: JobSubmitted) -> str:
+    """Return how to enable restarts for a script that is not known to resume."""
+    if spec.attach:
+        return (
+            "no Trainer of transformers or Lightning has started training; to enable restarts, "
+            "pass --max-restarts N, and let a script without a Trainer load its own checkpoints"
+        )
+    return (
+        "to enable restarts, use reknit.State or an attached Trainer (--attach), both of which "
+        "take effect once training has started, or pass --max-restarts N if the script loads its "
+        "own checkpoints"
+    )
+
+
+def explain_no_restart(spec: JobSubmitted) -> str:
+    """Return why a script that is not known to resume is not restarted, with advice."""
+    return f"the script is not known to resume ({advise_on_restarts(spec)})"
 
 
 def shows_resume(event: Event, run: str) -> bool:

@@ -249,14 +249,6 @@ def explain_goodput(report: dict[str, Any]) -> str:
         text += (
             f", or {share:.1%} without the {format_duration(queued)} in which the job had no nodes"
         )
-    return text + upper_bound_caveat(report)
-
-
-def upper_bound_caveat(report: dict[str, Any]) -> str:
-    """Return the clause to append to a goodput that is only an upper bound.
-
-    It is empty for any other goodput.
-    """
     if report["goodput_is_upper_bound"]:
-        return "; no loop of reknit.State has reported its steps"
-    return ""
+        text += "; no loop of reknit.State has reported its steps, so this includes repeated steps"
+    return text

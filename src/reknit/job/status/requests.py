@@ -120,7 +120,7 @@ def _check_may_resize(status: Status, action: str) -> None:
     if status.spec is not None and not status.spec.may_resize:
         raise UsageError(
             f"cannot {action}: all ranks would restart, but the script is not known to resume",
-            hint=f"{retries.HOW_TO_ENABLE_RESTARTS}; to end the job, use `reknit stop`",
+            hint=f"{retries.advise_on_restarts(status.spec)}; to end the job, use `reknit stop`",
         )
 
 
@@ -160,7 +160,7 @@ def restart(status: Status, request: HistoryRequest | None) -> JobRestartRequest
         )
     if status.stop_reason:
         raise UsageError(
-            f"job {job!r} is stopping", hint="when it has stopped, resume it with `reknit run`"
+            f"job {job!r} is stopping", hint="when it has stopped, start it with `reknit run`"
         )
     if request is None:
         return JobRestartRequested(run=status.run, reason="an operator ran `reknit restart`")

@@ -189,6 +189,20 @@ def test_hooks_find_the_entries_of_a_real_checkpoint(package: Any, hyperparamete
                 assert imitation[key] == value, key
 
 
+def test_warning_about_an_unsaved_entry_names_the_action(package: Any) -> None:
+    module = importlib.import_module(f"{package.__name__}.demos.boring_classes").BoringModel()
+    trainer = package.Trainer(accelerator="cpu", max_steps=1, logger=False)
+    trainer.fit(module)
+    module.on_save_checkpoint = lambda checkpoint: checkpoint.update(loss=object())
+    warnings: list[str] = []
+
+    TrainerState(trainer, CheckpointFiles(trainer, ExitStack()), warnings.append).state_dict()
+
+    (warning,) = warnings
+    assert "['loss']" in warning
+    assert "no action is needed unless training changes them; if it does, " in warning
+
+
 def test_only_the_last_and_the_newest_checkpoint_are_the_latest(
     package: Any, tmp_path: Path
 ) -> None:

@@ -453,6 +453,21 @@ def test_summary_explains_an_upper_bound() -> None:
     assert "no loop of reknit.State has reported its steps" in explain_goodput(job.report())
 
 
+def test_last_line_has_no_goodput_when_a_restarted_script_reports_no_steps() -> None:
+    """The script may have started again at step 0, which the upper bound does not reflect."""
+    job = Job()
+    job.start(1)
+    job.exit(100, "a", code=1)
+    job.fail(100, "a")
+    job.start(101)
+    job.at(200, JobFinished("first", "completed"))
+    line = goodput_line(job.launcher_status)
+    assert line is not None
+    assert "goodput: unknown" in line
+    assert "%" not in line
+    assert "includes repeated steps" in explain_goodput(job.report())
+
+
 def test_wait_for_membership_service_is_not_charged_to_the_node() -> None:
     job = training_job()
     job.exit(120, "b", 100, 1, code=-9)

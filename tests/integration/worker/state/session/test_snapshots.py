@@ -37,6 +37,7 @@ def test_saving_does_not_change_the_result(job: ForkedJob) -> None:
     assert steps_of(attempt) == list(range(1, 11))
     assert "warning" not in attempt.output
     assert "left early" not in attempt.output
+    assert "optimizer steps" not in attempt.output
     ends = [(manifest.step, manifest.ends_training) for manifest in job.checkpoints]
     assert ends == [(4, False), (8, False), (10, True)]
     assert all(manifest.is_regular and manifest.workers == 2 for manifest in job.checkpoints)
@@ -63,6 +64,7 @@ def test_ranks_resume_from_memory_and_verify_the_repeated_step(job: ForkedJob, n
 
     assert steps_of(attempt) == [7, 8, 9, 10]
     assert "after step 6 from memory, repeating 1 completed step" in attempt.output
+    assert "only a sample of the repeated steps" in attempt.output
     assert verdicts(attempt) == ["verified"]
     assert milestones(attempt) == [
         ("setup", 0, 0),

@@ -23,7 +23,6 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.run.lifecycle import remember
-from reknit.job.run.retries import NOT_KNOWN_TO_RESUME
 from support.restart_cluster import PEER_LOST, VALUE_ERROR, Cluster
 
 USES_STATE = MilestoneReached("r", 1, "setup", 0)
@@ -37,7 +36,7 @@ def assert_failed(cluster: Cluster, cause: str, attempts: int = 1) -> None:
     assert cluster.end is not None
     assert (cluster.end.outcome, len(cluster.attempts)) == ("failed", attempts)
     assert cause in cluster.end.reason
-    assert cluster.end.reason.endswith(NOT_KNOWN_TO_RESUME)
+    assert "the script is not known to resume (" in cluster.end.reason
 
 
 def remove_node_b(cluster: Cluster, *, gracefully: bool) -> None:
@@ -55,6 +54,16 @@ def test_killed_rank_ends_the_run(min_nodes: int) -> None:
     cluster = unknown_script("ab", min_nodes=min_nodes)
     cluster.fail(1, -9, None)
     assert_failed(cluster, "rank 1")
+
+
+@pytest.mark.parametrize("attach", [False, True])
+def test_failure_advises_attach_only_when_it_was_not_passed(attach: bool) -> None:
+    cluster = unknown_script("ab", attach=attach)
+    cluster.fail(1, -9, None)
+    assert cluster.end is not None
+    assert ("--attach" in cluster.end.reason) != attach
+    assert ("no Trainer" in cluster.end.reason) == attach
+    assert "--max-restarts N" in cluster.end.reason
 
 
 @pytest.mark.parametrize("evidence", [USES_STATE, LastStepReported("r", 1, step=3)])
