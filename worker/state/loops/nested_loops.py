@@ -172,9 +172,7 @@ class Loops:
         if not self.resume:
             session.batches.loop_starts(session.step, is_inside_epoch=frame.is_inside_epoch)
         history = skips.enter_loop(self._stack)
-        # A model remains configured after its `join()`, which may only have enclosed an evaluation.
-        if not history["has_steps"] and not history["has_inner_loop"]:
-            self._check_join(frame)
+        self._check_join(frame, history)
         # A resize, or a save that needed the end of an accumulation, may be waiting for this point.
         if not frame.started and not self.resume:
             session.offer_resize(self._locate, resumable=self._can_save())
@@ -224,14 +222,18 @@ class Loops:
                 "loop to reknit.State, so that the same loops run with the same lengths",
             )
 
-    def _check_join(self, frame: Frame) -> None:
+    def _check_join(self, frame: Frame, history: _Iterations) -> None:
         """Reject uneven inputs in DDP's ``join()``, whose joined ranks cannot save. Collective.
 
         Without ``join()``, different lengths are valid if the script leaves the loop in time.
         """
         group = self._group
+        # A model remains configured after a `join()` that has only enclosed an evaluation, so later
+        # epochs are not checked.
+        if group.size == 1 or history["has_steps"] or history["has_inner_loop"]:
+            return
         # All ranks of a model's process group enter its `join()`, so they agree on this condition.
-        if group.size == 1 or not any(
+        if not any(
             joins_uneven_inputs(model) and model.process_group.size() == group.size
             for model in ddp_models(self.context.items.modules()).values()
         ):
