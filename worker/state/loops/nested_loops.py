@@ -274,7 +274,7 @@ class Loops:
             if self.session.optimizer_steps.longest_interval > 1:
                 self._group.report_once(
                     "reknit counts each iteration of state.loop() as a step, so its step numbers "
-                    "are higher than the number of optimizer steps"
+                    "can exceed the number of optimizer steps"
                 )
         # The code after a loop may use the variables of its last iteration, so one must remain
         # after a resume. A loop of one iteration is exempt, because it could otherwise never save.
