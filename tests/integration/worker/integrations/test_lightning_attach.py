@@ -190,10 +190,17 @@ def test_hooks_find_the_entries_of_a_real_checkpoint(package: Any, hyperparamete
 
 
 def test_warning_about_an_unsaved_entry_names_the_action(package: Any) -> None:
-    module = importlib.import_module(f"{package.__name__}.demos.boring_classes").BoringModel()
+    demos = importlib.import_module(f"{package.__name__}.demos.boring_classes")
+
+    class Model(demos.BoringModel):
+        def on_save_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+            checkpoint["loss"] = torch.nn.functional.mse_loss
+
+        def on_load_checkpoint(self, checkpoint: dict[str, Any]) -> None:
+            self.loss_function = checkpoint["loss"]
+
     trainer = package.Trainer(accelerator="cpu", max_steps=1, logger=False)
-    trainer.fit(module)
-    module.on_save_checkpoint = lambda checkpoint: checkpoint.update(loss=object())
+    trainer.fit(Model())
     warnings: list[str] = []
 
     TrainerState(trainer, CheckpointFiles(trainer, ExitStack()), warnings.append).state_dict()
