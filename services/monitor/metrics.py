@@ -126,7 +126,10 @@ _COUNTERS = {
     "samples": ("job_name", "Samples in committed steps."),
     "slots_recomputed": ("job_name", "Micro-batches that were recomputed after worker failures."),
     "world_changes": ("job_name cause", "Membership changes, by cause."),
-    "worker_failures": ("job_name cause", "Unexpected worker exits, by cause."),
+    "worker_failures": (
+        "job_name cause",
+        "Unexpected worker exits, by cause. A lost node counts once, as `node_lost`.",
+    ),
     "checkpoint_failures": ("job_name", "Checkpoints that failed."),
     "alerts_raised": ("job_name alert severity", "Number of times that an alert was raised."),
     "reduction_server_chunks": (
@@ -319,6 +322,9 @@ def _totals(view: View) -> Samples:
     totals: dict[tuple[str, ...], float | Histogram] = {
         (name,): Histogram() if name in _HISTOGRAMS else 0 for name in names
     }
+    # No agent reports the exits of a lost node's workers.
+    lost_nodes = view.history.totals.get(("alerts_raised", "node-lost", "warning"), 0)
+    totals["worker_failures", "node_lost"] = lost_nodes
     for (name, *labels), value in (totals | view.history.totals | view.history.histograms).items():
         yield name, value, *labels
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from reknit.config.hosts import HostIndex
 from reknit.job.run import sizes
 from reknit.job.status.alerts import AlertType
 from reknit.job.status.model import Status
@@ -11,9 +12,7 @@ from reknit.job.status.text import (
     failure_line,
 )
 from reknit.services.monitor.alerting import Finding
-from reknit.services.monitor.state import (
-    View,
-)
+from reknit.services.monitor.state import MAX_HEARTBEAT_AGE, View
 
 from . import Findings, rule
 
@@ -99,7 +98,7 @@ def _failed_job(view: View) -> Findings:
         yield Finding(AlertType.JOB_FAILED, view.job, end.reason + root, hint)
 
 
-@rule(AlertType.WORKER_LOST, AlertType.WORKER_PARTITIONED)
+@rule(AlertType.WORKER_LOST, AlertType.WORKER_PARTITIONED, AlertType.NODE_LOST)
 def _lost_workers(view: View) -> Findings:
     status = view.status
     hint = "see how the worker exited with `reknit events --area worker`"
@@ -109,10 +108,16 @@ def _lost_workers(view: View) -> Findings:
             reason = f"{name} on {event.node} has died: {describe_worker_exit(event)}"
             yield Finding(AlertType.WORKER_LOST, name, reason, hint, hold=REMOVAL_SECONDS)
 
-    has_resumed = status.is_running and not _is_recovering(status)
+    lost_nodes = [node for node in status.missing_nodes if _is_lost(view, node)]
+    for node in lost_nodes:
+        if _is_expected(status, node):
+            remedy = f"start `reknit run` on {node} or on another machine"
+            yield Finding(AlertType.NODE_LOST, node, status.missing_nodes[node], remedy)
+
     for name, reason in status.lost.items():
         worker = status.workers.get(name)
-        node = status.nodes.get(worker.node) if worker else None
+        if worker and worker.node in lost_nodes:
+            continue
         if worker and name in status.partitioned:
             yield Finding(
                 AlertType.WORKER_PARTITIONED,
@@ -121,8 +126,28 @@ def _lost_workers(view: View) -> Findings:
                 "check the network between its host and the other hosts; the worker rejoins "
                 "automatically",
             )
-        elif not has_resumed or not node or node.up:  # Otherwise, no agent will replace it.
+        else:
             yield Finding(AlertType.WORKER_LOST, name, reason, hint)
+
+
+def _is_lost(view: View, name: str) -> bool:
+    """Return whether a missing node has failed itself, and not only its workers."""
+    status, node = view.status, view.status.nodes.get(name)
+    # The alert outlasts the node's return, until its workers train again.
+    if status.mode == "restart" or ("node-lost", name) in status.alerts:
+        return True
+    if node is None:
+        return False
+    # A new agent has no heartbeat until it has started.
+    is_unresponsive = node.last_heartbeat is not None and not view.is_current(node.last_heartbeat)
+    return not node.up or (is_unresponsive and view.has_heartbeats(MAX_HEARTBEAT_AGE))
+
+
+def _is_expected(status: Status, name: str) -> bool:
+    node = status.nodes.get(name)
+    if not node or not status.hosts:
+        return True
+    return HostIndex(status.hosts).find(name, node.host, node.labels) is not None
 
 
 def _is_recovering(status: Status) -> bool:

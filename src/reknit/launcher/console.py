@@ -51,6 +51,7 @@ _MAX_BAR_WIDTH = 30
 _REDUNDANT_ALERTS = {
     "job-failed",
     "worker-failed",
+    "node-lost",
     "insufficient-workers",
     "checkpoint-failed",
     "resume-differs",

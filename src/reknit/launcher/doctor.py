@@ -37,7 +37,6 @@ _GIB = 2**30
 _GPUS = "dev/nvidia[0-9]*"
 _MIN_PORTS = 1000
 _MIN_DESCRIPTORS = 1024
-_MIN_SHARED_MEMORY_GIB = 0.25
 _MIN_DISK_GIB = 1.0
 _EARLIEST_PLAUSIBLE_TIME = 1_700_000_000  # November 2023.
 _TORCH_PROBE_TIMEOUT = 300.0  # Importing torch from a network file system can take minutes.
@@ -65,7 +64,6 @@ def check_machine(read_settings: Callable[[], Settings]) -> list[CheckResult]:
         "nats-server": _check_nats_server,
         "ports": _check_ports,
         "temporary files": _check_temporary,
-        "shared memory": _check_shared_memory,
         "file descriptors": _check_descriptors,
         "cores": lambda: f"{usable_cores()} usable of {os.cpu_count()}",
         "clock": _check_clock,
@@ -178,14 +176,6 @@ async def _check_broker(nats: str) -> str:
     bus = await Bus.connect(parse_endpoint(nats), source="doctor", timeout=4.0)
     await bus.close()
     return "reachable and able to store events"
-
-
-def _check_shared_memory() -> str:
-    total, _, free = shutil.disk_usage("/dev/shm")  # noqa: S108 - only inspected
-    found = f"/dev/shm {free / _GIB:.1f} of {total / _GIB:.1f} GiB free"  # noqa: S108
-    if free / _GIB < _MIN_SHARED_MEMORY_GIB:
-        raise _Warning(found, hint="enlarge /dev/shm to hold a snapshot of the model and optimizer")
-    return found
 
 
 def _check_descriptors() -> str:

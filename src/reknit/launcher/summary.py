@@ -99,7 +99,10 @@ async def report_finished_run(run: Participation, end: JobFinished, console: Con
 
 
 async def update_status_from_storage(run: Participation, console: Console) -> None:
-    """Add the latest checkpoint to the status, because the broker may have missed it."""
+    """Add the latest checkpoint to the status, because the broker may have missed it.
+
+    Also record whether the checkpoint in the status is missing from this node's directory.
+    """
     spec, status = run.spec, run.status
     is_ring = spec.mode == "ring"
     if not is_ring and not spec.resume and status.reported.step is None:
@@ -110,7 +113,10 @@ async def update_status_from_storage(run: Participation, console: Console) -> No
         console.warn(f"failed to list the checkpoints, so the summary may be out of date: {error}")
         return
     usable = candidates(listed, RunSelection(spec.run) if is_ring else RunSelection.of(spec))
-    if not usable or not (latest := usable[0].manifest):
+    if spec.max_nodes > 1 and (step := status.saving.step) is not None:
+        is_visible = any(manifest.step >= step for manifest in readable_manifests(usable))
+        status.saving = dataclasses.replace(status.saving, is_elsewhere=not is_visible)
+    if not usable or not (latest := usable[0].manifest) or status.saving.is_elsewhere:
         return
     if latest.run != spec.run:  # This run has resumed from the checkpoint, and saved nothing.
         status.saving = dataclasses.replace(status.saving, restored=latest.step)
@@ -171,7 +177,14 @@ class RunSummary:
         status = self.status
         yield from self._ring_mode_lines() if status.mode == "ring" else self._restart_mode_lines()
         has_checkpoint = status.saving.step is not None or status.saving.restored is not None
-        if self.outcome == "stopped" and has_checkpoint and status.spec:
+        if status.spec and status.saving.is_elsewhere:
+            problem = (
+                f"  the checkpoint of step {status.saving.step} is on another node, and not in "
+                f"{status.spec.checkpoint_dir} on this one; set --checkpoint-dir to a directory "
+                "that all nodes mount, or to an object store"
+            )
+            yield problem, "yellow"
+        elif status.spec and has_checkpoint and self.outcome == "stopped":
             yield f"  the checkpoints are in {status.spec.checkpoint_dir}/{status.job}", ""
         if self.outcome != "failed":
             for line in status.numerical_faults.summarize():
@@ -271,6 +284,8 @@ class RunSummary:
             if unsaved:
                 return f"no checkpoint; {bound}{format_count(unsaved, 'step')} not saved"
             return "no checkpoint" if unsaved is None and status.reported.step is not None else None
+        if status.saving.is_elsewhere:
+            return None  # `lines` explains why the checkpoint is of no use here.
         text = f"latest checkpoint at step {saved}"
         if unsaved is None:
             text += "; the ranks could not report their last step"
@@ -285,7 +300,8 @@ class RunSummary:
         status, job, finished = self.status, self.status.job, self.status.finished
         commands = [f"`reknit dashboard --job {job}`"] if status.terms else []
         is_final = self.outcome == "completed" and not status.unsaved_steps(self.outcome)
-        has_weights = status.saving.step is not None and status.saving.finite
+        saving = status.saving
+        has_weights = saving.step is not None and saving.finite and not saving.is_elsewhere
         left_loop_early = finished and finished.left_loop_early
         if has_weights and (is_final or self.outcome == "stopped") and not left_loop_early:
             commands.append(f"`reknit checkpoints export --job {job} --to model.safetensors`")

@@ -70,6 +70,15 @@ class AlertType(enum.Enum):
         ),
         action="Check the network between the hosts. The worker rejoins automatically.",
     )
+    NODE_LOST = AlertDefinition(
+        "node-lost",
+        "warning",
+        description=(
+            "A node failed while it was training. The alert is active until that node or another "
+            "one trains in its place, the job is scaled, or the host list omits the node."
+        ),
+        action="Restart or replace the node, or accept the smaller size with `reknit scale`.",
+    )
     INSUFFICIENT_WORKERS = AlertDefinition(
         "insufficient-workers",
         "warning",

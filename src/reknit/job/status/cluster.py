@@ -184,6 +184,10 @@ class Cluster:
     # The reason for the removal of each worker that was lost and has not been replaced.
     lost: dict[str, str] = field(default_factory=dict)
     partitioned: set[str] = field(default_factory=set)  # The lost workers that are still running.
+    # The reason for each node that has stopped training after a failure, oldest first. In ring
+    # mode, such a node may be healthy, and about to replace its only worker.
+    missing_nodes: dict[str, str] = field(default_factory=dict)
+    _training_nodes: set[str] = field(default_factory=set)
 
     world: WorldChanged | None = None
     ranks: dict[str, int] = field(default_factory=dict)  # The position of each member in `world`.
@@ -316,6 +320,33 @@ class Cluster:
         node.left_at = wall
         node.heartbeat = node.last_heartbeat = None
         self._mark_workers_dead(node, f"its node left: {event.reason}")
+        if event.lost or event.is_third_party_report:
+            self._mark_missing(event.node, event.reason)
+
+    def _mark_missing(self, node: str, reason: str) -> None:
+        if node in self._training_nodes:
+            self._training_nodes.remove(node)
+            self.missing_nodes[node] = reason
+
+    def _track_training_nodes(self, world: WorldChanged) -> None:
+        """Record the nodes that a membership loses. Each new node replaces a missing one."""
+        nodes = {member.node for member in world.members}
+        failed = {self.node_of(name) for name in world.removed if name in self.lost} - nodes
+        if world.mode == "restart":
+            failed = {each.about for each in world.evidence if each.source == "heartbeat"}
+        for node in sorted(failed):
+            self._mark_missing(node, world.reason)
+        if world.mode == "restart" and world.status != "running":
+            return
+
+        new_count = len(nodes - self._training_nodes - self.missing_nodes.keys())
+        self._training_nodes = nodes
+        absent = [node for node in self.missing_nodes if node not in nodes]
+        replaced = absent[:new_count]
+        self.missing_nodes = {node: self.missing_nodes[node] for node in absent[new_count:]}
+        self.lost = {
+            name: reason for name, reason in self.lost.items() if self.node_of(name) not in replaced
+        }
 
     def _on_connection_refused(self, address: str, wall: float) -> None:
         reason = "its agent has died"
@@ -430,8 +461,11 @@ class Cluster:
         self.world_changed_at = now
         self.ranks = {member.worker: rank for rank, member in enumerate(world.members)}
 
-        if 0 < self.requested_workers <= len(self.ranks) or world.status == "finished":
+        self._track_training_nodes(world)
+        if world.status == "finished":
             self._forget_losses()
+        elif 0 < self.requested_workers <= len(self.ranks):
+            self.lost.clear()
         self.lost = {
             name: reason
             for name, reason in self.lost.items()
@@ -442,6 +476,7 @@ class Cluster:
     def _forget_losses(self) -> None:
         self.lost.clear()
         self.partitioned.clear()
+        self.missing_nodes.clear()
 
     def _remove_ring_members(self, world: WorldChanged) -> None:
         for name in world.removed:

@@ -97,6 +97,7 @@ class SavingStatus:
     failed_id: str = ""
     restored: int | None = None  # The step of the checkpoint from which the run resumed.
     latest_restore: tuple[int, float] | None = None  # Restart mode: the step and the time.
+    is_elsewhere: bool = False  # A launcher has not found the checkpoint in its own directory.
 
     @property
     def resumable_step(self) -> int | None:
@@ -716,6 +717,8 @@ class Status(Cluster):
         for alert in sort_by_severity(self.alerts):
             if alert.severity == "info" or alert.subject in self.lost:
                 continue
+            if alert.alert == "node-lost" and self.lost:
+                continue  # Its workers are already listed.
             if alert.alert == "insufficient-workers":
                 continue  # The job is running again, so this alert is about to be cleared.
             if alert.alert == "service-missing" and alert.subject in self.services:

@@ -1,0 +1,116 @@
+"""The lifetime of the alert `node-lost` in both modes."""
+
+from __future__ import annotations
+
+import pytest
+
+from reknit.events import (
+    AgentJoined,
+    AgentLeft,
+    Evidence,
+    HostsListed,
+    JobScaled,
+    ListedHost,
+    WorkerExited,
+    WorkerLeaving,
+)
+from reknit.services.monitor.metrics import Sources
+from support.services.history import registered, world
+from support.services.watched import TERMS, MonitoredJob
+
+RAISED, CLEARED = ("node-lost", "c", "raised"), ("node-lost", "c", "cleared")
+
+
+def join(job: MonitoredJob, node: str) -> None:
+    job.publish(AgentJoined(node=node, run="r1", host=node, pid=1, nproc=1))
+
+
+def train(job: MonitoredJob, *nodes: str, **more: object) -> None:
+    job.change(*(f"{node}-0" for node in nodes), mode=job.state.status.mode, **more)
+
+
+def started(mode: str) -> MonitoredJob:
+    job = MonitoredJob("a-0", "b-0", "c-0", max_nodes=8, mode=mode)
+    for node in "abc":
+        join(job, node)
+    train(job, *"abc")
+    job.advance(5)
+    return job
+
+
+def active(job: MonitoredJob) -> set[tuple[str, str]]:
+    return {key for key in job.state.status.alerts if key[0].endswith("-lost")}
+
+
+def losses(job: MonitoredJob) -> float:
+    metrics = Sources(lambda: {"j": job.state}, None).collect()
+    (failures,) = (metric for metric in metrics if metric.name == "reknit_worker_failures")
+    return sum(each.value for each in failures.samples if each.labels["cause"] == "node_lost")
+
+
+@pytest.fixture(params=["ring-silent", "ring-reported", "restart-silent", "restart-reported"])
+def job(request: pytest.FixtureRequest) -> MonitoredJob:
+    """A job that has lost node c, whose agent has either vanished or been reported as dead."""
+    mode, _, how = request.param.partition("-")
+    job = started(mode)
+    if how == "reported":
+        agent = job.state.status.nodes["c"].join_seq
+        job.publish(AgentLeft("c", "its agent died", lost_join_seq=agent, is_from_subreaper=True))
+    if mode == "restart":
+        silence = Evidence("c", "heartbeat", "membership")
+        job.generation += 1
+        evidence = (silence,) if how == "silent" else ()
+        job.publish(world(job.generation, mode=mode, status="paused", evidence=evidence))
+    train(job, *"ab", removed=("c-0",), reason="c-0 died")
+    for _ in range(20):
+        assert active(job)
+        job.advance(0.5)
+    assert active(job) == {("node-lost", "c")}
+    return job
+
+
+@pytest.mark.parametrize("successor", ["c", "d"])
+def test_alert_is_active_until_the_node_is_replaced(job: MonitoredJob, successor: str) -> None:
+    before = len(job.alert_log())
+    job.advance(90)
+    job.restart_monitor()
+    join(job, successor)
+    job.incarnations[f"{successor}-0"] = 2
+    job.publish(registered(f"{successor}-0", TERMS, incarnation=2))
+    job.advance(30)
+    assert active(job) == {("node-lost", "c")}
+    train(job, "a", "b", successor)
+    job.advance(30)
+    assert [entry for entry in job.alert_log()[before:] if "lost" in entry[0]] == [CLEARED]
+    assert job.alert_log().count(RAISED) == losses(job) == 1
+    assert "missing" not in job.state.status.degraded_reason
+
+
+@pytest.mark.parametrize(
+    "event", [JobScaled(workers=2), HostsListed("r1", (ListedHost("a"), ListedHost("b")))]
+)
+def test_alert_is_cleared_when_the_job_no_longer_expects_the_node(
+    job: MonitoredJob, event: JobScaled | HostsListed
+) -> None:
+    job.publish(event)
+    job.advance(1)
+    assert not active(job)
+
+
+def test_node_is_not_lost_when_only_its_worker_has_died() -> None:
+    job = started("ring")
+    job.publish(WorkerExited(worker="c-0", incarnation=1, node="c", pid=1, code=-9))
+    train(job, *"ab", removed=("c-0",))
+    job.workers.append("c-0")  # The agent keeps sending heartbeats.
+    job.advance(60, silent=("c-0",))
+    assert (active(job), losses(job)) == ({("worker-lost", "c-0")}, 0)
+
+
+@pytest.mark.parametrize("mode", ["ring", "restart"])
+def test_node_is_not_lost_when_it_leaves_gracefully(mode: str) -> None:
+    job = started(mode)
+    job.publish(WorkerLeaving(worker="c-0", incarnation=1, reason="drained"))
+    job.publish(AgentLeft("c", "drained"))
+    train(job, *"ab", removed=("c-0",), planned=True)
+    job.advance(60)
+    assert RAISED not in job.alert_log()
