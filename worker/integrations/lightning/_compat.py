@@ -12,6 +12,7 @@ import functools
 import importlib
 import numbers
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from operator import attrgetter
 from typing import Any
 
@@ -310,6 +311,16 @@ def read_hyperparameters(owner: Any) -> dict[str, Any]:
             values = dict(values)
         entries[owner.CHECKPOINT_HYPER_PARAMS_KEY] = values
     return entries
+
+
+def initial_hparams(owner: Any) -> dict[str, Any]:
+    """Return the ``hparams`` of a module or a data module, without the changes of a training."""
+    values: dict[str, Any] = {}
+    # `hparams_initial` would copy the arguments, which may be whole models.
+    for name in ("hparams", INITIAL_ARGUMENTS):
+        with suppress(Exception):  # It may be absent, and OmegaConf raises for a missing value.
+            values.update(getattr(owner, name))
+    return values
 
 
 def read_metric(metric: Any) -> dict[str, Any]:

@@ -7,6 +7,7 @@ import functools
 import itertools
 import os
 import signal
+import threading
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -20,6 +21,7 @@ from reknit._utils.errors import UsageError
 from reknit.worker.integrations.trainers import RequestedCheckpoint, announce, wrapped
 from reknit.worker.process.metrics import log_scalars
 from reknit.worker.state.api import State, TrainerHandle
+from reknit.worker.state.checks.settings import HPARAMS, LIMIT, Origin
 from reknit.worker.state.group import report
 from reknit.worker.state.items.held_modules import HeldModules
 from reknit.worker.state.loops.loaders import Resizable, has_workers, length
@@ -42,6 +44,7 @@ _REJECTED_CALLBACKS = {
 
 _declared_world_sizes: weakref.WeakKeyDictionary[Any, int | None] = weakref.WeakKeyDictionary()
 _replacements: weakref.WeakSet[Any] = weakref.WeakSet()  # The methods that `attach` has assigned.
+_has_tuned = threading.Event()  # Whether the Tuner has run in this process.
 
 
 def attach(
@@ -82,6 +85,8 @@ def attach(
         return
     if trainer.state.status == "running":
         report("warning: reknit.lightning.attach has no effect on a running fit; call it earlier")
+    if trainer.optimizers and not trainer.global_step:  # The Tuner undoes the steps of its fit.
+        _has_tuned.set()
     _prepare(trainer)
     # Replacing `fit` itself would have no effect if the script has already looked that method up.
     original = getattr(trainer, _compat.FIT_METHOD)
@@ -116,6 +121,8 @@ def _can_protect(trainer: Any) -> bool:
         return False
     # The Tuner calls `fit` with these callbacks. A restart repeats its search.
     finders = _compat.callbacks(trainer, "BatchSizeFinder", "LearningRateFinder")
+    if finders:
+        _has_tuned.set()
     if finders and trainer.is_global_zero:
         report(f"warning: --attach does not protect a fit with {type(finders[0]).__name__}")
     return not finders
@@ -242,6 +249,14 @@ class Fit:
         }
         self._handle.declare(model=trainer.strategy.model, **optimizers)
         self._create_loops_once()
+        owners = {"module": trainer.lightning_module, "datamodule": trainer.datamodule}
+        self._check_settings(
+            {
+                HPARAMS: {name: _compat.initial_hparams(owner) for name, owner in owners.items()},
+                LIMIT: {"max_epochs": trainer.max_epochs, "max_steps": trainer.max_steps},
+                "gradient_clip_val": trainer.gradient_clip_val or 0,
+            }
+        )
         resumes = self._loops.restore_counters(["trainer"])
         self._files.track(resumes=resumes)
         self._state.track_csv_logs(self._stack)
@@ -258,6 +273,11 @@ class Fit:
                 "strict_loading=False is ignored, so state_dict() must return all parameters and "
                 "buffers"
             )
+
+    def _check_settings(self, settings: Mapping[str, Any]) -> None:
+        origin: Origin = "tuner" if _has_tuned.is_set() else "script"
+        schedulers = [config.scheduler for config in self._trainer.lr_scheduler_configs]
+        self._loops.check_settings(settings, origin, schedulers)
 
     def _setup_optimizers(self, original: Callable[[Any], None], trainer: Any) -> None:
         if self._settings.is_resized and self._has_saved_state:
@@ -342,6 +362,9 @@ class Fit:
 
     def _start_training(self, original: Callable[[], None]) -> None:
         trainer, state, loops = self._trainer, self._state, self._loops
+        [loader] = _compat.training_loaders(trainer)
+        batch_size = samples_per_batch(trainer, loader) * trainer.accumulate_grad_batches
+        self._check_settings({"global_batch_size": batch_size})
         resumes = self._phase is _Phase.RESUMING
         if resumes:
             state.initial_path = state.saved["initial_path"]
@@ -368,8 +391,14 @@ class Fit:
             loops.report_difference,
             ignored_attributes=[_compat.INITIAL_ARGUMENTS],
         )
-        self._handle.declare(held_modules=held_modules)
-        self._handle.skip_restore_check("held_modules")  # It reports differences itself.
+        collected_values = loops.track_collections(
+            lambda: {"model": trainer.lightning_module} | held_modules.modules(),
+            ignored_attributes=vars(_compat.package_of(trainer).LightningModule()),
+            ignored_layers=state.metric_classes(),
+        )
+        self._handle.declare(held_modules=held_modules, collected_values=collected_values)
+        for name in ("held_modules", "collected_values"):  # They report differences themselves.
+            self._handle.skip_restore_check(name)
         if not resumes:
             return
         loops.start()

@@ -187,14 +187,19 @@ class TrainerState:
         )
         return {"trainer": trainer, "module": trainer.lightning_module, **name_by_class(stateless)}
 
+    def metric_classes(self) -> tuple[Any, Any]:
+        """Return the classes of torchmetrics whose state this item includes."""
+        torchmetrics = importlib.import_module("torchmetrics")  # Lightning depends on it.
+        return torchmetrics.Metric, torchmetrics.MetricCollection
+
     def _refresh_metrics(self) -> dict[str, Any]:
         """Bring the members of each ``MetricCollection`` up to date, and return all metrics."""
-        torchmetrics = importlib.import_module("torchmetrics")  # Lightning depends on it.
+        metric_class, collection_class = self.metric_classes()
         metrics = {}
         for name, module in self._trainer.lightning_module.named_modules():
-            if isinstance(module, torchmetrics.MetricCollection):
+            if isinstance(module, collection_class):
                 module.values(copy_state=False)  # Until it is read, it updates one of each group.
-            if isinstance(module, torchmetrics.Metric):
+            if isinstance(module, metric_class):
                 metrics[name] = module
         return metrics
 

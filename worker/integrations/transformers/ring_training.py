@@ -568,6 +568,7 @@ def _reject_unsupported(trainer: Any) -> None:
     optimizer = str(getattr(trainer.args.optim, "value", trainer.args.optim))
     features = {
         "a second training in one script": current_session.history.has_trained,
+        "a hyperparameter search": trainer.hp_search_backend is not None,
         "FSDP": trainer.is_fsdp_enabled,
         "DeepSpeed": trainer.is_deepspeed_enabled,
         "tensor parallelism": trainer.get_tp_size() > 1,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import time
 from collections.abc import Callable, Iterator
@@ -19,6 +20,7 @@ from reknit.worker.process.current_session import is_ring_worker
 from reknit.worker.process.metrics import log_scalars
 from reknit.worker.state.api import State, TrainerHandle
 from reknit.worker.state.batch_plan import BatchPlan, Constraints
+from reknit.worker.state.checks.settings import LIMIT
 from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.held_modules import HeldModules
 from reknit.worker.state.loops.loaders import (
@@ -39,6 +41,9 @@ from .items import (
     module_owners,
     stateful_attributes,
 )
+
+_COMPARED_ARGUMENTS = ("lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps", "optim", "seed")
+_IGNORED_ARGUMENTS = ("num_train_epochs", "logging_steps", "eval_steps", "eval_delay", "save_steps")
 
 
 def attach(
@@ -217,6 +222,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         if not trainer.is_deepspeed_enabled:  # The engine includes its optimizer.
             items["optimizer"] = unwrap_optimizer(trainer.optimizer)
         self._loops = loops = self.handle.start(**items)
+        loops.check_settings(_settings(trainer), "search" if trainer.hp_search_backend else "script")
         for setting in inexact_settings(trainer):
             loops.warn(setting)
         self._prevents_skips = _setting_that_prevents_skips(trainer)
@@ -264,7 +270,11 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         declared = self.handle.declared_items
         owners = module_owners(trainer, self)
         items = stateful_attributes(trainer, declared.values(), loops.warn)
-        items["held_modules"] = HeldModules(owners, declared, loops.warn, loops.report_difference)
+        held = HeldModules(owners, declared, loops.warn, loops.report_difference)
+        items["held_modules"] = held
+        items["collected_values"] = loops.track_collections(
+            lambda: {"model": trainer.model} | held.modules()
+        )
         self._generations: BufferedGenerations = BufferedGenerations(trainer, loops)
         self.handle.declare(**items, buffered_generations=self._generations)
         # These items need not load all that they save, for example after a resize.
@@ -439,6 +449,26 @@ def reject_unsupported(trainer: Any) -> None:
         raise UsageError(
             "reknit.transformers does not support FSDP1", hint='set fsdp_config={"version": 2}'
         )
+
+
+def _settings(trainer: Any) -> dict[str, Any]:
+    """Return the settings that determine the result, unlike paths and the intervals of logs."""
+    args = trainer.args
+    # The floats also include those of a subclass, such as the `beta` of DPO.
+    floats = {field.name for field in dataclasses.fields(args) if "float" in str(field.type)}
+    names = sorted(floats.union(_COMPARED_ARGUMENTS).difference(_IGNORED_ARGUMENTS))
+    config = getattr(getattr(trainer.model, "config", None), "__dict__", {})
+    return {
+        "trial": trainer.state.trial_params,
+        "args": {name: getattr(args, name, None) for name in names},
+        "global_batch_size": trainer.get_total_train_batch_size(args),
+        LIMIT: {"max_steps": args.max_steps, "num_train_epochs": args.num_train_epochs},
+        "config": {name: value for name, value in config.items() if isinstance(value, float)},
+        "lora_alpha": {
+            name: getattr(adapter, "lora_alpha", None)
+            for name, adapter in getattr(trainer.model, "peft_config", {}).items()
+        },
+    }
 
 
 def _setting_that_prevents_skips(trainer: Any) -> str | None:

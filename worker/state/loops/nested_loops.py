@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import itertools
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, TypedDict
 from weakref import WeakValueDictionary
@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader
 from reknit._compat.torch_internals import has_rng_tracker
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.state.checks.restore_check import ScriptChanges
+from reknit.worker.state.checks.settings import LIMIT, Origin, SavedSettings, SettingsCheck
 from reknit.worker.state.checks.verdict import Condition
 from reknit.worker.state.items import random_state
 from reknit.worker.state.items.items import Items, Options
@@ -69,6 +70,7 @@ class Loops:
         self._stack: list[OpenLoop] = []  # Outermost first.
         self.resume: LoopResume | None = None  # Set until the innermost saved loop is open.
         self._changes = ScriptChanges(group.rank, group.report, session.resume_check.note_change)
+        self._settings = SettingsCheck(group, session.resume_check)
         # Enclosing loops receive only `GeneratorExit` when an inner loop itself raises an error.
         self._has_loop_error = False
         # The stateful streams that a loop has left early, by ID. The next loop may continue there,
@@ -107,13 +109,30 @@ class Loops:
         self.resume = None
         saved = session.start_training(items, options)
         if saved is None:
+            self._settings.start_training(session.trainings.number, None)
             return
         self.resume = resume = LoopResume(self.context, saved, options)
         session.set_unfinished(not resume.frames[0].ended)
+        settings, edited_files = self._changes.read(resume.values["script"])
+        saved_settings = SavedSettings(
+            settings,
+            is_skipped=session.trainings.is_skipped,
+            has_ended=resume.frames[0].ended and not resume.frames[0].was_left,
+            is_resized=saved.resized,
+            is_planned=saved.header.planned,
+            is_edited=bool(edited_files) or session.resume_check.has_other_command(saved),
+        )
+        self._settings.start_training(session.trainings.number, saved_settings)
         if not session.trainings.is_skipped:
-            self._changes.compare_sources(resume.values["script"])
+            self._changes.report_edited(edited_files)
             self._skips.resume(*resume.values["skips"])
             session.batches.resume(saved, resume.values["batches"])
+
+    def check_settings(
+        self, further: Mapping[str, Any], origin: Origin = "script", schedulers: Iterable[Any] = ()
+    ) -> None:
+        """Record the settings before the restore. See ``SettingsCheck.check``."""
+        self._settings.check(self.context.items, further, origin, schedulers)
 
     def end_training(self) -> None:
         """Release the objects of the training, so that the script can free their memory."""
@@ -128,6 +147,10 @@ class Loops:
     ) -> Iterator[Any]:
         """Iterate over ``iterable``, from the saved position if there is one."""
         depth = len(self._stack)
+        if depth == 0:
+            limit = iterable.stop if isinstance(iterable, range) else None
+            batch_size = iterable.batch_size if isinstance(iterable, DataLoader) else None
+            self.check_settings({LIMIT: limit, "batch_size": batch_size})
         ordinal = self._next_ordinal()
         if ordinal:
             self._group.report_once(
@@ -358,8 +381,8 @@ class Loops:
     def complete_step(self, *, irregular: bool, resumable: bool) -> None:
         """Count a step, and save the state if that is due. See ``Session.step_completed``."""
         session = self.session
-        if self._changes.pending:
-            self._changes.step_completed(self.context.items)
+        if self._changes.pending and self._changes.step_completed(self.context.items):
+            self._settings.edit_applied()
         if session.step_work is None:
             session.step_work = step_work(self._stack[-1].iterable, self._group.size)
         session.step_completed(
@@ -450,7 +473,7 @@ class Loops:
             position=None,
             before_fetch=innermost.before_fetch,
             iterable_names=[],
-            script=self._changes.record(context.items),
+            script=self._changes.record(context.items, self._settings.current),
             batches=session.batches.state_dict(),
             skips=(str(self._skips.steps), self._skips.loops),
             buckets=session.bucket_orders.read(),

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 from reknit._utils.errors import UsageError
 from reknit.worker.state.items import random_state
+from reknit.worker.state.items.collected import CollectedValues
 
 from .loaders import END, Resizable, check_declaration, samples_per_step
 from .nested_loops import Loops
@@ -21,6 +22,7 @@ class TrainerLoops:
     :meth:`end_epoch`, :meth:`close` and the ``mark_*`` methods do not communicate. All ranks must
     call the other methods together. After ``Loops.start_training``, the order is::
 
+        check_settings()
         optionally: restore_counters()
         start()
         for each epoch:
@@ -44,6 +46,7 @@ class TrainerLoops:
         self._resizable = resizable
         self._epochs: OpenLoop | None = None
         self._batches: OpenLoop | None = None
+        self._collected: CollectedValues | None = None
         self._is_closed = False
 
         number = session.trainings.number
@@ -57,6 +60,7 @@ class TrainerLoops:
         self.report_difference = session.resume_check.report_difference
         self.note_caveat = session.resume_check.note_caveat
         self.is_true_on_all = session.group.is_true_on_all
+        self.check_settings = loops.check_settings
         self.mark_save = session.mark_trainer_save
         self._skipped_steps = session.attached.history.skipped_steps
 
@@ -71,6 +75,15 @@ class TrainerLoops:
                 f"the best checkpoint {path} is missing, so the best model may be lost; keep the "
                 "script from clearing that directory when it starts, and use shared storage"
             )
+
+    def track_collections(
+        self, modules: Callable[[], Mapping[str, Any]], **ignored: Any
+    ) -> CollectedValues:
+        """Return the item for what the modules collect, which the caller must declare."""
+        # A resize cannot avoid the loss, so that must not count as a mismatch.
+        report = self.note_caveat if self.is_resized else self.report_difference
+        self._collected = CollectedValues(modules, report, is_resized=self.is_resized, **ignored)
+        return self._collected
 
     def has_saved_state(self) -> bool:
         """Return whether the loops have yet to return to a saved position."""
@@ -142,6 +155,8 @@ class TrainerLoops:
         nor the optimizer. ``prevents_skips`` names a setting with which that is impossible.
         """
         self._loops.start_step()
+        if self._collected:
+            self._collected.step_starts()
         session = self._session
         step = session.step + 1
         is_skipped = step in self._skipped_steps
@@ -171,6 +186,8 @@ class TrainerLoops:
 
     def _end_last_epoch(self, has_uncounted_step: bool) -> OpenLoop:
         self.end_epoch()
+        if self._collected:  # A finished training runs no step after its restore.
+            self._collected.check_restored()
         if has_uncounted_step:
             # The loop over the batches is closed, so a resume could not return to this point.
             self._loops.complete_step(irregular=False, resumable=False)
@@ -201,5 +218,6 @@ class TrainerLoops:
             self._epochs = None
         if not self._is_closed:
             self._is_closed = True
+            self._collected = None
             self._loops.end_training()
             self._on_close()

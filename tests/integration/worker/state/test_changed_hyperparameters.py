@@ -43,7 +43,7 @@ class Run:
 
     def resume(self, earlier: Run) -> Run:
         self.optimizer.load_state_dict(earlier.optimizer.state_dict())
-        self.changes.optimizers_restored(self.items, earlier.changes.record(earlier.items))
+        self.changes.optimizers_restored(self.items, earlier.changes.record(earlier.items, {}))
         return self
 
     def train(self) -> Run:
