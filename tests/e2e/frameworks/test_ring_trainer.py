@@ -300,7 +300,11 @@ def test_unsupported_trainer_is_refused_before_its_first_step(
 
 @pytest.mark.parametrize(
     ("feature", "message"),
-    [("second training", "a second training"), ("ends epoch", "ends an epoch early")],
+    [
+        ("second training", "a second training"),
+        ("search", "a hyperparameter search"),
+        ("ends epoch", "ends an epoch early"),
+    ],
 )
 def test_unsupported_script_is_refused_as_soon_as_that_is_known(
     sandbox: Sandbox, feature: str, message: str

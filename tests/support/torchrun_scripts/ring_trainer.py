@@ -285,6 +285,8 @@ trainer = Subclass(
     compute_metrics=noisy_metric if "noisy metric" in FEATURES else None,
 )
 # ATTACH
+if "search" in FEATURES:
+    trainer.hp_search_backend = "optuna"  # As `hyperparameter_search` does.
 checkpoint = os.environ.get("CHECKPOINT")
 if "own resume" in FEATURES:
     checkpoint = get_last_checkpoint(OUT) or checkpoint

@@ -222,7 +222,9 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         if not trainer.is_deepspeed_enabled:  # The engine includes its optimizer.
             items["optimizer"] = unwrap_optimizer(trainer.optimizer)
         self._loops = loops = self.handle.start(**items)
-        loops.check_settings(_settings(trainer), "search" if trainer.hp_search_backend else "script")
+        loops.check_settings(
+            _settings(trainer), "search" if trainer.hp_search_backend else "script"
+        )
         for setting in inexact_settings(trainer):
             loops.warn(setting)
         self._prevents_skips = _setting_that_prevents_skips(trainer)

@@ -133,53 +133,56 @@ class SettingsCheck:
         self, saved: SavedSettings, settings: Settings, origin: Origin, items: Items
     ) -> str | None:
         """Return a difference that must stop the job, and report any other."""
-        differences = {}
         labels = []
+        doubts = []
         for name, now in settings.items():
             before = saved.values.get(name, now)
             if before == now:
                 continue
             if _DIGEST in before + now:
                 labels.append(name)
-            else:
-                differences[name] = (
-                    f"training {self._number} was saved with {name} = {before}, but the script now "
-                    f"starts it with {now}"
-                )
+                continue
+            difference = (
+                f"training {self._number} was saved with {name} = {before}, but the script now "
+                f"starts it with {now}"
+            )
+            response = self._respond(saved, name.partition(".")[0], origin, items)
+            if response == "stop":
+                return difference
+            if response == "doubt":
+                doubts.append(difference)
+
         if labels and saved.is_skipped:
             self._group.report(
                 f"training {self._number} was saved with another {format_names(labels, 3)}; reknit "
                 "assumes that such a value is a name or a time, and not a hyperparameter"
             )
+        if doubts:
+            self._resume_check.note_caveat(doubts[0])
+            if saved.is_skipped:
+                self._group.report(f"warning: {doubts[0]}; it keeps its saved result")
+            else:
+                self._unexplained = doubts[0]
+        return None
 
+    def _respond(
+        self, saved: SavedSettings, owner: str, origin: Origin, items: Items
+    ) -> Literal["stop", "doubt", "accept"]:
+        """Decide on a difference. docs/how-to/state-recipes.md has these rules as a table."""
+        if origin == "search":
+            return "stop"
         # A script may scale its settings with the world size, and a tuner measures them again.
         may_differ = saved.is_resized or origin == "tuner"
-        follows_failure = int(os.getenv("TORCHELASTIC_RESTART_COUNT", "0")) and not saved.is_planned
-        tolerated = []
-        for name, difference in differences.items():
-            root = name.partition(".")[0]
-            if origin == "search":
-                return difference
-            if saved.is_skipped:
-                # The recorded values may include those of other trainings, which the user can edit.
-                if not may_differ and not (saved.is_edited and root == HPARAMS):
-                    return difference
-            elif may_differ or (saved.is_edited and not saved.has_ended):
-                continue
-            elif follows_failure and not saved.is_edited:
-                if self._number > 1 or root in items.hyperparameters:
-                    return difference
-            elif root == LIMIT:
-                continue
-            tolerated.append(difference)
-
-        if tolerated:
-            self._resume_check.note_caveat(tolerated[0])
-            if saved.is_skipped:
-                self._group.report(f"warning: {tolerated[0]}; it keeps its saved result")
-            else:
-                self._unexplained = tolerated[0]
-        return None
+        if saved.is_skipped:
+            # The recorded values may include those of other trainings, which the user can edit.
+            return "doubt" if may_differ or (saved.is_edited and owner == HPARAMS) else "stop"
+        if may_differ or (saved.is_edited and not saved.has_ended):
+            return "accept"
+        has_failed = int(os.getenv("TORCHELASTIC_RESTART_COUNT", "0")) and not saved.is_planned
+        if has_failed and not saved.is_edited:
+            # A script with one training may record a value that depends on the process.
+            return "stop" if self._number > 1 or owner in items.hyperparameters else "doubt"
+        return "accept" if owner == LIMIT else "doubt"
 
     def _read(self, items: Items, schedulers: Iterable[Any]) -> Settings:
         """Return the settings of the optimizers, and those of each class of layer or scheduler."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 import threading
 import time
@@ -46,10 +45,14 @@ class Search:
         self.results = self._remaining = 0
 
     def run(
-        self, trial: Trial, changes: Sequence[dict[str, Any]], *, restarts: int = 0, fail_at: int = 0
+        self,
+        trial: Trial,
+        changes: Sequence[dict[str, Any]],
+        *,
+        restarts: int = 0,
+        fail_at: int = 0,
     ) -> None:
         agent_channel.set_agent(self.job.connect())
-        os.environ.pop("LOCAL_RANK")  # Accelerate would create a process group.
         self.patch.setenv("TORCHELASTIC_RESTART_COUNT", str(restarts))
         self.results, self._remaining = 0, fail_at
         for change in changes:
@@ -107,7 +110,9 @@ def with_lightning(search: Search, values: dict[str, Any]) -> None:
             return self.layer(nn.functional.dropout(batch["x"], values["dropout"])).square().mean()
 
         def configure_optimizers(self) -> torch.optim.Optimizer:
-            return torch.optim.AdamW(self.parameters(), self.hparams.lr, weight_decay=values["decay"])
+            return torch.optim.AdamW(
+                self.parameters(), self.hparams.lr, weight_decay=values["decay"]
+            )
 
     labels = {"started": time.time(), "name": f"run-{time.time_ns()}", "path": f"/{time.time_ns()}"}
     model = Model(values["lr"], {name: values[name] for name in ("dropout", "warmup")} | labels)
@@ -133,6 +138,7 @@ def with_transformers(search: Search, values: dict[str, Any]) -> None:
             search.step()
             return {"loss": nn.functional.mse_loss(self.layers(x), labels)}
 
+    search.patch.delenv("LOCAL_RANK")  # Accelerate would create a process group.
     args = transformers.TrainingArguments(
         search.directory / str(time.time_ns()),
         run_name=str(time.time_ns()),
@@ -147,6 +153,7 @@ def with_transformers(search: Search, values: dict[str, Any]) -> None:
         disable_tqdm=True,
     )
     trainer = transformers.Trainer(Model(), args, train_dataset=DATA)
+    search.patch.setenv("LOCAL_RANK", "0")
     trainer.hp_search_backend = values.get("backend")  # As `hyperparameter_search` does.
     attach(trainer, reknit.State(snapshot_every=1))
     trainer.train()
@@ -178,16 +185,18 @@ def test_skipped_training_must_have_its_saved_settings(
 
 
 @pytest.mark.parametrize("trial", TRIALS)
-def test_first_trial_stops_when_a_failure_has_changed_its_rate(search: Search, trial: Trial) -> None:
+def test_first_trial_stops_when_a_failure_has_changed_its_rate(
+    search: Search, trial: Trial
+) -> None:
     search.interrupt(trial, trials=2, step=4)
-    with pytest.raises(StateError, match="training 1 was saved with optimizer.lr = 0.1"):
+    with pytest.raises(StateError, match=r"training 1 was saved with optimizer\.lr = 0\.1"):
         search.run(trial, [{"lr": 0.2}, {}], restarts=1)
     assert search.results == 0
 
 
 def test_later_trial_stops_when_a_failure_has_changed_any_setting(search: Search) -> None:
     search.interrupt(with_state, trials=2, step=12)
-    with pytest.raises(StateError, match="training 2 was saved with Dropout.p = 0.1"):
+    with pytest.raises(StateError, match=r"training 2 was saved with Dropout\.p = 0\.1"):
         search.run(with_state, [{}, {"dropout": 0.2}], restarts=1)
 
 
