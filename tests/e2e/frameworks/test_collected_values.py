@@ -34,5 +34,6 @@ def test_collected_values_equal_those_under_torchrun(
 
 def test_resume_names_values_that_cannot_be_saved(sandbox: Sandbox) -> None:
     shown = run(sandbox, "lightning", KILL_AT="10", OBJECTS="1")
-    assert "collected in model.bank." in shown, shown
+    assert "model.bank.store" in shown, shown
+    assert "model.losses" not in shown, shown
     assert "resume verified" not in shown, shown

@@ -211,7 +211,7 @@ class SettingsCheck:
 
 def _arguments(part: object) -> Settings:
     """Return the numbers that a layer or a scheduler stores under the names of its arguments."""
-    kind = type(part)
+    kind: Any = type(part)
     values = {name: vars(part).get(name) for name in _argument_names(kind)}
     stored = {name: value for name, value in values.items() if isinstance(value, int | float)}
     arguments = dict(_flatten(kind.__name__, stored))

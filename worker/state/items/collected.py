@@ -37,7 +37,8 @@ _MAX_NESTED_LENGTH = 256
 
 _CONTAINERS = (list, tuple, dict, collections.deque)
 _SCALARS = frozenset((type(None), bool, int, float, str))
-_MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
+# Lightning and Accelerate replace the method `forward` on the instance.
+_MODULE_ATTRIBUTES = frozenset((*vars(nn.Module()), "forward"))
 # These wrappers keep their own bookkeeping, which must not be restored.
 _WRAPPERS = ("torch.nn.parallel.", "torch._dynamo.", "deepspeed.")
 
@@ -104,7 +105,8 @@ class CollectedValues:
         """Return the changed attributes of each layer that has grown, without copying tensors."""
         budgets = {True: list(_COLLECTION_LIMITS), False: list(_CACHE_LIMITS)}
         weights = functools.cache(self._weight_storages)
-        saved, unsaved = {}, {}
+        saved = {}
+        unsaved: dict[str, int] = {}
         for prefix, attributes in self._find_grown().items():
             paths = {name: f"{prefix}.{name}" for name in attributes}
             grown = [name for name in attributes if paths[name] in self._is_collection]
@@ -200,7 +202,8 @@ def _size(value: Any, depth: int = _MAX_DEPTH) -> int:
         elements = value.values() if issubclass(kind, dict) else value
         if length > _MAX_NESTED_LENGTH:
             depth = 0 if type(next(iter(elements))) in _SCALARS else min(depth, 1)
-        if not depth:
+        # A subclass, such as the output of a model, is a record whose tensors vary with the batch.
+        if not depth or kind.__module__ not in ("builtins", "collections"):
             return length
         measured = list(itertools.islice(elements, _MAX_MEASURED_ELEMENTS))
         return length + sum(_size(element, depth - 1) for element in measured)

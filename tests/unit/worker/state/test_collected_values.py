@@ -6,7 +6,7 @@ import collections
 import copy
 import dataclasses
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 import torch
@@ -23,6 +23,10 @@ LARGE = 2**21  # This many floats exceed the limit for caches.
 
 @dataclasses.dataclass
 class Output:
+    value: torch.Tensor
+
+
+class Record(NamedTuple):
     value: torch.Tensor
 
 
@@ -154,6 +158,7 @@ def fill_once(layer: Any, _: torch.Tensor) -> None:
         (None, fill_once),
         (None, lambda layer, _: setattr(layer, "store", torch.zeros(LARGE))),
         (None, lambda layer, x: setattr(layer, "store", [Output(x)])),
+        (None, lambda layer, x: setattr(layer, "store", Record(x))),
         ({}, lambda layer, _: layer.store.update(activation=torch.zeros(LARGE))),
         ([], lambda layer, _: layer.store.append(layer.register_forward_hook(print))),
         ([torch.zeros(4)] * 300, lambda *_: None),
