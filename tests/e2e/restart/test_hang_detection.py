@@ -138,7 +138,7 @@ dist.init_process_group("gloo")
 destroyed = dist.new_group()
 catch_error(destroyed)
 catch_error(dist.group.WORLD)
-dist.barrier()
+dist.all_reduce(torch.ones(1))  # The barrier of gloo can raise an earlier collective's error again.
 dist.destroy_process_group(destroyed)
 if dist.get_rank() == 1:
     time.sleep(12)

@@ -53,7 +53,8 @@ def test_script_sees_what_python_gives_it(sandbox: Sandbox, command: tuple[str, 
     zipapp.create_archive(sandbox.directory / "package")
     arguments = (*command, "--lr", "0.1")
     expected = subprocess.run(
-        [sys.executable, "-u", *arguments],
+        # The background jobs of a shell ignore SIGINT.
+        ["env", "--default-signal=INT", sys.executable, "-u", *arguments],
         cwd=sandbox.directory,
         input="",
         capture_output=True,
