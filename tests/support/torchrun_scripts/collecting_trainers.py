@@ -15,7 +15,7 @@ rank = os.environ["RANK"]
 class Bank(nn.Linear):
     def __init__(self):
         super().__init__(4, 1)
-        self.store, self.rows, self.masks, self.last = [], None, {}, None
+        self.store, self.masks, self.last = [], {}, None
 
     def forward(self, x):
         length = int(x.abs().sum() * 10) % 3
@@ -23,7 +23,6 @@ class Bank(nn.Linear):
             self.masks[length] = torch.ones(length)
         self.last = y = super().forward(x)
         self.store.append(types.SimpleNamespace(y=y.detach()) if os.getenv("OBJECTS") else {"y": y.detach()})
-        self.rows = x if self.rows is None else torch.cat([self.rows, x])
         return y.square().mean()
 
 def reach(step):
@@ -78,4 +77,4 @@ else:
     trainer = transformers.Trainer(model, arguments, train_dataset=data)
     trainer.train()
 outputs = [getattr(entry, "__dict__", entry)["y"].tolist() for entry in bank.store]
-(out / f"result-{rank}").write_text(repr((outputs, bank.rows.tolist(), model.means)))
+(out / f"result-{rank}").write_text(repr((outputs, model.means)))

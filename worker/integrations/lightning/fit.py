@@ -21,7 +21,7 @@ from reknit._utils.errors import UsageError
 from reknit.worker.integrations.trainers import RequestedCheckpoint, announce, wrapped
 from reknit.worker.process.metrics import log_scalars
 from reknit.worker.state.api import State, TrainerHandle
-from reknit.worker.state.checks.settings import HPARAMS, LIMIT, Origin
+from reknit.worker.state.checks.settings import LIMIT
 from reknit.worker.state.group import report
 from reknit.worker.state.items.held_modules import HeldModules
 from reknit.worker.state.loops.loaders import Resizable, has_workers, length
@@ -250,13 +250,12 @@ class Fit:
         self._handle.declare(model=trainer.strategy.model, **optimizers)
         self._create_loops_once()
         owners = {"module": trainer.lightning_module, "datamodule": trainer.datamodule}
-        self._check_settings(
-            {
-                HPARAMS: {name: _compat.initial_hparams(owner) for name, owner in owners.items()},
-                LIMIT: {"max_epochs": trainer.max_epochs, "max_steps": trainer.max_steps},
-                "gradient_clip_val": trainer.gradient_clip_val or 0,
-            }
-        )
+        settings = {
+            "hparams": {name: _compat.initial_hparams(owner) for name, owner in owners.items()},
+            LIMIT: f"max_epochs={trainer.max_epochs}, max_steps={trainer.max_steps}",
+            "gradient_clip_val": trainer.gradient_clip_val or 0,
+        }
+        self._loops.check_settings(settings, is_tuned=_has_tuned.is_set())
         resumes = self._loops.restore_counters(["trainer"])
         self._files.track(resumes=resumes)
         self._state.track_csv_logs(self._stack)
@@ -273,11 +272,6 @@ class Fit:
                 "strict_loading=False is ignored, so state_dict() must return all parameters and "
                 "buffers"
             )
-
-    def _check_settings(self, settings: Mapping[str, Any]) -> None:
-        origin: Origin = "tuner" if _has_tuned.is_set() else "script"
-        schedulers = [config.scheduler for config in self._trainer.lr_scheduler_configs]
-        self._loops.check_settings(settings, origin, schedulers)
 
     def _setup_optimizers(self, original: Callable[[Any], None], trainer: Any) -> None:
         if self._settings.is_resized and self._has_saved_state:
@@ -364,7 +358,7 @@ class Fit:
         trainer, state, loops = self._trainer, self._state, self._loops
         [loader] = _compat.training_loaders(trainer)
         batch_size = samples_per_batch(trainer, loader) * trainer.accumulate_grad_batches
-        self._check_settings({"global_batch_size": batch_size})
+        loops.check_settings({"global_batch_size": batch_size}, is_tuned=_has_tuned.is_set())
         resumes = self._phase is _Phase.RESUMING
         if resumes:
             state.initial_path = state.saved["initial_path"]

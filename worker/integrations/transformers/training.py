@@ -222,9 +222,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         if not trainer.is_deepspeed_enabled:  # The engine includes its optimizer.
             items["optimizer"] = unwrap_optimizer(trainer.optimizer)
         self._loops = loops = self.handle.start(**items)
-        loops.check_settings(
-            _settings(trainer), "search" if trainer.hp_search_backend else "script"
-        )
+        loops.check_settings(_settings(trainer), is_trial=trainer.hp_search_backend is not None)
         for setting in inexact_settings(trainer):
             loops.warn(setting)
         self._prevents_skips = _setting_that_prevents_skips(trainer)
@@ -464,7 +462,7 @@ def _settings(trainer: Any) -> dict[str, Any]:
         "trial": trainer.state.trial_params,
         "args": {name: getattr(args, name, None) for name in names},
         "global_batch_size": trainer.get_total_train_batch_size(args),
-        LIMIT: {"max_steps": args.max_steps, "num_train_epochs": args.num_train_epochs},
+        LIMIT: f"num_train_epochs={args.num_train_epochs:g}, max_steps={args.max_steps}",
         "config": {name: value for name, value in config.items() if isinstance(value, float)},
         "lora_alpha": {
             name: getattr(adapter, "lora_alpha", None)

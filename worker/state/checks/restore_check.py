@@ -136,7 +136,7 @@ class _Script(msgspec.Struct):
 
     sources: dict[bytes, str]  # The digest of each file, by its path, which need not be UTF-8.
     optimizers: dict[str, Hyperparameters]
-    settings: dict[str, str] = {}  # See `SettingsCheck`.
+    settings: dict[str, str] = {}  # See `read_settings`.
 
 
 class ScriptChanges:
@@ -173,20 +173,22 @@ class ScriptChanges:
             return None
         return msgpack_codec.encode(_Script(self._sources, items.hyperparameters, settings))
 
-    def read(self, record: bytes | None) -> tuple[dict[str, str], list[str]]:
-        """Return the saved settings, and the files that have been edited since."""
+    def saved_settings(self, record: bytes | None) -> dict[str, str]:
+        """Return the settings that :meth:`record` has received."""
         if record is None or not self._is_enabled:
-            return {}, []
-        saved = msgpack_codec.decode(record, _Script)
+            return {}
+        return msgpack_codec.decode(record, _Script).settings
+
+    def compare_sources(self, record: bytes | None) -> None:
+        """Report the edited files before the restore, because an edit may make it fail."""
+        if record is None or not self._is_enabled:
+            return
+        saved = msgpack_codec.decode(record, _Script).sources
         edited = [
             os.fsdecode(path)
             for path, digest in self._sources.items()
-            if saved.sources.get(path, digest) != digest
+            if saved.get(path, digest) != digest
         ]
-        return saved.settings, edited
-
-    def report_edited(self, edited: list[str]) -> None:
-        """Report the edited files before the restore, because an edit may make it fail."""
         if edited:
             self._report(
                 f"warning: the code in {format_names(edited, _LISTED_FILES)} has changed since "
@@ -203,9 +205,8 @@ class ScriptChanges:
                 self.pending[name] = saved, items.hyperparameters[name]
                 items.hyperparameters[name] = saved
 
-    def step_completed(self, items: Items) -> bool:
-        """Report each changed hyperparameter, and return whether the script has applied any."""
-        has_applied = False
+    def step_completed(self, items: Items) -> None:
+        """Report each changed hyperparameter, and whether the script has applied it."""
         while self.pending:
             name, (saved, declared) = self.pending.popitem()
             if items.hyperparameters.get(name) is not saved:
@@ -216,5 +217,3 @@ class ScriptChanges:
                 if is_applied:  # The next resume must not report the value again.
                     saved[option] = declared[option]
                     self._note_change(Condition.HYPERPARAMETERS)
-                    has_applied = True
-        return has_applied

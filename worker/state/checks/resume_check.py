@@ -148,11 +148,6 @@ class ResumeCheck:
             conditions[Condition.THREADS.value] = str(torch.get_num_threads())
         return conditions
 
-    def has_other_command(self, saved: SavedState) -> bool:
-        """Return on rank 0 whether the command line has changed since a state was saved."""
-        conditions = saved.description.conditions
-        return any(conditions.get(name, value) != value for name, value in self._command.items())
-
     # The findings of this rank
 
     def needs_digests(self, step: int) -> bool:

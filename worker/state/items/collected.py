@@ -1,8 +1,7 @@
-"""Saves the values that the modules of a Trainer collect in plain attributes.
+"""Saves or names the values that the modules of a Trainer collect in plain attributes.
 
-``state_dict()`` omits a list of step outputs, or a memory bank that grows by ``torch.cat``. The
-growth of such an attribute does not distinguish it from a cache, but restoring a cache is harmless.
-See "Rules for both Trainers" in docs/design/integrations.md.
+``state_dict()`` omits a list of step outputs, or a memory bank that grows by ``torch.cat``. See
+"Rules for both Trainers" in docs/design/integrations.md.
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ from __future__ import annotations
 import collections
 import functools
 import itertools
-import weakref
+import math
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -18,38 +17,44 @@ import numpy as np
 import torch
 from torch import nn
 
-from reknit._compat.torch_internals import tensor_version
 from reknit._utils.errors import StateError
 from reknit._utils.formatting import format_names
 from reknit.checkpoint.codec import Encoder, check_tensor, has_plain_data
-from reknit.worker.process import object_walker
 from reknit.worker.process.script_misuse import advise
 from reknit.worker.state.tensors.dtensors import local
 
-# The tensors and bytes that a rank saves for its collections, and for its probable caches.
-_COLLECTION_LIMITS = 10_000, 2**30
-_CACHE_LIMITS = 64, 2**22
-_MAX_LENGTH = 100_000  # Of a saved container, which may also hold numbers or strings.
-# These limits bound the cost of measuring a container, which may be a dataset.
+# These limits bound the cost of a snapshot, in which a small tensor costs as much as a larger one.
+_MAX_BYTES = 2**29
+_MAX_CACHE_BYTES = 2**22
+_MIN_TENSOR_BYTES = 2**16
+_MAX_LENGTH = 10_000
+_MEASURED_MEMBERS = 32
 _MAX_DEPTH = 3
-_MAX_MEASURED_ELEMENTS = 10_000
-_MAX_NESTED_LENGTH = 256
+# A cache or a tensor with the shape of the batch is unlikely to grow in each of this many steps.
+_MEASURED_STEPS = 5
 
-_CONTAINERS = (list, tuple, dict, collections.deque)
-_SCALARS = frozenset((type(None), bool, int, float, str))
-# Lightning and Accelerate replace the method `forward` on the instance.
-_MODULE_ATTRIBUTES = frozenset((*vars(nn.Module()), "forward"))
+_CONTAINERS = (list, dict, collections.deque, collections.defaultdict, collections.OrderedDict)
+_NUMBERS = (bool, int, float)
+_DATA = (torch.Tensor, np.ndarray, float)
+_MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 # These wrappers keep their own bookkeeping, which must not be restored.
 _WRAPPERS = ("torch.nn.parallel.", "torch._dynamo.", "deepspeed.")
 
 
-class CollectedValues:
-    """The item that saves the attributes that grow in the layers of ``modules()``.
+class _Size(NamedTuple):
+    entries: int = 0  # Of nested containers. Unlike the elements, they do not vary with the batch.
+    elements: int = 0  # Of the tensors and arrays. Any other entry counts as one.
 
-    An attribute is a *collection* once it has grown after the first step of a process. One that has
-    grown only in that step is probably a cache, or is overwritten in each step, so later snapshots
-    have it only if it is small. A layer's changed attributes are saved together or not at all,
-    because they may describe each other, as a list and a counter do.
+
+class CollectedValues:
+    """The item for the attributes that grow in the layers of ``modules()``.
+
+    A *collection* is a container that gains entries after the first step, or an attribute whose
+    tensors grow in each of the first steps. A resume names each one that it has not restored.
+
+    A container is saved if it was empty at the start, and if no number of its layer has changed,
+    since a counter or a flag may describe it. Unless it is a collection, it is probably a cache or
+    is overwritten in each step, so it is saved only if it is small.
 
     Args:
         modules: Returns the modules by path. Their current attributes are what a restart recreates.
@@ -73,114 +78,107 @@ class CollectedValues:
         self._is_resized = is_resized
         self._ignored_attributes = _MODULE_ATTRIBUTES.union(ignored_attributes)
         self._ignored_layers = ignored_layers
-        self._started_steps = 0
+        self._started_steps = self._resumed_step = 0
         # The keys are paths of attributes.
-        self._initial: dict[str, object] = {}
-        self._largest: dict[str, int] = {}
-        self._is_collection: dict[str, bool] = {}  # For each attribute that has grown.
-        self._unrestored: dict[str, int] = {}  # The size at the time of the save.
-        for prefix, _, attributes in self._layers():
-            for name, value in attributes.items():
-                self._initial[f"{prefix}.{name}"] = _mark(value)
-                self._largest[f"{prefix}.{name}"] = _size(value)
+        self._initial_numbers = {}
+        self._largest = {}
+        self._empty = set()
+        for path, value, _ in self._attributes():
+            self._largest[path] = _size(value)
+            if type(value) in _NUMBERS:
+                self._initial_numbers[path] = value
+            elif type(value) in _CONTAINERS and not value:
+                self._empty.add(path)
+        self._growths: collections.Counter[str] = collections.Counter()  # Of the elements.
+        self._collections: set[str] = set()
+        self._unrestored: dict[str, str] = {}  # The result of `_describe` at the time of the save.
 
     def step_starts(self) -> None:
-        """Measure the attributes after the first two steps, since snapshots may be far apart."""
-        if self._started_steps in (1, 2):
-            self._find_grown()
-        elif not self._started_steps:
-            self.check_restored()
+        """Measure the attributes in the first steps, since snapshots may be far apart."""
+        if self._started_steps - self._resumed_step <= _MEASURED_STEPS:
+            self.check()
         self._started_steps += 1
 
-    def check_restored(self) -> None:
-        """Report the unsaved collections, unless a hook of the script has restored them."""
-        if self._unrestored:
-            for prefix, _, attributes in self._layers():
-                for name, value in attributes.items():
-                    if _size(value) >= self._unrestored.get(f"{prefix}.{name}", 0):
-                        self._unrestored.pop(f"{prefix}.{name}", None)
-            self._report_unrestored()
+    def check(self) -> dict[str, tuple[Any, str]]:
+        """Report any lost collection, and return each grown attribute with its changed numbers."""
+        steps_since_resume = self._started_steps - self._resumed_step
+        grown = {}
+        for path, value, siblings in self._attributes():
+            size, largest = _size(value), self._largest.get(path, _Size())
+            self._largest[path] = _Size(*map(max, size, largest))
+            if size.elements > largest.elements:
+                self._growths[path] += 1
+            # A container that training has only assigned may be a cache that fills late.
+            is_extended = size.entries > largest.entries and (
+                largest.entries or path in self._empty
+            )
+            grows_steadily = self._growths[path] == self._started_steps == _MEASURED_STEPS
+            if grows_steadily or (is_extended and steps_since_resume > 1):
+                self._collections.add(path)
+            if path in self._growths or path in self._collections:
+                grown[path] = value, self._changed_numbers(siblings)
+                # A hook of the script may also have restored the attribute.
+                if not steps_since_resume and self._unrestored.get(path) == _describe(*grown[path]):
+                    del self._unrestored[path]
+
+        if lost := sorted(self._collections & self._unrestored.keys()):
+            for path in lost:
+                del self._unrestored[path]
+            self._report_loss(
+                f"the values that training had collected in {format_names(lost, 3)} were not "
+                "restored; unless they are a cache, " + advise("keep them in an item of State")
+            )
+        return grown
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the changed attributes of each layer that has grown, without copying tensors."""
-        budgets = {True: list(_COLLECTION_LIMITS), False: list(_CACHE_LIMITS)}
+        """Return the containers that can be saved, and a description of all grown attributes."""
+        grown = self.check()
         weights = functools.cache(self._weight_storages)
         saved = {}
-        unsaved: dict[str, int] = {}
-        for prefix, attributes in self._find_grown().items():
-            paths = {name: f"{prefix}.{name}" for name in attributes}
-            grown = [name for name in attributes if paths[name] in self._is_collection]
-            changed = {
-                name: value
-                for name, value in attributes.items()
-                if name in grown or not _has_mark(value, self._initial.get(paths[name]))
-            }
-            collects = any(self._is_collection[paths[name]] for name in grown)
-            if _reserve(changed, budgets[collects or self._started_steps <= 1], weights):
-                saved[prefix] = changed
-            else:
-                unsaved |= _data_sizes(prefix, {name: attributes[name] for name in grown})
-        grown_sizes = {
-            path: (self._largest[path], is_collection)
-            for path, is_collection in self._is_collection.items()
+        used = 0
+        for path, (value, changed_numbers) in grown.items():
+            if path in self._empty and type(value) in _CONTAINERS and not changed_numbers:
+                limit = _MAX_BYTES if path in self._collections else _MAX_CACHE_BYTES
+                if (cost := _cost(value, weights, limit - used)) is not None:
+                    saved[path] = value
+                    used += cost
+        return {
+            "saved": saved,
+            "grown": {path: _describe(*grown[path]) for path in grown} | self._unrestored,
+            "collections": sorted(self._collections),
+            "growths": dict(self._growths),
+            "steps": self._started_steps,
         }
-        return {"saved": saved, "unsaved": unsaved, "grown": grown_sizes}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore the saved attributes, and remember the others for :meth:`check_restored`."""
-        for path, (largest, is_collection) in state["grown"].items():
-            self._largest[path] = largest
-            self._is_collection[path] = is_collection
-        self._unrestored = dict(state["unsaved"])
-        layers = {prefix: layer for prefix, layer, _ in self._layers()}
-        refilled: set[int] = set()
-        for prefix, attributes in state["saved"].items():
-            if self._is_resized or prefix not in layers:
-                grown = [name for name in attributes if f"{prefix}.{name}" in self._is_collection]
-                self._unrestored |= _data_sizes(prefix, {name: attributes[name] for name in grown})
-                continue
-            live = vars(layers[prefix])
-            for name, value in attributes.items():
-                live[name] = _refilled(live.get(name), value, refilled)
+        """Refill the saved containers in place, because a hook may refer to them."""
+        self._unrestored = dict(state["grown"])
+        self._collections = set(state["collections"])
+        self._growths = collections.Counter(state["growths"])
+        self._started_steps = self._resumed_step = state["steps"]
+        for path, live, _ in self._attributes():
+            if path in state["saved"] and type(live) in _CONTAINERS and not self._is_resized:
+                live.clear()
+                refill = live.update if isinstance(live, dict) else live.extend
+                refill(state["saved"][path])
 
-    def _layers(self) -> Iterator[tuple[str, nn.Module, dict[str, Any]]]:
-        """Yield each layer with its path and its plain attributes."""
+    def _attributes(self) -> Iterator[tuple[str, Any, dict[str, Any]]]:
+        """Yield the path and value of each plain attribute, with all those of its layer."""
         seen: set[nn.Module] = set()
         for root, module in self._modules().items():
             for prefix, layer in module.named_modules(seen, root):
                 is_wrapper = type(layer).__module__.startswith(_WRAPPERS)
                 if not is_wrapper and not isinstance(layer, self._ignored_layers):
-                    values = vars(layer)
-                    names = values.keys() - self._ignored_attributes
-                    yield prefix, layer, {name: values[name] for name in sorted(names)}
+                    names = sorted(vars(layer).keys() - self._ignored_attributes)
+                    siblings = {f"{prefix}.{name}": vars(layer)[name] for name in names}
+                    for path, value in siblings.items():
+                        yield path, value, siblings
 
-    def _find_grown(self) -> dict[str, dict[str, Any]]:
-        """Record any growth, and return the attributes of each layer that has ever grown."""
-        grown = {}
-        for prefix, _, attributes in self._layers():
-            for name, value in attributes.items():
-                path = f"{prefix}.{name}"
-                if (size := _size(value)) > self._largest.get(path, 0):
-                    self._largest[path] = size
-                    has_grown_before = path in self._is_collection
-                    self._is_collection[path] = has_grown_before or self._started_steps > 1
-                if path in self._is_collection:
-                    grown[prefix] = attributes
-        self._report_unrestored()  # A probable cache may have turned out to be a collection.
-        return grown
-
-    def _report_unrestored(self) -> None:
-        lost = [path for path in self._unrestored if self._is_collection[path]]
-        if not lost:
-            return
-        for path in lost:
-            del self._unrestored[path]
-        cause = "were not saved"
-        if self._is_resized:
-            cause = "cannot be restored at another world size"
-        self._report_loss(
-            f"the values that training had collected in {format_names(lost, 3)} {cause}; unless "
-            "they are a cache, " + advise("keep them in an item of State")
+    def _changed_numbers(self, attributes: Mapping[str, Any]) -> str:
+        return ", ".join(
+            f"{path} = {value}"
+            for path, value in attributes.items()
+            if type(value) in _NUMBERS and repr(value) != repr(self._initial_numbers.get(path))
         )
 
     def _weight_storages(self) -> set[torch.UntypedStorage]:
@@ -192,101 +190,47 @@ class CollectedValues:
         return {tensor.untyped_storage() for tensor in tensors if has_plain_data(tensor)}
 
 
-def _size(value: Any, depth: int = _MAX_DEPTH) -> int:
-    """Count the elements of a tensor or an array, or of a container and of what it contains."""
-    kind = type(value)  # `isinstance` would run the code of a proxy.
-    if kind in _SCALARS:
-        return 0
-    if issubclass(kind, _CONTAINERS):
-        length = len(value)
-        elements = value.values() if issubclass(kind, dict) else value
-        if length > _MAX_NESTED_LENGTH:
-            depth = 0 if type(next(iter(elements))) in _SCALARS else min(depth, 1)
-        # A subclass, such as the output of a model, is a record whose tensors vary with the batch.
-        if not depth or kind.__module__ not in ("builtins", "collections"):
-            return length
-        measured = list(itertools.islice(elements, _MAX_MEASURED_ELEMENTS))
-        return length + sum(_size(element, depth - 1) for element in measured)
-    if issubclass(kind, torch.Tensor):
-        return 0 if nn.parameter.is_lazy(value) else int(value.numel())
-    return int(value.size) if issubclass(kind, np.ndarray) else 0
+def _cost(container: Any, weights: Callable[[], Collection[object]], limit: int) -> int | None:
+    """Return the bytes that a container counts as, or None if it cannot be saved within a limit."""
+    cost = 0
 
-
-def _mark(value: Any) -> object:
-    """Return what :func:`_has_mark` needs to recognize a value, without keeping a tensor alive."""
-    if issubclass(type(value), torch.Tensor):
-        return _TensorMark(weakref.ref(value), tensor_version(value))
-    return value
-
-
-class _TensorMark(NamedTuple):
-    reference: weakref.ref[torch.Tensor]
-    version: int
-
-
-def _has_mark(value: Any, mark: object) -> bool:
-    if type(mark) is _TensorMark:
-        is_same = value is not None and mark.reference() is value
-        return is_same and mark.version == tensor_version(value)
-    return value is mark
-
-
-def _reserve(
-    attributes: dict[str, Any], budget: list[int], weights: Callable[[], Collection[object]]
-) -> bool:
-    """Return whether attributes can be restored exactly, and if so, deduct them from a budget."""
-    tensors, size = budget
-
-    def take(tensor: torch.Tensor, path: str) -> int:
-        nonlocal tensors, size
+    def add(tensor: torch.Tensor, path: str) -> int:
+        nonlocal cost
         check_tensor(tensor, path)
-        tensors -= 1
-        size -= tensor.nbytes
-        # A restored copy would no longer follow a weight.
-        if min(tensors, size) < 0 or tensor.untyped_storage() in weights():
+        cost += max(tensor.nbytes, _MIN_TENSOR_BYTES)
+        # A restored copy of a view would no longer follow its weight.
+        if cost > limit or tensor.untyped_storage() in weights():
             raise StateError(path)
         return 0
 
-    for value in attributes.values():
-        # A flag may record a setup that a restart must repeat, such as the registration of a hook.
-        if type(value) is bool or (type(value) in _CONTAINERS and len(value) > _MAX_LENGTH):
-            return False
+    if len(container) > _MAX_LENGTH:
+        return None
     try:
-        Encoder(take).encode(attributes, "")
+        Encoder(add).encode(container, "")
     except StateError:
-        return False
-    budget[:] = tensors, size
-    return True
+        return None
+    return cost
 
 
-def _data_sizes(prefix: str, attributes: Mapping[str, Any]) -> dict[str, int]:
-    """Return the sizes of the attributes that hold data, unlike a list of hooks or of layers."""
-    sizes = {}
-    for name, value in attributes.items():
-        root = list(value) if type(value) is collections.deque else value
-        parts = object_walker.walk(
-            {name: root}, _MAX_DEPTH + 1, lambda part: not isinstance(part, nn.Module)
-        )
-        kinds = (type(part) for _, _, part in parts)
-        data = torch.Tensor, np.ndarray, float
-        if any(issubclass(kind, data) and kind is not nn.Parameter for kind in kinds):
-            sizes[f"{prefix}.{name}"] = _size(value)
-    return sizes
+def _describe(value: Any, changed_numbers: str) -> str:
+    return f"{_size(value)}; {changed_numbers}"
 
 
-def _refilled(live: Any, saved: Any, used: set[int]) -> Any:
-    """Return a saved value, in the live containers if possible, to which a hook may refer."""
-    is_refillable = type(live) is type(saved) and isinstance(live, list | dict | collections.deque)
-    if not is_refillable or id(live) in used:  # As in `[[]] * 2`, whose elements were replaced.
-        return saved
-    used.add(id(live))
-    if isinstance(live, dict):
-        entries = {key: _refilled(live.get(key), value, used) for key, value in saved.items()}
-        live.clear()
-        live.update(entries)
-    else:
-        pairs = zip(itertools.chain(live, itertools.repeat(None)), saved, strict=False)
-        elements = [_refilled(old, new, used) for old, new in pairs]
-        live.clear()
-        live.extend(elements)
-    return live
+def _size(value: Any, depth: int = _MAX_DEPTH) -> _Size:
+    kind = type(value)  # `isinstance` would run the code of a proxy.
+    is_entry = depth < _MAX_DEPTH
+    if issubclass(kind, torch.Tensor | np.ndarray):
+        return _Size(int(is_entry), 0 if nn.parameter.is_lazy(value) else math.prod(value.shape))
+    if kind in _CONTAINERS or kind is tuple:
+        members = value.values() if issubclass(kind, dict) else value
+        # The container may be a dataset, so any further member counts as one entry.
+        measured = list(itertools.islice(members, _MEASURED_MEMBERS if depth else 0))
+        rest = len(value) - len(measured)
+        sizes = [_size(member, depth - 1) for member in measured]
+        return _Size(*map(sum, zip((rest, rest), *sizes, strict=True)))
+    if not is_entry:
+        return _Size()
+    # An object without data, such as the handle of a hook, is no result of the training.
+    fields = getattr(value, "__dict__", None)
+    is_data = not fields or any(issubclass(type(field), _DATA) for field in fields.values())
+    return _Size(int(is_data), int(is_data))

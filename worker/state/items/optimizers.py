@@ -216,11 +216,11 @@ def _torch_optimizer(item: object) -> Optimizer | None:
 
 def _value(group: Mapping[str, Any], option: str) -> str | None:
     if option == "lr" and "initial_lr" in group:  # A scheduler changes `lr` itself.
-        return format_number(group["initial_lr"])
-    return format_number(group.get(option))
+        return _format(group["initial_lr"])
+    return _format(group.get(option))
 
 
-def format_number(value: object) -> str | None:
+def _format(value: object) -> str | None:
     """Format a flag, a number or a sequence of these, and return None for any other value.
 
     Six digits hide the rounding of a float32 tensor.
@@ -232,6 +232,6 @@ def format_number(value: object) -> str | None:
     if isinstance(value, numbers.Real):
         return f"{float(value):.6g}"
     if isinstance(value, list | tuple):
-        elements = ", ".join(str(format_number(element)) for element in value)
+        elements = ", ".join(str(_format(element)) for element in value)
         return f"({elements})"
     return None

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 from reknit._compat.torch_internals import has_rng_tracker, joins_uneven_inputs
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.state.checks.restore_check import ScriptChanges
-from reknit.worker.state.checks.settings import LIMIT, Origin, SavedSettings, SettingsCheck
+from reknit.worker.state.checks.settings import LIMIT, check_settings, read_settings
 from reknit.worker.state.checks.verdict import Condition
 from reknit.worker.state.items import random_state
 from reknit.worker.state.items.items import Items, Options
@@ -71,7 +71,7 @@ class Loops:
         self._stack: list[OpenLoop] = []  # Outermost first.
         self.resume: LoopResume | None = None  # Set until the innermost saved loop is open.
         self._changes = ScriptChanges(group.rank, group.report, session.resume_check.note_change)
-        self._settings = SettingsCheck(group, session.resume_check)
+        self._settings: dict[str, str] = {}  # With which the script has started the training.
         # Enclosing loops receive only `GeneratorExit` when an inner loop itself raises an error.
         self._has_loop_error = False
         # The stateful streams that a loop has left early, by ID. The next loop may continue there,
@@ -107,33 +107,49 @@ class Loops:
         self.context.items = items
         self.context.device = items.device()
         self._skips = _SkippedSteps(session)
+        self._settings = {}
         self.resume = None
         saved = session.start_training(items, options)
         if saved is None:
-            self._settings.start_training(session.trainings.number, None)
             return
         self.resume = resume = LoopResume(self.context, saved, options)
         session.set_unfinished(not resume.frames[0].ended)
-        settings, edited_files = self._changes.read(resume.values["script"])
-        saved_settings = SavedSettings(
-            settings,
-            is_skipped=session.trainings.is_skipped,
-            has_ended=resume.frames[0].ended and not resume.frames[0].was_left,
-            is_resized=saved.resized,
-            is_planned=saved.header.planned,
-            is_edited=bool(edited_files) or session.resume_check.has_other_command(saved),
-        )
-        self._settings.start_training(session.trainings.number, saved_settings)
         if not session.trainings.is_skipped:
-            self._changes.report_edited(edited_files)
+            self._changes.compare_sources(resume.values["script"])
             self._skips.resume(*resume.values["skips"])
             session.batches.resume(saved, resume.values["batches"])
 
     def check_settings(
-        self, further: Mapping[str, Any], origin: Origin = "script", schedulers: Iterable[Any] = ()
+        self, further: Mapping[str, Any], *, is_trial: bool = False, is_tuned: bool = False
     ) -> None:
-        """Record the settings before the restore. See ``SettingsCheck.check``."""
-        self._settings.check(self.context.items, further, origin, schedulers)
+        """Add to the settings of the training, and compare them before the restore. Collective.
+
+        A finished training and a trial of a search must have their saved settings. In any other
+        training, a new random value cannot be distinguished from an edit, so it causes a warning.
+        """
+        session, resume = self.session, self.resume
+        if self._group.rank == 0:
+            self._settings = read_settings(self.context.items, further) | self._settings
+        if not resume:
+            return
+        saved = self._changes.saved_settings(resume.values["script"])
+        has_ended = resume.frames[0].ended and not resume.frames[0].was_left
+        is_extended = saved.get(LIMIT) != self._settings.get(LIMIT)
+        is_finished = session.trainings.is_skipped or (has_ended and not is_extended)
+        # A script may scale its settings with the world size, and a tuner measures them again.
+        may_differ = resume.saved.resized or is_tuned
+        if not (is_finished or is_trial):
+            if may_differ:
+                return
+            saved.pop(LIMIT, None)
+        check_settings(
+            saved,
+            self._settings,
+            self._group,
+            session.resume_check,
+            training=session.trainings.number,
+            must_match=is_trial or (is_finished and not may_differ),
+        )
 
     def end_training(self) -> None:
         """Release the objects of the training, so that the script can free their memory."""
@@ -422,8 +438,8 @@ class Loops:
     def complete_step(self, *, irregular: bool, resumable: bool) -> None:
         """Count a step, and save the state if that is due. See ``Session.step_completed``."""
         session = self.session
-        if self._changes.pending and self._changes.step_completed(self.context.items):
-            self._settings.edit_applied()
+        if self._changes.pending:
+            self._changes.step_completed(self.context.items)
         if session.step_work is None:
             session.step_work = step_work(self._stack[-1].iterable, self._group.size)
         session.step_completed(
@@ -514,7 +530,7 @@ class Loops:
             position=None,
             before_fetch=innermost.before_fetch,
             iterable_names=[],
-            script=self._changes.record(context.items, self._settings.current),
+            script=self._changes.record(context.items, self._settings),
             batches=session.batches.state_dict(),
             skips=(str(self._skips.steps), self._skips.loops),
             buckets=session.bucket_orders.read(),

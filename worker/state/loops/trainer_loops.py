@@ -187,7 +187,7 @@ class TrainerLoops:
     def _end_last_epoch(self, has_uncounted_step: bool) -> OpenLoop:
         self.end_epoch()
         if self._collected:  # A finished training runs no step after its restore.
-            self._collected.check_restored()
+            self._collected.check()
         if has_uncounted_step:
             # The loop over the batches is closed, so a resume could not return to this point.
             self._loops.complete_step(irregular=False, resumable=False)

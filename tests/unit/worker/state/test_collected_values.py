@@ -62,6 +62,10 @@ def concatenate(layer: Any, x: torch.Tensor) -> None:
 
 def append(layer: Any, x: torch.Tensor) -> None:
     layer.store.append(x)
+
+
+def append_and_count(layer: Any, x: torch.Tensor) -> None:
+    layer.store.append(x)
     layer.count += len(x)
 
 
@@ -73,14 +77,18 @@ def consume_every_third(layer: Any, x: torch.Tensor) -> None:
 
 
 COLLECTIONS: dict[str, tuple[Any, Step]] = {
-    "list with a counter": ([], append),
-    "consumed list": ([], consume_every_third),
+    "list": ([], append),
+    "consumed list": ([], lambda layer, x: append(layer, x) if len(x) % 3 else layer.store.clear()),
     "rarely extended list": ([], lambda layer, x: len(x) % 4 == 1 and layer.store.append(x)),
     "bounded deque": (collections.deque(maxlen=2), append),
     "dict": ({}, lambda layer, x: layer.store.update({len(x): x})),
-    "dict of lists": ({0: [], 1: []}, lambda layer, x: layer.store[len(x) % 2].append(x)),
     "list of dicts": ([], lambda layer, x: layer.store.append({"x": (x, "name")})),
     "list of floats": ([], lambda layer, x: layer.store.append(x.sum().item())),
+}
+UNSAVED_COLLECTIONS: dict[str, tuple[Any, Step]] = {
+    "list with a counter": ([], append_and_count),
+    "consumed list with a total": ([], consume_every_third),
+    "dict of lists": ({0: [], 1: []}, lambda layer, x: layer.store[len(x) % 2].append(x)),
     "concatenation": (None, concatenate),
     "concatenation from empty": (torch.empty(0), concatenate),
 }
@@ -98,12 +106,22 @@ def test_collection_survives_two_restarts(kind: str, saved_step: int) -> None:
     assert second.losses == third.losses == []
 
 
-def test_restore_keeps_the_containers_to_which_a_hook_refers() -> None:
-    process = Process(*COLLECTIONS["dict of lists"])
-    inner = process.layer.store[1]
-    process.resume(Process(*COLLECTIONS["dict of lists"]).train(1, 3))
-    assert process.layer.store[1] is inner
-    assert len(inner) == 2
+@pytest.mark.parametrize("saved_step", [1, 2, 3, 4])
+@pytest.mark.parametrize("kind", UNSAVED_COLLECTIONS)
+def test_other_collection_is_named_despite_two_restarts(kind: str, saved_step: int) -> None:
+    first = Process(*UNSAVED_COLLECTIONS[kind]).train(1, saved_step)
+    second = Process(*UNSAVED_COLLECTIONS[kind]).resume(first).train(saved_step + 1, 5)
+    third = Process(*UNSAVED_COLLECTIONS[kind]).resume(second).train(6, 8)
+    assert "model.0.store were not restored" in second.losses[0]
+    assert "model.0.store were not restored" in third.losses[0]
+
+
+def test_restore_keeps_the_container_to_which_a_hook_refers() -> None:
+    process = Process([], append)
+    store = process.layer.store
+    process.resume(Process([], append).train(1, 3))
+    assert process.layer.store is store
+    assert len(store) == 3
 
 
 def append_with_flag(layer: Any, x: torch.Tensor) -> None:
@@ -124,25 +142,25 @@ def append_with_flag(layer: Any, x: torch.Tensor) -> None:
 def test_collection_that_cannot_be_saved_is_named(
     monkeypatch: pytest.MonkeyPatch, step: Step, saved_step: int
 ) -> None:
-    monkeypatch.setattr(collected, "_COLLECTION_LIMITS", (10, 2**30))
+    monkeypatch.setattr(collected, "_MIN_TENSOR_BYTES", 2**26)
     process = Process([], step).resume(Process([], step).train(1, saved_step))
     assert process.layer.store == []
     [loss] = process.train(saved_step + 1, 6).losses
-    assert "model.0.store were not saved" in loss
+    assert "model.0.store were not restored" in loss
 
 
 def test_collection_that_the_script_restores_is_not_named() -> None:
     first = Process([], append_with_flag).train(1, 3)
     second = Process([], append_with_flag).resume(first)
-    second.layer.store = list(first.layer.store)
+    second.layer.store, second.layer.is_set_up = list(first.layer.store), True
     assert second.train(4, 6).losses == []
 
 
 @pytest.mark.parametrize(("saved_step", "losses"), [(2, 1), (3, 0)])
 def test_resize_names_a_collection_unless_it_is_empty(saved_step: int, losses: int) -> None:
-    first = Process([], consume_every_third).train(1, saved_step)
-    second = Process([], consume_every_third, is_resized=True).resume(first)
-    second.item.check_restored()
+    first = Process(*COLLECTIONS["consumed list"]).train(1, saved_step)
+    second = Process(*COLLECTIONS["consumed list"], is_resized=True).resume(first)
+    second.item.check()
     assert (second.layer.store, len(second.losses)) == ([], losses)
 
 
@@ -157,6 +175,9 @@ def fill_once(layer: Any, _: torch.Tensor) -> None:
     [
         (None, fill_once),
         (None, lambda layer, _: setattr(layer, "store", torch.zeros(LARGE))),
+        (None, lambda layer, x: setattr(layer, "store", torch.zeros(len(x) % 4))),
+        (None, lambda layer, x: setattr(layer, "store", {"x": torch.zeros(len(x) % 4)})),
+        (None, lambda layer, x: len(x) % 3 or setattr(layer, "store", (x, x))),
         (None, lambda layer, x: setattr(layer, "store", [Output(x)])),
         (None, lambda layer, x: setattr(layer, "store", Record(x))),
         ({}, lambda layer, _: layer.store.update(activation=torch.zeros(LARGE))),
@@ -172,10 +193,17 @@ def test_cache_or_overwritten_attribute_is_neither_saved_nor_named(
     assert Process(initial, step, is_resized=is_resized).resume(first).train(5, 8).losses == []
 
 
-def test_growing_cache_is_restored_with_its_length() -> None:
+def test_cache_by_length_is_not_named() -> None:
+    def add_mask(layer: Any, x: torch.Tensor) -> None:
+        layer.store.setdefault(len(x), torch.ones(len(x)))
+
+    assert Process({}, add_mask).resume(Process({}, add_mask).train(1, 6)).train(7, 8).losses == []
+
+
+def test_growing_cache_is_not_named() -> None:
     def extend(layer: Any, x: torch.Tensor) -> None:
         if layer.store is None or min(len(x), 3) > layer.length:
             layer.store, layer.length = x, len(x)
 
     second = Process(None, extend).resume(Process(None, extend).train(1, 4)).train(5, 6)
-    assert (len(second.layer.store), second.losses) == (3, [])
+    assert second.losses == []

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -174,7 +173,9 @@ def test_skipped_training_must_have_its_saved_settings(
     search.interrupt(trial, trials=2, step=12)
     for name, value in CHANGES.items():
         if (trial, name) != (with_state, "batch"):  # A skipped training runs no inner loop.
-            with pytest.raises(StateError, match=f"training 1 was saved with .* with {value},"):
+            with pytest.raises(
+                StateError, match=f"training 1 was saved with .* with (\\w+=)?{value},"
+            ):
                 search.run(trial, [{name: value}, {}])
             assert search.results == 0
 
@@ -185,38 +186,37 @@ def test_skipped_training_must_have_its_saved_settings(
 
 
 @pytest.mark.parametrize("trial", TRIALS)
-def test_first_trial_stops_when_a_failure_has_changed_its_rate(
+def test_last_training_must_have_its_settings_once_it_has_finished(
     search: Search, trial: Trial
 ) -> None:
-    search.interrupt(trial, trials=2, step=4)
+    search.run(trial, [{}])
     with pytest.raises(StateError, match=r"training 1 was saved with optimizer\.lr = 0\.1"):
-        search.run(trial, [{"lr": 0.2}, {}], restarts=1)
-    assert search.results == 0
+        search.run(trial, [{"lr": 0.2}])
+    search.run(trial, [{"lr": 0.2, "epochs": 3}])
 
 
-def test_later_trial_stops_when_a_failure_has_changed_any_setting(search: Search) -> None:
-    search.interrupt(with_state, trials=2, step=12)
-    with pytest.raises(StateError, match=r"training 2 was saved with Dropout\.p = 0\.1"):
-        search.run(with_state, [{}, {"dropout": 0.2}], restarts=1)
-
-
-def test_unexplained_change_stops_the_next_training_until_it_is_repeated(
-    search: Search, capfd: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("trial", TRIALS)
+@pytest.mark.parametrize("name", ["lr", "dropout"])
+def test_interrupted_training_with_other_settings_is_not_verified(
+    search: Search, trial: Trial, name: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    search.interrupt(with_state, trials=2, step=4)
-    for rate in (0.2, 0.3):
-        with pytest.raises(StateError, match="a further training starts"):
-            search.run(with_state, [{"lr": rate}, {}])
-    assert "resume verified" not in capfd.readouterr().err
-    search.run(with_state, [{"lr": 0.2}, {}])
+    search.interrupt(trial, trials=2, step=4)
+    search.run(trial, [{name: 0.2}, {}], restarts=1)
+    output = capfd.readouterr().err
+    assert "starts it with 0.2; if a search has drawn that value" in output
+    assert "resume verified" not in output
 
 
-@pytest.mark.parametrize("edit", ["command", "applied"])
-def test_deliberate_edit_survives_a_later_failure(search: Search, edit: str) -> None:
+def test_more_epochs_cause_no_warning(search: Search, capfd: pytest.CaptureFixture[str]) -> None:
+    search.interrupt(with_state, trials=1, step=4)
+    search.run(with_state, [{"epochs": 3}])
+    assert "warning" not in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+def test_deliberate_edit_survives_a_later_failure(search: Search, is_applied: bool) -> None:
     search.interrupt(with_state, trials=2, step=4)
-    if edit == "command":
-        search.patch.setattr(sys, "argv", [*sys.argv, "--lr=0.2"])
-    changes = [{"lr": 0.2, "applies_rate": edit == "applied"}, {}]
+    changes = [{"lr": 0.2, "applies_rate": is_applied}, {}]
     with pytest.raises(Failure):
         search.run(with_state, changes, fail_at=10)
     assert search.results == 1
