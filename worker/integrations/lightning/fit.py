@@ -252,7 +252,7 @@ class Fit:
         owners = {"module": trainer.lightning_module, "datamodule": trainer.datamodule}
         settings = {
             "hparams": {name: _compat.initial_hparams(owner) for name, owner in owners.items()},
-            LIMIT: f"max_epochs={trainer.max_epochs}, max_steps={trainer.max_steps}",
+            LIMIT: {"max_epochs": trainer.max_epochs, "max_steps": trainer.max_steps},
             "gradient_clip_val": trainer.gradient_clip_val or 0,
         }
         self._loops.check_settings(settings, is_tuned=_has_tuned.is_set())

@@ -462,7 +462,7 @@ def _settings(trainer: Any) -> dict[str, Any]:
         "trial": trainer.state.trial_params,
         "args": {name: getattr(args, name, None) for name in names},
         "global_batch_size": trainer.get_total_train_batch_size(args),
-        LIMIT: f"num_train_epochs={args.num_train_epochs:g}, max_steps={args.max_steps}",
+        LIMIT: {"max_steps": args.max_steps, "num_train_epochs": args.num_train_epochs},
         "config": {name: value for name, value in config.items() if isinstance(value, float)},
         "lora_alpha": {
             name: getattr(adapter, "lora_alpha", None)

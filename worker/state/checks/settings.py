@@ -56,10 +56,20 @@ def read_settings(items: Items, further: Mapping[str, Any]) -> dict[str, str]:
             layers = [layer for layer in item.modules() if isinstance(layer, nn.Dropout)]
             rates = {_initial_dropout.setdefault(layer, layer.p) for layer in layers}
             settings.update(_flatten(f"{name}.dropout", sorted(rates)))
-    settings.update(_flatten("", further))
-    if LIMIT in further:
-        settings[LIMIT] = str(further[LIMIT])
-    return settings
+    for name, limit in further.get(LIMIT, {}).items():
+        if limit is not None:  # Unlike other settings, a limit may be large.
+            settings[f"{LIMIT}.{name}"] = f"{limit:.15g}"
+    return settings | dict(_flatten("", further))
+
+
+def raised_limits(saved: Mapping[str, str], current: Mapping[str, str]) -> set[str]:
+    """Return the names of the limits that have changed, but were not lowered. -1 is no limit."""
+    return {
+        name
+        for name in saved.keys() & current.keys()
+        if name.startswith(f"{LIMIT}.") and saved[name] != current[name]
+        if not 0 <= float(current[name]) < float(saved[name])
+    }
 
 
 def check_settings(

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 from reknit._compat.torch_internals import has_rng_tracker, joins_uneven_inputs
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.state.checks.restore_check import ScriptChanges
-from reknit.worker.state.checks.settings import LIMIT, check_settings, read_settings
+from reknit.worker.state.checks.settings import LIMIT, check_settings, raised_limits, read_settings
 from reknit.worker.state.checks.verdict import Condition
 from reknit.worker.state.items import random_state
 from reknit.worker.state.items.items import Items, Options
@@ -134,14 +134,14 @@ class Loops:
             return
         saved = self._changes.saved_settings(resume.values["script"])
         has_ended = resume.frames[0].ended and not resume.frames[0].was_left
-        is_extended = saved.get(LIMIT) != self._settings.get(LIMIT)
-        is_finished = session.trainings.is_skipped or (has_ended and not is_extended)
+        raised = raised_limits(saved, self._settings)
+        is_finished = session.trainings.is_skipped or (has_ended and not raised)
         # A script may scale its settings with the world size, and a tuner measures them again.
         may_differ = resume.saved.resized or is_tuned
         if not (is_finished or is_trial):
             if may_differ:
                 return
-            saved.pop(LIMIT, None)
+            saved = {name: saved[name] for name in saved.keys() - raised}
         check_settings(
             saved,
             self._settings,
@@ -167,7 +167,7 @@ class Loops:
         if depth == 0:
             limit = iterable.stop if isinstance(iterable, range) else None
             batch_size = iterable.batch_size if isinstance(iterable, DataLoader) else None
-            self.check_settings({LIMIT: limit, "batch_size": batch_size})
+            self.check_settings({LIMIT: {"stop": limit}, "batch_size": batch_size})
         ordinal = self._next_ordinal()
         if ordinal:
             self._group.report_once(

@@ -87,7 +87,6 @@ COLLECTIONS: dict[str, tuple[Any, Step]] = {
 }
 UNSAVED_COLLECTIONS: dict[str, tuple[Any, Step]] = {
     "list with a counter": ([], append_and_count),
-    "consumed list with a total": ([], consume_every_third),
     "dict of lists": ({0: [], 1: []}, lambda layer, x: layer.store[len(x) % 2].append(x)),
     "concatenation": (None, concatenate),
     "concatenation from empty": (torch.empty(0), concatenate),
@@ -114,6 +113,13 @@ def test_other_collection_is_named_despite_two_restarts(kind: str, saved_step: i
     third = Process(*UNSAVED_COLLECTIONS[kind]).resume(second).train(6, 8)
     assert "model.0.store were not restored" in second.losses[0]
     assert "model.0.store were not restored" in third.losses[0]
+
+
+@pytest.mark.parametrize(("saved_step", "losses"), [(2, 0), (3, 1), (4, 1)])
+def test_consumed_list_is_named_once_its_total_has_changed(saved_step: int, losses: int) -> None:
+    first = Process([], consume_every_third).train(1, saved_step)
+    second = Process([], consume_every_third).resume(first).train(saved_step + 1, 8)
+    assert len(second.losses) == losses
 
 
 def test_restore_keeps_the_container_to_which_a_hook_refers() -> None:

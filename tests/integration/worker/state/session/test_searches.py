@@ -173,9 +173,7 @@ def test_skipped_training_must_have_its_saved_settings(
     search.interrupt(trial, trials=2, step=12)
     for name, value in CHANGES.items():
         if (trial, name) != (with_state, "batch"):  # A skipped training runs no inner loop.
-            with pytest.raises(
-                StateError, match=f"training 1 was saved with .* with (\\w+=)?{value},"
-            ):
+            with pytest.raises(StateError, match=f"training 1 was saved with .* with {value},"):
                 search.run(trial, [{name: value}, {}])
             assert search.results == 0
 
@@ -185,13 +183,15 @@ def test_skipped_training_must_have_its_saved_settings(
     assert "reknit: warning" not in output
 
 
-@pytest.mark.parametrize("trial", TRIALS)
-def test_last_training_must_have_its_settings_once_it_has_finished(
+@pytest.mark.parametrize("trial", TRIALS[1:])
+def test_last_trainer_must_have_its_settings_once_it_has_finished(
     search: Search, trial: Trial
 ) -> None:
     search.run(trial, [{}])
     with pytest.raises(StateError, match=r"training 1 was saved with optimizer\.lr = 0\.1"):
         search.run(trial, [{"lr": 0.2}])
+    with pytest.raises(StateError, match=r"training 1 was saved with limit\."):
+        search.run(trial, [{"epochs": 1}])
     search.run(trial, [{"lr": 0.2, "epochs": 3}])
 
 
