@@ -37,6 +37,8 @@ from reknit.worker.process import agent_channel, script_runner, sigterm
 from .checkpoints.rank_checkpoints import Checkpoints
 
 _POLL_MILLISECONDS = 100
+# A scheduler signals all processes of a node within this time.
+_STOP_REQUEST_SECONDS = 2.0
 
 
 class AgentLink:
@@ -93,9 +95,12 @@ class AgentLink:
                     case agent_channel.EventLogReplaced():
                         self._checkpoints.event_log = message.event_log
 
-    def _is_signal_urgent(self) -> bool:
+    def _is_signal_urgent(self, number: int) -> bool:
         try:
             self.poll()
+            # Timeout decorators interrupt their own process with SIGINT, and catch the exception.
+            if number == signal.SIGINT and not self._wait_for_stop(_STOP_REQUEST_SECONDS):
+                return True
         except (EOFError, OSError):
             return True  # A graceful stop needs the agent.
         return self.is_terminating
@@ -140,12 +145,17 @@ class AgentLink:
     def allow_resize(self) -> None:
         """Let a deferred resize proceed, and block until its stop has started."""
         agent_channel.send(self._socket, agent_channel.ResizeAllowed())
+        self._wait_for_stop(math.inf)
+
+    def _wait_for_stop(self, seconds: float) -> bool:
+        deadline = time.monotonic() + seconds
         poller = select.poll()
         poller.register(self._socket, select.POLLIN)
-        while self.stop is None and not self.is_terminating:
+        while self.stop is None and not self.is_terminating and time.monotonic() < deadline:
             # The signal handler may consume the awaited message, so the wait needs a timeout.
             poller.poll(_POLL_MILLISECONDS)
             self.poll()
+        return self.stop is not None
 
     def wait_for_signal(self) -> None:
         """Let the agent send its stop signal. This returns only if the script handles it."""
@@ -162,12 +172,12 @@ class AgentLink:
 class DeferredSignals:
     """Records a stop signal in ``pending``, and delivers it to the previous handler later.
 
-    The handler runs between any two statements, so neither it nor ``is_urgent`` may block. It can
+    The handler runs between any two statements, so ``is_urgent`` must not take a lock. It can
     remain reachable after :meth:`stop`, and then passes signals on. Create one instance for each
     process, because its fork and exit hooks are never removed.
     """
 
-    def __init__(self, numbers: Collection[int], is_urgent: Callable[[], bool]) -> None:
+    def __init__(self, numbers: Collection[int], is_urgent: Callable[[int], bool]) -> None:
         self._numbers = sorted(numbers)
         self._is_urgent = is_urgent
         self._owner_pid = os.getpid()
@@ -280,7 +290,7 @@ class DeferredSignals:
                 self._call_previous(number, frame)
             return
         self.pending = number
-        if not self._deferring.value or self._is_urgent():
+        if not self._deferring.value or self._is_urgent(number):
             self.deliver(frame)
 
 

@@ -171,7 +171,7 @@ class Allocation:
             # The tasks have the same command, but must not resume each other's checkpoints.
             given, suffix = settings.job.job, f"task{task}"
             if given and not given.endswith(f"-{suffix}"):
-                settings = settings.with_value("job", name_from(given, suffix), "--slurm")
+                settings = settings.with_value("job", name_from(f"{given}-{suffix}"), "--slurm")
         self._settings = settings
         self._command = command
         self._home = home
@@ -248,7 +248,7 @@ class Allocation:
         script, *args = self._command
         command = JobSubmitted(run="", script=script, args=tuple(args), slots=job.slots)
         last = RunRecords.at(root, job.job).latest()
-        if not last or not last.completed or last.difference_from(command):
+        if not last or not last.completed or last.seed != job.seed or last.difference_from(command):
             return None
         # A script with its own checkpoints may exit with code 0 in order to continue in a chain.
         saved_runs = map(run_of_listed, list_checkpoints(root, job.job))

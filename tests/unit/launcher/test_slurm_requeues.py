@@ -15,6 +15,9 @@ from typing import Any
 import pytest
 
 from reknit._utils.errors import UsageError
+from reknit.checkpoint.commit import RunRecords
+from reknit.checkpoint.directory import write_manifest
+from reknit.checkpoint.manifest import INDEX_NUMBER, Manifest, StoredFile
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
 from reknit.config.torchrun_flags import interpret
@@ -201,6 +204,27 @@ def test_each_task_of_an_array_is_a_job_of_its_own(
     monkeypatch.setenv("SLURM_ARRAY_JOB_ID", "6")
     monkeypatch.setenv("SLURM_ARRAY_TASK_ID", task)
     assert container(job=given).configure().job.job == job
+
+
+def test_completed_job_is_skipped_only_with_the_same_seed(container: Any, tmp_path: Path) -> None:
+    records = RunRecords(tmp_path, "j")
+    records.claim(JobSubmitted("r", "train.py", seed=1, term=1), "log")
+    records.record_completion("r", "log")
+    index = StoredFile(number=INDEX_NUMBER, bytes=0, hash="", worker="w")
+    saved = Manifest(checkpoint="r-1", number=1, job="j", run="r", step=1, index=index, chunks=())
+    (tmp_path / "j" / saved.directory).mkdir()
+    write_manifest(tmp_path / "j" / saved.directory, saved)
+
+    with pytest.raises(slurm.AlreadyCompleted, match="--resume never"):
+        container(checkpoint_dir=str(tmp_path), seed=1).skip_if_completed()
+    container(checkpoint_dir=str(tmp_path), seed=2).skip_if_completed()
+
+
+def test_long_names_of_array_tasks_stay_different(container: Any, monkeypatch: Any) -> None:
+    monkeypatch.setenv("SLURM_ARRAY_JOB_ID", "6")
+    monkeypatch.setenv("SLURM_ARRAY_TASK_ID", "2")
+    first, second = (container(job="j" * 60 + end).configure().job.job for end in ("-lr1", "-lr2"))
+    assert first != second
 
 
 @pytest.mark.usefixtures("container")

@@ -100,6 +100,8 @@ def _repeat(entry: Import, script_directory: str, agent: socket.socket) -> None:
     sys.path[:] = path
     try:
         importlib.import_module(entry.module)
+    except KeyboardInterrupt:  # A scheduler has sent SIGINT to all processes.
+        os._exit(1)
     except BaseException as error:  # noqa: BLE001 - The process is in an unknown state, whatever was raised.
         summary = f"{type(error).__name__}: {error}"
         channel.send(agent, channel.ImportFailed(entry.module, summary[:_MAX_ERROR_CHARACTERS]))

@@ -49,6 +49,7 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     args: tuple[str, ...] = ()  # Known only from the event log.
     args_hash: str | None = None  # Replaces `args` in a stored record.
     slots: int = 0
+    seed: int = -1
     resume_run: str = ""
     first_run: str = ""
     requeue_key: str = ""

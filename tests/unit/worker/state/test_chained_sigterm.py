@@ -15,7 +15,7 @@ from reknit.worker.state.stopping import DeferredSignals
 def test_chaining_handler_receives_the_signal_once(is_urgent: bool) -> None:
     received = []
     original = signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    sigterm = DeferredSignals([signal.SIGTERM], lambda: is_urgent)
+    sigterm = DeferredSignals([signal.SIGTERM], lambda _: is_urgent)
 
     def handler(number, frame):
         received.append(number)
@@ -37,7 +37,7 @@ def test_chaining_handler_receives_the_signal_once(is_urgent: bool) -> None:
 @pytest.fixture
 def deferring() -> Iterator[DeferredSignals]:
     original = signal.signal(signal.SIGTERM, lambda *_: None)
-    sigterm = DeferredSignals([signal.SIGTERM], lambda: False)
+    sigterm = DeferredSignals([signal.SIGTERM], lambda _: False)
     sigterm.start()
     yield sigterm
     sigterm.stop()
@@ -71,7 +71,7 @@ def test_parent_defers_when_forked_child_has_run_exit_hook(deferring: DeferredSi
 def test_each_signal_reaches_its_own_handler_only_when_it_is_delivered() -> None:
     received = []
     original = signal.signal(signal.SIGUSR2, lambda number, _: received.append(number))
-    signals = DeferredSignals([signal.SIGTERM, signal.SIGUSR2], lambda: False)
+    signals = DeferredSignals([signal.SIGTERM, signal.SIGUSR2], lambda _: False)
     try:
         signals.start()
         assert signal.SIGUSR2 not in signals.replaced_defaults

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _thread
 import os
 import signal
 import threading
@@ -13,7 +14,8 @@ import pytest
 from harness.waiting import TIMEOUT
 from reknit.events import CheckpointFailed
 from reknit.worker.process import agent_channel as channel
-from reknit.worker.process import script_runner
+from reknit.worker.process import script_runner, sigterm
+from reknit.worker.state import stopping
 from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints
 from reknit.worker.state.group import Group
 from reknit.worker.state.stopping import AgentLink
@@ -198,3 +200,31 @@ def test_rank_waits_until_the_signal_has_been_sent(monkeypatch: pytest.MonkeyPat
 
         assert channel.receive(agent_end)[0] == channel.ReadyToStop()
         assert not channel.has_message(rank_end)
+
+
+@pytest.mark.parametrize("is_stopping", [False, True])
+def test_sigint_is_deferred_only_if_the_agent_requests_a_stop(
+    monkeypatch: pytest.MonkeyPatch, is_stopping: bool
+) -> None:
+    """Timeout decorators interrupt the main thread, and catch the `KeyboardInterrupt`."""
+    monkeypatch.setenv(sigterm.STOP_SIGNALS_VARIABLE, "SIGINT")
+    monkeypatch.setattr(stopping, "_STOP_REQUEST_SECONDS", TIMEOUT if is_stopping else 0, False)
+    received = []
+    original = signal.signal(signal.SIGINT, lambda number, _: received.append(number))
+    agent_end, rank_end = channel.pair()
+    with agent_end, rank_end:
+        link = AgentLink(rank_end, Checkpoints(Group(), rank_end, run_context("unused")), grace=1)
+        message = channel.StopRequested(leaving=True, deadline=0, checkpoint_seconds=None)
+        request = threading.Timer(0.05, channel.send, (agent_end, message))
+        try:
+            link.enter_loop()
+            if is_stopping:  # The scheduler has signaled the rank before the agent.
+                request.start()
+            _thread.interrupt_main()
+            if is_stopping:
+                request.join()
+        finally:
+            link.leave_loop()
+            signal.signal(signal.SIGINT, original)
+
+    assert received == ([] if is_stopping else [signal.SIGINT])
