@@ -16,8 +16,8 @@ help:  ## List the targets
 
 setup: $(STAMP)  ## Create .venv and install reknit in editable mode, with the test dependencies
 
-# The stamp files are written last, so that an interrupted installation is repeated. The test dependencies (transformers,
-# Lightning, datasets) double the installation time, so the demo does not install them.
+# The stamp files are written last, so that an interrupted installation is repeated. The demo does not install the test
+# dependencies, such as Lightning and datasets, which take much longer.
 $(STAMP): $(READY)
 	@rm -f $@
 	@$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt -e '.[dev,examples]'
@@ -27,7 +27,7 @@ $(READY): pyproject.toml constraints.txt
 	@rm -f $@
 	@$(BIN)/python -m pip --version >/dev/null 2>&1 || { $(new-venv); }
 	@echo "Installing into $(VENV). This takes a few minutes the first time, because torch is large."
-	@$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt -e '.[examples]'
+	@$(BIN)/python -m pip install --disable-pip-version-check -c constraints.txt -e '.[examples,transformers]'
 	@# pip does not compile an editable install, so with PYTHONDONTWRITEBYTECODE every process would compile it again.
 	@$(BIN)/python -m compileall -q src services worker
 	@$(BIN)/python -c "import torch; print('torch', torch.__version__, \
@@ -50,9 +50,9 @@ else echo "No Python from 3.11 to 3.14 among: $(PYTHON). To use a different one:
 exit 1
 endef
 
-demo: $(READY)  ## Survive a kill and a NaN in restart mode, and a kill in ring mode
-	@$(BIN)/python examples/demo/restart_mode.py
+demo: $(READY)  ## Survive a kill in ring mode, and a kill and a NaN in restart mode
 	@$(BIN)/python examples/demo/ring_mode.py
+	@$(BIN)/python examples/demo/restart_mode.py
 
 # `python -m pytest` would add this directory to sys.path, and make services/ and worker/ importable under a second name.
 # Whole files are distributed among the CPUs, because the tests of a file can share a broker or a job.

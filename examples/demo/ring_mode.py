@@ -1,4 +1,4 @@
-"""Shows a job in ring mode that loses one of three workers and finishes the interrupted step.
+"""Shows an unchanged Trainer that loses one of three workers and finishes the interrupted step.
 
 The timeline is taken from the job's event log. The exit code is 1 if any printed check fails.
 """
@@ -17,9 +17,9 @@ from typing import Any
 
 from commands import REKNIT, announce, print_checks, query, running, temporary_state_directory
 
-SCRIPT = str(Path(__file__).resolve().parents[1] / "digits.py")
+SCRIPT = str(Path(__file__).resolve().parents[1] / "digits_trainer.py")
 WORKERS = 3
-SLOTS = 6
+SLOTS = 6  # The gradient accumulation of the script.
 EPOCHS = (30, 60, 120)
 """A fast machine may need a longer run for the replacement to join before the end."""
 
@@ -59,7 +59,7 @@ def training_members(lines: list[str]) -> list[dict[str, Any]]:
 
 
 def train_with_kill(job_flag: str, script: list[str]) -> Recovery:
-    flags = ("--ring", job_flag, f"--nproc-per-node={WORKERS}")
+    flags = ("--ring", "--attach", job_flag, f"--nproc-per-node={WORKERS}")
     with running(*REKNIT, "run", *flags, *script, echo=True) as job:
         job.wait_until(lambda: "dashboard" in job.output)
         with running(*REKNIT, "events", "--follow", "--json", job_flag) as log:
@@ -96,16 +96,16 @@ def have_survivors_continued(recovery: Recovery) -> bool:
 
 
 def parse_result(output: str) -> dict[str, Any]:
-    """Return the accuracy and the digest of the weights that `digits.py` has printed."""
+    """Return the accuracy and the digest of the weights that the script has printed."""
     return json.loads(re.findall(r'\{"accuracy".*?\}', output)[-1])
 
 
 def main() -> int:
-    with temporary_state_directory():
+    with temporary_state_directory() as directory:
         for epochs in EPOCHS:
-            announce(f"Ring mode: {WORKERS} workers train a classifier for {epochs} epochs.")
+            announce(f"Ring mode: {WORKERS} workers run an unchanged Trainer for {epochs} epochs.")
             job_flag = f"--job=digits-{epochs}"
-            script = [SCRIPT, f"--epochs={epochs}", f"--slots={SLOTS}"]
+            script = [SCRIPT, f"--epochs={epochs}", f"--output={directory / 'output'}"]
             recovery = train_with_kill(job_flag, script)
             if recovery.events_of("worker.caught_up"):
                 break
@@ -113,7 +113,7 @@ def main() -> int:
         announce("The event log shows what happened after the kill.")
         print_timeline(recovery)
 
-        announce("The same script runs in a single process, without failures.")
+        announce("The same script runs under plain `python`, without reknit.")
         with running(sys.executable, *script) as reference:
             ledger = query("ledger", "verify", job_flag)
             expected = parse_result(reference.wait())

@@ -24,7 +24,7 @@ def test_every_benchmark_and_stored_result_has_a_table() -> None:
 
 def test_page_has_only_commands_when_nothing_is_stored(tmp_path: Path) -> None:
     page = published.page(tmp_path)
-    assert "| --- |" not in page.partition("## Limits")[0]
+    assert "| --- |" not in page.partition("## Restart mode")[2]
     assert all(
         published.BENCHMARKS[name].command in page
         for name in published.BENCHMARKS.keys() - {"slurm"}
