@@ -11,8 +11,8 @@ runs the broker and the services, and is replaced like any other.
 
 With `--unattended`, such a cluster runs a job in restart mode on two nodes, with one spare and
 default settings. There are 29 small bursts at even intervals, and no node is replaced. Halfway
-through, the device of one node breaks for good, and the job must leave that node and no other. The
-reference is the same script without reknit's lines under torchrun.
+through, the device of one node breaks for good, and the job must exclude that node and no other.
+The reference is the same script without reknit's lines under torchrun.
 
 In all cases, the memory, descriptors and threads of each process must level off, and so must the
 files. The median of the last third of each series may exceed that of the first third only slightly.

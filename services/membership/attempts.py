@@ -53,7 +53,7 @@ class Attempt(Struct):
     stopping: bool = False  # Whether the pause has been published.
     failure: WorkerFailed | None = None  # The published root cause.
     has_hang_expired: bool = False  # Whether that is an expiry of `--stuck-after`.
-    # The script is not known to resume, but cannot have trained, so a bad node may be left.
+    # The script is not known to resume, but cannot have trained, so a bad node may be excluded.
     has_failed_to_start: bool = False
     checked_nodes: set[str] = set()  # Those that run a check if they are blamed.
 

@@ -43,7 +43,7 @@ SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 10
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_month_with_spares_leaves_each_broken_node_and_no_other(seed: int) -> None:
+def test_month_with_spares_excludes_each_broken_node_and_no_other(seed: int) -> None:
     """There is one incident per day, which is three times the published rate."""
     choices = random.Random(seed)
     job = FaultyJob(NAMES[:64], NAMES[64:], exit_on_bad_node=True)
@@ -138,7 +138,7 @@ def test_fault_of_a_node_ends_on_other_nodes(form: str, text: str, interval: flo
 
 @pytest.mark.parametrize("interval", [0, 300])
 @reports_of("script")
-def test_fault_of_the_script_costs_few_requeues_and_leaves_no_node_blamed(
+def test_fault_of_the_script_costs_few_requeues_and_blames_no_node_in_the_end(
     form: str, text: str, interval: float
 ) -> None:
     jobs = run_with_requeues(lambda nodes: nodes[1], symptom_of(form, text), interval)

@@ -5,8 +5,8 @@ therefore hold its result, and a recovery resends nothing.
 
 The script waits for its peers in `start`, `run_step`, `evaluate`, `follow_main` and `finish`. Each
 of them starts its exchange by passing a proposal around the ring. Unless all members propose the
-same step with the same digests, a handshake follows, wherever each of them is. It repairs one kind
-of difference, and is repeated until none is left, when the ring is *settled*.
+same step with the same digests, a handshake follows, even if they wait in different methods. Each
+handshake repairs one kind of difference. When no difference remains, the ring is *settled*.
 """
 
 from __future__ import annotations
@@ -65,12 +65,63 @@ _DIVERGENCE_HINT = (
 class RingCore:
     """One worker's part in the protocol.
 
+    These are its Boolean flags. Those with an asterisk are initially true.
+
+    Flag and meaning                    Set by                         Cleared by
+    ---------------------------------   ----------------------------   -----------------------------
+    is_exact                            The constructor's argument.    Never changes.
+      Healthy workers compute bitwise
+      identical gradients.
+
+    is_main                             `_handshake`, if it chooses    `_handshake`, if it chooses
+      This worker is a Trainer's main   this worker.                   another worker.
+      process.
+
+    _is_settled                         `_repair`, if no difference    The start of each
+      All members agree on the state    remains.                       `_handshake`, a broken link,
+      and on the owners of the slots,                                  and a `_commit` that switches
+      so they may compute or save.                                     to the next generation.
+
+    _negotiates *                       `_connect`, for each new       `_sum_and_vote`, after a sum.
+      The next sum must select the      ring.
+      transport.
+
+    _has_retried                        `_propose`, at the step's      `begin_step`.
+      This step was computed again      first non-finite result.
+      because of NaN or Inf.
+
+    _is_intact *                        `_adopt`, after a restore or   `_discard_state`, if this
+      The state in memory belongs to    a transfer.                    worker is outvoted, receives
+      `position`, even if the run has                                  a state, or finds that its
+      advanced further.                                                script has changed a received
+                                                                       state.
+
+    _is_verified *                      `_propose`, if all digests     `_transfer_state`, on a
+      The weights are not an            agree, including that of any   receiver.
+      unchecked copy, so they count     frozen base.
+      as an independent vote.
+
+    _is_proven *                        `_commit`, if this worker      `_transfer_state`, on a
+      This worker has started with      took part in the step's        receiver, if any source is
+      the run or passed an audit, so    audit. `_transfer_state`, on   past `start`.
+      a later audit prefers its         a receiver, if all sources
+      result.                           are in `start`.
+
+    _has_script_diverged                `_blame_script`.               Never.
+      The script has updated the
+      weights differently once, so a
+      repetition evicts the worker.
+
+    _has_reported_kernels               `_judge_audit`, when it        Never.
+      This worker has published a       publishes that event.
+      `JobInexact`, and omits further
+      ones about kernels.
+
     Attributes:
-        is_exact: Whether healthy workers compute bitwise identical gradients.
-        notes, audit: The caller's `Compute` function adds to these and to `gradients`.
+        notes, audit: The outputs of this step's slots, and the digests of its audited slots. The
+            caller's `Compute` function adds to both, and to `gradients`.
         reassigned: The slots of this step that a recovery has given to new owners.
         save_error: Why the final state is not saved, once the run has finished.
-        is_main: Whether the latest handshake has chosen this worker as a Trainer's main process.
     """
 
     job: Job
@@ -92,20 +143,22 @@ class RingCore:
         self.is_main = False
 
         self._is_settled = False
-        self._negotiates = True  # The first sum of each ring selects the transport.
+        self._negotiates = True
         self._voted: tuple[Commit, Sum] | None = None
         self._used_slots = 0
-        self._has_retried = False  # This step was computed again because of NaN or Inf.
-        self._results: dict[str, dict[str, Any]] = {}  # See `Report.results`.
+        self._has_retried = False
+        # The results of evaluations and decisions since the latest commit, by key.
+        self._results: dict[str, dict[str, Any]] = {}
 
-        # What this worker knows about its own state. `Report` describes what it shares.
-        self._is_intact = True  # The state belongs to `position`, even if that is outdated.
+        # What this worker knows about its own state. It shares most of this in its `Report`.
+        self._is_intact = True
         self._is_verified = True
         self._is_proven = True
         self._entry_step = 0
         self._initial_digest = self.replica.state_digest()
         self._restorable_steps = self.saving.restorable_step()
-        self._loaded_digest: int | None = None  # Of a received state, until `begin_step`.
+        # The digest of a state that was just received, until `begin_step` has compared it.
+        self._loaded_digest: int | None = None
         self._has_script_diverged = False
         self._has_reported_kernels = False
 
@@ -166,7 +219,9 @@ class RingCore:
                     self._results[key] = known[0]
                 elif not missing:
                     self._results[key] = agreement.ordered_means(scores[n] for n in range(count))
-                elif not agreement.missed_commit(reports):  # Otherwise more members will join.
+                elif not agreement.missed_commit(reports):
+                    # Members that have missed the commit will join the evaluation, so the division
+                    # of the micro-batches waits for them.
                     place = [peer.worker for peer in peers].index(self.job.worker)
                     share = missing[place :: len(peers)]
             scores |= {number: score(number) for number in share}
@@ -197,17 +252,18 @@ class RingCore:
     def finish(self, *, can_continue: bool) -> None:
         """Agree on the final state and save it, which sets `membership.has_finished`.
 
-        With `can_continue`, this also returns if a rollback has left further steps to run.
+        With `can_continue`, this also returns if further steps remain after a rollback.
 
         With `membership.ends_with_main`, only the main process returns from a run that was not
         interrupted. The other members wait in a further handshake, in which one of them succeeds
         the main process if that fails.
 
         Raises:
-            Left: If the script has left its loop early, and the run continues without this worker.
-                Also raised when the main process has ended the run.
+            Left: If the script has broken out of its loop, and the run continues without this
+                worker. Also raised when the main process has ended the run.
         """
-        self._voted = None  # The script would not step its optimizer.
+        # Forget any vote. The script is past its loop, so it could not apply that step's sum.
+        self._voted = None
         while not self.membership.has_finished and (self.position.is_at_end or not can_continue):
             with self._surviving_failures():
                 self.gradients.begin_step(self.position.step, 0)
@@ -239,10 +295,12 @@ class RingCore:
             self._is_settled = False
             membership.disconnect(error)
         except (ReknitError, Left) as error:
-            membership.error = error  # Catching it does not make the script a member again.
+            # Store the error, so that later calls raise it again if the script catches it.
+            membership.error = error
             raise
         except BaseException:
-            # A signal handler of the script may have raised in the middle of a message.
+            # A signal handler of the script may have raised in the middle of a message, after which
+            # the links cannot be used.
             if membership.links is not None and membership.links.size > 1:
                 membership.abort()
             raise
@@ -264,7 +322,7 @@ class RingCore:
         )
         self.audit.select(position, self.job.worker, self._used_slots, is_due=is_audited)
 
-        # If the links are aborted, the peers are waiting for the recovery.
+        # Skip the remaining slots if the links are aborted, because the peers await the recovery.
         for slot in own:
             if slot not in self.gradients.computed and not links.is_aborted:
                 yield from compute(slot, False)
@@ -299,8 +357,9 @@ class RingCore:
         )
         is_finite = not nonfinite and all(attempt.is_finite for attempt in self.audit.attempts)
         if not is_finite and not self._has_retried:
-            # A transient fault disappears, whereas an overflow or a bad sample recurs and reaches
-            # the script. The finite slots are dropped too, because they share the sums.
+            # Compute the step once more. A transient fault then disappears, whereas an overflow or
+            # a bad sample recurs and reaches the script. The finite slots are dropped too, because
+            # their gradients were added to the same sums.
             self._has_retried = True
             self.gradients.keep(range(0))
             self.audit.attempts.clear()
@@ -312,7 +371,7 @@ class RingCore:
         checksum = self.audit.checksum(position)
         plan = membership.plan
         is_new_plan = plan.generation == world.generation and plan.owners != position.owners
-        # Reading all weights is too expensive for ordinary steps.
+        # Searching all weights for NaN is too expensive for ordinary steps.
         checks_for_nan = position.is_checkpointed or position.was_nonfinite
         own = Proposal(
             digests=None if checksum is None else digests,
@@ -343,7 +402,8 @@ class RingCore:
             position.total = position.step
             return None
 
-        if digests.base or not self.replica.base:  # Until then, a copied base must not vote.
+        # A received frozen base stays unverified until a step has compared its digest.
+        if digests.base or not self.replica.base:
             self._is_verified = True
         commit = agreement.decide(
             proposal,
@@ -387,7 +447,8 @@ class RingCore:
         self.batches.advance_after_commit(commit.step, commit.proposal.lanes)
         self.position.advance(commit, is_data_exhausted=self.batches.is_exhausted())
         self.job.on_committed(commit)
-        # A member that has missed the commit is already in a later ring.
+        # Switch to the next generation. A member that commits late, during a handshake, is not
+        # settled, and has already switched.
         if commit.proposal.switches and self._is_settled and not commit.stops:
             self._is_settled = False
             self.membership.disconnect()
@@ -407,7 +468,8 @@ class RingCore:
                 is_at_end=self.position.is_at_end, has_unsaved=self._has_unsaved_steps
             ):
                 self._negotiates = True
-                self.ledger.mark_unsent()  # Their publisher may have failed.
+                # Send the ledger's records again, because their publishing member may have failed.
+                self.ledger.mark_unsent()
                 self.job.on_waiting()
                 membership.check().connect()
                 self.job.on_connected()
@@ -476,14 +538,16 @@ class RingCore:
         )
         self.is_main = agreement.main_process(reports).worker == self.job.worker
 
-        # Such members return to their scripts, and the others wait for their next call.
+        # A member that has missed a commit or runs an evaluation must return to its script first.
+        # The repair is postponed until that script calls the ring again.
         if agreement.missed_commit(reports) or any(report.evaluation for report in reports):
             return reports
         self._voted = None
         try:
             self._repair(links, reports)
         except Diverged:
-            # A peer that has not received the reports would continue without this worker.
+            # Wait until all peers have the reports, and thus raise the same error. A peer without
+            # them would only see a broken link, and would continue without this worker.
             with contextlib.suppress(LinkBroken):
                 links.all_gather(bool, True)
             raise
@@ -593,7 +657,9 @@ class RingCore:
         sending = {report.activity for report in reports if report.worker in sources}
         receiving = {report.activity for report in reports if report.worker not in sources}
         if "start" in sending and "step" in receiving:
-            return  # The state still lacks the script's changes before its micro-batch loop.
+            # A source has not yet run the script's lines before the micro-batch loop, which may
+            # change the state. A receiver that is already past those lines would miss the changes.
+            return
         forwards = reports[(links.rank + 1) % links.size].worker not in sources
 
         # Only the tensors that some receiver lacks are sent, so a frozen base usually is not.
@@ -609,7 +675,8 @@ class RingCore:
         omitted = links.fold(cast(Any, set[int] | None), intersect) or set()
         self.job.set_phase("user")
 
-        # Between two pieces, the script's `state_dict` or `load_state_dict` may hang.
+        # Between two pieces, the phase is "user", so that a hang in the script's `state_dict` or
+        # `load_state_dict` is attributed to this worker.
         def send(piece: bytes | memoryview) -> None:
             self.job.set_phase("recover")
             links.send(piece)
@@ -638,7 +705,8 @@ class RingCore:
         except StateError as error:
             subject = f"the run's state before step {position.step}"
             self._refuse(f"this worker cannot load {subject}: {error}", error.hint)
-        self._discard_state()  # Until here, a broken link leaves state and snapshots intact.
+        # The old state is discarded only now, so that it and its snapshots survive a broken link.
+        self._discard_state()
         if by_script:
             self._blame_script(differences)
 
@@ -646,7 +714,9 @@ class RingCore:
         self.batches.restore(data_position, position.step)
         self._adopt(position, own.activity)
         self._is_verified = False
-        self._is_proven = sending == {"start"}  # After a restore, all scripts start together.
+        # If all sources are still in `start`, as after a restore, no script has run longer than
+        # this one, so this worker does not count as a joining worker.
+        self._is_proven = sending == {"start"}
         if own.activity != "step" and "step" in sending:
             self._loaded_digest = self.replica.state_digest()
 
@@ -670,7 +740,7 @@ class RingCore:
     # ---------------------------------------------------------------------------------- Divergence
 
     def _judge_audit(self, reports: Sequence[Report]) -> bool:
-        """Act on the attempts of all owners, and return whether all members remain."""
+        """Compare the audit results of all owners, and return False if a faulty peer is evicted."""
         position = self.position
         job = self.job
         owners = [report for report in reports if report.has_computed]
@@ -748,7 +818,7 @@ class RingCore:
     # --------------------------------------------------------------------------- The end of the run
 
     def _end_or_leave(self, own: Report, position: Position, enders: Sequence[Report]) -> None:
-        """End the run after a `break`, or let it continue without the scripts that have left."""
+        """End the run after a `break`, or let it continue without the workers that ran it."""
         if enders:
             position.total = position.step
             position.ended_by = tuple(report.worker for report in enders)
@@ -774,7 +844,8 @@ class RingCore:
 
         error = None
         if all(report.saved_steps < position.step for report in reports):
-            # The other scripts have started a further step, and may have changed their values.
+            # After a `break`, only the workers that ran it may write. The scripts of the other
+            # workers have started a further step, and may have changed their values.
             ended = [report for report in reports if report.worker in position.ended_by] or reports
             equal = [report for report in ended if report.digests == ended[0].digests]
             equal.sort(key=lambda report: not report.can_write_base)
@@ -786,7 +857,9 @@ class RingCore:
                 position.chain,
                 links.world.generation,
                 writers,
-                links.check,  # No generation aborts the links if a planned one is already known.
+                # The save must notice a failed writer through the links, because no further
+                # generation aborts them if a planned one is already known.
+                links.check,
             )
         if links.rank == 0:
             self.ledger.wait_until_stored(membership)

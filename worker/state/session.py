@@ -67,7 +67,7 @@ class Session:
 
     1. :meth:`start_training`, and :meth:`restored` once they have loaded its result.
     2. :meth:`iteration_starts` and :meth:`step_completed` around each step.
-    3. :meth:`loop_ended`, or :meth:`hold_final_state` if the loop is left early.
+    3. :meth:`loop_ended`, or :meth:`hold_final_state` if the loop exits early.
     4. :meth:`end_training`.
 
     The ranks communicate about once per second, at a coordination point. Code that can run a
@@ -121,7 +121,8 @@ class Session:
         self._items = Items({})
         self.optimizer_steps = OptimizerSteps()
         self.bucket_orders = BucketOrders(self._items.modules, group.report)
-        self._reports_stale_gradients = attached.reached_step == 0  # Only once for each run.
+        # Only an attempt that starts the run warns about stale gradients, to avoid repetitions.
+        self._reports_stale_gradients = attached.reached_step == 0
         self._losses = LossWatcher(group, agent, context.run, finder.latest_step_up_to)
         self.resume_check = ResumeCheck(
             group, agent, attached, context, before_restart=self._wait_for_saves
@@ -233,7 +234,8 @@ class Session:
         self._schedule.stable_since = time.monotonic() - saved.header.uptime
         self.guard.resume(saved)
 
-        # A trace has the digests of the steps that will be repeated. A resize changes them all.
+        # A trace has the original digests of the steps that will be repeated. It is of no use after
+        # a resize, which changes all digests.
         if found.directory:
             self.group.report(f"resuming after step {saved.step} from checkpoint {found.directory}")
             trace = {} if saved.resized else read_trace(self.context, found.directory, self.group)
@@ -387,7 +389,8 @@ class Session:
         step = self.step
         agent = self._agent
         schedule = self._schedule
-        # A stop would have to wait for all queued steps. The remaining one keeps the device busy.
+        # Limit the steps that are queued on the device, because a stop would have to wait for all
+        # of them. One step may remain, so that the device stays busy.
         self._steps.use(self._items.device())
         self._steps.wait(remaining=1)
         agent.poll()
@@ -438,9 +441,10 @@ class Session:
             has_accelerator=self._steps.device is not None,
         )
         # Under torchrun, the ranks would wait for a late rank in the script's next collective, so
-        # the script's timeout applies here. No such collective need follow a loop's last step or
-        # its end, where `postpone` is set. A loop without a length does not reveal its last step,
-        # so the ranks are also patient at the step after which the previous attempt has ended.
+        # this all-reduce normally has the script's timeout. After a loop's last step, where
+        # `postpone` is set, the script may run no further collective, so the ranks wait longer. A
+        # loop without a length does not reveal its last step, so they also wait longer at the step
+        # after which the previous attempt has ended.
         is_patient = postpone or step == self._reached_step
         measured = Measurements.unpack(self.group.maximum(local.pack(), is_patient=is_patient))
         self._losses.select(measured.loss_priority)
@@ -481,7 +485,8 @@ class Session:
             checkpoints.cancel()  # The agents have already written the latest snapshot.
         if measured.writing:
             checkpoints.warn_if_slow()
-        # The wait gives the next checkpoint exactly the configured step. A stop has no time for it.
+        # If a checkpoint is due at this step, wait briefly for the previous one, so that the new
+        # one gets exactly the configured step. A stop has no time for that wait.
         if self._schedule.is_checkpoint_step(measured.step) and not measured.stop_requested:
             return not checkpoints.wait(Wait.BRIEFLY)
         if checkpoints.has_pending and not measured.writing:
@@ -562,7 +567,7 @@ class Session:
         captured = dataclasses.replace(captured, description=description)
         contents = self._memory.divide(self._base.mark(captured), position, header)
 
-        # A failed collective, including one in a `state_dict()`, leaves wrong values in tensors.
+        # After a failed collective, including one in a `state_dict()`, tensors have wrong values.
         # The check must follow the read, and precede the write, which replaces a good snapshot.
         self._steps.check_collectives()
         # The agent must know the usable world sizes before a restart can find this snapshot.
@@ -575,8 +580,10 @@ class Session:
             self._steps.counter.store_snapshot_step(step)
         if not measured.is_stopping and not is_result:
             checkpoint |= self._base.is_due(self._checkpoints, can_wait=schedule.in_memory)
-        if checkpoint and written is None:  # A checkpoint gets a copy even beyond the budget.
-            self._checkpoints.commit_and_wait()  # The node may have no memory for a second one.
+        if checkpoint and written is None:
+            # The snapshot exceeds the memory budget, but a checkpoint needs a temporary copy. The
+            # earlier checkpoints finish first, because two copies may not fit into memory.
+            self._checkpoints.commit_and_wait()
             written, _ = contents.write(SnapshotMemory().reserve(contents.part.size))
 
         now = time.monotonic()
@@ -635,15 +642,18 @@ class Session:
         is_committed = self._wait_for_saves(message)
         self._end_final_save(is_saved=plan.checkpoint and is_committed)
         if plan.snapshot and plan.checkpoint and is_committed:
-            # Loading a batch can fail or take long, so it must follow the commit. The loss of a
-            # rank meanwhile must not turn the stop into a failure.
+            # Record the digest of the next batch, so that the resume can be verified. Loading that
+            # batch can fail or take long, so it must follow the commit. The loss of a rank during
+            # the load must not turn the stop into a failure.
             with suppress(RuntimeError):
-                # A script's handler could save a loader that is one batch ahead, or run too late.
+                # The batch is loaded only if no rank's script handles SIGTERM. Such a handler would
+                # run late, and could save the loader's position after the extra batch.
                 has_no_handler = signal.SIGTERM in self._agent.signals.replaced_defaults
                 if self.group.is_true_on_all(has_no_handler):
                     self._recorder.record_next_batch(self.step, self.next_batch_digest())
                 self.group.barrier()
-        # A script that handles the signal may run further steps differently than after a resume.
+        # Stop recording digests. If the script handles the signal and continues, its further steps
+        # may differ from those after a resume.
         self._recorder.record = None
         if measured.stop_requested:
             self._agent.wait_for_signal()
@@ -659,7 +669,9 @@ class Session:
         if not measured.stop_requested or not self._checkpoints.has_pending:
             return
         if self._checkpoints.hurry():
-            return  # The next checkpoint would have to write the same base from its start.
+            # The pending checkpoint is writing the frozen base. If it were canceled, the final
+            # checkpoint would have to write that base again.
+            return
         timeout = self.group.minimum(self._agent.checkpoint_timeout(measured.since_checkpoint))
         with self._saving():
             if math.isfinite(timeout) and not self._checkpoints.wait_for_writes(timeout):
@@ -719,7 +731,7 @@ class Session:
         self._wait_for_saves()
 
     def hold_final_state(self, locate: Locate, *, on_all_ranks: bool) -> None:
-        """Copy the state of a loop that is left early. It is saved if another training follows.
+        """Copy the state of a loop that exits early. It is saved if another training follows.
 
         The ranks cannot save here, because a ``break`` looks like an exception on a single rank.
         This method is collective only if all ranks are known to call it.
@@ -727,7 +739,7 @@ class Session:
         is_exiting = self._agent.is_terminating or sys.is_finalizing()
         if is_exiting or self.trainings.is_skipped or self._agent.has_stopped:
             return
-        # The loop may have been left within a step, which has changed the weights.
+        # The loop may have exited within a step that has already changed the weights.
         unfinished_step = self.step + 1
         try:
             self._steps.check_collectives()  # Reading a tensor would hang after a failure.
@@ -741,7 +753,7 @@ class Session:
                 with torch_internals.rejecting_collectives(_COLLECTIVE_AFTER_BREAK):
                     live = self._capture(locate)
             copy = copy_to_host(live)
-            self._steps.check_collectives()  # A failure during the copy leaves wrong values.
+            self._steps.check_collectives()  # A failure during the copy would corrupt it.
             self.trainings.held = copy
         except Exception as error:  # noqa: BLE001
             # The script may be failing, and its own error must be reported.
@@ -755,7 +767,8 @@ class Session:
         """Give the previous training a final checkpoint, so that a restart can skip it."""
         held = self.trainings.take_held()
         if held is not None:
-            self.guard.roll_back_if_faulty(self.step + 1)  # Only now can the ranks be compared.
+            # The ranks could not compare their results at the `break`, so they do that now.
+            self.guard.roll_back_if_faulty(self.step + 1)
             self._save_result(lambda: held, self._measure_at_end(), resumable=True)
         # A final state stays in host memory until it is written.
         has_memory = self.group.is_true_on_all(
@@ -799,12 +812,13 @@ class Session:
         self.guard.end_training()
 
     def _on_error(self, error: BaseException) -> None:
-        # After the optimizer step, the cause is other code, such as an evaluation.
+        # Skipping the step's samples cannot help if memory runs out after the optimizer step,
+        # because the cause is then other code, such as an evaluation.
         if isinstance(error, torch.OutOfMemoryError) and not self.optimizer_steps.has_just_stepped:
             self.guard.roll_back_if_skip_may_help(self.step + 1, error)
 
     def _before_exit(self, exit_code: int) -> None:
-        """Report what a successful script has left undone, and wait for unfinished commits."""
+        """Report what a successful script has not finished, and wait for unfinished commits."""
         self.resume_check.flush()
         if exit_code != 0:
             self._checkpoints.wait_before_exit(exit_code)

@@ -59,7 +59,7 @@ def sample_problems(
 
 
 def bad_node_problems(judgments: Sequence[NodeJudged], broken: str) -> list[str]:
-    """Check that the job has left the broken node for good, and has never blamed another one."""
+    """Check that the job has excluded the broken node for good, and has blamed no other one."""
     problems = [
         f"{each.node} was wrongly judged bad: {each.evidence}"
         for each in judgments
@@ -67,7 +67,7 @@ def bad_node_problems(judgments: Sequence[NodeJudged], broken: str) -> list[str]
     ]
     states = [each.state for each in judgments if each.node == broken]
     if states[-1:] != ["left"]:
-        problems.append(f"the job has not left the broken node; its verdicts are {states}")
+        problems.append(f"the job has not excluded the broken node; its verdicts are {states}")
     return problems
 
 

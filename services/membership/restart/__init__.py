@@ -2,6 +2,6 @@
 
 `decide` shows how an exit becomes a pause, a root cause and the next attempt. It consults
 `root_cause` for the rank to blame, `retries` for whether to restart, `bad_nodes` for the nodes to
-leave, `nodes` for those to wait for, and `world_sizes` for those to use. `resizing` and `growth`
+exclude, `nodes` for those to wait for, and `world_sizes` for those to use. `resizing` and `growth`
 decide on planned restarts.
 """

@@ -1,6 +1,8 @@
 """Decides which nodes are bad, and which remedies that justifies.
 
-This table is the whole policy. A job uses the first permitted remedy that it has:
+A job *excludes* a bad node by replacing it with a spare, by shrinking, or by exiting so that the
+scheduler replaces it. It uses the first of these remedies that is available and that the evidence
+permits:
 
     Evidence against a node                                      Spare   Shrink, or else exit
     A killed rank is slow to exit.                               yes     no
@@ -11,23 +13,30 @@ This table is the whole policy. A job uses the first permitted remedy that it ha
     Trial: a repeated failure of the node alone, or an           yes     yes
     accelerator error on any nodes, is about to end the job.
 
-    What is no evidence
-    A kill from outside, a hang without a suspect, and running out of memory after progress
-    A check that all nodes fail, and unkillable ranks on several nodes or while storage fails
-    An error of several nodes at once or of a job's only node, unless it is an accelerator error
-    An error that is attributed to the script, because it has recurred on another node after a
-    trial. A hardware error needs two such moves. Slowness that recurs on a spare is treated alike.
+The following do not count as evidence against a node:
 
-A check counts until it passes, and a fault for a day. An error *recurs* if it has the same
-signature, and either has the same rank or follows within an hour. A node fails *alone* if other
-nodes have had its error at most once. A hardware error on all nodes is only an accelerator error.
+* A kill from outside, a hang without a suspect, and running out of memory after progress.
+* A check that all nodes fail, and unkillable ranks on several nodes or while the storage fails.
+* An error of several nodes together, or of a job's only node, unless it is an accelerator error.
+* A failure that is attributed to a new world size, on a node that has worked at the previous size.
+* An error that recurs on another node after a trial, or slowness that recurs on a spare. The script
+  is then the cause. A hardware error must recur on two successive replacements.
 
-A script that is not known to resume has one restart, and only before its first collective. One
-hardware error then justifies every remedy, and only an accelerator error starts a trial.
+A *hardware error*, such as an ECC error, cannot come from a script, whereas other *accelerator
+errors*, such as a failed kernel launch, can. A hardware error that all nodes have had counts only
+as an accelerator error.
 
-A *trial* lets another node decide, so it does not mark a node as faulty. Suppose that a bad sample
-makes rank 3 fail three times on node b, so that the spare c takes over. When the error recurs on c,
-it is attributed to the script, and b is *cleared*.
+A failed check counts until the check passes, and a fault counts for a day. An error *recurs* if it
+has the same signature, and either has the same rank or follows within an hour. A node fails *alone*
+if other nodes have had its error at most once.
+
+A script that is not known to resume is restarted only once, and only if it has failed before its
+first collective. For such a script, one hardware error justifies every remedy, and only an
+accelerator error starts a trial.
+
+In a *trial*, the job excludes a node to learn whether the error recurs without it, so the node is
+not marked as faulty. Suppose that a bad sample makes rank 3 fail three times on node b, so that the
+spare c takes over. When the error recurs on c, it is attributed to the script, and b is *cleared*.
 """
 
 from __future__ import annotations
@@ -49,14 +58,15 @@ from .root_cause import is_accelerator_error
 HOUR = 3600.0
 DAY = 24 * HOUR
 _FAILURES_FOR_TRIAL = 3
-_MAX_FAULTS_PER_NODE = 10  # Each membership carries the faults.
+_MAX_FAULTS_PER_NODE = 10  # Limits the size of `world.changed`, which lists all faults.
 
 
 class Verdict(NamedTuple):
     """Why a node is bad. A spare replaces any such node."""
 
     evidence: str
-    is_conclusive: bool  # It justifies shrinking, and an exit for a replacement.
+    # Whether the evidence also justifies shrinking the job, or exiting for a replacement.
+    is_conclusive: bool
     is_hardware: bool = False
     until: float = math.inf  # On the broker's clock.
 
@@ -82,16 +92,19 @@ def _judge_reports(log_state: LogState) -> Iterator[tuple[str, Verdict]]:
         else:
             blocked.append(report)
 
-    # A wrong command or a broken switch fails the checks of all nodes.
+    # A check that all nodes fail is no evidence against any of them, because its cause is probably
+    # a wrong command or a broken switch.
     peers = attempts.latest.nodes if attempts.latest else log_state.nodes.keys()
     if not _affects_all(failed_checks, peers):
         for node, evidence in failed_checks.items():
             yield node, Verdict(evidence, is_conclusive=True, is_hardware=True)
     # A file system that hangs also makes processes unkillable, but on all nodes that run ranks.
+    # Such reports are therefore ignored if several nodes send them, or during a storage alert. A
+    # node that is already excluded keeps its verdict.
     may_be_storage = attempts.storage_alerts or sum(each.node in peers for each in blocked) > 1
     for report in blocked:
-        was_left = report.node not in peers and report.node in attempts.judgments
-        if was_left or (report.node in peers and not may_be_storage):
+        was_excluded = report.node not in peers and report.node in attempts.judgments
+        if was_excluded or (report.node in peers and not may_be_storage):
             is_final = report.cause == "unkillable"
             yield report.node, Verdict(report.description, is_final, is_hardware=is_final)
 
@@ -137,7 +150,7 @@ def record_fault(log_state: LogState, fault: NodeFault, nodes: Collection[str]) 
     has_moved = _has_moved(fault, nodes, related)
     if is_shared or has_moved or not nodes:
         cleared = {each.node for each in related}
-        # The other errors of a trial are no evidence without this one.
+        # The trial of a cleared node ends, so the other faults that have led to it are dropped too.
         related += [each for each in faults if each.is_on_trial and each.node in cleared]
         faults = [
             *(each for each in faults if each not in related),
@@ -145,7 +158,8 @@ def record_fault(log_state: LogState, fault: NodeFault, nodes: Collection[str]) 
         ]
     else:
         faults += [replace(fault, node=node) for node in sorted(nodes)]
-        # The first error stops the other ranks, so a common one may show on one node at a time.
+        # The first error stops the other ranks, so an error that all nodes share may appear on one
+        # node at a time. Once all nodes have had it, it no longer counts as a hardware error.
         related = [each for each in faults if _recurs(each, fault)]
         if fault.kind == "device" and _affects_all(_nodes_of(related), attempts.latest.nodes):
             faults = [replace(each, kind="failure") if each in related else each for each in faults]
@@ -165,11 +179,15 @@ def _nodes_of(faults: Collection[NodeFault]) -> set[str | None]:
 
 
 def _has_moved(fault: NodeFault, nodes: Collection[str], related: Collection[NodeFault]) -> bool:
-    """Return whether an error has recurred, now or earlier, after the job has left its nodes."""
+    """Return whether an error has followed the job to other nodes, so that the script causes it.
+
+    That is the case if the error recurs outside of the suspected nodes, or has done so earlier.
+    """
     suspected = {
         each.node: each.at for each in related if each.is_on_trial or each.kind != "failure"
     }
-    # The nodes of a group were suspected at the same time. A new node can be broken too.
+    # Nodes that were suspected at the same time count as one turn. A hardware error needs two
+    # turns, because the first replacement can be broken too.
     turns = len(set(suspected.values()))
     is_elsewhere = not suspected.keys() >= set(nodes)
     return None in suspected or (is_elsewhere and turns > (fault.kind == "device"))

@@ -140,7 +140,8 @@ class RestartTick:
         if attempt.must_stop or attempt.has_unhealthy_node:
             return self._world("paused", "a rank failed, so all ranks are being stopped")
 
-        # The ranks of an unresponsive node could not save for a resize.
+        # A stop makes the rules below unnecessary. An outage suspends them, because the ranks of an
+        # unresponsive node would appear to hang, and could not save for a resize.
         if log_state.stop_request or nodes.is_in_outage:
             return None
         if hang := detect_hang(attempt, self._local, log_state):
@@ -157,7 +158,8 @@ class RestartTick:
         log_state, nodes, ready = self._log_state, self._nodes, self._attempts.ready
         end = retries.failure_of_run(log_state, nodes.live)
         skip = retries.skip_instead(self._attempts, end)
-        # A skip awaits the same health checks as an end, because a bad node may have caused it.
+        # A bad node may have caused the numerical fault. The job therefore waits for the health
+        # checks before it skips steps, just as it does before it ends the run.
         if end and (not skip or nodes.delays_end(end)):
             if attempt and attempt.has_failed_to_start and not log_state.stop_request:
                 end = self._exit_for_replacement(retries.bad_suspects(log_state)) or end
@@ -174,12 +176,14 @@ class RestartTick:
                 log_state.run, "completed", "all ranks exited with code 0", left_loop_early=is_early
             )
         if attempt.is_stopped_by_node and not log_state.spec.may_resize:
-            # If all nodes leave, as at a preemption, the run is only interrupted.
+            # The run fails only if a node is ready to continue. If all nodes leave, as at a
+            # preemption, the run stays open, and counts as interrupted.
             reason = f"{planned}; {explain_no_restart(log_state.spec)}"
             return JobFinished(log_state.run, "failed", reason) if ready else None
         if planned and not attempt.stopping:
-            # The attempt of a lost event log counts as ended, although no event has stopped it. A
-            # rank that is blocked in a collective would keep its node from becoming ready.
+            # An attempt that was inherited from a lost event log counts as ended, although no event
+            # has stopped its ranks. A pause must stop them, because a rank that is blocked in a
+            # collective would keep its node from becoming ready.
             busy = {member.node for member in attempt.members if member.worker not in attempt.exits}
             if busy.difference(ready) & nodes.live:
                 return self._world("paused", planned, planned=True)
@@ -214,7 +218,8 @@ class RestartTick:
                     f"{pause:.0f} s"
                 )
                 return self._world("paused", reason, retry_at=local.broker_time + pause)
-            # A longer remainder means that the broker's clock was set back.
+            # Wait until `retry_at`, unless more than the whole pause remains, which means that the
+            # broker's clock was set back.
             if 0 < previous.retry_at - local.broker_time <= pause + CLOCK_TOLERANCE:
                 return None
         return self._start(previous)
@@ -341,7 +346,8 @@ def _probe_agents(state: MembershipState, nodes: Collection[str]) -> list[TcpPro
 def apply(state: MembershipState, event: Event, seq: int, at: float) -> bool:
     """Record an event of an open run, and return whether it is relevant.
 
-    The log state already has the generation of a `WorldChanged`, and the loss of an `AgentLeft`.
+    The caller has already recorded the generation of a `WorldChanged`, and has marked the node of
+    an `AgentLeft` as departed.
     """
     log_state = state.log_state
     attempts = log_state.attempts
@@ -481,7 +487,9 @@ def _use_idle_processes(attempts: Attempts, attempt: Attempt) -> None:
             del attempts.ready[node]
             if report.checked_generation is not None:
                 attempt.checked_nodes.add(node)
-        else:  # They changed while the start was being published, so the agent does not start them.
+        else:
+            # The node's idle processes have changed while the membership was being published, so
+            # its agent will not start the listed ranks.
             reason = f"the processes on {node} have changed"
             attempt.lose(node, reason)
             attempt.planned_stop_reason = attempt.planned_stop_reason or reason

@@ -46,8 +46,9 @@ from . import bad_nodes
 from .root_cause import DEVICE_ERRORS, is_accelerator_error, is_out_of_memory, nodes_failing_alike
 from .world_sizes import blame_size, can_run, could_ever_run, last_resort
 
-# The duration that counts as progress if the steps are inconclusive. A deadlock lasts until a
-# collective times out, so this must exceed torch's default timeouts (at most 30 minutes).
+# An attempt that runs for this long has made progress, if its step counts cannot show that. A
+# deadlock lasts until a collective times out, so this must exceed torch's default timeouts (at most
+# 30 minutes).
 PROGRESS_SECONDS = 3600.0
 # Suppose that a run returns from a NaN at step 105 to step 100, and a new fault occurs at step 108,
 # before a later state is saved. Each fault appears transient, so this could repeat forever.
@@ -56,14 +57,19 @@ _RESTART_IS_USELESS = "a restart would not help"
 
 
 def handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> None:
-    """Count an ended attempt's failure against its new world size, or else against the job."""
+    """Record the failure of an ended attempt, and decide whether the run restarts or ends.
+
+    The failure counts against the world size if a resize may have caused it, and otherwise against
+    the job's limit on restarts.
+    """
     spec, attempts, now = log_state.spec, log_state.attempts, log_state.clock
     node = attempt.members[failure.rank].node
     attempts.hang_expiries += attempt.has_hang_expired
-    # The user has not chosen the default limit for hangs, so it must not end a healthy job.
+    # The default that `--slurm` sets for `--stuck-after` may be too short for a healthy script. The
+    # user has not chosen it, so it must not end the job, and is disabled at its second expiry.
     has_default_expired = attempt.has_hang_expired and bool(spec.resumable_stuck_after)
     if has_default_expired:
-        attempts.series = None  # The wait must not use up the retry period.
+        attempts.series = None  # The time spent in the hang must not use up the retry period.
         attempts.stuck_factor = 0 if attempts.hang_expiries > 1 else 1
     is_evidence = _is_evidence(attempts, attempt, failure)
     if is_evidence:
@@ -77,7 +83,8 @@ def handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
         exit_ = attempt.exits.get(failure.worker)
         if exit_ and spec.max_restarts and not failure.fatal:
             attempt.has_failed_to_start = exit_.before_first_collective
-        # A hardware error gets its one restart anyway, even on the same node.
+        # A hardware error needs no trial, because it already earns the script its one restart, even
+        # on the same node.
         is_unclear = is_accelerator_error(failure.signature) and not is_device_error
         if attempt.has_failed_to_start and is_evidence and is_unclear:
             _start_last_trial(log_state, node)
@@ -90,14 +97,15 @@ def handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
     if failure.is_script_failure and not has_default_expired:
         series = (attempts.series or FailureSeries(now)).with_failure()
     reason = _reason_to_give_up(log_state, attempt, failure, series)
-    # A job that can leave the node deserves another attempt, even after its retry period.
+    # If only the retry period has ended and the job can exclude the node, it tries once more.
     if reason and is_evidence and not _reason_to_give_up(log_state, attempt, failure, None):
         _start_last_trial(log_state, node)
-        reason = None if _can_leave(log_state, node) else reason
+        reason = None if _can_exclude(log_state, node) else reason
 
     # A job that runs out of memory after a resize returns to its size without using up a restart.
     if not is_device_error and blame_size(log_state, attempt, failure, would_end_run=bool(reason)):
-        # The node has worked at the previous size, which clears it.
+        # The node has worked at the previous size, so the new size is at fault. Blaming no node
+        # withdraws the fault that was recorded above.
         if is_evidence and node in attempts.fallback_nodes:
             _blame(log_state, failure, nodes=set())
         return
@@ -134,7 +142,8 @@ def _blame(log_state: LogState, failure: WorkerFailed, nodes: set[str]) -> None:
         log_state.clock,
         failure.error,
         failure.rank,
-        "hang" if failure.cause is FailureCause.HANG else signature,  # The stack may vary.
+        # All hangs share one signature, because the stack may differ each time.
+        "hang" if failure.cause is FailureCause.HANG else signature,
     )
     bad_nodes.record_fault(log_state, fault, nodes)
 
@@ -143,11 +152,11 @@ def _start_last_trial(log_state: LogState, node: str) -> None:
     """Start a trial instead of ending the run, unless the job has no other nodes to try."""
     faults = log_state.attempts.node_faults
     bad_nodes.start_trial(log_state, would_end_run=True)
-    if not _can_leave(log_state, node):
+    if not _can_exclude(log_state, node):
         log_state.attempts.node_faults = faults
 
 
-def _can_leave(log_state: LogState, node: str) -> bool:
+def _can_exclude(log_state: LogState, node: str) -> bool:
     verdicts = bad_nodes.judge(log_state, log_state.clock)
     if node not in verdicts:
         return False
@@ -158,7 +167,7 @@ def _can_leave(log_state: LogState, node: str) -> bool:
 
 
 def reconsider_failed_start(log_state: LogState, attempt: Attempt) -> None:
-    """Give a script that is not known to resume its one restart, if a node has failed it.
+    """Give a script that is not known to resume its one restart, if a bad node broke its start.
 
     The evidence may be the result of a check, which arrives after the root cause.
     """
@@ -168,7 +177,7 @@ def reconsider_failed_start(log_state: LogState, attempt: Attempt) -> None:
 
 
 def bad_suspects(log_state: LogState) -> set[str]:
-    """Return the nodes that may have failed the latest attempt, and are faulty or on trial."""
+    """Return the suspects of the latest attempt's failure that are faulty or on trial."""
     attempt, verdicts = log_state.attempts.latest, bad_nodes.judge(log_state, log_state.clock)
     assert attempt
     bad = {node for node, each in verdicts.items() if each.is_hardware or each.is_conclusive}
@@ -186,7 +195,8 @@ def _reason_to_give_up(
         is_reached = log_state.restarts >= limit
         return f"the limit of {restarts} was reached (--max-restarts)" if is_reached else None
 
-    hangs_again = attempt.has_hang_expired and attempts.hang_expiries > 1  # The stack may vary.
+    # A second hang is a repetition even if its stack, and thus its signature, differs.
+    hangs_again = attempt.has_hang_expired and attempts.hang_expiries > 1
     is_repeated = hangs_again or failure.signature == attempts.last_signature
     if attempts.restarts_without_progress >= limit:
         reason = f"the job made no progress in {restarts}"
@@ -220,11 +230,11 @@ def failure_of_run(log_state: LogState, live_nodes: set[str]) -> JobFinished | N
 
     if report := attempt.fault_report:
         has_lost_node = attempt.nodes - live_nodes and not log_state.stop_request
-        can_leave_device = any(
-            _can_leave(log_state, node)
+        can_exclude_device = any(
+            _can_exclude(log_state, node)
             for node in attempt.nodes & attempts.failed_device_checks.keys()
         )
-        is_explained = has_lost_node or attempt.has_unhealthy_node or can_leave_device
+        is_explained = has_lost_node or attempt.has_unhealthy_node or can_exclude_device
         if _is_looping(attempts) or (report.blocks_training and not is_explained):
             reason = describe_failure(report.fault)
             return JobFinished(log_state.run, "failed", reason, numerical_fault=report.fault)
@@ -239,7 +249,7 @@ def failure_of_run(log_state: LogState, live_nodes: set[str]) -> JobFinished | N
 
 
 def record_requested_restart(attempts: Attempts, attempt: Attempt, reason: str) -> None:
-    """Plan a stop for `reknit restart`, whose user may have removed the cause of any failure."""
+    """Plan a stop for `reknit restart`, and forget the failures, which the user may have fixed."""
     if not attempt.must_stop:
         attempt.planned_stop_reason = reason
     attempt.retry_pause = 0.0
@@ -266,8 +276,10 @@ def record_end(log_state: LogState, attempt: Attempt) -> None:
     elif not previous:
         has_progressed = reached.slowest > 0
     else:
-        # The other ranks stop before or after the failing rank, so ranges that overlap may be the
-        # same failure. A job that has lost its snapshots can need a long time to reach it again.
+        # The other ranks stop slightly before or after the failing rank, so two failures whose
+        # ranges of steps overlap may be the same one. A long attempt that ends before the previous
+        # failure's step also counts as progress, because a job that has lost its snapshots must
+        # catch up.
         is_catching_up = ran_long and reached.fastest < previous.slowest
         has_progressed = reached.slowest > previous.fastest or is_catching_up
     if has_progressed:
@@ -300,13 +312,15 @@ def record_fault(attempts: Attempts, attempt: Attempt, report: NumericalFaultRep
 
     fault = report.fault
     attempt.fault_report = report
-    attempt.excuse_exits(describe_fault(fault))  # They may precede or follow this report.
+    # The ranks' exits are no failures, whether they precede or follow this report.
+    attempt.excuse_exits(describe_fault(fault))
     if fault.good_step > attempts.rollback_step:
         attempts.rollbacks_without_progress = 0
     attempts.rollbacks_without_progress += 1
     attempts.rollback_step = fault.good_step
     if fault.kind == "replicas-differ" and _is_looping(attempts):
-        attempts.reset_rollbacks(without_replica_comparison(checks))  # Instead of failing the run.
+        # If the replicas keep differing, the run stops comparing them instead of failing.
+        attempts.reset_rollbacks(without_replica_comparison(checks))
 
 
 def skip_instead(attempts: Attempts, end: JobFinished | None) -> HistoryRequest | None:

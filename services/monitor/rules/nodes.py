@@ -197,7 +197,7 @@ def _link_errors(view: View) -> Findings:
     AlertType.NODE_UNHEALTHY,
     AlertType.NODE_SUSPECTED,
     AlertType.NODE_FAULTY,
-    AlertType.NODE_LEFT,
+    AlertType.NODE_EXCLUDED,
 )
 def _quarantined_nodes(view: View) -> Findings:
     for name, node in view.status.nodes.items():
@@ -238,7 +238,7 @@ def _bad_node(judgment: NodeJudged) -> Finding:
     name = judgment.node
     verdict = "is faulty" if judgment.is_faulty else "may be bad"
     if judgment.state == "left":
-        alert, effect = AlertType.NODE_LEFT, "so the job continues without it"
+        alert, effect = AlertType.NODE_EXCLUDED, "so the job continues without it"
         hint = "`reknit report` lists its host and the evidence"
     else:
         alert = AlertType.NODE_FAULTY if judgment.is_faulty else AlertType.NODE_SUSPECTED

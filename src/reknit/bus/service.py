@@ -5,13 +5,14 @@ log. Replaying the log therefore restores the state. The outputs of a replay are
 they have either been published already or are produced again on the first tick. Several instances
 can run concurrently, because of the deduplication by ID and compare-and-set.
 
-The replay is abridged. A service with `HistoryHooks` then *loads the history*: it reads the whole
-log in the background while it is already live.
+The replay at startup is *abridged*, which means that it omits old events. A service with
+`HistoryHooks` then *loads the history*: it reads the whole log in the background while it is
+already live.
 
 A reducer that raises may have changed half of its state. The runner then *rebuilds* that job from
 the log, and from then on keeps a *backup*: a second state that receives each input after the first
 has accepted it. A copy of the backup undoes any further input that raises, during the rebuild or
-later. A job without errors pays for neither.
+later. A job whose reducer never raises needs neither a rebuild nor a backup.
 """
 
 from __future__ import annotations
@@ -61,10 +62,12 @@ _TICK_SECONDS_AFTER_END = 30.0
 _EARLY_TICK_FRACTION = 0.75
 _UNHEALTHY_SECONDS = 60.0  # For how long an error appears in the health status.
 _REREAD_PAUSE = 30.0  # Seconds after a failure to read a job's events.
-# Seconds until errors cause another rebuild, in case an accepted heartbeat or tick has damaged both
-# states. The interval doubles, because a rebuild restarts the reducer's timeouts.
+# For this many seconds after a rebuild, errors are only undone. A later error causes another
+# rebuild, because a heartbeat or tick may have damaged both the state and its backup without
+# raising. The interval doubles each time, because a rebuild restarts the reducer's timeouts.
 _REBUILD_INTERVAL = 10.0
-# Undoing a job's inputs may take this share of the time, averaged over these seconds.
+# Undoing the failed inputs of one job may take at most `_UNDO_SHARE` of the service's time,
+# averaged over `_UNDO_WINDOW` seconds.
 _UNDO_SHARE = 0.1
 _UNDO_WINDOW = 5.0
 _TURN_SECONDS = 0.02
@@ -166,7 +169,8 @@ class _Reducer(Generic[S]):
         decision = self._decide(self.state, input_)
         self.state = decision.state
         if self.has_backup:
-            self.has_backup = False  # In case the reducer raises only this time.
+            # If the reducer raises only for the backup, the damaged backup must not be used.
+            self.has_backup = False
             self._backup = self._decide(self._backup, input_).state
             self.has_backup = True
         return decision
@@ -182,8 +186,8 @@ class _Job(Generic[S]):
         self.name = name
         self.reducer: _Reducer[S] | None = None  # None during a rebuild.
         self.run = ""
-        self.ticks_until = math.inf  # Finite once the run has ended.
-        self.last_reason = ""  # Ticks do not repeat it in the log.
+        self.ticks_until = math.inf  # When the ticks stop. It is finite once the run has ended.
+        self.last_reason = ""  # The latest logged reason, which later ticks must not log again.
         self.publications = OutputQueue(name)
         self.actions = OutputQueue(name)
         self.wake_timer: asyncio.TimerHandle | None = None
@@ -209,7 +213,7 @@ class _Job(Generic[S]):
             self.ticks_until = now + _TICK_SECONDS_AFTER_END  # A late event extends the period.
 
     def throttle(self, failed: ReducerInput) -> None:
-        """Ignore similar inputs for a while, so that undoing them leaves time for other jobs."""
+        """Ignore inputs like the failed one for a while, so that undos do not starve other jobs."""
         now = time.monotonic()
         until = max([now, *self.ignored_until.values()]) + (now - failed.now) / _UNDO_SHARE
         kind = type(failed.event)
@@ -359,7 +363,9 @@ class Runner(Generic[S]):
         except Exception as error:  # noqa: BLE001 - must not affect the other jobs
             self._count_error(job, error, input_.event)
             if input_.seq and job.is_throttled(input_.event, input_.now):
-                job.next_rebuild_at = 0.0  # Events must not be ignored, and a rebuild takes turns.
+                # Unlike a heartbeat, a stored event cannot be ignored to save time. Force a rebuild
+                # instead of an undo, because a rebuild pauses regularly for the other jobs.
+                job.next_rebuild_at = 0.0
             self._recover(job)
             if job.reducer is not None:
                 job.throttle(input_)
@@ -383,7 +389,10 @@ class Runner(Generic[S]):
     # Ticks
 
     def _tick(self) -> None:
-        """Start a quiet interval, and send the ticks. The first busy job ends the interval."""
+        """Send a tick to each job, and schedule the next ticks after `quiet_tick`.
+
+        If any job turns out to be busy, `_adapt_ticks` schedules them after `tick` instead.
+        """
         if not self.ready:
             return
         now = time.monotonic()
@@ -446,7 +455,7 @@ class Runner(Generic[S]):
     def _recover(self, job: _Job[S]) -> None:
         """Replace a state that an error may have left half changed."""
         if job.reducer and job.reducer.has_backup and time.monotonic() < job.next_rebuild_at:
-            with suppress(Exception):  # The state cannot be copied.
+            with suppress(Exception):  # If the backup cannot be copied, the job is rebuilt.
                 job.reducer.undo()
                 return
         job.reducer = None
@@ -467,10 +476,11 @@ class Runner(Generic[S]):
             return
         try:
             reducer.set(hooks.mark_abridged(reducer.state))
-            async with self._history_lock:  # One job at a time leaves time for the live inputs.
+            # Only one job loads its history at a time, so that live inputs are not delayed.
+            async with self._history_lock:
                 complete, _ = await self._reread(job, abridged=False, with_backup=False)
             reducer.set(hooks.merge(reducer.state, complete.state))
-        except Exception as error:  # noqa: BLE001 - must not leave a half-merged state
+        except Exception as error:  # noqa: BLE001 - a half-merged state must not remain
             self._count_error(job, error)
             self._recover(job)
 
@@ -518,7 +528,8 @@ class Runner(Generic[S]):
                 return
             if abridged:
                 stored.append(received)
-            # The history would not fit into memory. No decision depends on what it omits.
+            # The whole history would not fit into memory, so its events are applied as they arrive.
+            # Throttled events may be skipped here, because no decision depends on the history.
             elif not (with_backup and job.is_throttled(received.event, time.monotonic())):
                 apply(received)
 
@@ -605,7 +616,7 @@ class Runner(Generic[S]):
 
 
 async def _take_turns(apply: Callable[[Received], None], events: Iterable[Received]) -> None:
-    """Apply events, and leave half of the time to the other jobs."""
+    """Apply events, and sleep for half of the time, so that the other jobs can run."""
     started = time.monotonic()
     for received in events:
         apply(received)

@@ -441,7 +441,7 @@ class NodeSettings:
     device_check: bool = _setting(
         True,
         "Check for a lost GPU after a failure and during a hang, and for an InfiniBand port that "
-        "has gone down after a communication failure, so that the job can leave this node.",
+        "has gone down after a communication failure, so that the job can exclude this node.",
         modes=RESTART,
     )
     health_check: str = _setting(

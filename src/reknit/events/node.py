@@ -87,8 +87,8 @@ class NodeJudged(Event, frozen=True, tag="node.judged"):
 
     node: str
     run: str
-    # The job has `left` a bad node, unless the node is `needed`. A verdict ends when it has
-    # `expired`, or when new evidence has `cleared` the node.
+    # `left` means that the job has excluded the bad node, and `needed` that it still uses the node.
+    # A verdict ends when it has `expired`, or when new evidence has `cleared` the node.
     state: Literal["left", "needed", "cleared", "expired"]
     evidence: str = ""
     is_faulty: bool = False  # The evidence is strong enough for a scheduler to avoid the machine.

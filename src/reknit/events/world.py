@@ -117,13 +117,16 @@ class Evidence(Record, frozen=True):
 class NodeFault(Record, frozen=True):
     """An incident in restart mode that may show that a node is bad."""
 
-    kind: Literal["device", "failure", "slow"]  # A script cannot cause a `device` error.
+    # `device` is a hardware error, which a script cannot cause. `failure` is any other error, or a
+    # hang.
+    kind: Literal["device", "failure", "slow"]
     at: float  # On the broker's clock.
     error: str
     rank: int
-    signature: str = ""  # Equal for repetitions.
+    signature: str = ""  # Identifies the error, so that a repetition can be recognized.
     node: str | None = None  # None if the script, its data or the whole cluster is the cause.
-    # The job tries other nodes, to learn whether the error recurs. Without `node`, it has recurred.
+    # Whether the job excludes `node` for a trial, to learn whether the error recurs on other nodes.
+    # If `node` is None, the error has already recurred on other nodes.
     is_on_trial: bool = False
 
 
@@ -186,7 +189,8 @@ class WorldChanged(Event, frozen=True, tag="world.changed"):
     first_generation: int = 1
     # Restart mode: how the ranks check their state.
     numerical_checks: NumericalChecks = NumericalChecks()
-    # Restart mode: the skip with which `--max-skipped-steps` avoids the previous attempt's fault.
+    # Restart mode: the steps to skip, if `--max-skipped-steps` lets the run avoid the numerical
+    # fault that has ended the previous attempt.
     request: HistoryRequest | None = None
     # Restart mode: the limits on the world size, including the sizes at which attempts have failed.
     size_limits: SizeLimits = SizeLimits()
@@ -202,7 +206,8 @@ class WorldChanged(Event, frozen=True, tag="world.changed"):
     spare_announcements: tuple[int, ...] = ()
     # Restart mode: the faults of about the last day.
     node_faults: tuple[NodeFault, ...] = ()
-    # Restart mode: multiplies `--stuck-after`. It is 0 once a default limit has given way.
+    # Restart mode: the factor for `--stuck-after`. It becomes 0, which disables the limit, if the
+    # default limit of `--slurm` expires twice without progress.
     stuck_factor: int = 1
 
 
@@ -226,7 +231,8 @@ class GrowthDeferred(Event, frozen=True, tag="world.deferred"):
     generation: int
     nodes: tuple[str, ...]
     reason: str
-    # Unix time on the broker's clock, or None until the attempt has completed a step.
+    # The end of the deferral, as Unix time on the broker's clock. It is None until the attempt has
+    # completed a step.
     until: float | None = None
 
 

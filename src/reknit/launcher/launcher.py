@@ -122,7 +122,8 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
     except ReknitError as error:
         is_temporary = error.exit_code == ControlPlaneUnreachable.exit_code
         if slurm.is_first and not is_temporary:
-            slurm.record_final("ended")  # The other nodes must not mistake this for its death.
+            # Without a record, the other nodes would assume that this node has died, and requeue.
+            slurm.record_final("ended")
             raise
         output.fail(error)
         return slurm.finish_without_rendezvous()
@@ -218,7 +219,8 @@ class Launcher:
         self._bus: Bus | None = None
         self._name_lock = contextlib.ExitStack()
         self._broker_failures = 0
-        self._waiting_agent: AgentCommand | None = None  # It has no configuration yet.
+        # An agent that has been spawned, and waits for the configuration of its run.
+        self._waiting_agent: AgentCommand | None = None
         self._agent_code: int | None = None
         self._outcome_text = ""  # As `reknit status --all` shows it.
 
@@ -264,7 +266,8 @@ class Launcher:
         await check_transport(launch.spec.transport, launch.node)
         await self._spawn_agent()
         bus = await self._start_control_plane()
-        if self._slurm:  # This node may have waited for a duplicate of its job.
+        if self._slurm:
+            # A duplicate of this job may have completed while this node was waiting for it.
             await asyncio.to_thread(self._slurm.skip_if_completed)
 
         while True:
@@ -286,7 +289,8 @@ class Launcher:
         outcome, reason = await determine_outcome(run, self._agent_code)
         if run.hosts_broker and await serve_remaining_nodes(run, console):
             if run.status.finished and run.agent_left and run.agent_left.gave_up:
-                self._agent_code = 0  # The other nodes have taken over its work.
+                # The agent's failure does not count, because the other nodes have finished the run.
+                self._agent_code = 0
             outcome, reason = await determine_outcome(run, self._agent_code)
         if outcome == "completed":
             await run.record_completion()
@@ -327,7 +331,8 @@ class Launcher:
             launch.directory.save_endpoint(plane.endpoint)
         if launch.external_broker:
             await plane.require_membership_service(bus, launch.spec.join_timeout or None)
-        await plane.serve(("membership",))  # The other services would compete with it for the CPU.
+        # The other services start later, so that they do not slow down the membership service.
+        await plane.serve(("membership",))
         self._tasks.start(plane.watch(bus, self._record_processes))
         return bus
 
@@ -370,7 +375,8 @@ class Launcher:
 
         has_lost_claim = run.is_superseded
         if has_lost_claim:
-            await wait_for_event(run.finished, FINISH_TIMEOUT)  # The renewal has requested its end.
+            # The failed renewal of the lease has already requested the end of this run.
+            await wait_for_event(run.finished, FINISH_TIMEOUT)
         elif not self._stop.requested.is_set():
             context = agent_context(launch, spec, run.node, self._plane.endpoint, self._address)
             agent = self._waiting_agent or await self._spawn_agent()
@@ -382,7 +388,7 @@ class Launcher:
         return has_lost_claim or bool(run.status.finished and run.status.finished.withdrawn)
 
     async def _start_helpers(self, run: Participation) -> None:
-        """Start the processes and tasks that accompany the agent, also in any later run."""
+        """Start the processes and tasks that accompany the agent. Only the first run calls this."""
         launch = self._launch
         workers = count_node_workers(run.spec, launch.spec.nproc_per_node)
         memory = psutil.virtual_memory().available
@@ -477,13 +483,15 @@ class Launcher:
         ):
             return True
         if not run.hosts_broker and not run.has_agent_joined:
-            # The agent waits for the broker long enough to look healthy to the supervisor.
+            # The agent waits so long for the broker that the supervisor considers each start
+            # healthy, and would restart it forever. The launcher therefore counts these exits.
             is_unreachable = code == ControlPlaneUnreachable.exit_code
             self._broker_failures = self._broker_failures + 1 if is_unreachable else 0
             if self._broker_failures >= _MAX_BROKER_FAILURES:
                 return True
         if code == MISSING_NODES_EXIT_CODE:
-            # Without a stop request for missing nodes, the ring has stalled without a broker.
+            # The agent exits with this code either after a stop request because of missing nodes,
+            # or because its ring has stalled while the broker was unreachable.
             if not run.status.stop_reason:
                 self._give_up_on_broker(run.spec.join_timeout)
             return True

@@ -1,9 +1,10 @@
 """Implements `reknit run --slurm`, which takes its settings from Slurm and requeues the job.
 
 Each node calls `Allocation.configure` before its run, and `Allocation.finish` after it. The batch
-script dies with the first node, so any node must be able to requeue. They agree through a *record*
-of each allocation next to the checkpoints. The first node to write it acts, and the records of the
-earlier allocations limit the requeues and the exclusions.
+script dies with the first node, so any node must be able to requeue. The nodes agree through a
+*record* of each allocation, which is stored next to the checkpoints. Only the node that writes the
+record requeues the job. The records of earlier allocations count the requeues, and list the bad
+nodes to exclude. The *notice* is the time from Slurm's SIGTERM to the job's time limit.
 
 Slurm's controller cannot serve all nodes of a large job at once. The nodes therefore take *turns*:
 each waits a second longer than the previous one, and asks only if no earlier node has stored the
@@ -68,10 +69,14 @@ JOIN_TIMEOUT = 180.0  # No node can join an allocation, so a long wait for one i
 STUCK_AFTER = 1800.0
 MAX_REQUEUES_WITHOUT_PROGRESS = 3
 MAX_EXCLUSIONS = 8
-_REQUEUE_SECONDS = 10  # The part of the notice that remains after the grace period.
-_HURRIED_TIMEOUT = 2.0  # After the grace period, four accesses to a record must fit in that part.
-_DEFAULT_NOTICE = 60  # Of `--signal` without a time.
-_LAST_TURN = 30  # Nodes that do not share the storage wait for their turn in vain.
+_REQUEUE_SECONDS = 10  # The last seconds of the notice, which are reserved for the requeue.
+# The timeout of an access to a record once the grace period has ended. Four such accesses must fit
+# into `_REQUEUE_SECONDS`.
+_HURRIED_TIMEOUT = 2.0
+_DEFAULT_NOTICE = 60  # Slurm's default in seconds, if `--signal` specifies no time.
+# Later nodes share this turn. That limits the wait of a node that does not share the storage, and
+# thus never sees an earlier node's result.
+_LAST_TURN = 30
 _WATCHERS = 3
 _OUTAGE_ALERTS = ("heartbeats-missed", "insufficient-workers")
 _ASSUMED_PROGRESS = 600.0  # Seconds after which a script that counts no steps has made progress.
@@ -79,7 +84,7 @@ _COMMAND_TIMEOUT = 60.0
 _CONTROLLER_PAUSES = (5.0, 15.0, 60.0, 120.0, 240.0)  # The controller may be restarting.
 _COMMAND_PAUSES = (2.0, 5.0)  # A busy controller lets single requests time out.
 _PORTS = range(20000, 29000)  # They precede those of torchrun and the ephemeral ones.
-_PORTS_PER_JOB = 7  # The steps of a job may run at the same time.
+_PORTS_PER_JOB = 7  # The steps of a job may run at the same time, so each needs its own port.
 
 # Why an allocation ends. The first two causes are final, and the others may justify a requeue.
 Cause = Literal[
@@ -105,7 +110,8 @@ class Record(msgspec.Struct, frozen=True):
     checkpoint_step: int = 0
     requeues_without_progress: int = 0  # Including this one.
     bad_nodes: tuple[str, ...] = ()  # Of all allocations so far, oldest first.
-    # The evidence, with times relative to the end, so that it does not expire in the queue.
+    # The faults of the nodes. Their times are relative to the end of the allocation, so that they
+    # do not expire while the job waits in the queue.
     node_faults: tuple[NodeFault, ...] = ()
 
 
@@ -120,7 +126,7 @@ class _JobFacts(msgspec.Struct):
 
 
 def cause_of_end(status: Status, code: int) -> Cause | None:
-    """Return why the run has ended, or ``None`` if it is open and this node has only left it."""
+    """Return why the run has ended, or ``None`` if this node has left a run that is still open."""
     end = status.finished
     if end and end.outcome == "completed":
         return "ended" if code or end.left_loop_early else "completed"
@@ -137,7 +143,8 @@ def cause_of_end(status: Status, code: int) -> Cause | None:
 
 def reason_against_requeue(record: Record, status: Status) -> str | None:
     """Return why a requeue would be in vain, if it would."""
-    # The membership service requests a replacement only if the script resumes or has not trained.
+    # A bad node is exempt from the next rule, because the membership service ends a run to replace
+    # a node only if the script is known to resume or has not trained yet.
     may_have_trained = status.size_limits.generation and record.cause != "bad node"
     if may_have_trained and status.spec and not status.spec.known_to_resume:
         return explain_no_restart(status.spec)
@@ -177,11 +184,14 @@ class Allocation:
         self._home = home
         self._started_at = time.monotonic()
         self._deadline = math.inf  # On the first node, the end of a signal's grace period.
-        # How often each lease was read during outages. A renewal changes the key.
+        # How often each lease was read during outages. A renewed lease is a different key, so a
+        # high count means that the lease has expired.
         self._lease_readings: Counter[LauncherLease | None] = Counter()
         self._removed: set[str] = set()  # The nodes that Slurm has taken from the running job.
 
-        # A batch script may run several trainings, and may skip other steps after a requeue.
+        # A batch script may run several trainings, so each has its own records. The job's name
+        # identifies a training if possible, because the step's ID changes if the batch script skips
+        # earlier steps after a requeue.
         name = settings.job.job or env["SLURM_STEP_ID"]
         identity = [env.get("SLURM_CLUSTER_NAME"), name, *command]
         digest = hash_command(json.dumps(identity).encode(), self._id.encode())[:10]
@@ -234,7 +244,8 @@ class Allocation:
             raise AlreadyCompleted(f"job {job} completed before the requeue, so it is skipped")
         if not job or saving.resume != "auto" or saving.rollback_to is not None:
             return
-        with contextlib.suppress(ReknitError, OSError):  # The start reports a failing storage.
+        # If the storage fails, the start of the run reports that later.
+        with contextlib.suppress(ReknitError, OSError):
             if run := call_within(self._find_completed_run, self._directory):
                 raise AlreadyCompleted(
                     f"warning: job {job} has already completed this command in run {run}, so "
@@ -250,14 +261,16 @@ class Allocation:
         last = RunRecords.at(root, job.job).latest()
         if not last or not last.completed or last.seed != job.seed or last.difference_from(command):
             return None
-        # A script with its own checkpoints may exit with code 0 in order to continue in a chain.
+        # A script that writes its own checkpoints may exit with code 0 and expect the next job to
+        # continue. A run therefore counts as completed only if reknit has saved a checkpoint of it.
         saved_runs = map(run_of_listed, list_checkpoints(root, job.job))
         return last.run if set(saved_runs).intersection(last.runs) else None
 
     def configure(self) -> Settings:
         """Return the user's settings with Slurm's defaults, and warn about what will not work."""
         settings = self._settings
-        # torch would count fewer GPUs on a broken node, or fail before the node can be judged.
+        # Count the GPUs that Slurm has assigned. On a broken node, torch would find fewer, or would
+        # raise an error before the membership service could judge the node.
         gpus = os.getenv("SLURM_GPUS_ON_NODE") and os.getenv("CUDA_VISIBLE_DEVICES")
         if gpus and settings.job.nproc_per_node == "gpu":
             settings = settings.with_value("nproc_per_node", len(gpus.split(",")), "--slurm")
@@ -295,20 +308,26 @@ class Allocation:
         return settings
 
     def _open_allocation(self, settings: Settings) -> None:
-        # The log has no other trace of the first node's death, because srun dies with it.
+        # Print the cause of the requeue. If the first node has died, the job's output does not show
+        # the cause yet, because srun has died with that node.
         if self._restarts and not self._unrecorded:
             output.note(f"Slurm job {self._id} has been requeued (cause: {self._previous.cause})")
         for warning in self._warnings(settings):
             output.warn(warning)
-        with contextlib.suppress(ReknitError, OSError):  # Slurm may have reused the job's ID.
+        # Slurm reuses job IDs, so an earlier job may have written a record at this path.
+        with contextlib.suppress(ReknitError, OSError):
             self._path().unlink(missing_ok=True)
 
     def describe_run(self, spec: JobSubmitted) -> JobSubmitted:
-        """Add the limits that would interrupt a script, and that apply only once it resumes."""
+        """Add the allocation's size, the earlier faults and the timeouts of `--slurm` to a run.
+
+        These timeouts interrupt the script, so they apply only once it is known to resume.
+        """
         spec = replace(spec, allocated_nodes=self._size, node_faults=self._previous.node_faults)
         if spec.mode == "restart" and not self._settings.given("stuck_after"):
             spec = replace(spec, resumable_stuck_after=STUCK_AFTER)
-        if not self._has_join_timeout:  # Until then, only the rendezvous has the shorter timeout.
+        if not self._has_join_timeout:
+            # Until the script is known to resume, only the rendezvous has the shorter timeout.
             spec = replace(
                 spec, join_timeout=USUAL_JOIN_TIMEOUT, resumable_join_timeout=JOIN_TIMEOUT
             )
@@ -332,7 +351,7 @@ class Allocation:
             yield f"reknit cannot requeue this job, because {obstacle}"
         elif settings.mode == "restart" and not self._facts.can_replace_node:
             yield (
-                "this job will not be requeued to leave a bad node; that needs a further working "
+                "this job will not be requeued to replace a bad node; that needs a further working "
                 f"node of the same kind, fewer than {MAX_EXCLUSIONS} earlier exclusions, and "
                 "neither --nodelist nor --node"
             )
@@ -401,7 +420,7 @@ class Allocation:
                 self.finish(run, 0)
 
     def _is_void(self, lease: LauncherLease) -> bool:
-        """Return whether a lease needs no further watch, because its node is lost."""
+        """Return whether a lease can be ignored, because it has expired or its node was removed."""
         has_expired = self._lease_readings[lease] > EXPIRY_SECONDS / RENEW_SECONDS
         return has_expired or lease.node in map(name_from, self._removed)
 
@@ -436,7 +455,8 @@ class Allocation:
             if not self._is_running():  # After a plain `scancel`, or if Slurm requeues the job.
                 return code
             # Slurm does not reveal a `--signal` on the command line of sbatch, so the notice of the
-            # time limit can arrive at any time.
+            # time limit can arrive at any time. Any signal without another cause counts as that
+            # notice.
             cause = "lost node" if self._removed else "time limit"
             if self._job.get("PreemptTime", "None") != "None":
                 cause = "preemption"
@@ -461,7 +481,8 @@ class Allocation:
         # Slurm signals this process as soon as it accepts one of the following commands.
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         refusal = self._obstacle() or reason_against_requeue(record, status)
-        # Without a record, the nodes cannot agree, and each requeue counts as one without progress.
+        # If the record cannot be written, the nodes cannot agree, so only the first node may
+        # requeue. Each unrecorded requeue counts as one without progress.
         may_be_unrecorded = self.is_first and self._unrecorded < MAX_REQUEUES_WITHOUT_PROGRESS
         if not (is_recorded or may_be_unrecorded):
             refusal = "the requeues cannot be counted"
@@ -477,13 +498,14 @@ class Allocation:
             refusal = "scontrol has failed"
 
         output.warn(f"Slurm job {self._id} is not requeued (cause: {cause}), because {refusal}")
-        # Slurm takes longer than the join timeout to notice the first node's death.
+        # Slurm takes longer than the join timeout to notice the first node's death, so the loss of
+        # the broker counts as evidence of that death.
         if self._is_orphaned(has_lost_broker=cause == "lost node" and not status.finished):
             _change("scancel", self._id)
         return code
 
     def _is_orphaned(self, *, has_lost_broker: bool = False) -> bool:
-        """Return whether the batch script has died, after which `--no-kill` leaves the job idle."""
+        """Return whether the batch script has died, while `--no-kill` keeps the job running."""
         if self.is_first or not self._spans_job or not self._is_batch:
             return False
         return self._is_running() and (has_lost_broker or first_host(self._hosts) in self._removed)
@@ -494,15 +516,20 @@ class Allocation:
         Return False if this node cannot observe them, because it does not share their storage.
         """
         while time.monotonic() < self._deadline and not self._read():
-            with contextlib.suppress(ReknitError, OSError):  # An outage proves nothing.
+            # A storage outage does not show that the other nodes have stopped, so keep waiting.
+            with contextlib.suppress(ReknitError, OSError):
                 announced = self._access(lambda: read_if_exists(self._announcement))
-                if not announced:  # Without a run, the first node has died before its start.
+                if not announced:
+                    # If this node has seen no run either, the first node has died before the run
+                    # started. Otherwise, this node does not share the first node's storage.
                     return self.is_first or not status.spec
                 checkpoint_dir, job = json.loads(announced)
                 if not self._access(
                     partial(has_live_term, checkpoint_dir, job, lambda _text: None, self._is_void)
                 ):
-                    if not self.is_first:  # A node writes the record after releasing its lease.
+                    if not self.is_first:
+                        # Wait for the record of an earlier node, which writes it only after it has
+                        # released its lease.
                         time.sleep(_REQUEUE_SECONDS / 2 + self._turn)
                     break
             time.sleep(1.0)
@@ -522,7 +549,10 @@ class Allocation:
         has_progressed = step != previous.checkpoint_step
         if not step and status.reported.step is None and status.size_limits.generation:
             has_progressed = time.monotonic() - self._started_at >= _ASSUMED_PROGRESS
-        count = previous.requeues_without_progress + (cause != "preemption")  # It is no failure.
+        count = previous.requeues_without_progress
+        # A job in a preemptible partition may be interrupted any number of times.
+        if cause != "preemption":
+            count += 1
 
         bad, faults = list(previous.bad_nodes), previous.node_faults
         if status.spec and status.mode == "restart":
@@ -532,13 +562,16 @@ class Allocation:
             tried = {each.node for each in faults if each.is_on_trial}
             nodes = {name_from(node): node for node in _expand(self._hosts)}
             cleared = {name for name, each in status.judgments.items() if each.state == "cleared"}
-            # A node that the job has received again is judged by this allocation.
+            # Forget an earlier bad node if it was cleared, or if it is part of this allocation,
+            # whose own verdict then applies.
             bad = [node for node in bad if name_from(node) not in cleared.union(nodes)]
             for name, judgment in status.judgments.items():
                 if (judgment.is_faulty or name in tried) and name in nodes.keys() - cleared:
                     bad.append(nodes[name])
             absent = nodes.keys() - status.nodes.keys()
-            if cause == "lost node" and len(absent) <= self._size / 2:  # They prevented the start.
+            # Nodes that never joined have prevented the start, so they are excluded too, unless
+            # they are the majority.
+            if cause == "lost node" and len(absent) <= self._size / 2:
                 bad += [nodes[name] for name in sorted(absent)]
         return Record(cause, self._node, step, 0 if has_progressed else count, tuple(bad), faults)
 
@@ -643,7 +676,9 @@ def _show(entity: str, name: str, pauses: Sequence[float] = _COMMAND_PAUSES) -> 
     """Return the fields of a job, node or reservation; empty if Slurm does not reply."""
     reply = _retry("scontrol", "show", entity, name, pauses=pauses)
     fields = re.findall(r"(?<!\S)(\w+)=(\S*)", reply or "")
-    return dict(reversed(fields))  # The job's command comes late, and may contain any text.
+    # The first occurrence of a key counts, because the job's command follows the other fields, and
+    # may contain text that looks like a field.
+    return dict(reversed(fields))
 
 
 def _change(*command: str) -> bool:

@@ -389,7 +389,7 @@ def checkpoint_warning(status: Status, outcome: str) -> str | None:
 
 def describe_bad_node(node: BadNode) -> str:
     """Describe an entry of `bad_nodes` for the administrator of its machine."""
-    verb = "was left" if node["was_left"] else "was found faulty but could not be replaced"
+    verb = "was excluded" if node["was_left"] else "was found faulty but could not be replaced"
     at = time.strftime("%F %T UTC", time.gmtime(node["time"]))
     cleared = "; the node was cleared afterward" if node["is_cleared"] else ""
     return f"node {node['node']} (host {node['host']}) {verb} at {at}: {node['evidence']}{cleared}"

@@ -1,4 +1,4 @@
-"""Real jobs leave a bad or drained node, even if it runs the broker."""
+"""Real jobs continue without a bad or drained node, even if it runs the broker."""
 
 from __future__ import annotations
 
@@ -45,23 +45,23 @@ def test_spare_replaces_node_with_a_recurring_device_error(sandbox: Sandbox, bro
     assert result_line(line for node in nodes for line in node.out) == fault_free_result(sandbox)
     for node in nodes:
         assert "1 restart)" in node.shown
-        assert f"node {broken} (host {socket.gethostname()}) was left" in node.shown
+        assert f"node {broken} (host {socket.gethostname()}) was excluded" in node.shown
     sandbox.assert_no_processes()
 
 
 def test_job_without_a_spare_saves_and_exits_for_a_replacement(sandbox: Sandbox) -> None:
-    left = f"node b (host {socket.gethostname()}) was left"
+    excluded = f"node b (host {socket.gethostname()}) was excluded"
     for node in start_nodes(sandbox, "ab", "b", "--exit-on-bad-node"):
         assert node.wait() == 68, node.shown
-        assert left in node.shown
+        assert excluded in node.shown
         assert "latest checkpoint at step" in node.shown
 
     requeue = [*REKNIT, "run", f"--job={JOB}", "--nproc-per-node=2"]
     resumed = run(sandbox, requeue, "state_on_device", "", DEVICE="cpu", **WITH_TORCH)
     assert result_line(resumed.out) == fault_free_result(sandbox)
-    assert left in resumed.shown
+    assert excluded in resumed.shown
     job = RestartJob(sandbox)
-    assert left in job.call("report").shown
+    assert excluded in job.call("report").shown
     (entry,) = job.json("report")["bad_nodes"]
     assert "uncorrectable ECC error" in entry["evidence"]
 

@@ -54,7 +54,7 @@ def test_unattended_schedule_breaks_one_device_and_removes_no_node(seed: int) ->
         ([("b", "left"), ("b", "cleared"), ("a", "left")], False),
     ],
 )
-def test_bad_node_check_requires_that_only_the_broken_node_is_left(
+def test_bad_node_check_requires_that_only_the_broken_node_is_excluded(
     verdicts: list[tuple[str, Any]], passes: bool
 ) -> None:
     judgments = [NodeJudged(node, "run", state) for node, state in verdicts]

@@ -381,7 +381,7 @@ def test_job_that_fills_its_partition_warns_that_it_keeps_bad_nodes(
 ) -> None:
     site.nodes = 3
     assert not container().configure().job.exit_on_bad_node
-    assert "will not be requeued to leave a bad node" in capsys.readouterr().err
+    assert "will not be requeued to replace a bad node" in capsys.readouterr().err
 
 
 def test_gpus_are_counted_without_the_driver(container: Any, monkeypatch: Any) -> None:

@@ -3,9 +3,9 @@
 Only a script that is *known to resume* is restarted. Any other script may start at step 0, and
 overwrite its own checkpoints.
 
-An outage of a data source and a bug both raise the same exception in every attempt. Only waiting
-distinguishes them, and the longer a run has worked, the more waiting it is worth. See
-docs/design/restart-mode.md.
+An outage of a data source and a bug both raise the same exception in every attempt. The job can
+only distinguish them by retrying for a while, because an outage ends. This *retry period* grows
+with the time for which the run has *worked*, that is, trained. See docs/design/restart-mode.md.
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ from reknit.events import Event, JobSubmitted, LastStepReported, MilestoneReache
 
 # The longest time in seconds for which a repeated failure is retried.
 MAX_RETRY_PERIOD = 600.0
-# The seconds of work after which a run gets that whole period.
+# A run that has trained for this many seconds gets the whole `MAX_RETRY_PERIOD`.
 _WORK_FOR_MAX_PERIOD = 3600.0
-# A script that fails within this many seconds has not shown that it can work, and gets no period.
+# A script that fails within this many seconds of training has not shown that it can work, so its
+# retry period is 0.
 MIN_WORK = 0.5
 # The bounds in seconds of the first pause that is not zero.
 _SHORTEST_FIRST_PAUSE = 1.0
@@ -55,7 +56,8 @@ def shows_resume(event: Event, run: str) -> bool:
     match event:
         case JobSubmitted(known_to_resume=True) | MilestoneReached():
             return event.run == run
-        case LastStepReported(step=int()):  # The milestones may have been lost with an event log.
+        case LastStepReported(step=int()):
+            # This report also proves it, in case the milestones were lost with an event log.
             return event.run == run
     return False
 
@@ -71,7 +73,7 @@ def spec_after(spec: JobSubmitted, event: Event) -> JobSubmitted:
 
 
 def as_resumable(spec: JobSubmitted) -> JobSubmitted:
-    """Return the run of a script that is known to resume, and thus tolerates shorter limits."""
+    """Mark a run as known to resume, and apply the shorter timeouts that a resume makes safe."""
     return replace(
         spec,
         known_to_resume=True,
@@ -117,7 +119,7 @@ _STEPS_INTO_EPOCH = 3
 class ResumeTestPlan(Struct, frozen=True):
     """The resume tests that a run has not completed yet."""
 
-    # Each test restores the first possible snapshot from its step on.
+    # The steps at which tests are due. Each test restores the first snapshot at or after its step.
     steps: frozenset[int] = frozenset()
     # Whether a further step is added once the first epoch has ended.
     awaits_later_epoch: bool = False
@@ -141,7 +143,8 @@ class ResumeTestPlan(Struct, frozen=True):
         """Return the plan after a step that does not belong to the first epoch."""
         if not self.awaits_later_epoch:
             return self
-        # If a run starts in a later epoch, as after a requeue, its early test serves both purposes.
+        # If a run starts in a later epoch, as after a requeue, its first test already covers a
+        # resume in such an epoch, so no further test is added.
         is_first_step = step == self.start_step + 1
         steps = self.steps if is_first_step else self.steps | {step + _STEPS_INTO_EPOCH}
         return replace(self, steps=steps, awaits_later_epoch=False)

@@ -141,7 +141,7 @@ class AlertType(enum.Enum):
         description="A node is faulty, but the job still uses it.",
         action="Add a spare node, which takes over at the next restart, and repair the machine.",
     )
-    NODE_LEFT = AlertDefinition(
+    NODE_EXCLUDED = AlertDefinition(
         "bad-node",
         "warning",
         variant="left",

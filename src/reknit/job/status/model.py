@@ -90,7 +90,8 @@ class SavingStatus:
     path: str = ""
     at: float | None = None
     finite: bool = True  # False if the weights contain NaN or Inf.
-    last_good: tuple[int, str] | None = None  # The step and path of the latest finite one, if so.
+    # If this checkpoint is not finite, the step and the path of the latest one that is.
+    last_good: tuple[int, str] | None = None
     requested: bool = False
     failures: int = 0
     failure_reason: str = ""
@@ -131,7 +132,7 @@ class SavingStatus:
 
 @dataclass
 class RestartStatus:
-    """Why the attempts of a run have ended, or do not use all nodes."""
+    """Why the latest failed attempt has ended, and why the run does not use all of its nodes."""
 
     failure: WorkerFailed | None = None  # The root cause of the latest failed attempt.
     recovery_generation: int | None = None  # The first attempt after `failure`.
@@ -172,7 +173,7 @@ class NumericalFaults:
     ended_attempt: int | None = None  # The latest attempt that a fault has ended.
 
     def add(self, report: NumericalFaultReported) -> None:
-        """Record a report. If several ranks end an attempt, only the first one counts."""
+        """Record a report. Only the first report that ends an attempt counts."""
         if self.ended_attempt is not None and report.generation <= self.ended_attempt:
             return
         self.latest[report.fault.kind] = report
@@ -182,7 +183,11 @@ class NumericalFaults:
             self.ended_attempt = report.generation
 
     def on_history_changed(self, rollback_to: int | None) -> None:
-        """Drop the faults whose recovery an operator's request replaces, or which it undoes."""
+        """Drop the faults that an operator's rollback or skip makes obsolete.
+
+        The request replaces the automatic recovery from any fault that has ended an attempt. A
+        rollback also undoes the ignored faults of later steps.
+        """
         for kind, report in list(self.latest.items()):
             is_undone = rollback_to is not None and report.fault.step > rollback_to
             if report.ends_attempt or (report.outcome == "ignored" and is_undone):
@@ -252,7 +257,8 @@ class Status(Cluster):
 
     # --- Restart mode ---
     reported: NodeProgress = field(default_factory=NodeProgress)  # Ring mode sets only `metrics`.
-    # The lowest rank of this attempt that has reported each metric, or the step (None).
+    # For each metric, the lowest rank of this attempt that has reported it. The key None stands for
+    # the step count.
     _reporters: dict[str | None, int] = field(default_factory=dict)
     restart: RestartStatus = field(default_factory=RestartStatus)
     judgments: dict[str, NodeJudged] = field(default_factory=dict)  # The latest one, by node.
@@ -260,7 +266,7 @@ class Status(Cluster):
     history: History = field(default_factory=History)  # The rollbacks and the skipped steps.
     resumes: ResumeVerdicts = field(default_factory=ResumeVerdicts)
     numerical_faults: NumericalFaults = field(default_factory=NumericalFaults)
-    loss_spikes: tuple[LossSpike, ...] = ()  # Those for which a checkpoint is retained.
+    loss_spikes: tuple[LossSpike, ...] = ()  # The spikes for which a checkpoint is retained.
 
     # --- Ring mode ---
     committed: int = 0  # The number of steps, according to the records.
@@ -291,7 +297,8 @@ class Status(Cluster):
     ) -> bool:
         """Apply an event from the log, and return False if it is a duplicate or stale.
 
-        Without its sequence number `seq`, late events about a node's previous agent take effect.
+        Pass the event's sequence number as `seq`. Without it, a late event about a node's previous
+        agent cannot be recognized, and is applied to the current agent.
         """
         stored = wall if stored is None else stored
         self.leases = lease_state.apply_event(self.leases, event)
@@ -404,7 +411,8 @@ class Status(Cluster):
                 self.hosts = event.hosts
             case JobScaled():
                 self.requested_workers = event.workers
-                self._forget_losses()  # They do not count against the new target.
+                # Workers that were lost earlier are not missing from the new target.
+                self._forget_losses()
             case JobStopRequested():
                 self.stop_reason = event.reason or "stop requested"
                 self.is_stopped_by_user |= not event.missing_nodes
@@ -419,13 +427,17 @@ class Status(Cluster):
                 self._on_checkpoint(event, now)
                 self._advance_reported_step(event.step)
                 self.saves_since_cleanup_error += 1
-            case CleanupFailed() if not self.finished:  # The user may move the files afterward.
+            case CleanupFailed() if not self.finished:
+                # After the run, the user may move the checkpoints, so a failure is no longer a
+                # problem.
                 self.cleanup_error = event.reason
                 self.saves_since_cleanup_error = 0
             case CheckpointFailed():
                 saving = self.saving
                 if event.checkpoint in (saving.checkpoint, saving.failed_id):
-                    return False  # Each writer reports its own failure, even after the commit.
+                    # Each writer reports its own failure, so this checkpoint may already be counted
+                    # as failed, or may even have been committed.
+                    return False
                 self.saving = replace(
                     saving,
                     requested=False,

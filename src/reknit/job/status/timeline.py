@@ -88,13 +88,13 @@ _FROM_NODES = (
 
 
 class BadNode(TypedDict):
-    """A node that the job has left, or has kept although it is faulty."""
+    """A node that the job has excluded, or has kept although it is faulty."""
 
     node: str
     host: str
     time: float
     evidence: str
-    was_left: bool
+    was_left: bool  # Whether the job has excluded the node.
     is_cleared: bool
 
 
@@ -229,17 +229,17 @@ class Timeline:
         hosts = dict(self.bad_nodes.keys())
         host = node.labels.get(HOSTNAME, node.host) if node else hosts.get(event.node, "")
         entry = self.bad_nodes.get((event.node, host))
-        is_left = event.state == "left"
-        if entry and not entry["is_cleared"] and (entry["was_left"] or not is_left):
+        is_excluded = event.state == "left"
+        if entry and not entry["is_cleared"] and (entry["was_left"] or not is_excluded):
             entry["evidence"] = event.evidence
             entry["is_cleared"] = event.state == "cleared"
-        elif node and (is_left or (event.is_bad and event.is_faulty)):
+        elif node and (is_excluded or (event.is_bad and event.is_faulty)):
             self.bad_nodes[event.node, host] = BadNode(
                 node=event.node,
                 host=host,
                 time=at,
                 evidence=event.evidence,
-                was_left=is_left,
+                was_left=is_excluded,
                 is_cleared=False,
             )
 

@@ -1,4 +1,4 @@
-"""Tests which nodes a job leaves at which price, and that it does not blame healthy ones."""
+"""Tests which nodes a job excludes at which price, and that it does not blame healthy ones."""
 
 from __future__ import annotations
 
@@ -163,11 +163,13 @@ def test_three_failures_in_an_hour_start_a_trial_that_marks_no_node_as_faulty(
     assert not any(each.is_faulty for each in job.desk.events(NodeJudged))
 
 
-@pytest.mark.parametrize("can_leave", [True, False])
-def test_repeated_failure_starts_a_trial_instead_of_ending_the_job(can_leave: bool) -> None:
-    job = FaultyJob("ab", exit_on_bad_node=can_leave)  # It has not worked, and has no retry period.
+@pytest.mark.parametrize("can_exclude", [True, False])
+def test_repeated_failure_starts_a_trial_instead_of_ending_the_job(can_exclude: bool) -> None:
+    job = FaultyJob(
+        "ab", exit_on_bad_node=can_exclude
+    )  # It has not worked, and has no retry period.
     fail_repeatedly(job, 2, 0, b=SEGFAULT)
-    assert (job.end.bad_nodes, job.judgments) == ((("b",), ["b left"]) if can_leave else ((), []))
+    assert (job.end.bad_nodes, job.judgments) == ((("b",), ["b left"]) if can_exclude else ((), []))
 
 
 @pytest.mark.parametrize(
@@ -203,7 +205,7 @@ def test_one_earlier_failure_elsewhere_does_not_excuse_a_node(
     assert job.nodes == "ac"
 
 
-def test_node_that_cannot_start_after_a_failure_elsewhere_is_left() -> None:
+def test_node_that_cannot_start_after_a_failure_elsewhere_is_excluded() -> None:
     job = training("ab", "c")
     job.restart(a=SEGFAULT)
     fail_repeatedly(job, 3, 0, b=raised("RuntimeError: CUDA unknown error"))
@@ -328,7 +330,7 @@ def test_bad_sample_does_not_confirm_an_old_device_error() -> None:
     assert job.end is None
 
 
-def test_two_broken_devices_are_both_left() -> None:
+def test_two_broken_devices_are_both_excluded() -> None:
     job = training("abc", "de")
     job.restart(a=ECC, b=ECC)
     assert job.nodes == "dec"
@@ -455,13 +457,13 @@ def test_node_that_prevents_the_first_start_is_replaced(is_stopped: bool) -> Non
 
 
 @pytest.mark.parametrize(
-    ("error", "seconds", "can_leave", "bad_nodes"),
+    ("error", "seconds", "can_exclude", "bad_nodes"),
     [(BUSY, 0, True, ("b",)), (BUSY, 0, False, ()), (BUSY, 1, True, ()), (TYPO, 0, True, ())],
 )
 def test_only_an_accelerator_error_before_the_first_collective_earns_a_trial(
-    error: Symptom, seconds: int, can_leave: bool, bad_nodes: object
+    error: Symptom, seconds: int, can_exclude: bool, bad_nodes: object
 ) -> None:
-    job = FaultyJob("ab", known_to_resume=False, exit_on_bad_node=can_leave, allocated_nodes=2)
+    job = FaultyJob("ab", known_to_resume=False, exit_on_bad_node=can_exclude, allocated_nodes=2)
     fail_repeatedly(job, 1, seconds, b=error)
     assert (len(job.attempts), job.end.bad_nodes) == (1, bad_nodes)
 
