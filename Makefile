@@ -188,7 +188,7 @@ $(VENV)/.docs: $(READY)
 docs: $(VENV)/.docs  ## Build the documentation site into build/site
 	$(BIN)/mkdocs build --strict
 
-screenshot: setup  ## Regenerate the README's screenshot of the dashboard
+screenshot: setup  ## Regenerate the screenshot of the dashboard
 	mkdir -p build/screenshots && rm -f build/screenshots/report.png
 	REKNIT_SCREENSHOTS=build/screenshots $(BIN)/pytest -m '' tests/e2e/monitor/test_dashboard_report.py
 	cp build/screenshots/report.png docs/images/report.png

@@ -1,5 +1,7 @@
 """Decides which nodes are bad, and which remedies that justifies.
 
+This docstring is the whole policy.
+
 A job *excludes* a bad node by replacing it with a spare, by shrinking, or by exiting so that the
 scheduler replaces it. It uses the first of these remedies that is available and that the evidence
 permits:

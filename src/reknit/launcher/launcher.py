@@ -372,6 +372,9 @@ class Launcher:
         await run.start(TermLease(run.job, run.node, self._broker_key, is_submitter=is_submitter))
         if is_first_run:
             await self._start_helpers(run)
+        if self._slurm:
+            run.tasks.start(self._slurm.watch_outages(run))
+            run.tasks.start(self._slurm.finish_in_time(run, self._node_settings.grace))
 
         has_lost_claim = run.is_superseded
         if has_lost_claim:
@@ -410,9 +413,7 @@ class Launcher:
         if launch.hosts:
             self._tasks.start(self._publish_host_list(launch.hosts))
         if self._slurm:
-            self._tasks.start(self._slurm.watch_outages(run))
             self._tasks.start(self._unlock_after_grace())
-            self._tasks.start(self._slurm.finish_in_time(run, self._node_settings.grace))
         self._tasks.start(self._stop_at_preemption())
         self._tasks.start(self._stop_if_storage_stalls(run))
 

@@ -14,6 +14,7 @@ import torch
 
 from harness.sandbox import WITH_TORCH, Sandbox
 from harness.state_directory import directories_shared_by_jobs
+from support.documentation import code_blocks
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 
@@ -36,7 +37,12 @@ def test_demo_passes_its_checks_and_cleans_up(
     """Each demo exits with 1 unless its weights equal those of a run without failures."""
     tmpdir = tmp_path_factory.mktemp("tmp")
     sandbox.env["TMPDIR"] = str(tmpdir)
-    run_python(sandbox, script)
+    output = run_python(sandbox, script)
+    if script == "demo/ring_mode.py":  # The README quotes it, with another host and process ID.
+        quoted = next(block.code for block in code_blocks("text") if block.page == "README.md")
+        for line in quoted.splitlines():
+            pattern = re.sub(r"vm.{1,2}0|process.+exiting|14524", ".+", re.escape(line))
+            assert re.search(pattern, output), line
     # All jobs of a user share this directory. It must be empty.
     for shared in directories_shared_by_jobs(tmpdir):
         shared.rmdir()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -29,10 +28,3 @@ def test_charlm_trains_and_generates_text(sandbox: Sandbox) -> None:
     )
     assert re.search(r"epoch 0: loss \d\.\d+", output)
     assert len(output) > 300
-
-
-def test_readme_script_runs(sandbox: Sandbox, capsys: pytest.CaptureFixture[str]) -> None:
-    blocks = re.findall(r"```python[^\n]*\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
-    script = sandbox.script("train.py", next(block for block in blocks if "reknit.join(" in block))
-    runpy.run_path(str(script), run_name="__main__")
-    assert "loss" in capsys.readouterr().out
