@@ -8,7 +8,7 @@ READY  := $(VENV)/.ready
 STAMP  := $(VENV)/.stamp
 CPU_TORCH := https://download.pytorch.org/whl/cpu
 
-.PHONY: help setup demo test test-slow test-all test-gpu test-cuda test-nccl2 test-frameworks test-tensorflow test-schedulers test-wheel test-versions lint format reference docs screenshot bench bench-peers soak coverage fuzz lock audit dist sbom clean
+.PHONY: help setup demo demo-stack test test-slow test-all test-gpu test-cuda test-nccl2 test-frameworks test-tensorflow test-schedulers test-docker test-wheel test-versions lint format reference docs screenshot bench bench-peers soak coverage fuzz lock audit dist sbom clean
 .DEFAULT_GOAL := help
 
 help:  ## List the targets
@@ -53,6 +53,9 @@ endef
 demo: $(READY)  ## Survive a kill and a NaN in restart mode, and a kill in ring mode
 	@$(BIN)/python examples/demo/restart_mode.py
 	@$(BIN)/python examples/demo/ring_mode.py
+
+demo-stack:  ## With only Docker, run the services, Jaeger and three nodes, and kill a node
+	@infra/demo.sh
 
 # `python -m pytest` would add this directory to sys.path, and make services/ and worker/ importable under a second name.
 # Whole files are distributed among the CPUs, because the tests of a file can share a broker or a job.
@@ -157,6 +160,10 @@ $(VENV)/.ray: $(READY)
 
 test-schedulers: setup $(VENV)/.ray  ## Install Ray, and test under Slurm, Ray and Kubernetes; see CONTRIBUTING.md
 	$(BIN)/pytest -m scheduler --no-skips tests/e2e/infra
+
+# Without a running Docker, tests/compose/lab.sh provides an engine below LAB_DIR, which is build/lab by default.
+test-docker: setup  ## Build the image, and test demo-stack and infra/compose.yaml on a Docker engine
+	$(BIN)/pytest -v tests/compose/check_stack.py
 
 # The default of PYTHON is a list of candidates, so the interpreter of .venv is tested unless PYTHON is given.
 test-wheel: setup  ## Install the wheel in a new environment of PYTHON, and follow the quickstart there

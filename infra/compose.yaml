@@ -1,28 +1,34 @@
-# A shared control plane with tracing and metrics. Start it from this directory:
+# A shared control plane with tracing and metrics. To watch it handle a failure, run demo.sh.
 #
-#     cp .env.example .env         # Then fill in the values.
-#     docker compose up -d --build
+# To deploy it, run these commands in this directory:
 #
-# Then run this on each training machine, replacing CONTROL with the address of the control plane's machine:
+#     install -m 600 .env.example .env    # Then fill in the values.
+#     docker compose up -d --build --wait
 #
-#     export OTEL_EXPORTER_OTLP_ENDPOINT=http://CONTROL:4318
-#     reknit run --ring --nats nats://reknit:PASSWORD@CONTROL:4222 --job digits --nnodes 2:3 --secret-file secret train.py
+# Then run this on two or three training machines, in a clone in which reknit is installed. Replace each <NAME> with
+# its value in .env. If OTLP_ADDRESS is empty, omit the second line.
 #
-# To add a reduction server (see docs/how-to/slow-networks.md), fill in the last three values of .env, and run this
-# on each server machine. The training machines must then export the same REKNIT_SECRET, and omit --secret-file.
+#     export REKNIT_NATS=nats://reknit:<REKNIT_NATS_PASSWORD>@<CONTROL_HOST>:4222 REKNIT_SECRET=<REKNIT_SECRET>
+#     export OTEL_EXPORTER_OTLP_ENDPOINT=http://<CONTROL_HOST>:4318
+#     reknit run --ring --job digits --nnodes 2:3 --checkpoint-dir <CHECKPOINT_DIR> examples/digits.py
 #
-#     docker compose up -d --build reduction
-#
-# Web interfaces: the reknit dashboard at http://CONTROL:8080, Jaeger at http://CONTROL:16686, Prometheus at
-# http://CONTROL:9090, and Grafana at http://CONTROL:3000. The dashboard asks for this token:
+# The reknit dashboard is at http://localhost:8080, Jaeger at http://localhost:16686, Prometheus at
+# http://localhost:9090, and Grafana at http://localhost:3000. Other machines need an SSH tunnel, unless you set
+# WEB_ADDRESS. These commands print the token that the dashboard asks for, and the status of the job:
 #
 #     docker compose exec monitor cat /var/lib/reknit/monitor.token
+#     docker compose exec monitor reknit status --job digits
+#
+# To add a reduction server (see docs/how-to/slow-networks.md), set REKNIT_JOB in .env, copy that file to a clone on
+# each server machine, and run this there:
+#
+#     docker compose up -d --build reduction
 
 name: reknit
 
 x-service: &service
   image: reknit:0.5
-  build: { context: .., dockerfile: infra/Dockerfile }
+  pull_policy: never
   restart: unless-stopped
   depends_on:
     nats: { condition: service_healthy }
@@ -30,6 +36,7 @@ x-service: &service
     REKNIT_ENDPOINT: >-
       {"url": "nats://nats:4222", "user": "reknit", "password": "${REKNIT_NATS_PASSWORD:?see .env.example}",
       "system_user": "system", "system_password": "${REKNIT_NATS_SYSTEM_PASSWORD:?see .env.example}"}
+    REKNIT_NATS: nats://reknit:${REKNIT_NATS_PASSWORD:?see .env.example}@nats:4222   # For `docker compose exec`.
     OTEL_EXPORTER_OTLP_ENDPOINT: http://jaeger:4318
     REKNIT_LOG_FORMAT: json
   # The services read the broker's address and the system account's credentials from REKNIT_ENDPOINT.
@@ -56,6 +63,8 @@ services:
 
   membership:
     <<: *service
+    # Only one service builds the image, because concurrent builds of one tag can fail with "already exists".
+    build: { context: .., dockerfile: infra/Dockerfile }
     command: ["reknit.services.membership"]
 
   shards:
@@ -65,10 +74,13 @@ services:
   checkpoint:
     <<: *service
     command: ["reknit.services.checkpoint"]
-    # The checkpoint service deletes old checkpoints. `reknit run --checkpoint-dir` must use the
-    # same path, on storage that all machines share. On a single machine, a bind mount at the same path is sufficient.
+    # This service deletes old checkpoints, so it needs the same user and the same path as the nodes.
+    user: ${CHECKPOINT_USER:?see .env.example}
     volumes:
-      - /checkpoints:/checkpoints
+      - type: bind
+        source: ${CHECKPOINT_DIR:?see .env.example}
+        target: ${CHECKPOINT_DIR:?see .env.example}
+        bind: { create_host_path: false }   # Docker would create it for root, and the nodes could not write to it.
 
   monitor:
     <<: *service
@@ -80,7 +92,9 @@ services:
       REKNIT_MONITOR_ALLOWED_HOSTS: ${REKNIT_MONITOR_ALLOWED_HOSTS:-}
       REKNIT_ALERT_WEBHOOK: ${REKNIT_ALERT_WEBHOOK:-}
       REKNIT_ALERT_SEVERITY: ${REKNIT_ALERT_SEVERITY:-}
-    ports: ["8080:8080"]
+    ports: ["${WEB_ADDRESS:-127.0.0.1}:8080:8080"]
+    volumes:
+      - monitor:/var/lib/reknit   # Keeps the dashboard's token when the container is replaced.
     healthcheck:
       test: ["CMD", "python", "-c", "import urllib.request as u; u.urlopen('http://127.0.0.1:8080/readyz', timeout=2)"]
       interval: 10s
@@ -114,8 +128,8 @@ services:
     environment:
       JAEGER_LISTEN_HOST: 0.0.0.0
     ports:
-      - "4318:4318"     # OTLP over HTTP, from services and workers
-      - "16686:16686"   # Jaeger UI
+      - "${OTLP_ADDRESS:-127.0.0.1}:4318:4318"    # OTLP over HTTP, from services and workers
+      - "${WEB_ADDRESS:-127.0.0.1}:16686:16686"   # Jaeger UI
 
   prometheus:
     image: prom/prometheus:v3.5.0
@@ -124,7 +138,7 @@ services:
       - ./prometheus/prometheus.yml:/etc/prometheus/prometheus.yml:ro
       - ./prometheus/alerts.yml:/etc/prometheus/alerts.yml:ro
       - prometheus:/prometheus
-    ports: ["9090:9090"]
+    ports: ["${WEB_ADDRESS:-127.0.0.1}:9090:9090"]
 
   grafana:
     image: grafana/grafana:12.1.0
@@ -136,8 +150,9 @@ services:
       - ./grafana/datasource.yaml:/etc/grafana/provisioning/datasources/reknit.yaml:ro
       - ./grafana/provisioning.yaml:/etc/grafana/provisioning/dashboards/reknit.yaml:ro
       - ./grafana/dashboard.json:/var/lib/grafana/dashboards/reknit.json:ro
-    ports: ["3000:3000"]
+    ports: ["${WEB_ADDRESS:-127.0.0.1}:3000:3000"]
 
 volumes:
+  monitor:
   nats:
   prometheus:

@@ -36,3 +36,18 @@ jobs:
         env:
           PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
       - run: make ${{ matrix.target }}
+
+  # This job uses the runner's own Docker, and pulls the real images.
+  docker:
+    name: make test-docker
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: docker info
+      - run: make setup
+        env:
+          PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+      - run: make test-docker

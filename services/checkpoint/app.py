@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import os
 import time
 from functools import cache
+from pathlib import Path
 
 from reknit import telemetry
 from reknit._utils import log
@@ -81,20 +83,35 @@ async def act(bus: Bus, job: str, action: Cleanup) -> None:
     except Fenced:
         return  # The files belong to the nodes that have taken over.
     except (ReknitError, OSError) as error:
+        failure = await in_thread(_describe_failure, error)
         _log.warning(
             "failed to delete old checkpoints; will retry after the next checkpoint",
             job=job,
             directory=action.directory,
-            reason=str(error),
+            reason=failure,
         )
-        _record_span(job, action, started, error=str(error))
-        await bus.publish(job, CleanupFailed(reason=str(error)))
+        _record_span(job, action, started, error=failure)
+        await bus.publish(job, CleanupFailed(reason=failure))
         return
     _record_span(job, action, started, deleted=len(deleted))
     for checkpoint, reason in deleted.items():
         await bus.publish(
             job, CheckpointDeleted(checkpoint=checkpoint, reason=reason), id=f"{checkpoint}-deleted"
         )
+
+
+def _describe_failure(error: Exception) -> str:
+    """Return the error's message. If a file's permissions are the cause, add both users."""
+    cause = error.__cause__ or error
+    if isinstance(cause, PermissionError) and cause.filename:
+        # The owner of a file in a private directory is not visible, but that of the directory is.
+        for path in (Path(cause.filename), *Path(cause.filename).parents):
+            with contextlib.suppress(OSError):
+                return (
+                    f"{error}; {path.name} belongs to UID {path.stat().st_uid}, and the service "
+                    f"runs as UID {os.geteuid()}"
+                )
+    return str(error)
 
 
 def _record_span(

@@ -37,7 +37,8 @@ _FOREIGN_HOST = Rejection(
 )
 _NO_TOKEN = Rejection(
     HTTPStatus.UNAUTHORIZED,
-    "the dashboard's access token is required; run `reknit dashboard` in a terminal to get it",
+    "the dashboard's access token is required; run `reknit dashboard` on the monitor's machine, "
+    "or, under Compose or Kubernetes, `cat /var/lib/reknit/monitor.token` in its container",
 )
 
 

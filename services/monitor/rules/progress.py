@@ -191,8 +191,8 @@ def _failed_cleanup(view: View) -> Findings:
             AlertType.CLEANUP_FAILED,
             view.job,
             f"the checkpoint service failed to delete old checkpoints: {reason}",
-            "give the machine that runs the services access to --checkpoint-dir at the same path; "
-            "until then, --keep has no effect",
+            "run the checkpoint service as the user that trains, with access to --checkpoint-dir "
+            "at the same path; until then, --keep has no effect",
         )
 
 

@@ -85,10 +85,9 @@ def test_compose_mounts_files_that_exist_and_volumes_that_are_declared() -> None
     compose = load("compose.yaml")
     for service in compose["services"].values():
         for volume in service.get("volumes", []):
-            source = volume.split(":")[0]
-            assert (
-                source.startswith("/") or source in compose["volumes"] or (INFRA / source).is_file()
-            ), volume
+            if isinstance(volume, str):  # The long syntax mounts the user's checkpoint directory.
+                source = volume.split(":")[0]
+                assert source in compose["volumes"] or (INFRA / source).is_file(), volume
         for needed in service.get("depends_on", {}):
             assert "healthcheck" in compose["services"][needed]
 
@@ -99,12 +98,42 @@ def test_compose_uses_the_variables_of_the_example_file() -> None:
     assert used == listed
 
 
+def test_compose_publishes_only_the_broker_beyond_loopback_by_default() -> None:
+    services = load("compose.yaml")["services"].values()
+    ports = [port for service in services for port in service.get("ports", [])]
+    assert [port for port in ports if ":-127.0.0.1}:" not in port] == ["4222:4222"]
+
+
+@pytest.mark.parametrize(
+    ("docker", "message"),
+    [
+        (None, "Docker is not installed"),
+        ('[ "$1" != compose ]', "Docker Compose is not installed"),
+        ("echo 2.9.0", "needs Docker Compose 2.24.4 or later, but found 2.9.0"),
+        ('[ "$1" = compose ] && echo v5.0.1', "failed to connect to Docker"),
+    ],
+)
+def test_demo_names_the_missing_prerequisite(
+    tmp_path: Path, docker: str | None, message: str
+) -> None:
+    for program in ("bash", "dirname", "sort"):
+        (tmp_path / program).symlink_to(str(shutil.which(program)))
+    if docker:
+        (tmp_path / "docker").write_text(f"#!/bin/sh\n{docker}\n")
+        (tmp_path / "docker").chmod(0o755)
+    result = subprocess.run(
+        [INFRA / "demo.sh"], env={"PATH": tmp_path}, check=False, capture_output=True, text=True
+    )
+    assert result.returncode == 1
+    assert message in result.stderr
+
+
 def test_prometheus_scrapes_the_port_of_the_monitor() -> None:
     monitor = load("compose.yaml")["services"]["monitor"]
     config = load("prometheus/prometheus.yml")
     (target,) = config["scrape_configs"][0]["static_configs"][0]["targets"]
     assert target == f"monitor:{monitor['environment']['REKNIT_MONITOR_PORT']}"
-    assert f"{target.split(':')[1]}:{target.split(':')[1]}" in monitor["ports"]
+    assert monitor["ports"][0].endswith(f":{target.split(':')[1]}")
     assert all((INFRA / "prometheus" / file).is_file() for file in config["rule_files"])
 
 

@@ -12,6 +12,7 @@ export async function fetchOrPrompt(url, options) {
     const values = await dialog("Access token required", [
       make("p", {}, reason),
       make("p", {}, "To print a URL with the token, run ", make("code", {}, "reknit dashboard"), " in a terminal on the monitor's machine."),
+      make("p", {}, "Under Compose or Kubernetes, run ", make("code", {}, "cat /var/lib/reknit/monitor.token"), " in the monitor's container instead."),
       make("label", {}, "Token or URL", make("input", { type: "password", name: "token", required: "", pattern: "[ -~]+", autocomplete: "off" })),
     ], "Continue");
     if (!values) return null;

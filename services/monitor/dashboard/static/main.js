@@ -72,7 +72,7 @@ async function connection(state) {
   setText($("connection"), {
     connected: "",
     lost: "The monitor is not responding. Reconnecting; the data shown may be outdated.",
-    unauthorized: "The access token is required. Open the URL that reknit dashboard prints.",
+    unauthorized: "The access token is required. Reload the page to enter it.",
   }[state]);
   if (state !== "unauthorized") return;
   const canceled = await fetchOrPrompt("runs").then(response => !response, () => false);

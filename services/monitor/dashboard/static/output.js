@@ -24,7 +24,7 @@ async function read(name) {
   const response = await fetchOrPrompt(`output?${new URLSearchParams({ job: job.job, worker: name })}`);
   if (worker !== name) return;
   const lines = $("output").querySelector("pre");
-  const text = response ? await response.text() : "Worker output requires the access token. Run reknit dashboard to get a link that includes it.";
+  const text = response ? await response.text() : "Worker output requires the access token. Open the output again to enter it.";
   const atEnd = lines.scrollTop + lines.clientHeight >= lines.scrollHeight - 4 || lines.textContent === "…";
   if (lines.textContent !== text) lines.textContent = text || "No output.";
   if (atEnd) lines.scrollTop = lines.scrollHeight;

@@ -271,8 +271,8 @@ class AlertType(enum.Enum):
         "warning",
         description="The checkpoint service fails to find or delete the run's checkpoints.",
         action=(
-            "Give the machine that runs the services access to `--checkpoint-dir` at the same "
-            "path, or the storage will fill up."
+            "Run the checkpoint service as the user that trains, with access to "
+            "`--checkpoint-dir` at the same path, or the storage will fill up."
         ),
     )
     REPLICATION_FAILED = AlertDefinition(

@@ -5,7 +5,10 @@ saves.
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
+import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -222,3 +225,36 @@ async def test_service_reports_checkpoints_that_it_cannot_see(
             CleanupFailed("unsupported checkpoint URL reference://"),
         ]
     assert not missing.exists()
+
+
+@contextlib.contextmanager
+def without_root() -> Iterator[int]:
+    """Yield the effective UID, after giving up root's right to ignore permissions."""
+    original = os.geteuid()
+    os.seteuid(original or 65534)
+    try:
+        yield os.geteuid()
+    finally:
+        os.seteuid(original)
+
+
+@pytest.mark.parametrize("mode", [0o555, 0o000], ids=["read-only", "private"])
+async def test_service_names_owner_and_own_user_when_permission_is_denied(
+    endpoint: Endpoint, mode: int
+) -> None:
+    # Other users cannot enter pytest's temporary directories.
+    with tempfile.TemporaryDirectory() as directory:
+        root = Path(directory)
+        root.chmod(0o755)
+        save(root, 10)
+        save(root, 20)
+        for checkpoint in (root / JOB).glob("step-*"):
+            checkpoint.chmod(mode)
+        catalog = Catalog(kept=(f"{RUN}-10", f"{RUN}-20"))
+        async with joined(endpoint) as bus:
+            with without_root() as user:
+                await act(bus, JOB, Cleanup(directory, RUN, 1, catalog, 0.0))
+            [failure] = [received.event for received in await bus.backlog(job=JOB)]
+    assert isinstance(failure, CleanupFailed)
+    assert "Permission denied" in failure.reason
+    assert failure.reason.endswith(f"UID {os.getuid()}, and the service runs as UID {user}")
