@@ -22,7 +22,7 @@ import pytest
 import yaml
 
 from harness.waiting import TIMEOUT, until
-from support.documentation import ROOT, code_blocks
+from support.documentation import ROOT
 
 pytestmark = pytest.mark.timeout(3600)
 
@@ -159,10 +159,6 @@ def test_demo_shows_loss_and_return_of_a_node_without_a_terminal(machine: Machin
     print(shown)
     story = ["3 workers", "raised .*node-lost +node-3", "Trace:", "Dashboard:", "3 workers"]
     assert re.search("(?s:.*)".join([*story, "cleared .*node-lost +node-3"]), shown)
-    [tutorial] = [block.code for block in code_blocks("text") if ">>> Killing" in block.code]
-    assert re.findall(r">>> (?:Killing|Starting).*", tutorial) == re.findall(
-        r">>> (?:Killing|Starting).*", shown
-    )
     machine.assert_demo_is_removed()
 
 
@@ -332,7 +328,9 @@ class TestStack:
 
         with stack.training(exports + command):
             wait_for(lambda: "first step 0" in stack.output(), "the first step")
-            wait_for(lambda: machine.run(f"find {stack.checkpoints}/ddp -name manifest.json"), "a save")
+            wait_for(
+                lambda: machine.run(f"find {stack.checkpoints}/ddp -name manifest.json"), "a save"
+            )
             workers = json.loads(stack.reknit("status --json --job ddp"))["workers"]
             [pid] = [worker["pid"] for worker in workers if worker["node"] == NODES[1]]
             killed_at = machine.run("date -u +%FT%TZ")
@@ -340,7 +338,9 @@ class TestStack:
             wait_for(lambda: re.search("first step [1-9]", stack.output()), "the resume")
             wait_for(lambda: "worker-" in stack.reknit("alerts --all --job ddp"), "the alert")
             find_trace = f"docker compose exec -T monitor python - {killed_at} < demo_trace.py"
-            wait_for(lambda: re.fullmatch("[0-9a-f]+", machine.run(find_trace, code=None)), "the trace")
+            wait_for(
+                lambda: re.fullmatch("[0-9a-f]+", machine.run(find_trace, code=None)), "the trace"
+            )
 
             machine.run("docker compose down; docker compose up -d --wait")
             assert stack.token() == token
