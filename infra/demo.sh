@@ -92,10 +92,10 @@ announce "Killing node-3. The other two nodes continue to train."
 killed_at=$(compose exec -T monitor date -u +%FT%TZ)
 killed_node=node-3
 compose --progress quiet kill node-3
-wait_for "the alert" 'raised .*node-lost' reknit alerts
+wait_for "the alert" 'node-lost +node-3' reknit status
 echo "$output"
 wait_for "the trace" '^[0-9a-f]+$' compose exec -T monitor python -c "$(< demo_trace.py)" "$killed_at"
-links="Trace:     http://127.0.0.1:$JAEGER_PORT/trace/$output
+links="Trace:     http://127.0.0.1:$JAEGER_PORT/trace/$(tail -n 1 <<< "$output")
 Dashboard: http://127.0.0.1:$DASHBOARD_PORT/?job=demo#token=$(compose exec -T monitor cat /var/lib/reknit/monitor.token)"
 printf '\n%s\n' "$links"
 
@@ -103,15 +103,13 @@ announce "Starting node-3 again. It receives the current state from another node
 compose --progress quiet start node-3
 killed_node=
 wait_for "the alert to clear" 'cleared .*node-lost' reknit alerts --all
-wait_for "the return of node-3" '^members .* 3 workers:' reknit status
+wait_for "the return of node-3" '^node-3-0 .* active' reknit status
 echo "$output"
-echo
-reknit alerts --all
 
+announce "node-3 is training again, and the monitor has cleared the alert."
 if [ -t 0 ]; then
-    announce "The job is still training. Open the links, and then press Enter to stop the demo."
-    echo "$links"
+    printf '%s\n' "$links" "Open the links, and then press Enter to stop the demo."
     read -r || true
 else
-    announce "The demo is complete. In a terminal, it would wait here so that you can open the links."
+    echo "In a terminal, the demo would wait here so that you can open the links."
 fi

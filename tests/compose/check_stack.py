@@ -16,7 +16,7 @@ import shutil
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import pytest
 import yaml
@@ -33,6 +33,7 @@ COMPOSE_FILE = (ROOT / "infra/compose.yaml").read_text()
 IMAGE = yaml.safe_load(COMPOSE_FILE)["x-service"]["image"]
 PROJECT = "reknit-test"  # A real deployment on the same engine keeps its containers and volumes.
 NODES = (f"{PROJECT}-a", f"{PROJECT}-b")
+ENTER, CTRL_C = b"\n", b"\x03"
 # The commands in the header of compose.yaml, as one script for each block.
 DEPLOY, TRAIN, INSPECT, ADD_REDUCTION_SERVER = (
     re.sub(r"(?m)^# +", "", block) for block in re.findall(r"(?m)(?:^# {5}.*\n)+", COMPOSE_FILE)
@@ -96,8 +97,8 @@ def machine() -> Iterator[Machine]:
         prefix = []
         if not has_docker():
             subprocess.run([LAB, "prepare"], check=True)
-            cleanup.callback(subprocess.run, [LAB, "stop"], check=True)
             subprocess.run([LAB, "start"], check=True)
+            cleanup.callback(subprocess.run, [LAB, "stop"], check=True)
             prefix = [LAB, "user"]
         created = Machine(prefix)
         cleanup.callback(created.run, f"rm -rf {created.clone}")
@@ -139,10 +140,10 @@ class Terminal:
         wait_for(lambda: text in self.shown or self.process.poll() is not None, text)
         assert text in self.shown, self.shown
 
-    def press_ctrl_c(self) -> None:
+    def press(self, key: bytes) -> None:
         assert self.process.stdin
         with contextlib.suppress(BrokenPipeError):
-            self.process.stdin.write(b"\x03")
+            self.process.stdin.write(key)
 
 
 @pytest.fixture
@@ -150,19 +151,22 @@ def terminal(machine: Machine, tmp_path: Path) -> Iterator[Terminal]:
     created = Terminal(machine, tmp_path / "terminal.log")
     with created.process:
         yield created
-        created.press_ctrl_c()
+        created.press(CTRL_C)
         created.process.wait(TIMEOUT)
 
 
 def test_demo_shows_loss_and_return_of_a_node_without_a_terminal(machine: Machine) -> None:
     shown = machine.run("cd ..; make demo-stack")
     print(shown)
-    story = ["3 workers", "raised .*node-lost +node-3", "Trace:", "Dashboard:", "3 workers"]
-    assert re.search("(?s:.*)".join([*story, "cleared .*node-lost +node-3"]), shown)
+    _, _, before, during, after, *_ = shown.split(">>> ")
+    assert "3 workers:" in before
+    assert re.search(r"(?s)2 workers:.*node-lost +node-3.*Trace: .*Dashboard: ", during)
+    assert "3 workers:" in after
+    assert "node-lost" not in after
     machine.assert_demo_is_removed()
 
 
-def test_demo_serves_its_links_until_ctrl_c(machine: Machine, terminal: Terminal) -> None:
+def test_demo_serves_its_links_until_enter(machine: Machine, terminal: Terminal) -> None:
     terminal.until("press Enter")
     trace = re.findall(r"Trace: +(\S+)", terminal.shown)[0]
     spans = machine.get(trace.replace("/trace/", "/api/v3/traces/"))
@@ -172,8 +176,8 @@ def test_demo_serves_its_links_until_ctrl_c(machine: Machine, terminal: Terminal
     assert "another demo" in machine.run("./demo.sh", code=1)
     assert terminal.process.poll() is None
 
-    terminal.press_ctrl_c()
-    terminal.process.wait(TIMEOUT)
+    terminal.press(ENTER)
+    assert terminal.process.wait(TIMEOUT) == 0
     machine.assert_demo_is_removed()
 
 
@@ -184,7 +188,7 @@ def test_demo_cleans_up_when_ctrl_c_is_repeated_during_the_start(
     wait_for(lambda: machine.run("docker ps -q --filter name=reknit-demo-nats"), "the broker")
 
     def has_exited() -> bool:
-        terminal.press_ctrl_c()
+        terminal.press(CTRL_C)
         return terminal.process.poll() is not None
 
     until(has_exited, "the exit of the demo", every=0.3)
@@ -224,7 +228,7 @@ class Stack:
             "CHECKPOINT_DIR": self.checkpoints,
             "CHECKPOINT_USER": machine.run(user),
             "OTLP_ADDRESS": self.address,
-            "REKNIT_JOB": "digits",
+            "REKNIT_JOB": "served",
         }
 
     def deploy(self) -> None:
@@ -260,6 +264,9 @@ class Stack:
     def reknit(self, arguments: str) -> str:
         return self._machine.run(f"docker compose exec monitor reknit {arguments}")
 
+    def status(self, job: str) -> Any:
+        return json.loads(self.reknit(f"status --json --job {job} 2> /dev/null"))
+
     def token(self) -> str:
         return self._machine.run(INSPECT.splitlines()[0])
 
@@ -268,7 +275,8 @@ class TestStack:
     """These tests share one deployment, which is removed before other tests need its ports."""
 
     @pytest.fixture(scope="class")
-    def stack(self, machine: Machine) -> Iterator[Stack]:
+    @classmethod
+    def stack(cls, machine: Machine) -> Iterator[Stack]:
         created = Stack(machine)
         try:
             created.deploy()
@@ -286,12 +294,19 @@ class TestStack:
         services = "http://localhost:16686/api/v3/services"
         wait_for(lambda: "reknit-agent" in machine.get(services), "the spans of a node")
 
-    def test_reduction_server_of_the_header_starts(self, machine: Machine, stack: Stack) -> None:
+    def test_reduction_server_of_the_header_joins_its_job(
+        self, machine: Machine, stack: Stack
+    ) -> None:
+        def servers() -> list[str]:
+            return [server["state"] for server in stack.status("served")["reduction"]["servers"]]
+
         machine.run(ADD_REDUCTION_SERVER)
-        try:
-            wait_for(lambda: "reduction" in stack.reknit("status --services"), "the server")
-        finally:
-            print(machine.run("docker compose logs reduction; docker compose rm -sf reduction"))
+        endless = TRAIN.replace("--job digits", "--job served").strip() + " --epochs 100000"
+        with stack.training(endless):
+            wait_for(lambda: "loss" in stack.output(), "the first steps")
+            wait_for(lambda: servers() == ["up"], "the server")
+            stack.reknit("stop --now --job served")
+        machine.run("docker compose rm --stop --force reduction")
 
     def test_web_interfaces_listen_only_on_loopback(self, machine: Machine, stack: Stack) -> None:
         for port in re.findall(r"http://localhost:(\d+)", COMPOSE_FILE):
@@ -331,7 +346,7 @@ class TestStack:
             wait_for(
                 lambda: machine.run(f"find {stack.checkpoints}/ddp -name manifest.json"), "a save"
             )
-            workers = json.loads(stack.reknit("status --json --job ddp"))["workers"]
+            workers = stack.status("ddp")["workers"]
             [pid] = [worker["pid"] for worker in workers if worker["node"] == NODES[1]]
             killed_at = machine.run("date -u +%FT%TZ")
             machine.run(f"docker exec {NODES[1]} bash -c 'kill -9 {pid}'")

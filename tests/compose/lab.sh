@@ -84,11 +84,13 @@ start() {
     ! first_process > /dev/null || fail "the lab is already running; stop it with: LAB_DIR=$LAB_DIR $0 stop"
     setsid unshare --net --mount --pid --uts --ipc --fork --kill-child "$0" boot < /dev/null > "$LAB_DIR/engine.log" 2>&1 &
     echo $! > "$LAB_DIR/engine.pid"
+    trap stop EXIT
     until root docker version --format 'Docker {{.Server.Version}}' 2> /dev/null; do
         kill -0 $! 2> /dev/null || fail "the engine failed to start; see $LAB_DIR/engine.log"
         sleep 1
     done
     make_images
+    trap - EXIT
 }
 
 first_process() { [ -f "$LAB_DIR/engine.pid" ] && pgrep -P "$(cat "$LAB_DIR/engine.pid")" -x tini; }
