@@ -291,8 +291,6 @@ class TestStack:
         assert "completed" in machine.run(INSPECT)
         assert "cleanup-failed" not in stack.reknit("alerts --all --job digits")
         assert "membership" in stack.reknit("status --services")
-        services = "http://localhost:16686/api/v3/services"
-        wait_for(lambda: "reknit-agent" in machine.get(services), "the spans of a node")
 
     def test_reduction_server_of_the_header_joins_its_job(
         self, machine: Machine, stack: Stack
@@ -341,6 +339,14 @@ class TestStack:
         def checkpoints() -> list[str]:
             return machine.run(f"ls {stack.checkpoints}/ddp | grep ^step-", code=None).split()
 
+        def is_traced_by_a_node(since: str) -> bool:
+            spans = machine.run(
+                f"trace=$(docker compose exec -T monitor python - {since} < demo_trace.py)\n"
+                "curl -sS http://localhost:16686/api/v3/traces/$trace",
+                code=None,
+            )
+            return f'"host.name","value":{{"stringValue":"{NODES[1]}"' in spans
+
         with stack.training(exports + command):
             wait_for(lambda: "first step 0" in stack.output(), "the first step")
             wait_for(
@@ -352,10 +358,7 @@ class TestStack:
             machine.run(f"docker exec {NODES[1]} bash -c 'kill -9 {pid}'")
             wait_for(lambda: re.search("first step [1-9]", stack.output()), "the resume")
             wait_for(lambda: "worker-" in stack.reknit("alerts --all --job ddp"), "the alert")
-            find_trace = f"docker compose exec -T monitor python - {killed_at} < demo_trace.py"
-            wait_for(
-                lambda: re.fullmatch("[0-9a-f]+", machine.run(find_trace, code=None)), "the trace"
-            )
+            wait_for(lambda: is_traced_by_a_node(killed_at), "the trace")
 
             machine.run("docker compose down; docker compose up -d --wait")
             assert stack.token() == token

@@ -11,8 +11,7 @@
 #     lab.sh root [COMMAND]
 #     lab.sh stop
 set -euo pipefail
-HERE=$(dirname "$(realpath "$0")")
-REPO=$(realpath "$HERE/../..")
+REPO=$(realpath "$(dirname "$0")/../..")
 LAB_DIR=$(realpath -m "${LAB_DIR:-$REPO/build/lab}")
 MACHINE=$LAB_DIR/machine
 LAB_PATH=/usr/local/bin:/usr/sbin:/usr/bin
@@ -122,8 +121,8 @@ make_images() {
     root docker tag "$base" python:3.11-slim
 
     mkdir -p "$MACHINE/stand-ins"
-    cp -p "$REPO/.venv/bin/nats-server" "$LAB_DIR/conda/bin/jaeger-all-in-one" "$HERE/otlp_relay.py" \
-        "$MACHINE"/usr/bin/{busybox,prometheus} "$MACHINE/stand-ins"
+    cp -p "$REPO/.venv/bin/nats-server" "$LAB_DIR/conda/bin/jaeger-all-in-one" \
+        "$REPO/tests/support/servers/otlp_relay.py" "$MACHINE"/usr/bin/{busybox,prometheus} "$MACHINE/stand-ins"
     stand_in nats << 'END'
 FROM scratch
 COPY busybox nats-server /bin/

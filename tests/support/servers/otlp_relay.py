@@ -1,17 +1,19 @@
-"""Receives OTLP over HTTP on port 4318, and passes the spans to Jaeger 1.31 in its Thrift format.
+"""Receives OTLP over HTTP, and passes the spans to Jaeger 1.31 in its Thrift format.
 
-lab.sh puts this program into its stand-in for Jaeger's image.
+Usage: python otlp_relay.py [HOST:PORT [PORT_OF_JAEGER]]
 """
 
 import gzip
 import struct
+import sys
 import urllib.request
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
-# The type codes of Thrift's binary protocol. The field numbers below are those of jaeger.thrift.
-BOOL, I32, I64, STRING, STRUCT, LIST = 2, 8, 10, 11, 12, 15
+I32, I64, STRING, STRUCT, LIST = 8, 10, 11, 12, 15
+ADDRESS = sys.argv[1] if len(sys.argv) > 1 else ":4318"
+JAEGER = f"http://127.0.0.1:{sys.argv[2] if len(sys.argv) > 2 else 14268}/api/traces"
 
 
 def field(kind, number, value):
@@ -42,11 +44,14 @@ def tags(pairs):
 
 def convert(span):
     pairs = {entry.key: text(entry.value) for entry in span.attributes}
-    error = []
     if span.status.code == span.status.STATUS_CODE_ERROR:
         pairs |= {"otel.status_code": "ERROR", "otel.status_description": span.status.message}
-        # Jaeger's own receiver also writes this tag as a bool.
-        error = [record((STRING, 1, "error"), (I32, 2, 2), (BOOL, 5, b"\1"))]
+    # A tag of type bool, as Jaeger's own receiver writes it.
+    error = (
+        [record((STRING, 1, "error"), (I32, 2, 2), (2, 5, b"\1"))]
+        if "otel.status_code" in pairs
+        else []
+    )
     start, end = span.start_time_unix_nano // 1000, span.end_time_unix_nano // 1000
     return record(
         (I64, 1, span.trace_id[8:]),
@@ -72,9 +77,7 @@ class Relay(BaseHTTPRequestHandler):
             spans = [convert(span) for scope in group.scope_spans for span in scope.spans]
             batch = record((STRUCT, 1, process), (LIST, 2, spans))
             headers = {"Content-Type": "application/x-thrift"}
-            urllib.request.urlopen(
-                urllib.request.Request("http://127.0.0.1:14268/api/traces", batch, headers)
-            )
+            urllib.request.urlopen(urllib.request.Request(JAEGER, batch, headers))
         self.send_response(200)
         self.send_header("Content-Length", "0")
         self.end_headers()
@@ -84,4 +87,5 @@ class Relay(BaseHTTPRequestHandler):
 
 
 if __name__ == "__main__":
-    ThreadingHTTPServer(("", 4318), Relay).serve_forever()
+    host, _, port = ADDRESS.rpartition(":")
+    ThreadingHTTPServer((host, int(port)), Relay).serve_forever()
