@@ -170,7 +170,7 @@ def test_demo_serves_its_links_until_enter(machine: Machine, terminal: Terminal)
     terminal.until("press Enter")
     trace = re.findall(r"Trace: +(\S+)", terminal.shown)[0]
     spans = machine.get(trace.replace("/trace/", "/api/v3/traces/"))
-    assert all(word in spans for word in ("node-3", "reknit-membership", "reknit-monitor")), spans
+    assert all(word in spans for word in ("node-3", "node-1-0", "reknit-membership")), spans
     address, token = re.findall(r"Dashboard: (\S+)/\?job=demo#token=(\S+)", terminal.shown)[0]
     assert json.loads(machine.get(f"{address}/report?job=demo", token))["job"] == "demo"
     assert "another demo" in machine.run("./demo.sh", code=1)
