@@ -58,7 +58,6 @@ def main() -> None:
         decide=decide,
         areas=("job", "checkpoint", "worker.diverged"),
         act=act,
-        span="request",
         is_quiet=lambda _state: True,
     )
     run_process(NAME, run_service(service))
@@ -101,7 +100,7 @@ def _record_span(
     job: str, action: Cleanup, started: int, deleted: int = 0, error: str = ""
 ) -> None:
     """Record a cleanup in the trace of its cause, or in its own if it follows an untraced save."""
-    name = "checkpoint.cleanup"
+    name = "clean up checkpoints"
     ended = time.time_ns()
     attributes: dict[str, telemetry.Value] = {"job": job, "deleted": deleted}
     if action.trace:

@@ -54,7 +54,6 @@ def main() -> None:
         heartbeats=True,
         disconnects=True,
         act=start_probe,
-        span="verdict",
         resources=run_background_tasks,
     )
     run_process(NAME, run_service(service))

@@ -134,7 +134,7 @@ def _on_event(state: MembershipState, event: Event, input_: ReducerInput) -> boo
     log_state.clock = at = max(clock, input_.broker_time)  # The clock may have been set back.
     if _apply(state, event, input_.seq):
         is_relevant = True
-        ring_events.record_trace_cause(state, input_)
+        ring_events.record_join_trace(state, input_)
     else:
         log_state.clock = clock  # Instances that skip an irrelevant event must still agree.
 

@@ -135,8 +135,9 @@ class LocalObservations(Struct):
     joins_since: float | None = None
     stop_since: float | None = None
     join_traces: dict[str, str] = {}  # The traceparent of each worker that has yet to train.
-    # The publisher's Unix time of the first event that leads to the next membership.
-    trace_started_at: float | None = None
+    # The trace of the latest failure, until the ring has regained its earlier size.
+    failure_trace: str = ""
+    size_before_failure: int = 0
 
     @property
     def broker_time(self) -> float:

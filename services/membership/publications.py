@@ -13,12 +13,7 @@ from typing import Any
 import xxhash
 from msgspec import Struct
 
-from reknit.bus.reducer_types import (
-    Decision,
-    Publication,
-    TraceStart,
-    not_yet_requested,
-)
+from reknit.bus.reducer_types import Decision, Publication, not_yet_requested
 from reknit.config.value_types import parse_goal
 from reknit.events import (
     AgentLeft,
@@ -110,7 +105,7 @@ def publication(state: MembershipState, event: Event, **options: Any) -> Publica
             assert isinstance(event, JobFinished)
             name = f"finished/{job}/{event.run}"
             if event.outcome == "failed":
-                options["new_trace"] = TraceStart("run.failed", event.reason)
+                options |= {"new_trace": "run.failed", "span": "end the run", "error": event.reason}
     return Publication(event, name, last, **options)
 
 

@@ -139,7 +139,11 @@ class AlertTimers:
             events.append(finding.to_alert(number))
 
         publications = (
-            Publication(alert, f"alert/{status.job}/{alert.incident}/{alert.state}")
+            Publication(
+                alert,
+                f"alert/{status.job}/{alert.incident}/{alert.state}",
+                span=f"alert {alert.state}: {alert.alert}",
+            )
             for alert in events
         )
         new, self._in_flight = not_yet_requested(publications, self._in_flight, now)

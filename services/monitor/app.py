@@ -87,7 +87,6 @@ async def _run() -> None:
         # The alerts of restart mode are less urgent, and fewer ticks save CPU time.
         is_quiet=lambda view: view.status.mode == "restart",
         quiet_tick=1.2,
-        span="alert",
     )
     await run_service(service)
 
@@ -106,11 +105,10 @@ async def _reply_with_status(runner: Runner[View], request: bytes) -> bytes:
 
 
 def _record_trace(job: str, trace: RecoveryTrace) -> None:
-    """Record the spans of a restart that only the model knows. Other processes add their work."""
+    """Record the spans of an incident that only the model knows. Other processes add their work."""
     incident, phases = trace.incident, trace.phases
     attributes: dict[str, telemetry.Value] = {
         "job": job,
-        "kind": incident.kind,
         "cause": incident.cause,
     }
     if incident.node:
@@ -118,17 +116,18 @@ def _record_trace(job: str, trace: RecoveryTrace) -> None:
     if incident.repeated_steps is not None:
         attributes["repeated_steps"] = incident.repeated_steps
     root = telemetry.Root(
-        "recovery",
+        f"incident: {incident.kind}",
         at=_nanoseconds(phases[0].start),
         error=incident.cause if incident.kind in FAILURES else "",
         attributes=attributes,
         named=trace.name,
     )
-    root.end(_nanoseconds(phases[-1].end))
+    root.end(_nanoseconds(max(phases[-1].end, incident.first_step_at or 0)))
     for span in phases:
         if span.phase != "stopping":  # Each agent records how it stops its ranks.
-            name = f"recovery.{span.phase}"
-            telemetry.add(root.trace, name, _nanoseconds(span.start), _nanoseconds(span.end))
+            name = f"phase: {span.phase.replace('_', ' ')}"
+            start, end = _nanoseconds(span.start), _nanoseconds(span.end)
+            telemetry.add(root.trace, name, start, end, service="all workers")
 
 
 def _nanoseconds(seconds: float) -> int:

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from reknit.bus.reducer_types import Decision, Publication, ReducerInput
 from reknit.events import Alert, AnyHeartbeat, Event, NodesRequested
 from reknit.job.status.alerts import AlertType
-from reknit.job.status.incidents import Incident, PhaseSpan
+from reknit.job.status.incidents import FAILURES, Incident, PhaseSpan
 
 from . import autoscaler
 from .alerting import Finding, Notification
@@ -86,13 +86,19 @@ def _apply_event(view: View, event: Event, item: ReducerInput) -> tuple[object, 
 
     view.apply(event, item)
 
-    ended = range(view.traced_incidents, status.timeline.count_ended())
-    if status.finished and status.finished.outcome == "failed" and status.timeline.incidents:
-        # The last incident stays open for a resubmission, but its spans need their root now.
-        ended = range(ended.start, status.timeline.incident.number + 1)
+    timeline = status.timeline
+    ended = range(view.traced_incidents, timeline.count_ended())
+    if status.finished and timeline.incidents:
+        if status.finished.outcome == "failed" or timeline.incident.kind in FAILURES:
+            # The last incident stays open for a resubmission, but its spans need their root now.
+            ended = range(ended.start, timeline.incident.number + 1)
     view.traced_incidents += len(ended)
-    if ended and item.live and status.mode == "restart":
-        actions += [RecoveryTrace(*recovery) for recovery in status.timeline.recoveries(ended)]
+    if ended and item.live:
+        actions += [
+            RecoveryTrace(name, incident, phases)
+            for name, incident, phases in timeline.recoveries(ended)
+            if incident.has_trace(status.mode)
+        ]
     # Of several monitors, only the one whose request was stored calls its provider.
     if isinstance(event, NodesRequested) and event.decided_by == view.instance_id and status.spec:
         actions.append(autoscaler.provider_request(view, status.spec, event.nodes))

@@ -19,6 +19,5 @@ def main() -> None:
         tick=0.25,
         is_quiet=ShardsState.is_quiet,
         heartbeats=True,
-        span="plan",
     )
     run_process(service.name, run_service(service))

@@ -126,7 +126,7 @@ class ShardsState:
             # A later version may follow hours after the membership change.
             trace = self._world_trace if plan.version == 1 else ""
             publications.insert(
-                0, Publication(plan, message_id, expect_last=self._plan_seq, trace=trace)
+                0, Publication(plan, message_id, self._plan_seq, trace, span="assign slots")
             )
         # Each input repeats the decision until its event is stored, so omit recently queued events.
         new, self._requested_at = not_yet_requested(publications, self._requested_at, input_.now)

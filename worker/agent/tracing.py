@@ -10,18 +10,31 @@ import time
 from collections.abc import Callable
 
 from reknit import events, telemetry
-from reknit.job.status.text import describe_exit_code
+from reknit.job.status.text import describe_exit_code, signal_name
 
 _Span = Callable[[str], None]
 _Process = tuple[str, int]  # The worker and the PID.
 
 
-def _span(name: str, start_ns: int, error: str = "", **attributes: telemetry.Value) -> _Span:
+def _span(
+    name: str, start_ns: int, error: str = "", service: str = "", **attributes: telemetry.Value
+) -> _Span:
     """Return a span that ends now."""
     end_ns = time.time_ns()
     return lambda trace: telemetry.add(
-        trace, name, start_ns, end_ns, error=error, attributes=attributes
+        trace, name, start_ns, end_ns, error=error, attributes=attributes, service=service
     )
+
+
+def _describe_exit(event: events.WorkerExited) -> tuple[str, str]:
+    """Return the name and the error message of the span of an unexpected exit."""
+    if event.error:
+        name = "lost a peer" if event.error.communication else "raised an exception"
+        return name, event.error.summary
+    error = describe_exit_code(event.code, out_of_memory=event.out_of_memory)
+    if event.out_of_memory:
+        return "ran out of memory", error
+    return f"killed by {signal_name(event.code)}" if event.code < 0 else "exited", error
 
 
 def _start_trace(name: str, **attributes: str) -> str:
@@ -122,8 +135,8 @@ class Tracer:
         removal_trace = self._removal_traces.pop(process, None)
         span = None
         if not event.expected:
-            error = describe_exit_code(event.code, out_of_memory=event.out_of_memory)
-            span = _span("agent.worker_exited", start_ns, error, worker=worker, pid=pid)
+            name, error = _describe_exit(event)
+            span = _span(name, start_ns, error, f"worker {worker}", worker=worker, pid=pid)
 
         if process in self._members:
             self._exits[process] = span

@@ -595,14 +595,14 @@ class Session:
             self.run_name = context.first_run or context.run
             now = time.time_ns()
             telemetry.setup(
-                "reknit-worker",
+                f"worker {context.worker}",
                 instance=context.worker,
                 job=context.job,
                 run=context.run,
                 node=context.node,
                 worker=context.worker,
             )
-            telemetry.add(context.trace, "worker.start", context.asked_at or now, now)
+            telemetry.add(context.trace, "start the process", context.asked_at or now, now)
             self.bus.start(timeout=current_session.BROKER_TIMEOUT)
 
     def handle_failure(self, error: BaseException) -> None:

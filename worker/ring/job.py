@@ -95,7 +95,8 @@ class Job:
         self._ring_trace = ""
         self._join_trace = context.trace
         # When each part of a join or recovery has started, until its span is recorded.
-        self._started = {"worker.prepare": time.monotonic()}
+        self._started = {"set up": time.monotonic()}
+        self._connected_at = 0.0
         self._break_reason = ""
 
     # -------------------------------------------------------------------------------------- Events
@@ -156,11 +157,11 @@ class Job:
     def register(self, last_step: int) -> None:
         """Request admission. `last_step` is the last step in this worker's state, or -1."""
         assert self.bus is not None
-        if self._end_span("worker.prepare", self._join_trace) is None:
+        if self._end_span("set up", self._join_trace) is None:
             root = telemetry.Root("worker.returned", attributes={"worker": self.worker})
             root.send()
             self._join_trace = root.trace
-        self._started["worker.sync"] = time.monotonic()
+        self._started["sync the state"] = time.monotonic()
         self.announce(
             WorkerRegistered,
             node=self.context.node,
@@ -204,7 +205,7 @@ class Job:
             case RingLinked() | RingRecovered():
                 trace = self._ring_trace
             case RingBroken():
-                self._started["ring.broken"] = time.monotonic()
+                self._started["lost a peer"] = time.monotonic()
                 self._break_reason = f"{event.peer}: {event.error}"
             case CheckpointCommitted():
                 started = time.time_ns() - int(event.seconds * 1e9)
@@ -234,22 +235,19 @@ class Job:
         cpu_priority.restore()  # The other members now wait for this worker.
         self.generation = world.generation
         self._ring_trace = self._latest_trace
-        self._end_span("ring.broken", self._ring_trace, error=self._break_reason)
-        self._started.pop("ring.first_commit", None)
-        self._started["ring.link"] = time.monotonic()
+        self._end_span("lost a peer", reason=self._break_reason)
+        self._started.pop("commit a step", None)
+        self._started["connect the ring"] = time.monotonic()
 
     def on_connected(self) -> None:
         """Record that both neighbors are connected."""
-        self._started["ring.handshake"] = time.monotonic()
-        self.add_span(
-            "ring.link", self._started["ring.link"], generation=self.generation, members=self._size
-        )
+        self._connected_at = time.monotonic()
 
     def on_waiting(self) -> None:
         """Report why this worker waits for its peers, which determines how long they may take."""
         if not self.is_up_to_date:
             self.set_phase("sync")
-        elif "ring.link" in self._started:
+        elif "connect the ring" in self._started:
             self.set_phase("recover")
         else:
             self.set_phase("reduce")
@@ -257,7 +255,7 @@ class Job:
     def on_state_discarded(self) -> None:
         """Record that this worker needs the state, which can also happen within a generation."""
         self.is_up_to_date = False
-        self._started.setdefault("worker.sync", time.monotonic())
+        self._started.setdefault("sync the state", time.monotonic())
 
     def on_state_loaded(self, step: int) -> None:
         """Record that this worker has restored or received the state before `step`."""
@@ -268,10 +266,10 @@ class Job:
     def on_settled(self, position: Position, reassigned: int) -> None:
         """Publish that this worker has received the state, or that a new ring is ready."""
         step = position.step
-        if (seconds := self._end_span("worker.sync", self._join_trace, step=step)) is not None:
+        if (seconds := self._end_span("sync the state", *self._traces, step=step)) is not None:
             self.announce(WorkerCaughtUp, generation=self.generation, step=step, seconds=seconds)
 
-        started = self._started.pop("ring.link", None)
+        started = self._started.pop("connect the ring", None)
         if started is None:
             return
         decision = (
@@ -279,31 +277,27 @@ class Job:
         )
         if reassigned:
             decision += f"; {reassigned} slots are recomputed"
-        link_seconds = self._started["ring.handshake"] - started
-        seconds = self._end_span("ring.handshake", self._ring_trace, decision=decision, step=step)
+        self.add_span("connect the ring", started, generation=self.generation, decision=decision)
         self.announce(
             RingLinked,
             generation=self.generation,
             step=step,
-            link_seconds=link_seconds,
-            handshake_seconds=seconds,
+            link_seconds=self._connected_at - started,
+            handshake_seconds=time.monotonic() - self._connected_at,
             decision=decision,
         )
-        self._started["ring.first_commit"] = time.monotonic()
+        self._started["commit a step"] = time.monotonic()
 
     def on_committed(self, commit: Commit) -> None:
         """Record a step. The first step of a ring ends the recovery, and any join."""
         self.committed = commit.step + 1
         note_step(self.committed)
-        if "ring.first_commit" not in self._started:
+        if "commit a step" not in self._started:
             return
-        traces = [self._ring_trace]
-        if not telemetry.same(self._join_trace, self._ring_trace):
-            traces.append(self._join_trace)
-        self._join_trace = ""
         self._end_span(
-            "ring.first_commit", *traces, step=commit.step, computed_again=commit.computed_again
+            "commit a step", *self._traces, step=commit.step, computed_again=commit.computed_again
         )
+        self._join_trace = ""
         stalled_at = self._started.pop("recovery", None)
         if stalled_at is not None and commit.owners[0].worker == self.worker:
             recovered = RingRecovered(
@@ -315,14 +309,19 @@ class Job:
             )
             self.post(recovered)
 
-    def add_span(
-        self, name: str, started: float, *traces: str, error: str = "", **attributes: Any
-    ) -> None:
+    @property
+    def _traces(self) -> list[str]:
+        """The trace of this ring, and that of this worker's join if it is another one."""
+        if telemetry.same(self._join_trace, self._ring_trace):
+            return [self._ring_trace]
+        return [self._ring_trace, self._join_trace]
+
+    def add_span(self, name: str, started: float, *traces: str, **attributes: Any) -> None:
         """Record a span from a monotonic time until now, by default in the trace of this ring."""
         end = time.time_ns()
         start = end - int((time.monotonic() - started) * 1e9)
         for trace in traces or [self._ring_trace]:
-            telemetry.add(trace, name, start, end, error=error, attributes=attributes)
+            telemetry.add(trace, name, start, end, attributes=attributes)
 
     def _end_span(self, name: str, *traces: str, **attributes: Any) -> float | None:
         """Record a span if it has started, and return its seconds."""

@@ -346,7 +346,7 @@ class StepLoop:
         else:
             self._add_slot(index, slot, recorder, measures_noise=self._accumulation.measures_noise)
             if slot in core.reassigned:
-                self._job.add_span("step.recompute", started, step=index, slot=slot)
+                self._job.add_span("recompute a slot", started, step=index, slot=slot)
         self.failure_context = None, ()
 
     def _fetch(self, index: int, slot: int) -> tuple[Any, SlotRecorder]:

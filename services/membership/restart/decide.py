@@ -53,8 +53,10 @@ from reknit.events import (
     WorkerUnreachable,
     WorldChanged,
 )
+from reknit.events.worker import FailureCause
 from reknit.job.run.retries import explain_no_restart, spec_after
 from reknit.job.run.sizes import limits_after
+from reknit.job.status.incidents import trace_name
 from reknit.services.membership import runs
 from reknit.services.membership.attempts import Attempt, Attempts
 from reknit.services.membership.observations import node_key
@@ -289,15 +291,29 @@ class RestartTick:
     def _with_span(self, event: Event) -> Publication:
         """Return a publication, as a span of the trace of its restart if it belongs to one."""
         ending = None if self._log_state.stop_request else self._attempts.latest
-        if not ending or not isinstance(event, WorldChanged | WorkerFailed):
+        if not ending:
             return publication(self._state, event)
-        if isinstance(event, WorkerFailed):
-            span, error = "root_cause", event.error
-        else:
-            span, error = "next_attempt" if event.status == "running" else "pause", ""
-        # The monitor derives the trace's root from the same name.
-        name = f"recovery/{self._log_state.run}/{ending.generation}"
-        return publication(self._state, event, span=span, error=error, trace_name=name)
+        options: dict[str, Any] = {}
+        match event:
+            case WorkerFailed():
+                options = {"span": "find the root cause", "error": event.error}
+                if event.cause is FailureCause.HANG:
+                    subject = "all workers" if event.unattributed else f"worker {event.worker}"
+                    options["failed"] = ((subject, "hung"),)
+                else:
+                    options["failed"] = tuple((f"node {node}", "lost") for node in ending.lost)
+            case WorldChanged(status="running"):
+                options = {"span": "start the next attempt"}
+            case WorldChanged() if ending.running:
+                options = {"span": "stop all ranks"}
+            case WorldChanged():
+                options = {"span": "delay the next attempt"}
+            case JobFinished(outcome="failed"):
+                pass
+            case _:
+                return publication(self._state, event)
+        name = trace_name(self._log_state.run, ending.generation)
+        return publication(self._state, event, trace_name=name, **options)
 
 
 def _log_line(event: Event | None) -> str:

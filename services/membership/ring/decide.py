@@ -8,13 +8,13 @@ worker has registered, or a spare can be promoted. A joiner receives the state a
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from typing import TypeAlias
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, TypeAlias
 
 import msgspec
 
 from reknit._utils.formatting import format_count, format_names
-from reknit.bus.reducer_types import Decision, Publication, TraceStart
+from reknit.bus.reducer_types import Decision, Publication
 from reknit.events import (
     DrainRequested,
     Evidence,
@@ -26,6 +26,7 @@ from reknit.events import (
     WorkerUnreachable,
     WorldChanged,
 )
+from reknit.job.status.incidents import trace_name
 from reknit.job.status.text import describe_group_size
 from reknit.services.membership.evidence import make_evidence
 from reknit.services.membership.observations import LocalObservations
@@ -78,7 +79,6 @@ LINK_PROBE_DELAY = 0.005  # From a broken link to a probe, so that a crash is re
 RECHECK_DELAY = 0.02  # Until a worker that is about to be declared dead is checked again.
 # An unpublished eviction with uncertain evidence expires, because the worker may have responded.
 EVICTION_TTL = 1.0
-TRACE_MARGIN = 0.001  # A trace starts this long before its first event, to include the detection.
 _WAKEUP_MARGIN = 0.001  # Keeps rounding from waking the service before a deadline.
 
 _GROUP_SUMMARIES = {
@@ -91,6 +91,15 @@ _GROUP_SUMMARIES = {
     "disconnect": "unresponsive, confirmed by a second source",
     "heartbeat": "unresponsive, confirmed by a second source",
     "progress": "blocking other workers",
+}
+
+# The name of an evicted worker's span, by its first evidence. The default is "unresponsive".
+_SPANS_OF_EVIDENCE = {
+    "exit": "raised an exception",
+    "refused": "refused a connection",
+    "verification": "failed an audit",
+    "join": "replaced",
+    "progress": "hung",
 }
 
 _Workers: TypeAlias = Collection[Member | Worker]
@@ -185,7 +194,8 @@ class RingTick:
         """Yield the most urgent change of the run and any new targets, each with its reason."""
         state, log_state, local, verdict = self._state, self._log_state, self._local, self._verdict
         if end := outcome(log_state, local, verdict.staying):
-            yield publication(state, end), f"{end.outcome}: {end.reason}"
+            name = _incident_trace(state) if end.outcome == "failed" else ""
+            yield publication(state, end, trace_name=name), f"{end.outcome}: {end.reason}"
             return
         timeout = log_state.spec.join_timeout
         propose = self._propose_change if self._has_ring else self._propose_start
@@ -199,9 +209,9 @@ class RingTick:
             stop = JobStopRequested(reason=reason, missing_nodes=True)
             yield Publication(stop, f"stop/{state.job}/{log_state.run}"), reason
         elif may_reconfigure and (world := propose()):
-            trace, start = trace_for_change(log_state, local, world, verdict.dead)
+            tracing = trace_for_change(state, world, verdict.dead)
             ttl = None if verdict.is_certain else EVICTION_TTL
-            yield publication(state, world, trace=trace, new_trace=start, ttl=ttl), world.reason
+            yield publication(state, world, ttl=ttl, **tracing), world.reason
         elif not verdict.gone:
             for request in due_remediations(state):
                 if _can_remediate(log_state, request):
@@ -500,26 +510,56 @@ def probe_workers(
     ]
 
 
+def _incident_trace(state: MembershipState) -> str:
+    """Return the name of the trace to which a failure would belong now, or "" if there is none."""
+    world = state.log_state.world
+    if world and world.status == "running":
+        return trace_name(world.run, world.generation)
+    return state.local.failure_trace
+
+
 def trace_for_change(
-    log_state: LogState, local: LocalObservations, world: WorldChanged, dead: Collection[str]
-) -> tuple[str, TraceStart | None]:
-    """Return the joiner's trace that a membership change continues, or the trace that it starts."""
-    since = local.trace_started_at - TRACE_MARGIN if local.trace_started_at else 0.0
-    start = None
-    if any(name in dead for name in world.removed):
-        start = TraceStart("worker.died", world.reason, since)
-    elif world.partitioned or log_state.breaks:
-        start = TraceStart(
-            "ring.split" if world.partitioned else "ring.broken", world.reason, since
-        )
-    elif world.removed:
-        start = TraceStart("worker.left", since=since)
-    elif world.status == "running":
-        for member in world.members:
-            if trace := local.join_traces.get(member.worker):
-                return trace, None
-        start = TraceStart("worker.joined" if world.added else "ring.changed")
-    return "", start
+    state: MembershipState, world: WorldChanged, dead: Mapping[str, Sequence[Evidence]]
+) -> dict[str, Any]:
+    """Return the fields of a `Publication` that select the trace and the spans of a change."""
+    log_state, local = state.log_state, state.local
+    if log_state.members and world.follows_ring_failure and (dead or log_state.status == "running"):
+        span = "evict workers" if world.removed else "rebuild the ring"
+        return {
+            "trace_name": _incident_trace(state),
+            "new_trace": "worker.died",
+            "span": span if world.status == "running" else f"{span} and pause",
+            "error": world.reason,
+            "failed": tuple(dict.fromkeys(_unreported_failures(state, dead))),
+        }
+    if world.added and local.failure_trace:
+        return {"trace_name": local.failure_trace, "span": "admit replacements"}
+    if world.removed:
+        return {"new_trace": "worker.left", "span": "remove drained workers"}
+    if world.status != "running":
+        return {}
+    traces = filter(None, (local.join_traces.get(member.worker) for member in world.members))
+    return {
+        "trace": next(traces, ""),
+        "new_trace": "worker.joined" if world.added else "ring.changed",
+        "span": "admit workers" if world.added else "rebuild the ring",
+    }
+
+
+def _unreported_failures(
+    state: MembershipState, dead: Mapping[str, Sequence[Evidence]]
+) -> Iterator[tuple[str, str]]:
+    """Yield the subject and the name of a span for each death that no agent has reported."""
+    log_state, local = state.log_state, state.local
+    for member in log_state.members:
+        node, evidence = member.node, dead.get(member.worker)
+        if not evidence or evidence[0].observer == f"agent of {node}":
+            continue
+        if log_state.has_left(node) or local.is_gone(node):
+            yield f"node {node}", "lost"
+        else:
+            name = _SPANS_OF_EVIDENCE.get(evidence[0].source, "unresponsive")
+            yield f"worker {member.worker}", name
 
 
 def _worker_events(

@@ -19,7 +19,6 @@ from __future__ import annotations
 from reknit._utils.errors import EXTERNAL_EXIT_CODES
 from reknit.bus.reducer_types import Disconnected, ReducerInput
 from reknit.events import (
-    AgentLeft,
     CheckpointRestored,
     Event,
     JobInexact,
@@ -42,6 +41,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.sampling.sample_order import known_schedule
+from reknit.job.status.incidents import trace_name
 from reknit.job.status.text import exit_line, failure_line
 from reknit.services.membership import quarantine
 from reknit.services.membership.evidence import make_evidence
@@ -62,8 +62,6 @@ from .registration import on_refused, on_registered
 from .run_outcome import count_against_attempt
 
 _KEPT_FAILURES = 256  # Limits the size of the state in a long run.
-# Seconds after which an event that caused no membership change no longer starts the next trace.
-TRACE_STALE_AFTER = 10.0
 
 
 def apply(state: MembershipState, event: Event, seq: int) -> bool:  # noqa: C901, PLR0911, PLR0912 - One case per event.
@@ -118,27 +116,10 @@ def apply(state: MembershipState, event: Event, seq: int) -> bool:  # noqa: C901
     return True
 
 
-def record_trace_cause(state: MembershipState, accepted: ReducerInput) -> None:
-    """Record a joining worker's trace, or the time of the first cause of the next membership."""
-    local, at = state.local, accepted.publisher_time
-    is_cause = False
-    match event := accepted.event:
-        case WorkerRegistered() if accepted.trace:
-            local.join_traces[event.worker] = accepted.trace
-        case RingBroken() | AgentLeft():
-            is_cause = True
-        case (
-            WorkerDying()
-            | WorkerExited()
-            | WorkerFailed()
-            | WorkerLeaving()
-            | ProcessStateChanged()
-            | WorkerUnreachable()
-        ):
-            is_cause = (event.worker, event.incarnation) in state.log_state.member_keys
-    first = local.trace_started_at
-    if is_cause and at and not (first and 0 <= at - first <= TRACE_STALE_AFTER):
-        local.trace_started_at = at
+def record_join_trace(state: MembershipState, accepted: ReducerInput) -> None:
+    """Record the trace of a joining worker, which its admission may continue."""
+    if isinstance(accepted.event, WorkerRegistered) and accepted.trace:
+        state.local.join_traces[accepted.event.worker] = accepted.trace
 
 
 def on_disconnect(state: MembershipState, client: Disconnected) -> list[Worker]:
@@ -225,10 +206,20 @@ def on_ring_changed(state: MembershipState, world: WorldChanged) -> None:
                 worker.has_state = True
     else:  # A pause creates no ring. An existing one survives if any of its members remains.
         log_state.has_ring &= bool(before & after)
+    _track_failure(state, world)
     if not world.planned:
         log_state.oldest_running_generation = world.generation
     log_state.world, log_state.member_keys, log_state.breaks = world, after, []
     _monitor_new_ring(state, world)
+
+
+def _track_failure(state: MembershipState, world: WorldChanged) -> None:
+    local, previous = state.local, state.log_state.world
+    if previous and previous.status == "running" and world.follows_ring_failure:
+        local.failure_trace = trace_name(world.run, previous.generation)
+        local.size_before_failure = max(local.size_before_failure, len(previous.members))
+    if world.status == "running" and len(world.members) >= local.size_before_failure:
+        local.failure_trace, local.size_before_failure = "", 0
 
 
 def _evict(log_state: LogState, member: Member, world: WorldChanged) -> None:
@@ -243,7 +234,7 @@ def _evict(log_state: LogState, member: Member, world: WorldChanged) -> None:
 
 def _monitor_new_ring(state: MembershipState, world: WorldChanged) -> None:
     local = state.local
-    local.removal = local.trace_started_at = None
+    local.removal = None
     local.breaks_since = local.joins_since = local.ready_since = None
     names = {worker.worker for worker in state.log_state.waiting}
     for name, incarnation in state.log_state.member_keys:

@@ -48,15 +48,6 @@ class ReducerInput:
 
 
 @dataclass(frozen=True)
-class TraceStart:
-    """The root span of a trace that starts when an event is published."""
-
-    name: str
-    error: str = ""
-    since: float = 0.0  # Unix time. 0 means the time of publication.
-
-
-@dataclass(frozen=True)
 class Publication:
     """An event to publish. `Bus.publish` describes `id` and `expect_last`."""
 
@@ -66,9 +57,11 @@ class Publication:
     # The first of these three that is set selects the event's trace. Default: that of the input.
     trace: str = ""
     trace_name: str = ""  # The name of a `telemetry.Root` that another process records.
-    new_trace: TraceStart | None = None
-    span: str = ""  # Overrides `Service.span`.
-    error: str = ""  # If the event reports a failure, the error message for its span.
+    new_trace: str = ""  # The name of a root that is recorded with the event.
+    span: str = ""  # The decision, as the name of the event's span. Default: `publish <kind>`.
+    error: str = ""  # If the event reports a failure, the error message for its spans.
+    # The subject and the name of a span for each failed worker or node that cannot record its own.
+    failed: tuple[tuple[str, str], ...] = ()
     ttl: float | None = None  # Seconds until it is dropped, because its evidence may be outdated.
 
 

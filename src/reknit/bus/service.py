@@ -99,7 +99,6 @@ class Service(Generic[S]):
     heartbeats: bool = False
     disconnects: bool = False
     act: Callable[[Bus, str, Any], Awaitable[None]] | None = None  # Performs an action for a job.
-    span: str = "decide"  # Each traced publication creates a span named `<name>.<span>`.
     # Creates a context for extra resources, such as an HTTP server, once the bus is connected.
     resources: Callable[[Bus, Runner[S]], AbstractAsyncContextManager[object]] | None = None
 
@@ -370,8 +369,7 @@ class Runner(Generic[S]):
             self._schedule_wake(job, decision.wake)
         is_new = reason != job.last_reason
         for publication in decision.publications:
-            span = f"{service.name}.{publication.span or service.span}"
-            send = partial(publish, self._bus, publication, cause, span, reason)
+            send = partial(publish, self._bus, publication, cause, reason)
             is_new |= job.publications.add((type(publication.event), publication.id), send)
         if service.act:
             for action in decision.actions:

@@ -52,9 +52,7 @@ class OutputQueue:
             self._pending.pop(key, None)
 
 
-async def publish(
-    bus: Bus, publication: Publication, cause: ReducerInput, span: str, reason: str
-) -> None:
+async def publish(bus: Bus, publication: Publication, cause: ReducerInput, reason: str) -> None:
     """Publish an event unless it has expired, and record a span in its trace."""
     job = cause.job
     kind = kind_of(publication.event)
@@ -68,16 +66,16 @@ async def publish(
     started = time.time_ns()
     trace = cause.trace
     root = None
+    error = publication.error
     if publication.trace:
         trace = publication.trace
     elif publication.trace_name:
         trace = telemetry.Root("", named=publication.trace_name).trace
-    elif start := publication.new_trace:
-        # The clock of the cause's publisher may be ahead of the local clock.
-        at = min(int(start.since * 1e9), started) or started
-        root = telemetry.Root(start.name, at=at, error=start.error, attributes={"job": job})
+    elif publication.new_trace:
+        root = telemetry.Root(
+            publication.new_trace, at=started, error=error, attributes={"job": job}
+        )
         trace = root.trace
-    error = publication.error
     try:
         await bus.publish(
             job,
@@ -103,4 +101,7 @@ async def publish(
     if root:
         root.send()
     attributes = {"job": job, "kind": kind, "id": publication.id, "reason": reason}
-    telemetry.add(trace, span, started, time.time_ns(), error=error, attributes=attributes)
+    for subject, name in publication.failed:  # A viewer sorts these before the decision.
+        telemetry.add(trace, name, started - 1000, started, error=error, service=subject)
+    name = publication.span or f"publish {kind}"
+    telemetry.add(trace, name, started, time.time_ns(), error=error, attributes=attributes)

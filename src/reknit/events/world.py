@@ -205,6 +205,15 @@ class WorldChanged(Event, frozen=True, tag="world.changed"):
     # Restart mode: multiplies `--stuck-after`. It is 0 once a default limit has given way.
     stuck_factor: int = 1
 
+    @property
+    def follows_ring_failure(self) -> bool:
+        """Ring mode: whether a worker or a link has failed, as opposed to a join or a departure."""
+        # A removal without evidence is a graceful departure. It lacks the `planned` flag if the
+        # last worker leaves, because no ring remains to reconfigure at a step boundary.
+        has_left = self.removed and not self.evidence
+        has_only_grown = self.added and not self.removed
+        return not (self.planned or has_left or has_only_grown)
+
 
 class ResizePlanned(Event, frozen=True, tag="world.planned"):
     """Announces the layout after a planned resize in restart mode, while the ranks still train."""

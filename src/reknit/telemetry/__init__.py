@@ -5,8 +5,9 @@ root is not lost if the worker crashes. Any process that has the trace's W3C `tr
 a completed span. Without `setup`, or with an empty `traceparent`, these calls do nothing. Times are
 Unix nanoseconds, and the names of attributes get the prefix `reknit.`.
 
-All spans are direct children of the root. Recovery happens after the failure and on other hosts,
-and Jaeger would interpret a child span outside its parent's duration as clock skew and shift it.
+A viewer labels a row with the span's service and name. The service is therefore the subject, such
+as `worker a-1`, even if another process records the span. The name comes from a fixed set, so that
+it can be searched for. All roots have the service `reknit`, and all other spans are their children.
 
 Each span is appended to a JSON Lines file as soon as it ends, regardless of sampling. Only if the
 `OTEL_*` variables configure an exporter does a process import OpenTelemetry, which is slow.
@@ -49,7 +50,7 @@ class _Recorder:
 
     def __init__(self, service: str, instance: str, attributes: Mapping[str, str]) -> None:
         self.pid = os.getpid()
-        name = f"{service}-{self.pid}"
+        name = f"{service.split(maxsplit=1)[0]}-{self.pid}"
         self._process = {"service": service, "instance": instance or name, "pid": self.pid}
         self._has_warned = False
         self._file = None
@@ -66,7 +67,7 @@ class _Recorder:
 
     def record(self, span: dict[str, Any], parent: str = "") -> None:
         if self._file:
-            self._file.write(f"{json.dumps(span | self._process, default=str)}\n".encode())
+            self._file.write(f"{json.dumps(self._process | span, default=str)}\n".encode())
         if self.exporters:
             self.exporters.export(span, parent)
 
@@ -79,7 +80,7 @@ class _Recorder:
 def setup(service: str, *, instance: str = "", **attributes: str) -> None:
     """Start recording if the environment enables it. Only the first call after a fork counts.
 
-    `service` is the kind of process, and `instance` identifies it among those of its kind.
+    `service` is the default subject of the spans, and `instance` identifies the process.
     """
     global _recorder  # noqa: PLW0603 - one for each process
     if _is_disabled(os.environ) or (_recorder and _recorder.pid == os.getpid()):
@@ -92,7 +93,7 @@ class Root:
     """The root span of a trace. It is not recorded until `send` or `end` is called.
 
     Args:
-        name: The span's name, such as `worker.died`.
+        name: The span's name, such as `incident: node lost`.
         at: Its start. 0 means now.
         error: The error message, if the span represents a failure.
         attributes: Its attributes.
@@ -114,7 +115,7 @@ class Root:
         trace_id = xxhash.xxh3_128_hexdigest(seed)
         span_id = xxhash.xxh3_64_hexdigest(seed, seed=1)
         self._span = _describe(name, at or time.time_ns(), error, attributes)
-        self._span.update(trace=trace_id, span=span_id, parent="")
+        self._span.update(trace=trace_id, span=span_id, parent="", service="reknit")
         self.trace = ""  # The `traceparent`, unless tracing is disabled.
         if _recorder:
             is_sampled = not _recorder.exporters or _recorder.exporters.samples(trace_id, name)
@@ -141,12 +142,15 @@ def add(
     *,
     error: str = "",
     attributes: Mapping[str, Value] | None = None,
+    service: str = "",
 ) -> None:
     """Record a completed child of the root with the `traceparent` `trace`, if that is valid."""
     if _recorder and (root := _TRACEPARENT.fullmatch(trace)):
         span = _describe(name, start, error, attributes)
         end = max(end, start + _MIN_SPAN_NANOSECONDS)
         span.update(trace=root[1], span=secrets.token_hex(8), parent=root[2], end=end)
+        if service:
+            span["service"] = service
         _recorder.record(span, trace)
 
 

@@ -14,7 +14,7 @@ from typing import Any
 import psutil
 from opentelemetry.context import Context
 from opentelemetry.sdk.resources import OTELResourceDetector, Resource
-from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace import SynchronousMultiSpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter
 from opentelemetry.sdk.trace.id_generator import IdGenerator
 from opentelemetry.trace import StatusCode
@@ -53,7 +53,10 @@ class Exporters:
     ) -> None:
         self._ids = _RecordedIds()
         resource = _resource(service, instance, attributes)
-        self.provider = TracerProvider(resource=resource, id_generator=self._ids)
+        self._processors = SynchronousMultiSpanProcessor()
+        self.provider = TracerProvider(
+            resource=resource, active_span_processor=self._processors, id_generator=self._ids
+        )
         self._tracer = self.provider.get_tracer("reknit")
         for name in names:
             try:
@@ -82,7 +85,15 @@ class Exporters:
         self._ids.span = span
         # With a new context, a span of the user's script does not become the parent.
         context = TraceContextTextMapPropagator().extract({"traceparent": parent}, Context())
-        exported = self._tracer.start_span(
+        tracer = self._tracer
+        if "service" in span:  # The SDK has one service name for each provider.
+            tracer = TracerProvider(
+                resource=self.provider.resource.merge(Resource({"service.name": span["service"]})),
+                shutdown_on_exit=False,
+                active_span_processor=self._processors,
+                id_generator=self._ids,
+            ).get_tracer("reknit")
+        exported = tracer.start_span(
             span["name"], context, attributes=span["attributes"], start_time=span["start"]
         )
         if span["reason"]:

@@ -103,7 +103,7 @@ def _describe(status: Status, period: Period, *, is_running: bool) -> dict[str, 
     is_latest = incident is status.timeline.incident
     is_open = is_latest and not incident.has_recovered
     trace = ""
-    if status.mode == "restart" and not is_open:
+    if incident.has_trace(status.mode) and not is_open:
         trace = xxhash.xxh3_128_hexdigest(incident.trace_name.encode())
     kind = incident.kind
     if is_latest and kind == "planned restart" and status.interrupted:

@@ -43,6 +43,14 @@ Kind = Literal[
 FAILURES: frozenset[Kind] = frozenset({"failure", "hang", "node lost"})
 
 
+def trace_name(run: str, generation: int) -> str:
+    """Return the name of the trace of the incident that interrupts a running membership.
+
+    The membership service adds its spans to that trace, and the monitor records the root.
+    """
+    return f"recovery/{run}/{generation}"
+
+
 class Mark(NamedTuple):
     """The moment at which an incident enters a phase."""
 
@@ -117,6 +125,10 @@ class Incident:
         if self.restored_step is None:
             return None
         return self.restored_step + (self.repeated_steps or 0)
+
+    def has_trace(self, mode: str) -> bool:
+        """Return whether this is traced as an incident. A ring's graceful changes are not."""
+        return mode == "restart" or self.kind in FAILURES
 
     def is_in(self, phase: Phase, *, has_nodes: bool = True) -> bool:
         """Return whether `phase` is the latest one."""

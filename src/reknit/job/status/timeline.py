@@ -57,7 +57,7 @@ from reknit.events.worker import FailureCause
 from reknit.job.run.history import describe_report
 
 from .cluster import Cluster
-from .incidents import FAILURES, Costs, Incident, Kind, Period, PhaseSpan, divide
+from .incidents import FAILURES, Costs, Incident, Kind, Period, PhaseSpan, divide, trace_name
 
 MAX_INCIDENTS = 1500  # Beyond this number, the oldest third remains only in `Timeline.archive`.
 # Seconds within which a working membership service reacts to the death of a worker.
@@ -126,6 +126,7 @@ class Timeline:
 
         self._attempt: _Attempt | None = None
         self._committed = 0  # Ring mode: the highest number of committed steps.
+        self._ring_generation = 0  # That of the latest running membership.
         self._progress_at: float | None = None  # The end of the latest step that is known.
         self._step_seconds: float | None = None
 
@@ -219,8 +220,8 @@ class Timeline:
 
     def _open(self, at: float) -> Incident:
         number = self.incident.number + 1
-        trace_name = f"recovery/{self.runs[-1]}/incident-{number}"
-        self.incidents.append(Incident(number, "unexplained", at, at, trace_name))
+        name = f"recovery/{self.runs[-1]}/incident-{number}"
+        self.incidents.append(Incident(number, "unexplained", at, at, name))
         return self.incident
 
     def _on_node_judged(self, event: NodeJudged, cluster: Cluster, at: float) -> None:
@@ -337,8 +338,7 @@ class Timeline:
         """Return the incident that ends the latest attempt, and open it if necessary."""
         if self._attempt and self.is_attempt_running:
             self._open(at).enter("stopping", at)
-            # The membership service adds its spans to the trace of this name.
-            self.incident.trace_name = f"recovery/{self.runs[-1]}/{self._attempt.generation}"
+            self.incident.trace_name = trace_name(self.runs[-1], self._attempt.generation)
         return self.incident
 
     def _conclude_attempt(self) -> None:
@@ -508,6 +508,7 @@ class Timeline:
             incident.start = self._progress_at or at
             incident.generation = generation
             incident.last_step = self._committed
+            incident.trace_name = trace_name(self.runs[-1], self._ring_generation)
         return self.incident
 
     def _apply_to_ring(self, event: Event, cluster: Cluster, at: float) -> None:  # noqa: C901, PLR0912
@@ -571,6 +572,7 @@ class Timeline:
             return
         if world and world.status == "running" and world.generation >= incident.generation:
             incident.enter("restoring", at)
+            self._ring_generation = world.generation
         elif any(worker.state == "starting" for worker in cluster.workers.values()):
             incident.enter("setup", at)
         elif cluster.workers:
@@ -610,11 +612,7 @@ class Timeline:
 
 
 def _kind_of_ring_change(world: WorldChanged, cluster: Cluster, node: str) -> Kind:
-    # A removal without evidence of a failure is a graceful departure. It lacks the `planned` flag
-    # if the last worker leaves, because no ring remains to reconfigure at a step boundary.
-    has_left = world.removed and not world.evidence
-    has_only_grown = world.added and not world.removed
-    if world.planned or has_left or has_only_grown:
+    if not world.follows_ring_failure:
         return "resize"
     if node in cluster.nodes and not cluster.nodes[node].up:
         return "node lost"
