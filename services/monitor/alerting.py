@@ -21,6 +21,7 @@ from msgspec import structs
 from reknit.bus.reducer_types import Publication, not_yet_requested
 from reknit.events import Alert
 from reknit.job.status.alerts import AlertType
+from reknit.job.status.incidents import FAILURES, trace_name
 from reknit.job.status.model import AlertKey, Status
 
 # If an alert recurs within this window, its release time is at least 0, 0, 10, 20, 40, ... seconds,
@@ -142,7 +143,8 @@ class AlertTimers:
             Publication(
                 alert,
                 f"alert/{status.job}/{alert.incident}/{alert.state}",
-                span=f"alert {alert.state}: {alert.alert}",
+                trace_name=_trace_of(alert, status),
+                span=f"{alert.state} {alert.alert}",
             )
             for alert in events
         )
@@ -172,6 +174,17 @@ class AlertTimers:
     def _recent(self, key: AlertKey, now: float) -> dict[int, float]:
         raised_at = self._raised_at.get(key, {})
         return {number: at for number, at in raised_at.items() if now - at < FLAP_WINDOW}
+
+
+def _trace_of(alert: Alert, status: Status) -> str:
+    """Return the trace of a lost node's alert, which may precede or follow the node's removal."""
+    world = status.world
+    if (alert.alert, alert.state) != ("node-lost", "raised") or not world:
+        return ""
+    if world.status == "running" and any(each.node == alert.subject for each in world.members):
+        return trace_name(world.run, world.generation)
+    failures = (each for each in reversed(status.timeline.incidents) if each.kind in FAILURES)
+    return next((each.trace_name for each in failures), "") if world.mode == "ring" else ""
 
 
 def _cleared(alert: Alert, cause: str) -> Alert:

@@ -33,6 +33,9 @@ from .notifications import notify, recipients
 from .providers import create_provider, scale_nodes
 from .state import View
 
+# The spans of the agents and the workers show these phases in more detail.
+_OMITTED_PHASES = {"restart": ("stopping",), "ring": ("stopping", "detection", "restoring")}
+
 
 def main() -> None:
     """Run the service until SIGTERM."""
@@ -116,7 +119,7 @@ def _record_trace(job: str, trace: RecoveryTrace) -> None:
     if incident.repeated_steps is not None:
         attributes["repeated_steps"] = incident.repeated_steps
     root = telemetry.Root(
-        f"incident: {incident.kind}",
+        f"incident ({incident.kind})",
         at=_nanoseconds(phases[0].start),
         error=incident.cause if incident.kind in FAILURES else "",
         attributes=attributes,
@@ -124,8 +127,8 @@ def _record_trace(job: str, trace: RecoveryTrace) -> None:
     )
     root.end(_nanoseconds(max(phases[-1].end, incident.first_step_at or 0)))
     for span in phases:
-        if span.phase != "stopping":  # Each agent records how it stops its ranks.
-            name = f"phase: {span.phase.replace('_', ' ')}"
+        if span.phase not in _OMITTED_PHASES[trace.mode]:
+            name = span.phase.replace("_", " ")
             start, end = _nanoseconds(span.start), _nanoseconds(span.end)
             telemetry.add(root.trace, name, start, end, service="all workers")
 

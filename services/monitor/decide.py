@@ -37,6 +37,7 @@ class RecoveryTrace:
     """A request to record the trace of an incident that has ended."""
 
     name: str  # Determines the trace ID.
+    mode: str
     incident: Incident = field(compare=False)
     phases: list[PhaseSpan] = field(compare=False)
 
@@ -88,14 +89,14 @@ def _apply_event(view: View, event: Event, item: ReducerInput) -> tuple[object, 
 
     timeline = status.timeline
     ended = range(view.traced_incidents, timeline.count_ended())
-    if status.finished and timeline.incidents:
-        if status.finished.outcome == "failed" or timeline.incident.kind in FAILURES:
-            # The last incident stays open for a resubmission, but its spans need their root now.
-            ended = range(ended.start, timeline.incident.number + 1)
+    end = status.finished if timeline.incidents else None
+    if end and (end.outcome == "failed" or timeline.incident.kind in FAILURES):
+        # The last incident stays open for a resubmission, but its spans need their root now.
+        ended = range(ended.start, timeline.incident.number + 1)
     view.traced_incidents += len(ended)
     if ended and item.live:
         actions += [
-            RecoveryTrace(name, incident, phases)
+            RecoveryTrace(name, status.mode, incident, phases)
             for name, incident, phases in timeline.recoveries(ended)
             if incident.has_trace(status.mode)
         ]

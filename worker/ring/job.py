@@ -161,7 +161,7 @@ class Job:
             root = telemetry.Root("worker.returned", attributes={"worker": self.worker})
             root.send()
             self._join_trace = root.trace
-        self._started["sync the state"] = time.monotonic()
+        self._started["join the ring"] = time.monotonic()
         self.announce(
             WorkerRegistered,
             node=self.context.node,
@@ -233,8 +233,12 @@ class Job:
     def on_connecting(self, world: WorldChanged) -> None:
         """Enter a generation."""
         cpu_priority.restore()  # The other members now wait for this worker.
-        self.generation = world.generation
         self._ring_trace = self._latest_trace
+        is_late_joiner = not self.generation and world.generation > world.first_generation
+        if is_late_joiner and not telemetry.same(self._join_trace, self._ring_trace):
+            now = time.time_ns()  # The worker's own trace has the details.
+            telemetry.add(self._ring_trace, "start up", self.context.asked_at or now, now)
+        self.generation = world.generation
         self._end_span("lost a peer", reason=self._break_reason)
         self._started.pop("commit a step", None)
         self._started["connect the ring"] = time.monotonic()
@@ -255,7 +259,7 @@ class Job:
     def on_state_discarded(self) -> None:
         """Record that this worker needs the state, which can also happen within a generation."""
         self.is_up_to_date = False
-        self._started.setdefault("sync the state", time.monotonic())
+        self._started.setdefault("join the ring", time.monotonic())
 
     def on_state_loaded(self, step: int) -> None:
         """Record that this worker has restored or received the state before `step`."""
@@ -266,7 +270,7 @@ class Job:
     def on_settled(self, position: Position, reassigned: int) -> None:
         """Publish that this worker has received the state, or that a new ring is ready."""
         step = position.step
-        if (seconds := self._end_span("sync the state", *self._traces, step=step)) is not None:
+        if (seconds := self._end_span("join the ring", self._join_trace, step=step)) is not None:
             self.announce(WorkerCaughtUp, generation=self.generation, step=step, seconds=seconds)
 
         started = self._started.pop("connect the ring", None)
@@ -277,7 +281,8 @@ class Job:
         )
         if reassigned:
             decision += f"; {reassigned} slots are recomputed"
-        self.add_span("connect the ring", started, generation=self.generation, decision=decision)
+        name = "connect the ring" if seconds is None else "sync the state"
+        self.add_span(name, started, generation=self.generation, decision=decision)
         self.announce(
             RingLinked,
             generation=self.generation,
@@ -294,10 +299,13 @@ class Job:
         note_step(self.committed)
         if "commit a step" not in self._started:
             return
-        self._end_span(
-            "commit a step", *self._traces, step=commit.step, computed_again=commit.computed_again
-        )
+        traces = [self._ring_trace]
+        if not telemetry.same(self._join_trace, self._ring_trace):
+            traces.append(self._join_trace)
         self._join_trace = ""
+        self._end_span(
+            "commit a step", *traces, step=commit.step, computed_again=commit.computed_again
+        )
         stalled_at = self._started.pop("recovery", None)
         if stalled_at is not None and commit.owners[0].worker == self.worker:
             recovered = RingRecovered(
@@ -308,13 +316,6 @@ class Job:
                 computed_again=commit.computed_again,
             )
             self.post(recovered)
-
-    @property
-    def _traces(self) -> list[str]:
-        """The trace of this ring, and that of this worker's join if it is another one."""
-        if telemetry.same(self._join_trace, self._ring_trace):
-            return [self._ring_trace]
-        return [self._ring_trace, self._join_trace]
 
     def add_span(self, name: str, started: float, *traces: str, **attributes: Any) -> None:
         """Record a span from a monotonic time until now, by default in the trace of this ring."""

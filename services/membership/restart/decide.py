@@ -293,27 +293,28 @@ class RestartTick:
         ending = None if self._log_state.stop_request else self._attempts.latest
         if not ending:
             return publication(self._state, event)
-        options: dict[str, Any] = {}
+        span = error = ""
+        lost = [] if ending.stopping else list(ending.lost)  # Otherwise, the stop has named them.
+        failed = []
         match event:
             case WorkerFailed():
-                options = {"span": "find the root cause", "error": event.error}
+                span, error = "find root cause", event.error
                 if event.cause is FailureCause.HANG:
                     subject = "all workers" if event.unattributed else f"worker {event.worker}"
-                    options["failed"] = ((subject, "hung"),)
-                else:
-                    options["failed"] = tuple((f"node {node}", "lost") for node in ending.lost)
+                    failed.append((subject, "hung"))
             case WorldChanged(status="running"):
-                options = {"span": "start the next attempt"}
-            case WorldChanged() if ending.running:
-                options = {"span": "stop all ranks"}
+                span = "start new attempt"
             case WorldChanged():
-                options = {"span": "delay the next attempt"}
-            case JobFinished(outcome="failed"):
-                pass
-            case _:
+                span = "stop all ranks" if ending.running else "delay the restart"
+                lost += [evidence.about for evidence in event.evidence]
+            case _ if not (isinstance(event, JobFinished) and event.outcome == "failed"):
                 return publication(self._state, event)
+        if not ending.planned_stop_reason:
+            failed += [(f"node {node}", "lost") for node in lost]
         name = trace_name(self._log_state.run, ending.generation)
-        return publication(self._state, event, trace_name=name, **options)
+        return publication(
+            self._state, event, trace_name=name, span=span, error=error, failed=tuple(failed)
+        )
 
 
 def _log_line(event: Event | None) -> str:

@@ -527,15 +527,16 @@ def trace_for_change(
         span = "evict workers" if world.removed else "rebuild the ring"
         return {
             "trace_name": _incident_trace(state),
-            "new_trace": "worker.died",
-            "span": span if world.status == "running" else f"{span} and pause",
+            "new_trace": "incident (failure)",  # The monitor sees none during a graceful pause.
+            "span": span if world.status == "running" else "evict and pause",
             "error": world.reason,
             "failed": tuple(dict.fromkeys(_unreported_failures(state, dead))),
         }
+    error = world.reason if log_state.breaks else ""  # An admission may also repair a broken link.
     if world.added and local.failure_trace:
-        return {"trace_name": local.failure_trace, "span": "admit replacements"}
+        return {"trace_name": local.failure_trace, "span": "admit replacement", "error": error}
     if world.removed:
-        return {"new_trace": "worker.left", "span": "remove drained workers"}
+        return {"new_trace": "worker.left", "span": "remove workers"}
     if world.status != "running":
         return {}
     traces = filter(None, (local.join_traces.get(member.worker) for member in world.members))
@@ -543,6 +544,7 @@ def trace_for_change(
         "trace": next(traces, ""),
         "new_trace": "worker.joined" if world.added else "ring.changed",
         "span": "admit workers" if world.added else "rebuild the ring",
+        "error": error,
     }
 
 
@@ -552,14 +554,13 @@ def _unreported_failures(
     """Yield the subject and the name of a span for each death that no agent has reported."""
     log_state, local = state.log_state, state.local
     for member in log_state.members:
-        node, evidence = member.node, dead.get(member.worker)
-        if not evidence or evidence[0].observer == f"agent of {node}":
+        if member.worker not in dead:
             continue
-        if log_state.has_left(node) or local.is_gone(node):
-            yield f"node {node}", "lost"
-        else:
-            name = _SPANS_OF_EVIDENCE.get(evidence[0].source, "unresponsive")
-            yield f"worker {member.worker}", name
+        first = dead[member.worker][0]
+        if log_state.has_left(member.node) or local.is_gone(member.node):
+            yield f"node {member.node}", "lost"
+        elif first.source not in ("exit", "dying") or first.observer == member.worker:
+            yield f"worker {member.worker}", _SPANS_OF_EVIDENCE.get(first.source, "unresponsive")
 
 
 def _worker_events(

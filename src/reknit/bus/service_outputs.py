@@ -102,6 +102,6 @@ async def publish(bus: Bus, publication: Publication, cause: ReducerInput, reaso
         root.send()
     attributes = {"job": job, "kind": kind, "id": publication.id, "reason": reason}
     for subject, name in publication.failed:  # A viewer sorts these before the decision.
-        telemetry.add(trace, name, started - 1000, started, error=error, service=subject)
+        telemetry.add(trace, name, started - 1000, started, error=error or reason, service=subject)
     name = publication.span or f"publish {kind}"
     telemetry.add(trace, name, started, time.time_ns(), error=error, attributes=attributes)

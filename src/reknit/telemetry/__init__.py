@@ -93,7 +93,7 @@ class Root:
     """The root span of a trace. It is not recorded until `send` or `end` is called.
 
     Args:
-        name: The span's name, such as `incident: node lost`.
+        name: The span's name, such as `incident (node lost)`.
         at: Its start. 0 means now.
         error: The error message, if the span represents a failure.
         attributes: Its attributes.

@@ -140,11 +140,11 @@ def test_lost_time_agrees_with_the_timestamps_of_the_script(sandbox: Sandbox, mo
         traces = recorded_traces(sandbox.home, JOB)
         for incident in incidents:
             names = [span["name"] for span in traces.pop(incident["trace"])]
-            assert names.count("recovery") == 1
+            assert sum(name.startswith("incident (") for name in names) == 1
             if incident["kind"] == "failure":
-                assert {"agent.stop_ranks", "membership.next_attempt"} <= set(names)
+                assert {"stop ranks", "start new attempt"} <= set(names)
             assert set(names) >= {
-                f"recovery.{phase['phase']}"
+                phase["phase"].replace("_", " ")
                 for phase in incident["phases"]
                 if phase["seconds"] > 0.1 and phase["phase"] != "stopping"
             }
@@ -152,5 +152,5 @@ def test_lost_time_agrees_with_the_timestamps_of_the_script(sandbox: Sandbox, mo
             span
             for spans in traces.values()
             for span in spans
-            if span["name"].startswith("worker.")
+            if span["service"].startswith("worker ")
         ]

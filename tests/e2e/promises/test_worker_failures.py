@@ -163,11 +163,11 @@ def test_spans_of_a_recovery_reach_the_otlp_collector(
     job: RingJob, killed: Kill, otlp: Collector
 ) -> None:
     def processes_that_recovered() -> set[str]:
-        traces = {span.trace for span in otlp.spans if span.name == "worker.died"}
+        traces = {span.trace for span in otlp.spans if span.name == "evict workers"}
         return {
             span.instance
             for span in otlp.spans
-            if span.trace in traces and span.name == "ring.first_commit"
+            if span.trace in traces and span.name == "commit a step"
         }
 
     job.wait_for(

@@ -46,6 +46,7 @@ for step in state.loop(range(100_000)):
     if step == 30 and os.environ["RANK"] == os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
         os.kill(os.getpid(), signal.SIGKILL)
 """
+FAILURE = "incident (failure)"
 WORKERS = {"a-0", "a-1", "b-0", "b-1"}
 
 
@@ -74,26 +75,28 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> TracedJob:
         run = job.launchers["a"]
         wait_for_trace(traces, run, "node.started", first_commits=4)
         victim = kill_last_worker(sandbox)
-        wait_for_trace(traces, run, "worker.died", first_commits=3)
-        wait_for_trace(traces, run, "worker.started", first_commits=4)
+        wait_for_trace(traces, run, FAILURE, first_commits=3 + 4)
+        wait_for_trace(traces, run, "worker.started", first_commits=1)
         job.wait_for(lambda: complete_steps(traces), "a traced step")
         job.stop()
-    death = trace_of(traces, "worker.died")
+    death = trace_of(traces, FAILURE)
     join = trace_of(traces, "worker.started")
     return TracedJob(traces, victim, death, join)
 
 
-def test_death_is_one_trace_that_ends_with_the_survivors_first_commit(job: TracedJob) -> None:
+def test_death_is_one_trace_with_the_survivors_and_the_replacement(job: TracedJob) -> None:
     (root,) = (s for s in job.death if not s.parent)
     assert job.victim in root.error
-    (exited,) = (s for s in job.death if s.name == "agent.worker_exited")
-    assert "SIGKILL" in exited.error
-    assert exited.attributes["reknit.worker"] == job.victim
-    survivors = WORKERS - {job.victim}
-    for name in ("ring.link", "ring.handshake", "ring.first_commit"):
-        assert {s.instance for s in job.death if s.name == name} == survivors, describe(job.death)
-    commit = next(s for s in job.death if s.name == "ring.first_commit")
-    recomputed = [s for s in job.death if s.name == "step.recompute"]
+    (exited,) = (s for s in job.death if s.name == "killed by SIGKILL")
+    assert exited.service == f"worker {job.victim}"
+    for name, workers in {
+        "connect the ring": WORKERS - {job.victim},
+        "sync the state": {job.victim},
+        "commit a step": WORKERS,
+    }.items():
+        assert {s.instance for s in job.death if s.name == name} == workers, describe(job.death)
+    commit = next(s for s in job.death if s.name == "commit a step")
+    recomputed = [s for s in job.death if s.name == "recompute a slot"]
     assert (
         len({s.attributes["reknit.slot"] for s in recomputed})
         == commit.attributes["reknit.computed_again"]
@@ -102,17 +105,8 @@ def test_death_is_one_trace_that_ends_with_the_survivors_first_commit(job: Trace
 
 
 def test_join_is_one_trace_from_process_start_to_first_commit(job: TracedJob) -> None:
-    phases = [
-        "worker.start",
-        "worker.prepare",
-        "worker.sync",
-        "ring.link",
-        "ring.handshake",
-    ]
-    assert [s.name for s in job.join if s.instance == job.victim] == [
-        *phases,
-        "ring.first_commit",
-    ], describe(job.join)
+    phases = ["start the process", "set up", "join the ring", "commit a step"]
+    assert [s.name for s in job.join if s.instance == job.victim] == phases, describe(job.join)
     assert not [s for s in job.join if s.error], describe(job.join)
 
 
@@ -124,10 +118,12 @@ def test_each_incident_has_one_root_and_no_other_traces_are_exported(job: Traced
         (root,) = (s for s in spans if not s.parent)
         assert len(spans) > 1, describe(spans)
         assert {s.parent for s in spans} <= {"", root.span}, describe(spans)
-        assert min(spans, key=lambda s: s.start) is root, describe(spans)
+        assert root.service == "reknit"
+        if root.name != FAILURE:  # The monitor estimates the end of the last step before it.
+            assert min(spans, key=lambda s: s.start) is root, describe(spans)
         roots.append(root.name)
     # At the end, the first worker that leaves can cause another membership change.
-    expected = ["checkpoint", "node.started", "node.started", "worker.died", "worker.started"]
+    expected = ["checkpoint", FAILURE, "node.started", "node.started", "worker.started"]
     assert sorted(name for name in roots if name != "worker.left") == expected
 
 
@@ -153,35 +149,39 @@ def test_spans_identify_their_job_and_process(job: TracedJob) -> None:
         assert (span.resource["reknit.job"], span.resource["service.namespace"]) == ("t", "reknit")
     services = {"membership", "shards", "checkpoint", "monitor"}
     assert {s.instance for s in spans} == {*WORKERS, "a", "b", *services}
-    assert {s.resource["reknit.node"] for s in spans if s.service == "reknit-worker"} == {"a", "b"}
+    assert {s.resource["reknit.node"] for s in spans if s.name == "set up"} == {"a", "b"}
 
 
 def test_viewer_does_not_mistake_synchronized_hosts_for_skewed(job: TracedJob) -> None:
-    """Jaeger moves a span from another host into its parent's interval, which would distort the
-    recovery.
+    """If configured to, Jaeger moves a span from another host into its parent's interval.
+
+    That affects the trace of a failure, because the replacement arrives after the outage.
     """
     assert {s.host for s in job.collector.spans} == {"host-a", "host-b"}
     for spans in incidents(job.collector):
+        if count(spans, FAILURE):
+            continue
         assert not moved(spans, lambda s: s.host), describe(spans)
         assert not moved(spans, lambda s: s.old_host), describe(spans)
 
 
 def test_restart_is_one_trace_of_the_agent_and_the_services(sandbox: Sandbox) -> None:
     expected = {
-        ("reknit-agent", "agent.worker_exited"),
-        ("reknit-agent", "agent.start_ranks"),
-        ("reknit-membership", "membership.pause"),
-        ("reknit-membership", "membership.root_cause"),
-        ("reknit-membership", "membership.next_attempt"),
-        ("reknit-checkpoint", "checkpoint.cleanup"),
-        ("reknit-monitor", "recovery"),
+        ("worker a-0", "killed by SIGKILL"),
+        ("node a", "start ranks"),
+        ("reknit-membership", "stop all ranks"),
+        ("reknit-membership", "find root cause"),
+        ("reknit-membership", "start new attempt"),
+        ("reknit-checkpoint", "clean up checkpoints"),
+        ("reknit", FAILURE),
     }
     with collector() as traces:
         job = Job(sandbox, "t")
         script = sandbox.script("train.py", RESTART_SCRIPT)
         variables = {"OTEL_EXPORTER_OTLP_ENDPOINT": traces.url}
-        job.launch("--nproc-per-node=2", "--checkpoint-every-steps=20", script, variables=variables)
-        job.wait_for(lambda: count(trace_of(traces, "recovery"), "checkpoint.cleanup"), "a cleanup")
+        flags = "--nproc-per-node=2", "--checkpoint-every-steps=20"
+        job.launch(*flags, script, node="a", variables=variables)
+        job.wait_for(lambda: count(trace_of(traces, FAILURE), "clean up checkpoints"), "a cleanup")
         job.stop()
     (incident,) = (one for one in job.json("report")["incidents"] if one["kind"] == "failure")
     spans = [s for s in traces.spans if s.trace == incident["trace"]]
@@ -219,7 +219,7 @@ def trace_of(traces: Collector, root: str) -> list[Span]:
 def wait_for_trace(traces: Collector, run: Command, root: str, *, first_commits: int) -> None:
     try:
         until(
-            lambda: count(trace_of(traces, root), "ring.first_commit") >= first_commits,
+            lambda: count(trace_of(traces, root), "commit a step") >= first_commits,
             root,
             TIMEOUT,
             every=0.2,

@@ -28,7 +28,6 @@ from reknit.bus.reducer_types import (
     Publication,
     ReducerInput,
     Tick,
-    TraceStart,
 )
 from reknit.bus.service import Runner, Service
 from reknit.config.child_process_env import ENDPOINT, Endpoint, to_env
@@ -67,8 +66,8 @@ def count(state: Counted, item: ReducerInput) -> Decision[Counted]:
     if isinstance(event, Tick) and state.worlds < state.wanted:
         number = state.worlds + 1
         world = WorldChanged(generation=number, run="r", status="running")
-        opens = TraceStart("world.even", "even generation") if number % 2 == 0 else None
-        out = Publication(world, id=f"world/{number}", expect_last=state.last, new_trace=opens)
+        root, error = ("", "") if number % 2 else ("world.even", "even generation")
+        out = Publication(world, f"world/{number}", state.last, new_trace=root, error=error)
         return Decision(state, (out,), reason=f"event {number} was received")
     return Decision(state)
 
@@ -454,7 +453,7 @@ async def test_publication_creates_spans_only_when_it_starts_trace(
                 "even generation",
             )
             assert (span["name"], span["trace"], span["parent"]) == (
-                "membership.decide",
+                "publish world.changed",
                 root["trace"],
                 root["span"],
             )

@@ -29,7 +29,7 @@ telemetry.setup("reknit-test", instance="me", job="j", node="")
 telemetry.setup("reknit-other")
 root = telemetry.Root("root", error="test error", attributes={"n": 1})
 telemetry.add(root.trace, "child", time.time_ns(), time.time_ns() + 5_000_000)
-telemetry.add(sys.argv[1], "remote", time.time_ns(), 0)
+telemetry.add(sys.argv[1], "remote", time.time_ns(), 0, service="node n")
 telemetry.add("", "orphan", time.time_ns(), time.time_ns())
 telemetry.Root("unsent")
 root.send()
@@ -106,7 +106,12 @@ def test_spans_are_written_to_file_even_without_a_flush(tmp_path: Path, how: str
     assert (root["parent"], root["status"], root["reason"]) == ("", "error", "test error")
     assert root["start"] == root["end"] <= child["start"]
     assert root["attributes"] == {"reknit.n": 1}
-    assert (root["service"], root["instance"]) == ("reknit-test", "me")
+    assert [span["service"] for span in (root, child, remote)] == [
+        "reknit",
+        "reknit-test",
+        "node n",
+    ]
+    assert root["instance"] == "me"
     assert (child["trace"], child["parent"]) == (root["trace"], root["span"])
     assert child["end"] - child["start"] > 4_000_000
     assert (remote["trace"], remote["parent"]) == (PARENT.split("-")[1], PARENT.split("-")[2])
@@ -127,6 +132,7 @@ def test_spans_reach_collector_with_resource_attributes(tmp_path: Path) -> None:
         assert done.returncode == 0, done.stderr
         assert sorted(s.name for s in otlp.spans) == NAMES
         assert {s.error for s in otlp.spans} == {"", "test error"}
+        assert [s.service for s in otlp.spans] == ["reknit-test", "node n", "reknit"]
         attributes = otlp.spans[0].resource
     kind = (
         attributes["service.name"],

@@ -11,7 +11,7 @@ import dataclasses
 from collections.abc import Callable
 from typing import Any
 
-from reknit.bus.reducer_types import Disconnected, Publication, ReducerInput, Tick, TraceStart
+from reknit.bus.reducer_types import Disconnected, Publication, ReducerInput, Tick
 from reknit.events import (
     Event,
     JobFinished,
@@ -75,8 +75,8 @@ class FakeCluster(FakeProcesses):
         """Number of publications that the services have requested."""
         self.probes: list[TcpProbe] = []
         self.reasons: list[str] = []
-        self.traces: list[tuple[str, TraceStart | None]] = []
-        """For each membership change, the trace that it continues or the trace that it starts."""
+        self.changes: list[Publication] = []
+        """The publication of each membership change."""
         self._worlds: list[WorldChanged] = []
         self._suspended_until = 0.0
         self._clock.after(0.0, self._every, 0.1, self._tick_services)
@@ -258,7 +258,7 @@ class FakeCluster(FakeProcesses):
             and self.publish(out.event, out.id, out.expect_last)
             and isinstance(out.event, WorldChanged)
         ):
-            self.traces.append((out.trace, out.new_trace))
+            self.changes.append(out)
 
     def _run_probe(self, probe: TcpProbe) -> None:
         proc = self.workers.get(probe.worker)

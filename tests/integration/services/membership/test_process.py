@@ -288,7 +288,7 @@ async def test_membership_change_from_other_publisher_is_adopted(endpoint: Endpo
             assert_consecutive_generations(log)
 
 
-async def test_worker_failure_starts_trace_that_membership_change_continues(
+async def test_eviction_is_recorded_as_an_error_even_without_a_monitor(
     tmp_path: Path, endpoint: Endpoint
 ) -> None:
     with ServiceProcess(
@@ -307,15 +307,9 @@ async def test_worker_failure_starts_trace_that_membership_change_continues(
         for file in (tmp_path / "traces").glob("*.jsonl")
         for line in file.read_text().splitlines()
     ]
-    root, verdict = (s for s in spans if s["trace"] == world.trace.split("-")[1])
-    assert (root["name"], root["span"], root["parent"]) == (
-        "worker.died",
-        world.trace.split("-")[2],
-        "",
-    )
-    assert (root["status"], root["reason"]) == ("error", world.event.reason)
-    assert (verdict["name"], verdict["parent"]) == ("membership.verdict", root["span"])
-    assert root["start"] < world.time * 1e9
+    (verdict,) = (s for s in spans if s["trace"] == world.trace.split("-")[1])
+    assert (verdict["name"], verdict["parent"]) == ("evict workers", world.trace.split("-")[2])
+    assert (verdict["status"], verdict["reason"]) == ("error", world.event.reason)
 
 
 async def test_invalid_events_of_one_job_do_not_affect_another(endpoint: Endpoint) -> None:

@@ -135,6 +135,6 @@ async def test_plan_span_belongs_to_trace_of_membership_change(
         for f in (tmp_path / "traces").iterdir()
         for line in f.read_text().splitlines()
     ]
-    spans = [s for s in lines if s["name"] == "shards.plan"]
+    spans = [s for s in lines if s["name"] == "assign slots"]
     assert len(spans) == 20
     assert {(s["trace"], s["parent"]) for s in spans} == {(TRACE[3:35], TRACE[36:52])}

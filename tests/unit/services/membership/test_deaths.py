@@ -224,19 +224,6 @@ def test_inferred_deaths_close_in_time_are_batched() -> None:
     assert cluster.members == ["a-0", "c-0", "f-0"]
 
 
-def test_death_trace_starts_at_first_evidence() -> None:
-    cluster = full_ring("a-0", "b-0")
-    first = cluster.now
-    cluster.kill("b-0")
-    gone(cluster, "b-0")
-    trace, trace_start = cluster.traces[-1]
-    assert trace_start is not None
-    assert (trace, trace_start.name, trace_start.error) == ("", "worker.died", cluster.world.reason)
-    assert trace_start.since == pytest.approx(first + cluster.epoch, abs=0.01)
-    cluster.run(0.1)
-    assert cluster.services[0].view.local.trace_started_at is None
-
-
 def test_evidence_text_is_bounded_in_large_ring() -> None:
     """Listing every waiting worker for each dead worker would make the event grow quadratically."""
     size, lost = 60, 20

@@ -44,6 +44,7 @@ class TraceRecorder:
         *,
         error: str = "",
         attributes: Any = None,
+        service: str = "",
     ) -> None:
         self.spans.append((trace, attributes.get("worker", name), error))
 

@@ -203,10 +203,9 @@ def test_death_during_sync_has_separate_trace() -> None:
     cluster.kill("x-0")
     cluster.run(1.0)
     assert [w.added for w in cluster.worlds[1:]] == [("c-0",), ()]
-    (join, _), (_, death) = cluster.traces[1:]
-    assert death is not None
-    assert death.name == "worker.died"
-    assert join == f"00-{registered}-b-01"
+    join, death = cluster.changes[1:]
+    assert (death.trace, death.span) == ("", "evict workers")
+    assert join.trace == f"00-{registered}-b-01"
 
 
 def test_each_scaling_request_causes_one_planned_change() -> None:
