@@ -8,7 +8,7 @@ READY  := $(VENV)/.ready
 STAMP  := $(VENV)/.stamp
 CPU_TORCH := https://download.pytorch.org/whl/cpu
 
-.PHONY: help setup demo test test-slow test-all test-gpu test-cuda test-nccl2 test-frameworks test-tensorflow test-schedulers test-wheel test-versions lint format reference docs screenshot bench bench-peers soak coverage fuzz lock audit dist sbom clean
+.PHONY: help setup demo test test-slow test-all test-gpu test-cuda test-nccl2 test-frameworks test-tensorflow test-schedulers test-wheel test-versions lint format reference docs screenshot trace-screenshot bench bench-peers soak coverage fuzz lock audit dist sbom clean
 .DEFAULT_GOAL := help
 
 help:  ## List the targets
@@ -192,6 +192,13 @@ screenshot: setup  ## Regenerate the README's screenshot of the dashboard
 	mkdir -p build/screenshots && rm -f build/screenshots/report.png
 	REKNIT_SCREENSHOTS=build/screenshots $(BIN)/pytest -m '' tests/e2e/monitor/test_dashboard_report.py
 	cp build/screenshots/report.png docs/images/report.png
+
+trace-screenshot: setup  ## Regenerate the tutorial's screenshot of a trace, with a real job and a real Jaeger
+	@command -v jaeger-all-in-one >/dev/null || { echo "This needs Jaeger 1's jaeger-all-in-one on the PATH." \
+		"To install it, run: conda install -c conda-forge jaeger-all-in-one" >&2; exit 1; }
+	mkdir -p build/screenshots && rm -f build/screenshots/trace.png
+	REKNIT_SCREENSHOTS=build/screenshots $(BIN)/pytest -m '' --no-skips tests/e2e/trace/test_failures.py -k jaeger
+	cp build/screenshots/trace.png docs/images/trace.png
 
 bench: setup  ## Run the benchmarks
 	$(BIN)/python bench/run.py

@@ -2,65 +2,74 @@
 
 from __future__ import annotations
 
-import signal
+import os
 import sys
 from pathlib import Path
 
-from harness.sandbox import Command, Sandbox, until_or_exit
+from harness.sandbox import Sandbox, until_or_exit
 from support.documentation import ROOT, code_blocks, program
 from support.servers.collector import Collector, collector
 
 PAGE = "docs/tutorial.md"
 JAEGER = "http://127.0.0.1:4318"
-SERVICES = ("membership", "shards", "checkpoint", "monitor")
 
 
-def start(sandbox: Sandbox, commands: str) -> Command:
-    """Start a shell in which the environment is active and `docker` does nothing."""
-    path = f"{Path(sys.executable).parent}:{sandbox.env['PATH']}"
-    return sandbox.spawn(["bash", "-ec", "docker() { :; }\n" + commands], variables={"PATH": path})
+class Terminal:
+    """A shell in which the environment is active and `docker` does nothing."""
 
+    def __init__(self, sandbox: Sandbox) -> None:
+        keyboard = sandbox.directory / "keyboard"
+        os.mkfifo(keyboard)
+        path = f"{Path(sys.executable).parent}:{sandbox.env['PATH']}"
+        self.shell = sandbox.spawn(["bash", "-e", keyboard], variables={"PATH": path})
+        self._keyboard = sandbox.cleanup.enter_context(keyboard.open("w", buffering=1))
+        self._count = 0
+        self.call("docker() { :; }")
 
-def call(sandbox: Sandbox, commands: str) -> str:
-    shell = start(sandbox, commands)
-    assert shell.wait() == 0, shell.shown
-    return shell.shown
+    def call(self, commands: str) -> str:
+        """Run commands, and return what they have printed."""
+        self._count += 1
+        before = len(self.shell.out)
+        self._keyboard.write(f"{commands}\necho 'prompt {self._count}:'\n")
+        self.shell.until(f"prompt {self._count}:")
+        return "\n".join(self.shell.out[before:])
+
+    def close(self) -> None:
+        self._keyboard.close()
+        assert self.shell.wait() == 0, self.shell.shown
 
 
 def services_in_search_result(traces: Collector) -> set[str]:
     """Return the services in the traces that the page's search in Jaeger finds."""
     spans = traces.spans
     found = {span.trace for span in spans if span.service == "reknit-membership" and span.error}
-    return {span.service.removeprefix("reknit-") for span in spans if span.trace in found}
+    return {span.service for span in spans if span.trace in found}
 
 
-def test_killed_worker_appears_in_both_subscribers_and_in_one_trace(sandbox: Sandbox) -> None:
+def test_killed_worker_appears_in_the_alerts_and_in_one_trace(sandbox: Sandbox) -> None:
     blocks = [block.code for block in code_blocks("bash") if block.page == PAGE]
-    jaeger, up, train, follow, subscribe, kill, report, clean_up = blocks
+    *_, jaeger, up, train, status, kill, alerts, subscribe, clean_up = blocks
     sandbox.script("subscribe.py", program(PAGE, "subscribe.py").code)
     (sandbox.directory / "examples").symlink_to(ROOT / "examples")
     traces = sandbox.cleanup.enter_context(collector())
-    first_terminal = jaeger.replace(JAEGER, traces.url)
+    terminal = Terminal(sandbox)
+    shell = terminal.shell
 
-    listing = call(sandbox, first_terminal + up)
-    assert all(service in listing for service in SERVICES), listing
-    job = start(sandbox, first_terminal + train)
-    job.until("loss")
-    follower = start(sandbox, follow)
-    subscriber = start(sandbox, f"exec {subscribe}")
-    subscriber.until("Waiting for alerts.")
+    for commands in jaeger.replace(JAEGER, traces.url), up, train, subscribe:
+        terminal.call(commands)
+    shell.until("Waiting for alerts.")
+    log = sandbox.directory / "train.log"
+    until_or_exit([shell], lambda: "loss" in log.read_text(), "training")
 
     victim = sandbox.json("status")["workers"][-1]
-    assert str(victim["pid"]) in call(sandbox, kill.replace("PID", str(victim["pid"])))
-    subscriber.until(f"raised worker-lost {victim['worker']}")
-    follower.until("worker-lost")
-    expected = {"agent", "worker", "membership", "shards", "monitor"}
-    until_or_exit([job], lambda: services_in_search_result(traces) >= expected, "the trace")
-    assert victim["worker"] in call(sandbox, report)
+    assert str(victim["pid"]) in terminal.call(status)
+    terminal.call(kill.replace("PID", str(victim["pid"])))
+    shell.until(f"raised worker-lost {victim['worker']}")
+    assert "worker-lost" in terminal.call(alerts)
+    services = {f"reknit-{name}" for name in ("membership", "shards", "monitor")}
+    expected = {"reknit", f"worker {victim['worker']}", *services}
+    until_or_exit([shell], lambda: services_in_search_result(traces) >= expected, "the trace")
 
-    subscriber.signal(signal.SIGTERM)
-    subscriber.wait()
-    call(sandbox, clean_up)
-    assert job.wait() == 128 + signal.SIGTERM, job.shown
-    follower.wait()
+    terminal.call(clean_up)
+    terminal.close()
     sandbox.assert_no_processes()

@@ -38,7 +38,7 @@ from support.promises.ring_job import (
     members,
     ring_job,
 )
-from support.servers.collector import Collector, collector
+from support.servers.collector import Collector, Span, collector
 
 
 class Webhook(ThreadingHTTPServer):
@@ -159,21 +159,33 @@ def test_alert_reaches_the_webhook(job: RingJob, killed: Kill, webhook: Webhook)
     )
 
 
-def test_spans_of_a_recovery_reach_the_otlp_collector(
+def test_trace_of_a_kill_names_the_victim_the_decisions_and_the_recovery(
     job: RingJob, killed: Kill, otlp: Collector
 ) -> None:
-    def processes_that_recovered() -> set[str]:
-        traces = {span.trace for span in otlp.spans if span.name == "evict workers"}
-        return {
-            span.instance
-            for span in otlp.spans
-            if span.trace in traces and span.name == "commit a step"
-        }
+    victim = f"worker {killed.victim.name}"
+    expected = {
+        ("reknit", "incident (failure)"),
+        (victim, "killed by SIGKILL"),
+        ("reknit-membership", "evict workers"),
+        ("reknit-shards", "assign slots"),
+        ("reknit-monitor", "raised worker-lost"),
+        *((f"worker {each.name}", "commit a step") for each in killed.survivors),
+        ("reknit-membership", "admit replacement"),
+        (victim, "sync the state"),
+    }
+
+    def first_trace() -> list[Span]:
+        spans = sorted(otlp.spans, key=lambda span: span.start)
+        found = [span.trace for span in spans if span.service == "reknit-membership" and span.error]
+        return [span for span in spans if span.trace in found[:1]]
 
     job.wait_for(
-        lambda: processes_that_recovered() >= {each.name for each in killed.survivors},
-        "the survivors' spans",
+        lambda: {(span.service, span.name) for span in first_trace()} >= expected, "the trace"
     )
+    (root,) = (span for span in first_trace() if not span.parent)
+    assert {span.parent for span in first_trace()} == {"", root.span}
+    connected = next(span for span in first_trace() if span.name == "connect the ring")
+    assert root.start < connected.start < root.end
     assert otlp.refused == []
 
 

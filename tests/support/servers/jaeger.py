@@ -21,7 +21,7 @@ from support.servers.browser import save_screenshot, size, webdriver
 JAEGER = shutil.which("jaeger-all-in-one")
 needs_jaeger = pytest.mark.skipif(
     not JAEGER,
-    reason="jaeger-all-in-one is not on the PATH; run `conda install -c conda-forge jaeger-all-in-one`",
+    reason="Jaeger is not on the PATH; run `conda install -c conda-forge jaeger-all-in-one`",
 )
 _SERVERS = (
     "collector.http-server.host-port",

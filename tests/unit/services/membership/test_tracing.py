@@ -1,122 +1,166 @@
-"""Tests for which trace a membership change is recorded in."""
+"""The spans of the membership service's decisions, and the roots that the monitor gives them."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
+
 import pytest
 
-from reknit.bus.reducer_types import ReducerInput
-from reknit.events import (
-    Event,
-    JobSubmitted,
-    Member,
-    RingBroken,
-    RunConfiguration,
-    WorkerLeaving,
-    WorkerRegistered,
-    WorldChanged,
-)
-from reknit.services.membership.decide import decide
-from reknit.services.membership.observations import LocalObservations
-from reknit.services.membership.ring.decide import trace_for_change
-from reknit.services.membership.state import LogState, MembershipState
+from reknit.bus.reducer_types import Publication, ReducerInput
+from reknit.events import Event, JobStopRequested, RingRecovered, WorkerUnreachable
+from reknit.job.status.model import Status
+from reknit.services.monitor import decide as monitor
+from reknit.services.monitor.state import View
+from support.membership.fake_cluster import FakeCluster, full_ring, open_ring
 from support.restart_cluster import Cluster
 
-MEMBERS = tuple(Member(worker=w, incarnation=1, node=w, pid=1, address="h:1") for w in "abc")
-BREAK = RingBroken(
-    worker="a", incarnation=1, generation=1, step=3, peer="b", side="next", error="reset"
-)
-HEALTHY = LogState(world=WorldChanged(generation=1, run="r", status="running", members=MEMBERS))
-BROKEN = LogState(world=HEALTHY.world, breaks=[BREAK])
+
+def monitored(log: Iterable[Event]) -> tuple[dict[str, str], dict[str, str]]:
+    """Return the kind of each incident by its trace, and the trace in which each alert starts."""
+    view = View(Status("j"))
+    roots, alerts = {}, {}
+    for seq, event in enumerate(log, start=1):
+        item = ReducerInput("j", event, float(seq), seq, publisher_time=seq, broker_time=seq)
+        decision = monitor.decide(view, item)
+        alerts = {each.span: each.trace_name for each in decision.publications} | alerts
+        for action in decision.actions:
+            if isinstance(action, monitor.RecoveryTrace):
+                assert action.name not in roots
+                roots[action.name] = action.incident.kind
+    return roots, alerts
 
 
-def world(*names: str, status: str = "running", **more: object) -> WorldChanged:
-    members = tuple(m for m in MEMBERS if m.worker in names)
-    return WorldChanged(generation=2, run="r", status=status, members=members, reason="why", **more)  # type: ignore[arg-type]
+def roots_of(cluster: FakeCluster) -> dict[str, str]:
+    return monitored(event for _, event, _ in cluster.log)[0]
+
+
+def rows(publications: Iterable[Publication]) -> list[str]:
+    return [row for each in publications for row in (*map(": ".join, each.failed), each.span)]
+
+
+def commit_a_step(cluster: FakeCluster) -> None:
+    cluster.run(2.0)
+    cluster.publish(RingRecovered("a-0", cluster.world.generation, 4, 0.1))
+
+
+def lose_node(cluster: FakeCluster) -> None:
+    cluster.kill("c-0", silent=True)
+    cluster.disconnect(0, "agent/c")
+
+
+# --- Ring mode ---
 
 
 @pytest.mark.parametrize(
-    ("log_state", "after", "dead", "name", "error"),
+    ("fault", "expected"),
     [
-        (HEALTHY, world("a", "b", removed=("c",)), {"c"}, "worker.died", "why"),
-        (BROKEN, world("a", "b", removed=("c",)), {"c"}, "worker.died", "why"),
-        (
-            HEALTHY,
-            world(status="paused", removed=("a", "b", "c")),
-            {"a", "b", "c"},
-            "worker.died",
-            "why",
-        ),
-        (HEALTHY, world("a", "b", removed=("c",)), set(), "worker.left", ""),
-        (BROKEN, world("a", "b", "c"), set(), "ring.broken", "why"),
-        (BROKEN, world("a", "b", removed=("c",), partitioned=("c",)), set(), "ring.split", "why"),
-        (HEALTHY, world("a", "b", "c", added=("c",)), set(), "worker.joined", ""),
-        (HEALTHY, world("a", "b", "c"), set(), "ring.changed", ""),
+        (lambda cluster: cluster.dies("c-0"), []),  # The agent records the cause.
+        (lambda cluster: cluster.failed("c-0"), ["worker c-0: raised an exception"]),
+        (lose_node, ["node c: lost"]),
     ],
+    ids=["kill", "exception", "node"],
 )
-def test_membership_change_starts_trace_named_after_cause(
-    log_state: LogState, after: WorldChanged, dead: set[str], name: str, error: str
+def test_ring_failure_and_its_replacement_share_the_trace_of_the_incident(
+    fault: Callable[[FakeCluster], None], expected: list[str]
 ) -> None:
-    trace, trace_start = trace_for_change(log_state, LocalObservations(), after, frozenset(dead))
-    assert trace_start is not None
-    assert (trace, trace_start.name, trace_start.error) == ("", name, error)
+    cluster = full_ring("a-0", "b-0", "c-0", max_nodes=8, last_call=0.5)
+    cluster.changes.clear()
+    fault(cluster)
+    commit_a_step(cluster)
+    cluster.register("d-0")
+    commit_a_step(cluster)
+    assert rows(cluster.changes) == [*expected, "evict workers", "admit replacement"]
+    assert [bool(each.error) for each in cluster.changes] == [True, False]
+    assert roots_of(cluster) == {each.trace_name: "failure" for each in cluster.changes}
+
+    cluster.register("e-0")
+    commit_a_step(cluster)
+    assert (cluster.changes[-1].span, cluster.changes[-1].trace_name) == ("admit workers", "")
 
 
-def publish(state: MembershipState, event: Event, at: float = 0.0, trace: str = "") -> None:
-    decide(state, ReducerInput("j", event, 0.0, seq=1, trace=trace, publisher_time=at))
+def test_broken_link_is_a_failure_without_a_failed_worker() -> None:
+    cluster = full_ring("a-0", "b-0")
+    cluster.broken("a-0", "b-0")
+    commit_a_step(cluster)
+    (rebuild,) = cluster.changes[1:]
+    assert (rows([rebuild]), rebuild.error) == (["rebuild the ring"], cluster.world.reason)
+    assert roots_of(cluster) == {rebuild.trace_name: "failure"}
 
 
-def registered_workers() -> MembershipState:
-    state = MembershipState("j", "m0")
-    publish(state, JobSubmitted("r", "train.py"))
-    terms = RunConfiguration(slots=1, micro_batch=1, samples=1, epochs=1, seed=0, parameters="")
-    for name in "abc":
-        registration = WorkerRegistered(name, 1, name, "r", 1, f"{name}:1", terms)
-        publish(state, registration, trace="its trace" if name == "c" else "")
-    return state
+def test_ring_that_never_recovers_gets_its_root_when_it_is_stopped() -> None:
+    cluster = full_ring("a-0", "b-0", "c-0", min_nodes=3)
+    lose_node(cluster)
+    cluster.run(2.0)
+    pause = cluster.changes[-1]
+    assert rows([pause]) == ["node c: lost", "evict and pause"]
+    assert pause.error
+    assert not roots_of(cluster)
+    cluster.stop(at_once=True)
+    for worker in ("a-0", "b-0"):
+        cluster.exited(worker, 0, expected=True)
+    cluster.until(lambda: cluster.end is not None)
+    assert list(roots_of(cluster)) == [pause.trace_name]
 
 
-def test_join_continues_worker_trace_unless_worker_died() -> None:
-    state = registered_workers()
-    joined = world("a", "b", "c", added=("c",))
-    assert trace_for_change(HEALTHY, state.local, joined, ()) == ("its trace", None)
-    replaced = world("a", "c", removed=("b",), added=("c",))
-    trace, trace_start = trace_for_change(HEALTHY, state.local, replaced, {"b"})
-    assert trace == ""
-    assert trace_start is not None
-    # The join trace is kept until the worker is part of a running membership.
-    publish(state, WorldChanged(1, "r", "paused", MEMBERS))
-    assert state.local.join_traces == {"c": "its trace"}
-    publish(state, joined)
-    assert state.local.join_traces == {}
+def test_graceful_changes_of_a_ring_are_no_failures() -> None:
+    cluster = open_ring("a-0", "b-0")
+    cluster.register("c-0")
+    commit_a_step(cluster)
+    cluster.idle("b-0")
+    commit_a_step(cluster)
+    assert rows(cluster.changes) == ["admit workers", "admit workers", "remove workers"]
+    assert cluster.changes[1].trace  # The admission continues the trace of the worker's start.
+    assert not any(each.error or each.trace_name for each in cluster.changes)
+    assert not roots_of(cluster)
 
 
-def test_paused_membership_starts_no_trace() -> None:
-    paused = world("a", status="paused", added=("a",))
-    assert trace_for_change(LogState(), LocalObservations(), paused, ()) == ("", None)
-
-
-def test_trace_starts_at_earliest_recent_evidence() -> None:
-    state = registered_workers()
-    publish(state, world("a", "b"))
-    for name, at, started_at in [
-        ("c", 999.0, None),  # It is not a member.
-        ("a", 1000.2, 1000.2),
-        ("b", 1000.0, 1000.0),  # Its clock differs, or its path to the broker is slower.
-        ("a", 1000.5, 1000.0),
-        ("a", 1011.0, 1011.0),
-    ]:
-        publish(state, WorkerLeaving(name, 1), at)
-        assert state.local.trace_started_at == started_at
+# --- Restart mode ---
 
 
 def test_decisions_of_each_restart_are_spans_of_its_trace() -> None:
     cluster = Cluster("ab")
+    names = []
     for rank in (1, 2):
         cluster.desk.published.clear()
-        name = f"recovery/r/{cluster.world.generation}"
         cluster.fail(rank, -9, None)
-        assert [(each.span, each.trace_name, each.error) for each in cluster.desk.published] == [
-            ("pause", name, ""),
-            ("root_cause", name, cluster.failures[-1].error),
-            ("next_attempt", name, ""),
-        ]
+        published = cluster.desk.published
+        assert rows(published) == ["stop all ranks", "find root cause", "start new attempt"]
+        assert [each.error for each in published] == ["", cluster.failures[-1].error, ""]
+        names += {each.trace_name for each in published}
+    roots, _ = monitored(event for event, _ in cluster.desk.log)
+    assert list(roots.items()) == [(name, "failure") for name in names]
+
+
+def test_lost_node_is_named_before_the_job_has_recovered() -> None:
+    cluster = Cluster("ab")
+    cluster.desk.published.clear()
+    rank = cluster.world.members[2]
+    cluster.alive.remove("b")
+    cluster.desk.publish(WorkerUnreachable(rank.worker, rank.incarnation, "b:1", True))
+    cluster.wait(0.25)
+    cluster.stop_others(2, 3)
+    cluster.ready("a")
+    cluster.wait(2.0)
+    published = [each for each in cluster.desk.published if each.trace_name]
+    assert rows(published) == [
+        "node b: lost",
+        "stop all ranks",
+        "find root cause",
+        "delay the restart",
+    ]
+    (name,) = {each.trace_name for each in published}
+    cluster.desk.publish(JobStopRequested())
+    cluster.wait(0.25)
+    roots, alerts = monitored(event for event, _ in cluster.desk.log)
+    assert roots == {name: "node lost"}
+    assert alerts["raised node-lost"] == name
+
+
+def test_failure_that_ends_the_run_stays_in_the_trace_of_the_incident() -> None:
+    cluster = Cluster("ab", max_restarts=0)
+    cluster.desk.published.clear()
+    cluster.fail(1)
+    published = cluster.desk.published
+    assert rows(published) == ["stop all ranks", "find root cause", "end the run"]
+    roots, _ = monitored(event for event, _ in cluster.desk.log)
+    assert roots == {each.trace_name: "failure" for each in published}

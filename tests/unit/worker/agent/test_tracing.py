@@ -13,6 +13,7 @@ from reknit.events import (
     JobFinished,
     Member,
     MilestoneReached,
+    RankError,
     WorkerDying,
     WorkerExited,
     WorldChanged,
@@ -26,6 +27,7 @@ class TraceRecorder:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.tracer = Tracer("n", "r")
         self.spans: list[tuple[str, str, str]] = []
+        self.rows: list[tuple[str, str]] = []
         self.posted: list[str] = []
         self.roots: list[str] = []
         monkeypatch.setattr("reknit.worker.agent.tracing._start_trace", self._start_trace)
@@ -47,6 +49,7 @@ class TraceRecorder:
         service: str = "",
     ) -> None:
         self.spans.append((trace, attributes.get("worker", name), error))
+        self.rows.append((service, name))
 
     def has_pending_exits(self) -> bool:
         return any((self.tracer._exits, self.tracer._removal_traces, self.tracer._dying_ns))
@@ -96,6 +99,25 @@ def test_member_exit_is_added_to_trace_of_next_generation(
         recorder.dies("n-0")
     assert recorder.spans == [("world2", "n-0", "killed by signal 9 (SIGKILL)")]
     assert set(recorder.posted) == {""}
+
+
+@pytest.mark.parametrize(
+    ("fields", "name"),
+    [
+        ({"code": -9}, "killed by SIGKILL"),
+        ({"code": -9, "out_of_memory": True}, "ran out of memory"),
+        ({"code": 3}, "exited"),
+        ({"code": 1, "error": RankError("ValueError: 17", "", "")}, "raised an exception"),
+        ({"code": 1, "error": RankError("Closed", "", "", communication=True)}, "lost a peer"),
+    ],
+)
+def test_span_of_an_exit_names_the_worker_and_the_cause(
+    recorder: TraceRecorder, fields: dict[str, Any], name: str
+) -> None:
+    recorder.world(1, "n-0")
+    recorder.tracer.on_post(WorkerExited("n-0", 1, "n", 7, **fields))
+    recorder.world(2, status="paused")
+    assert recorder.rows == [("worker n-0", name)]
 
 
 def test_exit_before_admission_is_added_to_startup_trace(recorder: TraceRecorder) -> None:
