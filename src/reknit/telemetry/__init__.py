@@ -50,7 +50,7 @@ class _Recorder:
 
     def __init__(self, service: str, instance: str, attributes: Mapping[str, str]) -> None:
         self.pid = os.getpid()
-        name = f"{service.split(maxsplit=1)[0]}-{self.pid}"
+        name = f"{service.partition(' ')[0]}-{self.pid}"
         self._process = {"service": service, "instance": instance or name, "pid": self.pid}
         self._has_warned = False
         self._file = None

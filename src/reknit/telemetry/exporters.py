@@ -57,7 +57,7 @@ class Exporters:
         self.provider = TracerProvider(
             resource=resource, active_span_processor=self._processors, id_generator=self._ids
         )
-        self._tracer = self.provider.get_tracer("reknit")
+        self._tracers = {"": self.provider.get_tracer("reknit")}  # By the service of a span.
         for name in names:
             try:
                 # The short defaults keep an unavailable collector from delaying the exit.
@@ -85,15 +85,15 @@ class Exporters:
         self._ids.span = span
         # With a new context, a span of the user's script does not become the parent.
         context = TraceContextTextMapPropagator().extract({"traceparent": parent}, Context())
-        tracer = self._tracer
-        if "service" in span:  # The SDK has one service name for each provider.
-            tracer = TracerProvider(
-                resource=self.provider.resource.merge(Resource({"service.name": span["service"]})),
+        service = span.get("service", "")
+        if service not in self._tracers:  # The SDK has one service name for each provider.
+            self._tracers[service] = TracerProvider(
+                resource=self.provider.resource.merge(Resource({"service.name": service})),
                 shutdown_on_exit=False,
                 active_span_processor=self._processors,
                 id_generator=self._ids,
             ).get_tracer("reknit")
-        exported = tracer.start_span(
+        exported = self._tracers[service].start_span(
             span["name"], context, attributes=span["attributes"], start_time=span["start"]
         )
         if span["reason"]:
