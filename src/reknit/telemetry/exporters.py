@@ -53,7 +53,7 @@ class Exporters:
     ) -> None:
         self._ids = _RecordedIds()
         resource = _resource(service, instance, attributes)
-        self._processors = SynchronousMultiSpanProcessor()
+        self._processors = SynchronousMultiSpanProcessor()  # type: ignore[no-untyped-call,unused-ignore]
         self.provider = TracerProvider(
             resource=resource, active_span_processor=self._processors, id_generator=self._ids
         )

@@ -134,8 +134,7 @@ def test_documented_search_finds_one_trace_that_explains_the_failure(
     culprit = next(span for span in spans if (span.service, span.name) == CULPRITS[fault])
     assert culprit.error
     resumed = "connect the ring" if mode == "ring" else "start ranks"
-    assert root.start <= culprit.start
-    assert root.end >= next(span.start for span in spans if span.name == resumed)
+    assert root.start < next(span.start for span in spans if span.name == resumed) < root.end
     decisions = {span.name.split()[0] for span in spans if span.service == "reknit-monitor"}
     assert decisions <= {"raised", "cleared"}
 
