@@ -14,7 +14,7 @@ from typing import Any
 import psutil
 from opentelemetry.context import Context
 from opentelemetry.sdk.resources import OTELResourceDetector, Resource
-from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace import SynchronousMultiSpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter
 from opentelemetry.sdk.trace.id_generator import IdGenerator
 from opentelemetry.trace import StatusCode
@@ -53,8 +53,11 @@ class Exporters:
     ) -> None:
         self._ids = _RecordedIds()
         resource = _resource(service, instance, attributes)
-        self.provider = TracerProvider(resource=resource, id_generator=self._ids)
-        self._tracer = self.provider.get_tracer("reknit")
+        self._processors = SynchronousMultiSpanProcessor()  # type: ignore[no-untyped-call,unused-ignore]
+        self.provider = TracerProvider(
+            resource=resource, active_span_processor=self._processors, id_generator=self._ids
+        )
+        self._tracers = {"": self.provider.get_tracer("reknit")}  # By the service of a span.
         for name in names:
             try:
                 # The short defaults keep an unavailable collector from delaying the exit.
@@ -82,7 +85,15 @@ class Exporters:
         self._ids.span = span
         # With a new context, a span of the user's script does not become the parent.
         context = TraceContextTextMapPropagator().extract({"traceparent": parent}, Context())
-        exported = self._tracer.start_span(
+        service = span.get("service", "")
+        if service not in self._tracers:  # The SDK has one service name for each provider.
+            self._tracers[service] = TracerProvider(
+                resource=self.provider.resource.merge(Resource({"service.name": service})),
+                shutdown_on_exit=False,
+                active_span_processor=self._processors,
+                id_generator=self._ids,
+            ).get_tracer("reknit")
+        exported = self._tracers[service].start_span(
             span["name"], context, attributes=span["attributes"], start_time=span["start"]
         )
         if span["reason"]:
