@@ -87,6 +87,7 @@ class View:
         self.clock_offset = 0.0  # The broker's clock minus the monotonic clock.
         self.subscribed_at = math.inf  # The end of the replay, when heartbeats start to arrive.
         self.last_heartbeat = -math.inf  # From any worker or agent.
+        self.outage_ended_at = -math.inf  # The first heartbeat after a time without any.
         self.computed_at = -math.inf  # When a worker last evaluated or started a micro-batch.
         self.is_evaluation_deferred = False
 
@@ -218,7 +219,7 @@ class View:
         """Return the connections between nodes that broke although no worker failed."""
         return [(at, nodes) for at, nodes in self.broken_links if until - at < LINK_FAILURE_WINDOW]
 
-    def apply_heartbeat(self, heartbeat: AnyHeartbeat, now: float) -> None:
+    def apply_heartbeat(self, heartbeat: AnyHeartbeat, now: float) -> None:  # noqa: C901, PLR0912
         """Apply a heartbeat to the model, the curves and the trends."""
         status = self.status
         status.apply_heartbeat(heartbeat, now)
@@ -244,6 +245,8 @@ class View:
                         self.history.add_progress(status.reported, now + self.clock_offset)
             case _:
                 return  # A reduction server can outlive the nodes, and must not hide their loss.
+        if now - self.last_heartbeat > OUTAGE_SECONDS:
+            self.outage_ended_at = now
         self.last_heartbeat = now
         for worker in training:
             if worker.rss:

@@ -113,6 +113,10 @@ def _lost_workers(view: View) -> Findings:
         if _is_expected(status, node):
             remedy = f"start `reknit run` on {node} or on another machine"
             yield Finding(AlertType.NODE_LOST, node, status.missing_nodes[node], remedy)
+    if status.is_abridged:  # The replay may have omitted the attempt that lost a node.
+        for alert in status.alerts.values():
+            if alert.alert == "node-lost":
+                yield Finding(AlertType.NODE_LOST, alert.subject, alert.reason)
 
     for name, reason in status.lost.items():
         worker = status.workers.get(name)
@@ -138,9 +142,11 @@ def _is_lost(view: View, name: str) -> bool:
         return True
     if node is None:
         return False
-    # A new agent has no heartbeat until it has started.
-    is_unresponsive = node.last_heartbeat is not None and not view.is_current(node.last_heartbeat)
-    return not node.up or (is_unresponsive and view.has_heartbeats(MAX_HEARTBEAT_AGE))
+    if not node.up or node.last_heartbeat is None:  # A new agent has no heartbeat yet.
+        return not node.up
+    # Only the time in which other heartbeats have arrived counts, because the broker may be down.
+    silent_since = max(node.last_heartbeat, view.outage_ended_at)
+    return view.last_heartbeat - silent_since > MAX_HEARTBEAT_AGE
 
 
 def _is_expected(status: Status, name: str) -> bool:

@@ -130,7 +130,7 @@ def test_other_node_continues_when_a_node_is_killed_and_the_node_rejoins(job: Ri
         job.kill_node(victim.node)
     assert job.wait_for_ring(2) == survivors
     job.wait_for_event(
-        "monitor.alert", since, alert=WORKER_LOST_ALERT, subject=victim.name, state="raised"
+        "monitor.alert", since, alert="node-lost", subject=victim.node, state="raised"
     )
     start_node(job, victim.node)
     assert [worker.node for worker in job.wait_for_ring(3)] == ["a", "a", "b"]

@@ -75,7 +75,8 @@ class AlertType(enum.Enum):
         "warning",
         description=(
             "A node failed while it was training. The alert is active until that node or another "
-            "one trains in its place, the job is scaled, or the host list omits the node."
+            "one trains in its place, the job is scaled, or the host list omits the node. A "
+            "ring's spare was already a member, so its promotion does not clear the alert."
         ),
         action="Restart or replace the node, or accept the smaller size with `reknit scale`.",
     )

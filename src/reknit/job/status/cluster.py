@@ -322,6 +322,8 @@ class Cluster:
         self._mark_workers_dead(node, f"its node left: {event.reason}")
         if event.lost or event.is_third_party_report:
             self._mark_missing(event.node, event.reason)
+        elif not event.gave_up:  # The job does not expect a node that has left gracefully.
+            self.missing_nodes.pop(event.node, None)
 
     def _mark_missing(self, node: str, reason: str) -> None:
         if node in self._training_nodes:

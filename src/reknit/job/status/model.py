@@ -637,6 +637,7 @@ class Status(Cluster):
         self.is_abridged = False
         self.timeline = complete.timeline
         self.computed_again = complete.computed_again
+        self.missing_nodes = complete.missing_nodes
         self.worlds = complete.worlds
         self.world_count = complete.world_count
         self.running_worlds = complete.running_worlds

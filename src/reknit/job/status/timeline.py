@@ -511,7 +511,7 @@ class Timeline:
             incident.trace_name = trace_name(self.runs[-1], self._ring_generation)
         return self.incident
 
-    def _apply_to_ring(self, event: Event, cluster: Cluster, at: float) -> None:  # noqa: C901, PLR0912
+    def _apply_to_ring(self, event: Event, cluster: Cluster, at: float) -> None:  # noqa: C901, PLR0912, PLR0915
         generation = cluster.world.generation if cluster.world else 0
         match event:
             case StepsCommitted():
@@ -534,6 +534,10 @@ class Timeline:
                 # Killed nodes may be reported only when the job is submitted again.
                 incident.lose_all_nodes(self._alive_at if event.is_third_party_report else at)
                 self._agents.clear()
+            # The eviction of a killed node's worker may precede this report.
+            case AgentLeft(is_third_party_report=True, node=node) if node == self.incident.node:
+                if self.incident.kind == "failure" and not self.incident.has_recovered:
+                    self.incident.kind = "node lost"
             case AgentJoined(is_reregistration=False) if event.node in self._agents:
                 self._agents.remove(event.node)
                 self._silence = self._silence or (self._alive_at, at)

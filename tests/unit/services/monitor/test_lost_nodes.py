@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+
 import pytest
 
 from reknit.events import (
@@ -97,15 +99,6 @@ def test_alert_is_cleared_when_the_job_no_longer_expects_the_node(
     assert not active(job)
 
 
-def test_node_is_not_lost_when_only_its_worker_has_died() -> None:
-    job = started("ring")
-    job.publish(WorkerExited(worker="c-0", incarnation=1, node="c", pid=1, code=-9))
-    train(job, *"ab", removed=("c-0",))
-    job.workers.append("c-0")  # The agent keeps sending heartbeats.
-    job.advance(60, silent=("c-0",))
-    assert (active(job), losses(job)) == ({("worker-lost", "c-0")}, 0)
-
-
 @pytest.mark.parametrize("mode", ["ring", "restart"])
 def test_node_is_not_lost_when_it_leaves_gracefully(mode: str) -> None:
     job = started(mode)
@@ -114,3 +107,68 @@ def test_node_is_not_lost_when_it_leaves_gracefully(mode: str) -> None:
     train(job, *"ab", removed=("c-0",), planned=True)
     job.advance(60)
     assert RAISED not in job.alert_log()
+
+
+def without_worker_of_c() -> MonitoredJob:
+    """Return a ring whose node c is healthy, but has yet to replace its only worker."""
+    job = started("ring")
+    job.publish(WorkerExited(worker="c-0", incarnation=1, node="c", pid=1, code=-9))
+    train(job, *"ab", removed=("c-0",))
+    job.workers.append("c-0")  # The agent keeps sending heartbeats.
+    job.advance(60, silent=("c-0",))
+    return job
+
+
+def test_node_is_not_lost_when_only_its_worker_has_died() -> None:
+    job = without_worker_of_c()
+    assert (active(job), losses(job)) == ({("worker-lost", "c-0")}, 0)
+
+
+def test_node_is_not_lost_when_it_reconnects_last_after_an_outage() -> None:
+    job = without_worker_of_c()
+    job.advance(20, silent=("a", "b", "c", "a-0", "b-0", "c-0"), commit=False)
+    job.advance(2, silent=("c", "c-0"))
+    job.advance(5, silent=("c-0",))
+    assert RAISED not in job.alert_log()
+
+
+@pytest.mark.parametrize("gave_up", [False, True])
+def test_node_that_leaves_after_its_worker_died_is_lost_only_if_it_gave_up(gave_up: bool) -> None:
+    job = without_worker_of_c()
+    job.publish(AgentLeft("c", "left", gave_up=gave_up))
+    job.advance(5, silent=("c", "c-0"))
+    assert (RAISED in job.alert_log()) == gave_up
+
+
+@pytest.mark.parametrize("job", ["ring-reported", "restart-reported"], indirect=True)
+def test_one_new_node_replaces_one_of_two_lost_nodes(job: MonitoredJob) -> None:
+    agent = job.state.status.nodes["b"].join_seq
+    job.publish(AgentLeft("b", "its agent died", lost_join_seq=agent, is_from_subreaper=True))
+    train(job, "a", removed=("b-0",))
+    job.advance(5)
+    assert active(job) == {("node-lost", "b"), ("node-lost", "c")}
+    join(job, "d")
+    train(job, *"ad")
+    job.advance(5)
+    assert (active(job), losses(job)) == ({("node-lost", "b")}, 2)
+
+
+@pytest.mark.parametrize("job", ["restart-silent"], indirect=True)
+def test_alert_survives_a_replay_that_omits_the_loss(job: MonitoredJob) -> None:
+    complete = job.state
+    abridged = copy.deepcopy(complete).mark_abridged()
+    abridged.status.missing_nodes.clear()
+    job.state = abridged
+    job.advance(5)
+    abridged.adopt_history(complete)
+    job.advance(5)
+    assert CLEARED not in job.alert_log()
+
+
+def test_ring_incident_is_renamed_if_the_loss_is_reported_after_the_eviction() -> None:
+    job = started("ring")
+    train(job, *"ab", removed=("c-0",), evidence=(Evidence("c-0", "refused", "a-0"),))
+    status = job.state.status
+    assert status.timeline.incident.kind == "failure"
+    job.publish(AgentLeft("c", lost_join_seq=status.nodes["c"].join_seq, is_from_subreaper=True))
+    assert status.timeline.incident.kind == "node lost"
