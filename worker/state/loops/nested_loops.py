@@ -139,9 +139,9 @@ class Loops:
         # A script may scale its settings with the world size, and a tuner measures them again.
         may_differ = resume.saved.resized or is_tuned
         if not (is_finished or is_trial):
-            if may_differ:
-                return
-            saved = {name: saved[name] for name in saved.keys() - raised}
+            # Only rank 0 knows the settings, so it must not skip the following collective.
+            compared = set() if may_differ else saved.keys() - raised
+            saved = {name: saved[name] for name in compared}
         check_settings(
             saved,
             self._settings,
@@ -166,7 +166,9 @@ class Loops:
         depth = len(self._stack)
         if depth == 0:
             limit = iterable.stop if isinstance(iterable, range) else None
-            batch_size = iterable.batch_size if isinstance(iterable, DataLoader) else None
+            # A wrapper may inherit from DataLoader without calling its constructor.
+            is_loader = isinstance(iterable, DataLoader)
+            batch_size = getattr(iterable, "batch_size", None) if is_loader else None
             self.check_settings({LIMIT: {"stop": limit}, "batch_size": batch_size})
         ordinal = self._next_ordinal()
         if ordinal:
