@@ -261,3 +261,14 @@ def test_all_ranks_stop_but_a_rate_may_follow_the_world_size(job: ForkedJob) -> 
     assert stopped.exit_codes == [1, 1]
     assert stopped.output.count("attributed to the wrong settings") >= 2
     assert job.run(lambda rank: script(rank, 0.1), "a").exit_codes == [0]
+
+
+def test_finished_training_can_be_extended_at_another_world_size(job: ForkedJob) -> None:
+    """Only rank 0 knows that the limit was raised, but all ranks must run the same collectives."""
+
+    def script(steps: int) -> None:
+        for _ in reknit.State(step=0).loop(range(steps)):
+            pass
+
+    assert job.run(lambda _: script(2), "a").exit_codes == [0]
+    assert job.run(lambda _: script(3), "aa").exit_codes == [0, 0]
