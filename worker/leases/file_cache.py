@@ -260,7 +260,7 @@ class FileServer(Files):
 
     def close(self) -> None:
         """Delete the list of workers. The listener closes the connections."""
-        self.writer.submit(self._members_file.unlink)
+        self.writer.submit(lambda: self._members_file.unlink(missing_ok=True))
         self.writer.flush(_CLOSE_TIMEOUT)
 
     def _serve(self, sock: socket.socket) -> None:

@@ -95,7 +95,7 @@ class StepLoop:
         self._has_entered_step = False
         self._recorded_order: tuple[int, int] | None = None
         self._listener: Listener | None = None
-        self._file_server: FileServer | None = None
+        self.file_server: FileServer | None = None
 
         accumulation.lr_scaler.register_hooks(tracked.optimizers().values())
         tracked.prepare(accumulation if accumulation.is_enabled else None)
@@ -151,7 +151,7 @@ class StepLoop:
             self._listener = Listener(context)
             address = self._listener.address
             if context.data_dir:
-                self._file_server = FileServer(context, self._listener)
+                self.file_server = FileServer(context, self._listener)
         self._job.start(terms, address, [self._on_event, on_event])
         if self._job.bus is not None:
             self._job.bus.every(_PROGRESS_INTERVAL, self._report_reading)
@@ -166,15 +166,15 @@ class StepLoop:
         self.core.saving.on_event(event)
         self._faults.on_event(event)
         match event:
-            case WorldChanged(status="running", run=self._job.context.run) if self._file_server:
-                self._file_server.publish_members(event.members)
+            case WorldChanged(status="running", run=self._job.context.run) if self.file_server:
+                self.file_server.publish_members(event.members)
 
     def close(self) -> None:
         """Stop all threads, close all sockets and remove all hooks."""
         core = self.core
         core.transport.close()
         core.membership.close()
-        for server in (self._file_server, self._listener):
+        for server in (self.file_server, self._listener):
             if server is not None:
                 server.close()
         self._batches.close()

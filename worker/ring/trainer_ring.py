@@ -159,6 +159,8 @@ class TrainerRing(Ring):
             raise core.membership.error or Left("the run continues without this worker")
         loop.checks.close()
         core.batches.close()
+        if loop.file_server:  # The main process exits without closing its loop.
+            loop.file_server.close()
         self.allow_long_pause()
 
     def __exit__(
