@@ -17,6 +17,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from reknit._compat.torch_internals import DYNAMO_MODULE
 from reknit._utils.errors import StateError
 from reknit._utils.formatting import format_names
 from reknit.checkpoint.codec import Encoder, check_tensor, has_plain_data
@@ -38,7 +39,7 @@ _NUMBERS = (bool, int, float)
 _DATA = (torch.Tensor, np.ndarray, float)
 _MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 # These wrappers keep their own bookkeeping, which must not be restored.
-_WRAPPERS = ("torch.nn.parallel.", "torch._dynamo.", "deepspeed.")
+_WRAPPERS = ("torch.nn.parallel.", f"{DYNAMO_MODULE}.", "deepspeed.")
 
 
 class _Size(NamedTuple):
