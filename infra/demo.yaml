@@ -4,7 +4,7 @@
 name: reknit-demo
 
 x-node: &node
-  image: reknit:0.5
+  image: reknit:0.6
   pull_policy: never
   depends_on:
     monitor: { condition: service_started }

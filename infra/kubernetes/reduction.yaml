@@ -38,7 +38,7 @@ spec:
                   - { key: app, operator: In, values: [digits, digits-reduction] }
       containers:
         - name: server
-          image: reknit:0.5
+          image: reknit:0.6
           command: ["reknit"]
           args:
             - service

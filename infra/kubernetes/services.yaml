@@ -15,7 +15,7 @@ spec:
     spec:
       containers:
         - name: membership
-          image: reknit:0.5
+          image: reknit:0.6
           command: ["python", "-P", "-m", "reknit.services.membership"]
           env:
             - name: NATS_PASSWORD
@@ -47,7 +47,7 @@ spec:
     spec:
       containers:
         - name: shards
-          image: reknit:0.5
+          image: reknit:0.6
           command: ["python", "-P", "-m", "reknit.services.shards"]
           env:
             - name: NATS_PASSWORD
@@ -92,7 +92,7 @@ spec:
       securityContext: { runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch }
       containers:
         - name: checkpoint
-          image: reknit:0.5
+          image: reknit:0.6
           command: ["python", "-P", "-m", "reknit.services.checkpoint"]
           env:
             - name: NATS_PASSWORD
@@ -129,7 +129,7 @@ spec:
     spec:
       containers:
         - name: monitor
-          image: reknit:0.5
+          image: reknit:0.6
           command: ["python", "-P", "-m", "reknit.services.monitor"]
           env:
             - name: NATS_PASSWORD

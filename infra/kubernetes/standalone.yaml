@@ -30,7 +30,7 @@ spec:
       securityContext: { runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch }
       containers:
         - name: trainer
-          image: reknit:0.5
+          image: reknit:0.6
           command: [reknit, run]
           args: [/app/examples/level2_state.py]
           env:

@@ -30,7 +30,7 @@ spec:
                   securityContext: { runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch }
                   containers:
                     - name: node
-                      image: reknit:0.5
+                      image: reknit:0.6
                       # The job has PET_NNODES nodes. For an elastic job, add --nnodes=MIN:MAX to the TrainJob's args.
                       command: [reknit, run, "--node=node-$(PET_NODE_RANK)"]
                       env:

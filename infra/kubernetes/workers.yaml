@@ -32,7 +32,7 @@ spec:
       securityContext: { runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch }
       containers:
         - name: node
-          image: reknit:0.5
+          image: reknit:0.6
           command: ["reknit"]
           args:
             - run
