@@ -175,7 +175,7 @@ def test_slow_sum_and_slow_join_evict_no_worker(far_job: MultiHostJob) -> None:
 
 
 def test_long_slot_evicts_no_worker_and_ends_within_the_grace_period(far_job: MultiHostJob) -> None:
-    """One worker is in a slot when it is told to leave, and its peer waits for it."""
+    """One worker is in a slot when it must leave, and its peer waits for it."""
     job, slot_seconds = far_job, 3 * LINK_TIMEOUT
     hold, last_hold = (job.sandbox.script(name, "") for name in ("hold-2-b-0", "hold-7"))
     limits = (f"--stuck-after={2 * slot_seconds}", f"--grace={3 * slot_seconds}")

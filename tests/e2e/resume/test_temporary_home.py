@@ -1,4 +1,4 @@
-"""A job says so if its checkpoints will vanish with a container, or have vanished."""
+"""A job reports if its checkpoints will vanish with a container, or have vanished."""
 
 from __future__ import annotations
 

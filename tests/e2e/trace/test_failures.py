@@ -79,7 +79,7 @@ RECOVERIES = {
 def fail_and_recover(
     sandbox: Sandbox, mode: str, fault: str, url: str, rows: Callable[[], Rows]
 ) -> Job:
-    """Cause a fault on node c of three, and wait until `rows` tell the whole story."""
+    """Cause a fault on node c of three, and wait until `rows` show the whole incident."""
     job = Job(sandbox, "t")
     job.variables["OTEL_EXPORTER_OTLP_ENDPOINT"] = url
     job.up()

@@ -1,4 +1,4 @@
-"""A submodule collects each rank's outputs, beside caches and a metric. Rank 0 is killed at KILL_AT.
+"""A submodule collects each rank's outputs, and has caches and a metric. Rank 0 is killed at KILL_AT.
 
 The first argument selects the Trainer. With OBJECTS, the outputs cannot be saved.
 """
