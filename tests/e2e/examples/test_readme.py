@@ -9,6 +9,7 @@ import signal
 from harness.sandbox import Sandbox
 from harness.waiting import until
 from support.documentation import ROOT, code_blocks
+from support.ring_trainer import Training
 
 
 def readme_commands() -> list[list[str]]:
@@ -38,3 +39,15 @@ def test_commands_train_alert_scale_and_stop(sandbox: Sandbox) -> None:
     assert "latest checkpoint at step" in job.shown
     sandbox.call(*down)
     sandbox.assert_no_processes()
+
+
+def test_replacement_of_torchrun_trains_a_trainer_without_accumulation(sandbox: Sandbox) -> None:
+    (diff,) = [block for block in code_blocks("diff") if block.page == "README.md"]
+    _, _, _, *flags, _ = shlex.split(diff.code.splitlines()[1])
+    expected = Training(sandbox, "python", arguments={"gradient_accumulation_steps": 3})
+    training = Training(
+        sandbox, "ring", arguments={"gradient_accumulation_steps": 1}, FAULTS="main:forward:5"
+    )
+    command = sandbox.start("run", *flags, training.script, variables=training.variables)
+    assert "gives torchrun's" not in training.wait(command)
+    training.assert_equals(expected.run_with_python())

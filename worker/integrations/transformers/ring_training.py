@@ -295,11 +295,14 @@ class _RingTraining:
         trainer = self._trainer
         size = trainer.args.train_batch_size
         slots = trainer.args.gradient_accumulation_steps
-        print_notice(
+        notice = (
             f"attached the {type(trainer).__name__} to the ring; the global batch is "
-            f"{slots * size} samples ({slots} slots of {size}) for any number of workers; "
-            f"--slots {self._torchrun_slots} gives torchrun's {self._torchrun_slots * size}"
+            f"{slots * size} samples ({slots} slots of {size}) for any number of workers"
         )
+        if slots != self._torchrun_slots:
+            torchrun_batch = self._torchrun_slots * size
+            notice += f"; --slots {self._torchrun_slots} gives torchrun's {torchrun_batch}"
+        print_notice(notice)
 
         strategies = trainer.args.eval_strategy, trainer.args.save_strategy
         if "epoch" in strategies and not has_length(trainer.callback_handler.train_dataloader):
