@@ -15,6 +15,7 @@ from xxhash import xxh3_64_intdigest as digest
 from reknit._utils.errors import RefusedByJob, StateError
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.events import Event, WorkerFinished
+from reknit.events.heartbeats import Phase
 from reknit.network.links.ring_links import LinkBroken, RingLinks
 from reknit.worker.process.failure import Left
 from reknit.worker.ring.agreement import Attempt, Diverged, SlotNote, Sums
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
     from .run import Run
 
 _PREEMPTION_RATE = 0.15
+_MAX_PHASES = 2000
 
 
 class Worker:
@@ -80,7 +82,7 @@ class Worker:
         bus: Any = SimpleNamespace(
             post=self._post, publish=self._post, connected=True, client_id=self.pid
         )
-        self.job = Job(context, bus)
+        self.job = _Job(context, bus)
         self.membership = Membership(self.job, lambda world: Links(self, world))
         self.membership._changed = cast(Any, _Condition(self))
         self.membership.ends_with_main = run.has_trainer
@@ -331,6 +333,17 @@ class Worker:
         is_survivor = self._committed_as == self.job.incarnation
         assert not (is_survivor and is_correct), f"a survivor has lost its state: {self}"
         self._committed_as = 0
+
+
+class _Job(Job):
+    """Ends a loop that the scheduler cannot see, because a lone worker never waits in it."""
+
+    _phases = 0
+
+    def set_phase(self, phase: Phase) -> None:
+        self._phases += 1
+        assert self._phases < _MAX_PHASES, f"livelock: {self.worker} repeats the phase {phase}"
+        super().set_phase(phase)
 
 
 class _Transport(Transport):
