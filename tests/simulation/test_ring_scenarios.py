@@ -4,7 +4,16 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.events import CheckpointRestored, RingBroken, WorkerDiverged, WorkerFinished
+from reknit.events import (
+    CheckpointRestored,
+    JobInexact,
+    RingBroken,
+    RingRecovered,
+    WorkerCaughtUp,
+    WorkerDiverged,
+    WorkerFinished,
+    WorkerLeaving,
+)
 from reknit.worker.ring.agreement import Proposal
 from support.ring.simulation import model
 from support.ring.simulation.run import Action, Run, join, restart, stop
@@ -43,6 +52,11 @@ def join_faulty(worker: Worker) -> None:
     make_faulty(worker.run.start())
 
 
+def delayed(moments: int, fault: Action) -> Action:
+    """Return an action that schedules a fault for a later moment of any worker."""
+    return lambda worker: worker.run.faults.update({worker.run.moments + moments: fault})
+
+
 # ----------------------------------------------------------------------------------- Without faults
 
 
@@ -66,6 +80,11 @@ def test_different_initial_weights_are_replaced(seed: int) -> None:
     for worker in run.workers[1:]:
         worker.reinitialize()
     assert transfers(run.play()) == [0, 1, 1]
+
+
+def test_run_ends_when_its_stream_is_exhausted(seed: int) -> None:
+    run = Run(seed, steps=2, is_stream=True).play()
+    assert [(end.step, end.interrupted) for end in run.events(WorkerFinished)] == [(2, False)] * 3
 
 
 # ---------------------------------------------------------------------------------- Planned changes
@@ -133,6 +152,8 @@ def test_break_of_a_joiner_does_not_end_the_run(seed: int) -> None:
     run.after(1, "a", lambda _: setattr(run.start(), "breaks_at", 5)).play()
     assert run.outcomes == [FINISHED] * 3 + ["left"]
     assert max(run.checkpoints) == 8
+    (leaving,) = run.events(WorkerLeaving)
+    assert "the script left its training loop after step 4 on this worker" in leaving.reason
 
 
 # ----------------------------------------------------------------------------------------- Failures
@@ -144,6 +165,17 @@ def test_survivors_keep_their_state_and_their_work(seed: int, victims: str) -> N
     assert run.outcomes == ["killed" if name in victims else FINISHED for name in "abcd"]
     assert all(set(names[:-1]) <= set(victims) for names in run.recomputed)
     assert not any(transfers(run))
+
+
+def test_recovery_reports_how_many_slots_it_has_recomputed(seed: int) -> None:
+    run = Run(seed, steps=4).after(2, "b", Worker.kill).play()
+    assert [(event.step, event.computed_again) for event in run.events(RingRecovered)] == [(2, 2)]
+
+
+def test_worker_that_dies_before_its_first_micro_batch_has_never_owned_slots(seed: int) -> None:
+    run = Run(seed, steps=1).after(0, "b", Worker.kill).play()
+    assert {event.worker for event in run.events(WorkerCaughtUp)} == {"a", "c"}
+    assert run.commits[0].computed_again == 0
 
 
 def test_spare_takes_over_when_all_owners_die(seed: int) -> None:
@@ -167,9 +199,38 @@ def test_peers_that_miss_the_vote_commit_with_a_worker_that_already_evaluates(na
         assert (run.outcomes, run.recomputed, transfers(run)) == ([FINISHED] * 3, [], [0] * 3)
 
 
+def test_link_that_breaks_in_an_evaluation_costs_no_work() -> None:
+    for moments in range(1, 40):
+        run = Run(0, size=2, steps=1, evaluations={("after", 1)})
+        assert not run.after(1, "a", delayed(moments, Worker.reset_link)).play().recomputed
+
+
+def test_step_continues_after_a_signal_handler_has_raised_in_any_exchange() -> None:
+    """The rest of the interrupted exchange must not be misread and reported as a corrupted link."""
+    for moments in range(1, 30):
+        run = Run(0, size=2, steps=3).after(1, "a", delayed(moments, Worker.interrupt)).play()
+        assert (run.outcomes, run.recomputed) == ([FINISHED] * 2, [])
+        assert all(event.error.endswith(("aborted", "closed")) for event in run.events(RingBroken))
+
+
 def test_evicted_worker_rejoins(seed: int) -> None:
     run = Run(seed, min_nodes=3).after(2, "b", Worker.freeze).play()
     assert (run.outcomes, transfers(run)) == ([FINISHED] * 3, [0, 1, 0])
+
+
+def test_worker_that_returns_inside_a_step_gets_the_changes_before_its_micro_batch_loop(
+    seed: int,
+) -> None:
+    """The source is a new process, which first has to run these lines of its script."""
+
+    def lose_contact_while_peer_restarts(worker: Worker) -> None:
+        worker.freeze()
+        restart(run.workers[0])
+        worker.wait(lambda: run.workers[2].job.is_among(run.service.world.members))
+
+    run = Run(seed, size=2, steps=2, min_nodes=2, counts_steps=True)
+    run.after(0, "b", lose_contact_while_peer_restarts).play()
+    assert (run.outcomes, transfers(run)) == (["killed", FINISHED, FINISHED], [0, 1, 0])
 
 
 def test_worker_that_returns_inside_an_old_step_restarts_gracefully(seed: int) -> None:
@@ -201,6 +262,12 @@ def test_evicted_worker_resumes_from_its_memory_if_no_peer_remains(seed: int) ->
 
 def test_run_resumes_from_its_checkpoint_when_all_workers_die(seed: int) -> None:
     assert Run(seed).after(5, "abc", Worker.kill).play().restored == [0, 3]
+
+
+def test_one_new_worker_restores_the_checkpoint_for_all(seed: int) -> None:
+    run = Run(seed, steps=6, min_nodes=3)
+    run.after(5, "a", lambda _: [restart(worker) for worker in run.workers[:3]]).play()
+    assert (run.restored, sorted(transfers(run)[3:]), diverged(run)) == ([0, 3], [0, 1, 1], [])
 
 
 @pytest.mark.parametrize("error", [None, "the disk is full"])
@@ -243,6 +310,18 @@ def test_majority_repairs_a_flipped_bit(seed: int, name: str, max_active: int, s
     run = Run(seed, steps=5, max_active=max_active).after(steps, name, Worker.flip_bit).play()
     assert diverged(run) == [(name, "weights", steps)]
     assert transfers(run) == [name == each for each in "abc"]
+
+
+def test_repair_sends_only_the_tensor_that_differs(seed: int) -> None:
+    run = Run(seed, steps=3).after(2, "b", Worker.flip_bit).play()
+    assert [worker.received_tensors for worker in run.workers] == [0, 1, 0]
+
+
+def test_flip_in_a_frozen_base_is_repaired_at_its_next_comparison(seed: int) -> None:
+    run = Run(seed, has_base=True).after(5, "b", lambda worker: setattr(worker, "base", 3)).play()
+    (event,) = run.events(WorkerDiverged)
+    assert (event.worker, event.step, event.unverified_steps) == ("b", 6, 1)
+    assert [worker.base for worker in run.workers] == [1] * 3
 
 
 def test_several_flips_are_repaired(seed: int) -> None:
@@ -354,6 +433,35 @@ def test_audit_evicts_a_member_that_has_become_faulty(seed: int) -> None:
     run = Run(seed).after(4, "a", make_faulty).play()
     assert diverged(run) == [("a", "gradient", 4)]
     assert run.outcomes == ["RefusedByJob", FINISHED, FINISHED]
+    assert run.events(WorkerDiverged)[0].unverified_steps == 1, "step 2 was audited, but not step 3"
+    assert not run.events(JobInexact)
+
+
+def test_worker_that_skips_a_micro_batch_that_its_peers_can_compute_fails(seed: int) -> None:
+    run = Run(seed, steps=4)
+    run.after(3, "b", lambda worker: setattr(worker, "caught_error", "out of memory")).play()
+    assert (run.outcomes, diverged(run)) == ([FINISHED, "UsageError", FINISHED], [])
+    assert any("caught an exception: out of memory" in str(entry) for entry in run.trace)
+
+
+def vary(digest: str) -> Action:
+    return lambda worker: setattr(worker, "varies", digest)
+
+
+def test_nondeterministic_script_is_reported_once_and_no_longer_audited(seed: int) -> None:
+    run = Run(seed, steps=3).after(0, "abc", vary("gradient")).play()
+    (event,) = run.events(JobInexact)
+    assert event.difference.startswith("gradients are not reproducible")
+    assert {step for step, _ in run.auditors} == {0}
+    assert run.outcomes == [FINISHED] * 3
+
+
+def test_inexact_kernels_are_reported_once_and_do_not_hide_random_data(seed: int) -> None:
+    run = Run(seed, steps=3, is_exact=False).after(0, "abc", vary("gradient"))
+    kernels, data = run.after(2, "abc", vary("batch")).play().events(JobInexact)
+    assert "expected with nondeterministic kernels" in kernels.difference
+    assert data.difference.startswith("micro-batches are not reproducible")
+    assert run.outcomes == [FINISHED] * 3
 
 
 @pytest.mark.parametrize("size", [1, 3])
@@ -376,6 +484,12 @@ def test_audit_of_two_workers_blames_neither(seed: int) -> None:
     assert (run.outcomes, diverged(run)) == (["Diverged", "Diverged", FINISHED], [])
 
 
+def test_joiner_that_has_passed_an_audit_is_not_blamed_for_its_faulty_peer(seed: int) -> None:
+    run = Run(seed, size=1).after(1, "a", join).after(1, "a", wait_for_generation)
+    run.after(4, "a", make_faulty).play()
+    assert (run.outcomes, diverged(run)) == (["Diverged", "Diverged", FINISHED], [])
+
+
 # -------------------------------------------------------------------- The main process of a Trainer
 
 
@@ -389,6 +503,15 @@ def test_main_process_keeps_its_role_when_its_predecessor_returns(seed: int) -> 
     run = Run(seed, steps=8, has_trainer=True, is_erratic=True).after(2, "a", restart).play()
     later = {name for key, name in run.decided if not key.startswith(("1/", "2/"))}
     assert later in ({"b"}, {"c"})
+
+
+def test_trainer_that_is_evicted_between_two_steps_restarts(seed: int) -> None:
+    def lose_contact(worker: Worker) -> None:
+        worker.freeze()
+        wait_for_generation(worker)
+
+    run = Run(seed, steps=3, min_nodes=3, has_trainer=True).after(1, "b", lose_contact).play()
+    assert run.outcomes == [FINISHED, "restarted", "left", "left"]
 
 
 @pytest.mark.parametrize("key", ["1/save", "rest of the script"])

@@ -68,7 +68,8 @@ def use_slots(monkeypatch: pytest.MonkeyPatch, slots: int) -> None:
 
 
 def batches(worker: Worker) -> SimpleNamespace:
-    steps = worker.run.steps
+    run = worker.run
+    steps = len(_DATA) if run.is_stream else run.steps
     return SimpleNamespace(
         schedule=SimpleNamespace(steps=steps, slots=SLOTS, used_slots=lambda step: SLOTS),
         auditable=lambda step: True,
@@ -76,17 +77,18 @@ def batches(worker: Worker) -> SimpleNamespace:
         epoch_order=lambda step: (
             SimpleNamespace(digest=worker.sample_order) if worker.sample_order else None
         ),
-        advance_after_commit=lambda step, lanes: None,
-        is_exhausted=lambda: False,
+        advance_after_commit=lambda step, lanes: setattr(worker, "read_steps", step + 1),
+        is_exhausted=lambda: run.is_stream and worker.read_steps >= run.steps,
         export=lambda: None,
-        restore=lambda position, step: None,
+        restore=lambda position, step: setattr(worker, "read_steps", step),
     )
 
 
 class Gradients:
     shape = Shape([Section("f4", 0, 4 * _SIZE, gradients=True)])
 
-    def __init__(self) -> None:
+    def __init__(self, worker: Worker) -> None:
+        self._worker = worker
         self.computed: dict[int, Array] = {}
         self._total = SlotSum(range(SLOTS), np.zeros(self.shape.nbytes, np.uint8))
 
@@ -106,7 +108,7 @@ class Gradients:
         return [slot for slot, values in self.computed.items() if not np.isfinite(values).all()]
 
     def restore_buffers(self) -> None:
-        pass
+        self._worker.has_local_buffers = False
 
     def use_layout(self, schema: bytes) -> None:
         self.shape = Shape(self.shape.sections, schema)
@@ -128,24 +130,24 @@ class Gradients:
 class Replica:
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
-        self.base: dict[str, int] = {}
+        self._weights = b""
+        self.base = {"base": None} if worker.base else {}
         self.has_trained_base = False
 
     def shrink_base(self, *, was_compared: bool, is_alone: bool) -> None:
         pass
 
     def base_digest(self) -> int:
-        return 0
+        return self._worker.base
 
     def held_tensors(self) -> dict[int, Array]:
         return {digest(row.tobytes(), n): row.copy() for n, row in enumerate(self._worker.state)}
 
     def start_digest(self) -> None:
-        pass
+        self._weights = self._worker.state[0].tobytes()
 
     def weights_digest(self) -> tuple[int, int]:
-        weights = self._worker.state[0].tobytes()
-        return digest(weights), int.from_bytes(weights[::8])
+        return digest(self._weights), int.from_bytes(self._weights[::8])
 
     def optimizer_digest(self) -> int:
         return digest(self._worker.state[1].tobytes())
@@ -157,10 +159,11 @@ class Replica:
         return "weights" if np.isnan(self._worker.state[0]).any() else ""
 
     def send_state(self, send: Callable[[bytes], None], omitted: set[int]) -> None:
+        assert not self._worker.has_local_buffers, "the buffers of an uncommitted step were sent"
         for key, row in self.held_tensors().items():
             assert self._worker.job.phase == "user", "a hang of the sender would have no limit"
             send(key.to_bytes(8) + (b"" if key in omitted else row.tobytes()))
-        send(self._worker.counter.to_bytes())
+        send(bytes([self._worker.counter, self._worker.base]))
 
     def load_state(
         self, receive: Callable[[], bytes], omitted: dict[int, Array], *, compare: bool
@@ -171,11 +174,13 @@ class Replica:
             omitted.get(int.from_bytes(piece[:8]), np.frombuffer(piece[8:], np.float32))
             for piece in pieces
         ]
-        counter = int.from_bytes(receive())
+        counter, base = receive()
         self._worker.on_state_replaced()
         self._worker.state[:] = rows
         self._worker.counter = counter
+        self._worker.base = base
         self._worker.transfers += 1
+        self._worker.received_tensors += sum(len(piece) > 8 for piece in pieces)
         return []
 
 
@@ -203,6 +208,7 @@ class Saving:
             self.saved_steps = self.restorable_step()
             self._worker.state[:], chain = self._checkpoints[self.saved_steps]
             self._worker.counter = self._worker.run.counts_steps * self.saved_steps
+            self._worker.read_steps = self.saved_steps
         elif self._checkpoints or not has_initial_weights:
             raise StateError("this worker must restart to restore the state")
         self._worker.run.restored.append(self.saved_steps)
@@ -215,6 +221,7 @@ class Saving:
             awaited=self._awaited,
             is_due=(step + 1) % CHECKPOINT_INTERVAL == 0,
             activity=SaveActivity.WRITING if self._previous else SaveActivity.IDLE,
+            delays_snapshot=self._worker.run.has_base,
         )
 
     def commit(self, commit: Commit) -> None:

@@ -35,6 +35,7 @@ E = TypeVar("E", bound=Event)
 Action = Callable[[Worker], object]
 
 _FOR_WORKERS = WorldChanged | ShardsPlanned | JobStopRequested | WorkerFinished | WorkerRefused
+_MAX_WORKERS = 50
 
 
 @dataclasses.dataclass
@@ -44,6 +45,9 @@ class Run:
     Attributes:
         evaluations: The stage ("before", "after" or "end") and the committed steps of each.
         counts_steps: Whether the script changes its state before each micro-batch loop.
+        has_base: Whether the model has a frozen base. Snapshots, which compare it, are then off.
+        is_stream: Whether the run ends after `steps` only because its data is exhausted.
+        is_exact: Whether the workers expect bitwise identical gradients from their kernels.
         has_trainer: Whether the main process decides after each step, and ends the run.
         fatal_decision: The key of a decision in which the worker a dies.
         is_erratic: Whether events can be many steps late, and the order of the ring is random.
@@ -62,6 +66,9 @@ class Run:
     evaluations: Collection[tuple[str, int]] = ()
     verify_weights: bool = True
     counts_steps: bool = False
+    has_base: bool = False
+    is_stream: bool = False
+    is_exact: bool = True
     has_trainer: bool = False
     fatal_decision: str = ""
     is_erratic: bool = False
@@ -95,6 +102,7 @@ class Run:
         return self.rng.choice([0.01, 0.1, 1, 10]) if self.is_erratic else 1
 
     def start(self, name: str = "") -> Worker:
+        assert len(self.workers) < _MAX_WORKERS, "livelock: the workers keep restarting"
         worker = Worker(self, name or string.ascii_letters[len(self.workers)])
         self.workers.append(worker)
         if self.service.is_stopping:

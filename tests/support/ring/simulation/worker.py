@@ -7,18 +7,18 @@ import contextlib
 import functools
 from collections.abc import Callable, Generator
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 import numpy as np
 from xxhash import xxh3_64_intdigest as digest
 
-from reknit._utils.errors import RefusedByJob, StateError
+from reknit._utils.errors import RefusedByJob, StateError, UsageError
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.events import Event, WorkerFinished
 from reknit.events.heartbeats import Phase
 from reknit.network.links.ring_links import LinkBroken, RingLinks
 from reknit.worker.process.failure import Left
-from reknit.worker.ring.agreement import Attempt, Diverged, SlotNote, Sums
+from reknit.worker.ring.agreement import Attempt, Commit, Diverged, SlotNote, Sums
 from reknit.worker.ring.core import RingCore
 from reknit.worker.ring.gradients.layout import Sum
 from reknit.worker.ring.job import Job
@@ -43,9 +43,14 @@ class Worker:
     Attributes:
         outcome: "finished", "interrupted", "left", "restarted", "killed" or an exception's type.
         transfers: How often it has received the state.
+        received_tensors: How many tensors these transfers have contained.
+        base: The value of its frozen base, or 0 if the model has none.
+        has_local_buffers: Whether a forward pass has changed its buffers since the latest commit.
         breaks_at: Its script leaves the loop once this many steps are committed.
         is_faulty: Whether it computes wrong gradients.
         computes_nan: Whether its next gradient is NaN.
+        caught_error: What its script catches in each micro-batch, which it then skips.
+        varies: Which digest differs between its attempts. The summed gradients remain exact.
         sample_order: The digest of the epoch if the script has a custom sampler, or 0.
     """
 
@@ -55,11 +60,17 @@ class Worker:
         self.pid = len(run.workers)
         self.state = model.reference(0).copy()
         self.counter = 0  # Tracked state that the script changes before its micro-batch loop.
+        self.base = int(run.has_base)
+        self.has_local_buffers = False
+        self.read_steps = 0  # Its position in the data.
         self.outcome = ""
         self.transfers = 0
+        self.received_tensors = 0
         self.breaks_at = run.breaks_at
         self.is_faulty = False
         self.computes_nan = False
+        self.caught_error: str | None = None
+        self.varies: Literal["batch", "gradient"] | None = None
         self.sample_order = 0
         self.is_frozen = False
         self.is_lost = False
@@ -86,7 +97,7 @@ class Worker:
         self.membership = Membership(self.job, lambda world: Links(self, world))
         self.membership._changed = cast(Any, _Condition(self))
         self.membership.ends_with_main = run.has_trainer
-        self._gradients = model.Gradients()
+        self._gradients = model.Gradients(self)
         self._ledger = _Ledger(self)
         stand_ins: tuple[Any, Any, Any, Any] = (
             self._gradients,
@@ -96,7 +107,7 @@ class Worker:
         )
         self._transport = _Transport(context, [], None)
         self._create_core = lambda: RingCore(
-            self.job, self.membership, self._transport, *stand_ins, self._ledger, is_exact=True
+            self.job, self.membership, self._transport, *stand_ins, self._ledger, run.is_exact
         )
         self.core = self._create_core()
         run.scheduler.spawn(self._main, run.rng.uniform(0.1, 1))
@@ -147,6 +158,10 @@ class Worker:
 
     def drain(self) -> None:
         self.core.request_leave("drained")
+
+    def interrupt(self) -> None:
+        """Raise from a signal handler. The script catches that around its micro-batch loop."""
+        raise _Signal
 
     def reset_link(self) -> None:
         if isinstance(links := self.membership.links, Links):
@@ -222,13 +237,15 @@ class Worker:
             self._exit("restarted" if left.code else "left")
             if left.code:
                 self.run.start(self.name)
-        except (Diverged, RefusedByJob, StateError) as error:
+        except (Diverged, RefusedByJob, StateError, UsageError) as error:
             self.run.trace.append(f"{error} ({error.hint})")
             self._exit(type(error).__name__)
 
     def _train(self) -> str:
         core = self.core
         core.start()
+        if core.position.step == 0:
+            self._apply_actions()
         has_last_step = True
         while not self.membership.has_finished:
             if core.position.is_at_end:
@@ -261,16 +278,11 @@ class Worker:
         self.counter += self.run.counts_steps
         self._evaluate("before")
         core.begin_step()
-        slots = core.run_step(self._compute)
-        try:
-            while True:
-                next(slots)
-                self.reach_moment()
-        except StopIteration as stop:
-            if stop.value is None:
-                return False
-            commit, work = stop.value
+        result = self._run_micro_batches()
+        if result is None:
+            return False
 
+        commit, work = result
         assert commit.step == index, "the body of one step has continued as another"
         assert self.counter == self.run.counts_steps * core.position.step, "wrong counter"
         total = work.total.buffer.view(np.float32)
@@ -278,8 +290,8 @@ class Worker:
         self._committed_as = self.job.incarnation
         self._ledger.add(commit, None)
         self.state = model.update(self.state, total)
-        for action in self.run.actions.pop((self.name, core.position.step), ()):
-            action(self)
+        self.has_local_buffers = False
+        self._apply_actions()
         self._evaluate("after")
         if self.run.has_trainer:
             keys = [f"{core.position.step}/{kind}" for kind in ("log", "save")]
@@ -287,6 +299,21 @@ class Worker:
                 core.follow_main(key, functools.partial(self._decide, key)) for key in keys
             ]
         return True
+
+    def _run_micro_batches(self) -> tuple[Commit, Sum] | None:
+        slots = self.core.run_step(self._compute)
+        try:
+            while True:
+                next(slots)
+                self.reach_moment()
+        except StopIteration as stop:
+            return cast(tuple[Commit, Sum] | None, stop.value)
+        except _Signal:
+            return self._run_micro_batches()
+
+    def _apply_actions(self) -> None:
+        for action in self.run.actions.pop((self.name, self.core.position.step), ()):
+            action(self)
 
     def _decide(self, key: str) -> dict[str, Any]:
         self.run.decided.append((key, self.name))
@@ -300,12 +327,19 @@ class Worker:
         step = core.position.step
         self.job.on_slot()
         yield
+        self.has_local_buffers = True
         values = model.gradient(self.state, step, slot) + np.float32(self.is_faulty)
         if self.computes_nan:
             self.computes_nan = False
             values[0] = np.nan
-        if slot in core.audit.required:
-            core.audit.attempts.append(Attempt(slot, step, digest(values.tobytes())))
+        attempt = Attempt(slot, step, digest(values.tobytes()))
+        if self.varies:
+            attempt = attempt._replace(**{self.varies: self.run.rng.getrandbits(64)})
+        if self.caught_error:
+            values.fill(0)
+            attempt = Attempt(slot, step, None, None if is_redundant else self.caught_error)
+        if slot in core.audit.required or attempt.error:
+            core.audit.attempts.append(attempt)
             self.run.auditors[step, slot].add(self)
         if not is_redundant:
             metrics = {"score": (model.score(self.state, slot), 1.0)}
@@ -330,9 +364,14 @@ class Worker:
 
     def on_state_replaced(self) -> None:
         is_correct = np.array_equal(self.state, model.reference(self.core.position.step))
+        is_correct &= self.base == self.run.has_base
         is_survivor = self._committed_as == self.job.incarnation
         assert not (is_survivor and is_correct), f"a survivor has lost its state: {self}"
         self._committed_as = 0
+
+
+class _Signal(BaseException):
+    """What a signal handler of the script raises."""
 
 
 class _Job(Job):
