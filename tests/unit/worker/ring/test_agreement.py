@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from reknit.events import Member, Range
+from reknit.job.sampling.stream_position import LaneNote
 from reknit.worker.ring import agreement
 from reknit.worker.ring.agreement import (
     Commit,
@@ -124,6 +125,17 @@ def test_accumulation_postpones_checkpoints_and_stops(accumulates: bool) -> None
     due = SaveStatus(is_due=True)
     assert decide(Proposal(accumulates=accumulates, saving=due)).checkpoint != accumulates
     assert decide(Proposal(accumulates=accumulates, leaving=tuple("abc"))).stops != accumulates
+
+
+@pytest.mark.parametrize(("ended_lanes", "accumulates"), [(5, True), (6, False)])
+def test_accumulation_ends_with_the_last_lane_of_a_stream(
+    ended_lanes: int, accumulates: bool
+) -> None:
+    proposal = Proposal()
+    for slot in range(6):
+        lane = LaneNote(size=1, ended=True) if slot < ended_lanes else None
+        proposal.add_slot(slot, SlotNote((), {}, lane, accumulates=True), is_finite=True)
+    assert decide(proposal).accumulates == accumulates
 
 
 @pytest.mark.parametrize("is_stopping", [False, True])

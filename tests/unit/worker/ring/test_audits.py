@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Sequence
 
 import pytest
 
@@ -11,7 +12,7 @@ from reknit.worker.ring.agreement import Attempt, Position, Report
 from reknit.worker.ring.audits import AUDIT_INTERVAL, Audit, Cause, Verdict, is_due, judge
 
 
-def verdict_of(text: str, *, is_exact: bool = True) -> Verdict:
+def verdict_of(text: str, *, is_exact: bool = True, samples: Sequence[int] = (1, 2)) -> Verdict:
     """Judge the attempts of the workers a, b and c, which are separated by `|`.
 
     In `x1`, the letter is the batch's digest, and the digit that of the gradient, or 0 for none.
@@ -31,7 +32,7 @@ def verdict_of(text: str, *, is_exact: bool = True) -> Verdict:
         )
         for worker, own in zip("abc", text.split("|"), strict=False)
     ]
-    return judge(reports, lambda slot: (1, 2))
+    return judge(reports, lambda slot: samples)
 
 
 @pytest.mark.parametrize(
@@ -99,6 +100,24 @@ def test_inexact_kernels_excuse_only_the_values(attempts: str, cause: Cause, fau
 def test_verdict_counts_the_steps_that_were_not_verified() -> None:
     assert verdict_of("x1 x1 x1 | x2 x2 x2 | x1 x1 x1").unverified_steps == 2
     assert verdict_of("x1 x1 x1 | x2+ x2+ x2+").unverified_steps == 0
+
+
+def test_verdict_lists_only_the_first_samples_of_a_large_micro_batch() -> None:
+    verdict = verdict_of("x1 x2 x3", samples=range(1000))
+    assert "(samples 0, 1, 2, 3, 4, 5, 6, 7, …)" in verdict.reason
+
+
+@pytest.mark.parametrize("contested_slot", [2, None])
+def test_attempts_that_are_not_pairs_need_a_handshake(contested_slot: int | None) -> None:
+    """Their checksums could cancel, as with two correct workers and two that have the same error.
+
+    The attempts repeat a contested slot, or remain from the assignment before a recovery.
+    """
+    position = Position(total=9, owners=split(4, list("abcd")), contested_slot=contested_slot)
+    audit = Audit()
+    audit.select(position, "a", 4, is_due=False)
+    audit.attempts += [Attempt(slot=2, batch=1, gradient=1)] * 3
+    assert audit.checksum(position) is None
 
 
 def test_interval_doubles_after_a_join() -> None:
