@@ -318,6 +318,22 @@ def test_signal_requeues_a_running_job_at_any_time(
     assert f"(cause: {cause})" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("outcome", "code", "command"),
+    [("completed", 0, "scontrol requeue 7"), ("failed", 1, "scancel 7")],
+)
+def test_job_without_its_batch_script_is_requeued_after_a_success_and_otherwise_canceled(
+    container: Any, site: Any, monkeypatch: Any, outcome: Any, code: int, command: str
+) -> None:
+    """The first node has died, and `--no-kill` would keep the allocation until its time limit."""
+    monkeypatch.setenv("SLURM_NODEID", "1")
+    allocation = container()
+    site.fields = "NodeList=n2,n3"
+    run = SimpleNamespace(status=status_after(STARTED, RESUMES, JobFinished("r", outcome)))
+    assert allocation.finish(run, code) == code
+    assert site.commands[-1] == command
+
+
 def test_signal_ends_an_interactive_job_without_a_warning(
     container: Any, site: Any, capsys: Any
 ) -> None:

@@ -135,7 +135,6 @@ def test_replicas_avoid_the_nodes_that_are_leaving(job: ForkedJob) -> None:
     assert [rank for step, rank in job.nodes["a"].parts if step == 4] == [0, 1, 2]
 
 
-@pytest.mark.slow
 def test_failed_replication_is_reported_and_training_continues(job: ForkedJob) -> None:
     def fail_twice(rank: Rank) -> None:
         put = protocol.put

@@ -65,6 +65,18 @@ def test_last_training_that_is_left_early_is_reported(job: ForkedJob) -> None:
     assert "the training loop was left early" in attempt.output
 
 
+def test_final_state_is_not_copied_when_it_exceeds_the_free_memory(job: ForkedJob) -> None:
+    def leave_without_memory(rank: Rank) -> None:
+        rank.patch.setattr("reknit.worker.state.trainings.memory_budget", lambda _: 0)
+        leave_loops(rank)
+
+    attempt = job.run(train({2: leave_without_memory, 11: leave_loops}, folds=[0, 1]))
+
+    assert (attempt.exit_codes, job.checkpoint_steps) == ([0], [])
+    assert "the final state of training 1 was not saved" in attempt.output
+    assert "rank 0 failed to copy it: MemoryError" in attempt.output
+
+
 @pytest.mark.slow
 def test_final_state_that_one_rank_cannot_copy_is_not_replaced_by_another(job: ForkedJob) -> None:
     def leave_without_memory(rank: Rank) -> None:
