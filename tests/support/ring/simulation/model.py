@@ -179,6 +179,8 @@ class Replica:
         self._worker.state[:] = rows
         self._worker.counter = counter
         self._worker.base = base
+        # Decisions act on the Trainer's state and callbacks, which a transfer replaces too.
+        self._worker.followed.clear()
         self._worker.transfers += 1
         self._worker.received_tensors += sum(len(piece) > 8 for piece in pieces)
         return []
