@@ -49,6 +49,7 @@ TRANSFORMERS_TESTS = (
     "tests/e2e/frameworks/test_transformers.py",
     "tests/e2e/frameworks/test_accelerate.py",
     f"{ATTACH_TEST}[transformers-preloaded]",
+    "tests/e2e/promises/test_ring_trainer.py",
 )
 DATA_TOOLS = ("datasets", "huggingface_hub", "peft", "tokenizers", "torchdata")
 
