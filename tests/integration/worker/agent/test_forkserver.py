@@ -80,7 +80,7 @@ from pathlib import Path
 from reknit._compat import stdlib_internals
 from reknit._utils import memfd
 from reknit.config.sockets import make_socket_directory
-from reknit.worker.agent import forkserver as module
+from reknit.worker.agent import forkserver as module, guard
 from reknit.worker.agent.forkserver import Forkserver
 from reknit.worker.process import script_runner, script_snapshot
 
@@ -116,7 +116,7 @@ if __name__ == "__main__":
             clean_and_fork()
             clean_and_fork()
 
-            os.kill(forkserver.guard_pid, signal.SIGUSR1)
+            os.kill(forkserver.guard_pid, guard.STOP_SIGNAL)
             os.waitid(os.P_PID, forkserver.guard_pid, os.WEXITED | os.WNOWAIT)
             try:
                 forkserver.fork(print, modules)

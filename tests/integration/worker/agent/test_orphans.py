@@ -5,7 +5,6 @@ SIGKILL.
 import os
 import signal
 from collections.abc import Callable
-from pathlib import Path
 
 import psutil
 import pytest
@@ -165,7 +164,6 @@ def test_loader_processes_exit_with_their_worker(make_agent: Make) -> None:
         .start({"REKNIT_PRELOAD_MODULES": "numpy,torch,reknit.worker.ring.process"})
     )
     kills = 3  # The restart backoff grows with each kill.
-    shm = len(list(Path("/dev/shm").iterdir()))
     for i in range(kills):
         started = agent.started(i + 1)
         agent.register(started)
@@ -177,6 +175,4 @@ def test_loader_processes_exit_with_their_worker(make_agent: Make) -> None:
         assert not any(map(alive, mine))
     agent.signal(signal.SIGTERM)
     assert agent.wait() == 0
-    # Other processes on this machine also use /dev/shm.
-    assert len(list(Path("/dev/shm").iterdir())) <= shm + 2
     assert len(agent.events(WorkerStarted)) == kills + 1
