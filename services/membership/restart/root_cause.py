@@ -35,8 +35,11 @@ _COMMUNICATION_ERROR = re.compile(r"gloo/transport/|torch\.distributed\.Dist\w*E
 _OUT_OF_MEMORY = re.compile(r"MemoryError|out of memory|can't allocate memory")
 _UNOBSERVED_WAIT = Stall(seconds=0.0, collective="an unknown operation", open_ended=True)
 
-# What precedes the message of the exception that has aborted a process.
-_ABORT_PREFIX = re.compile(r"what\(\): +|terminated with exception: ")
+# What precedes the message of the exception that has aborted a process. The watchdog of the backend
+# nccl2 catches a CUDA error, and logs it with the last of these prefixes before it aborts.
+_ABORT_PREFIX = re.compile(
+    r"what\(\): +|terminated with exception: |CUDA error during (?:start|end) event query: "
+)
 # A line that torch, NCCL or NVML has written. A script's own message may quote the same words.
 _DRIVER_MESSAGE = re.compile(
     r"^(?:(?:RuntimeError|torch\.\S+|\S*NVMLError\w*): )?"

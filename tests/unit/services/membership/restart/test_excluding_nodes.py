@@ -308,6 +308,19 @@ def test_only_the_final_error_of_a_driver_is_hardware_evidence(error: Symptom) -
     assert (job.nodes, job.judgments) == ("ab", [])
 
 
+def test_hardware_error_that_the_watchdog_of_nccl2_has_logged_excludes_the_node() -> None:
+    """The output is that of torch 2.16, whose watchdog aborts without an exception."""
+    output = (
+        "[rank1]:[E104 19:24:30.316041194 WorkNCCL.cpp:351] [TC][rank=1][name=0] CUDA error during "
+        "start event query: CUDA error: uncorrectable ECC error encountered\n"
+        "[rank1]:[E104 19:24:31.821719886 ProcessGroupNCCL.cpp:720] [TC][rank=1][name=0] Aborting "
+        "process on rank 1 due to error - timeout watchdog detected operation error"
+    )
+    job = training("ab", "c")
+    job.restart(b={"code": -6, "stderr_tail": output})
+    assert job.nodes == "ac"
+
+
 @pytest.mark.parametrize("error", [ECC, ILLEGAL_ACCESS, SEGFAULT, SCRIPT_ERRORS["host memory"]])
 def test_same_error_on_all_nodes_blames_none(error: Symptom) -> None:
     job = training("ab", "c")
