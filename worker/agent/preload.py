@@ -51,6 +51,7 @@ def _set_up_base(agent: int, mode: str, will: str, temp_dir: str, hides_hash_see
         del sys.path[0]
     set_title("reknit guard: cleans up after the agent")
     become_guard(agent, will, temp_dir)
+    stdlib_internals.keep_exit_handlers_in_forks()
 
     if hides_hash_seed:
         del os.environ["PYTHONHASHSEED"]

@@ -11,6 +11,7 @@ only the standard library.
 from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]
+import atexit
 import gc
 import multiprocessing
 import os
@@ -18,7 +19,7 @@ import sys
 import traceback
 from collections.abc import Callable
 from multiprocessing import forkserver, process, reduction, resource_tracker, util
-from types import FrameType
+from types import FrameType, SimpleNamespace
 from typing import Any
 
 # The private class of a main process, captured when the forkserver imports this module.
@@ -73,6 +74,15 @@ def register_reducer(kind: type, reduce: Callable[[Any], Any]) -> None:
 def start_forkserver() -> None:
     """Start the forkserver unless it is running, without waiting for its imports."""
     forkserver.ensure_running()
+
+
+def keep_exit_handlers_in_forks() -> None:
+    """Let the children of the forkserver in this process inherit its ``atexit`` handlers.
+
+    Since Python 3.13, a forkserver clears them in each child. A preloaded module is not imported
+    again, so the child would lose the handlers of ``logging``, ``weakref`` and torch.
+    """
+    forkserver.atexit = SimpleNamespace(**vars(atexit) | {"_clear": lambda: None})
 
 
 def forkserver_pid() -> int | None:

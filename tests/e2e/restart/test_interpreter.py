@@ -11,7 +11,7 @@ import pytest
 from harness.sandbox import Sandbox
 
 PROBE = """
-import atexit, gzip, multiprocessing, os, pickle, signal, sys, threading, time
+import atexit, gzip, logging.handlers, multiprocessing, os, pickle, signal, sys, threading, time
 
 class Result:
     pass
@@ -40,6 +40,9 @@ if __name__ == "__main__":
     never_closed = open("text", "w")
     never_closed.write("flushed at exit")
     atexit.register(lambda: print("atexit", len(pickle.dumps(Result()))))
+    log = logging.getLogger("probe")
+    log.addHandler(logging.handlers.MemoryHandler(9, target=logging.StreamHandler(sys.stdout)))
+    log.warning("flushed by the exit handler of logging, which the forkserver has imported")
     sys.stdout.write("no newline")
     threading.Thread(target=late).start()
 """

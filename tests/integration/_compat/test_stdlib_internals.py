@@ -136,6 +136,31 @@ def test_forkserver_functions(tmp_path: Path) -> None:
         run_python(script, directory)
 
 
+def test_child_of_a_forkserver_keeps_the_exit_handler_of_a_preloaded_module(tmp_path: Path) -> None:
+    (tmp_path / "preloaded.py").write_text("""
+import atexit
+from reknit._compat.stdlib_internals import keep_exit_handlers_in_forks
+
+keep_exit_handlers_in_forks()
+calls = []
+atexit.register(calls.append, "handler")
+""")
+    script = tmp_path / "script.py"
+    script.write_text("""
+import atexit, multiprocessing, os, sys
+
+def report():
+    atexit._run_exitfuncs()
+    print(sys.modules["preloaded"].calls, flush=True)
+
+if __name__ == "__main__":
+    os.environ["PYTHONPATH"] = sys.path[0]
+    multiprocessing.set_forkserver_preload(["preloaded"])
+    multiprocessing.get_context("forkserver").Process(target=report).start()
+""")
+    assert run_python(script) == "['handler']\n"
+
+
 def test_registered_reducer_applies_to_pipes() -> None:
     class Local: ...
 
