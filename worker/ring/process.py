@@ -137,7 +137,11 @@ def _set_up_worker(spec: WorkerSpec, stdout: Connection, stderr: Connection) -> 
         pipe.close()
         # On a pipe, Python buffers 8 KiB, so the last lines before a SIGKILL would be lost.
         stream.reconfigure(line_buffering=True)  # type: ignore[union-attr]
-    faulthandler.enable()  # This logs a Python traceback after a crash in native code.
+    # This logs a Python traceback after a crash in native code.
+    if sys.version_info < (3, 14):
+        faulthandler.enable()
+    else:  # The C stack would push that traceback out of the last lines, which the agent reports.
+        faulthandler.enable(c_stack=False)
 
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The launcher handles Ctrl-C.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
