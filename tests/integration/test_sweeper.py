@@ -13,19 +13,20 @@ from harness.waiting import until
 from support.agents import alive
 
 RUN = """
-import signal, subprocess, sys
+import select, signal, subprocess, sys
 from harness import sweeper
 # A shell makes its background jobs ignore SIGINT.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 kept = sweeper.start()
 print(subprocess.Popen(["sleep", "600"], start_new_session=True).pid, flush=True)
-sys.stdin.read()
 """
+# Python would miss a signal that arrives just before a blocking read.
+WAIT = "while not select.select([sys.stdin], [], [], 0.1)[0]: pass"
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_process_in_another_session_is_killed_when_the_run_is_interrupted(number: int) -> None:
-    command, tests = [sys.executable, "-c", RUN], Path(__file__).parents[1]
+    command, tests = [sys.executable, "-c", RUN + WAIT], Path(__file__).parents[1]
     with subprocess.Popen(command, cwd=tests, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as run:
         job = int(run.stdout.readline())
         assert alive(job)
@@ -36,9 +37,7 @@ def test_process_in_another_session_is_killed_when_the_run_is_interrupted(number
 
 def test_forked_child_does_not_keep_the_sweeper_waiting() -> None:
     # The child reads its standard input, so it lives until the test leaves the context.
-    source = RUN.replace(
-        "sys.stdin.read()", "import os\nkept.communicate() if os.fork() else sys.stdin.read()"
-    )
+    source = RUN + "import os\nkept.communicate() if os.fork() else sys.stdin.read()"
     command, tests = [sys.executable, "-c", source], Path(__file__).parents[1]
     with subprocess.Popen(command, cwd=tests, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as run:
         job = int(run.stdout.readline())
