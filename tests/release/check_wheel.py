@@ -33,6 +33,9 @@ TIMEOUT = 600.0  # Only reached if the check fails.
 SAVE_REFERENCE = """
 if sampler.rank == 0:
     torch.save(model.module.state_dict(), "reference.pt")
+
+import os
+os._exit(0)  # Under torchrun, gloo can abort a finalizing process, or block it in Python 3.14.
 """
 COMPARE_WITH_REFERENCE = """
 torch.testing.assert_close(model.state_dict(), torch.load("reference.pt"), rtol=0, atol=0)

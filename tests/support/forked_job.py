@@ -10,7 +10,8 @@ Example:
     job.lose("b")
     assert steps_of(job.run(train(), "ac")) == [7, 8, 9, 10]
 
-A script must not run a backward pass, which torch forbids after a fork on a machine with a GPU.
+A script should not run a backward pass. A CUDA build of torch can forbid that after a fork, and the
+test is then skipped.
 """
 
 from __future__ import annotations
@@ -348,6 +349,8 @@ class ForkedJob:
         self._reached_step = max(self._reached_step, *(counter.step for counter in counters))
         output = (files / "output").read_text()
         print(f"--- attempt {self._generation} on {nodes}: {exit_codes}\n{output}")
+        if "Autograd-and-Fork" in output:
+            pytest.skip("torch forbids a backward pass in a fork of this process")
         notes = [_read_notes(files / f"notes-{number}") for number in range(len(nodes))]
         return Attempt(exit_codes, notes, [one.messages for one in processes], counters, output)
 

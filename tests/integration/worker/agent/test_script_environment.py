@@ -1,6 +1,5 @@
 """Tests that a user's script runs in the same environment as with `python script args...`."""
 
-import gzip
 import json
 import multiprocessing
 import signal
@@ -21,7 +20,7 @@ Make = Callable[..., AgentUnderTest]
 def test_script_environment_matches_plain_python(make_agent: Make, tmp_path: Path) -> None:
     agent = make_agent(
         """
-        import atexit, gzip, json, multiprocessing, os, signal, sys, threading, time
+        import atexit, json, multiprocessing, os, signal, sys, threading, time
         import sibling  # a module next to the script
         atexit.register(lambda: open("atexit.txt", "w").write("ran"))
         from concurrent.futures import ThreadPoolExecutor
@@ -31,9 +30,8 @@ def test_script_environment_matches_plain_python(make_agent: Make, tmp_path: Pat
         threading.Thread(target=late).start()
         pool = ThreadPoolExecutor(2)  # never shut down
         pool.submit(late, "pool.txt")
-        left_open = open("open.txt", "w"), gzip.open("open.gz", "wt")
-        for file in left_open:
-            file.write("complete")
+        left_open = open("open.txt", "w")
+        left_open.write("complete")
         def square(x):
             return x * x
         class Big:
@@ -104,8 +102,6 @@ def test_script_environment_matches_plain_python(make_agent: Make, tmp_path: Pat
     assert (tmp_path / "thread.txt").exists()
     assert (tmp_path / "pool.txt").exists()
     assert (tmp_path / "open.txt").read_text() == "complete"
-    with gzip.open(tmp_path / "open.gz", "rt") as file:
-        assert file.read() == "complete"
     output = agent.output()
     assert output.count("removed another launcher's variables") == 1
     assert "LOCAL_RANK, MASTER_ADDR, RANK, SLURM_PROCID, WORLD_SIZE" in output

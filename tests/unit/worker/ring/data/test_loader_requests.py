@@ -28,7 +28,9 @@ class ProcessIds(IterableDataset[tuple[int, int]]):
 
 
 def test_lane_stays_in_one_process_when_requests_pause() -> None:
-    batches = batches_of(DataLoader(ProcessIds(), num_workers=2), slots=2, epochs=1, seed=0)
+    # Python 3.14 starts processes with a forkserver by default, which cannot import this module.
+    loader = DataLoader(ProcessIds(), num_workers=2, multiprocessing_context="fork")
+    batches = batches_of(loader, slots=2, epochs=1, seed=0)
     seen = set()
     batches.expected_slots = lambda later: [0, 1] if later == 4 else []
     try:
