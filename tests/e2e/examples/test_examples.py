@@ -5,6 +5,7 @@ checks.
 from __future__ import annotations
 
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -43,9 +44,12 @@ def test_demo_passes_its_checks_and_cleans_up(
         for line in quoted.splitlines():
             pattern = re.sub(r"vm.{1,2}0|process.+exiting|14524", ".+", re.escape(line))
             assert re.search(pattern, output), line
-    # All jobs of a user share this directory. It must be empty.
+    # Only its replacement deletes the peer list of a killed worker. If a job ends before that
+    # replacement has joined, the demo runs a longer job.
+    unreplaced_workers = len(re.findall(r"Trainer for \d+ epochs", output)[1:])
     for shared in directories_shared_by_jobs(tmpdir):
-        shared.rmdir()
+        assert len(list(shared.iterdir())) <= unreplaced_workers, output
+        shutil.rmtree(shared)
     assert [path for path in tmpdir.iterdir() if not path.name.startswith("torchinductor_")] == []
 
 
