@@ -7,7 +7,9 @@ script is measured by trainer_recovery.py.
 from __future__ import annotations
 
 import contextlib
+import json
 import signal
+import subprocess
 import tempfile
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -17,6 +19,7 @@ from benchlib.job import SCRIPTS, workspace
 from benchlib.single_node import SingleNodeJob
 from harness.job import reknit_run, torchrun
 from harness.processes import send_signal
+from harness.sandbox import REKNIT
 from harness.step_log import JsonLines
 
 _WORKLOADS = SCRIPTS / "restarts"
@@ -42,6 +45,19 @@ class MarkedJob(SingleNodeJob):
             ],
             f"step {step} of attempt {attempt}",
         )[0]
+
+    def wait_for_current_standbys(self) -> None:
+        """Wait until the standbys have also repeated the imports of the first step.
+
+        `wait_for_standbys` returns for the first standbys, which can be ready during a long setup.
+        """
+
+        def are_ready() -> bool:
+            status = subprocess.check_output([*REKNIT, "status", "--json"], env=self.sandbox.env)
+            return bool(json.loads(status)["nodes"][0]["standbys"] == "ready")
+
+        self.wait_for_step(20)  # By then, a heartbeat has reported the outdated standbys.
+        self.wait_while_running(are_ready, "ready standbys")
 
     def restart(self) -> float:
         """Kill rank 0, and return the seconds until its replacement has completed a step."""
@@ -81,7 +97,7 @@ def measure_compiled() -> Report:
             theirs = {"recovery_s": job.restart()}  # torchrun's restarts are all alike.
         variables["SETUP_SECONDS"] = str(_SETUP_SECONDS)
         with training("compiled.py", "--max-restarts=3", ours=True, **variables) as job:
-            job.wait_for_standbys()
+            job.wait_for_current_standbys()
             ours = {"recovery_s": job.restart(), "second_recovery_s": job.restart()}
         with training("compiled.py", "--max-restarts=3", ours=True, **variables) as job:
             ours |= {"early_recovery_s": job.restart(), "early_second_recovery_s": job.restart()}
