@@ -48,7 +48,7 @@ class ObjectStore:
             str(_PORT),
         )
         self.client_env = _CLIENT_ENV | {"AWS_ENDPOINT_URL": f"http://{relay.host.address}:{_PORT}"}
-        self._corrupted: set[str] = set()
+        self.corrupted: set[str] = set()
         self._client: Any = None
 
     async def start(self, sandbox: Sandbox, directory: Path) -> None:
@@ -88,11 +88,11 @@ class ObjectStore:
         latest = [
             each for each in list_manifests(storage_path(URL), NAME) if each.manifest is not None
         ][:2]
-        if len(latest) < 2 or self._corrupted.intersection(each.path.name for each in latest):
+        if len(latest) < 2 or self.corrupted.intersection(each.path.name for each in latest):
             return ""
         directory, manifest = latest[0].path, latest[0].manifest
         assert manifest is not None
-        self._corrupted.add(directory.name)
+        self.corrupted.add(directory.name)
         file = directory / manifest.files[pick % len(manifest.files)].file
         data = bytearray(file.read_bytes())
         data[pick % len(data)] ^= 1

@@ -139,7 +139,11 @@ class Resources:
             shared = [size for _, size in files.walk(SHARED_MEMORY)]
             self._add_files(str(SHARED_MEMORY), files.Usage(len(shared), sum(shared)))
             stored = await asyncio.to_thread(self._cluster.store.files)
-            checkpoints, history = files.checkpoint_usage(stored)
+            # Retention never deletes a checkpoint that a resume has skipped as corrupt.
+            corrupted = self._cluster.store.corrupted
+            checkpoints, history = files.checkpoint_usage(
+                (path, size) for path, size in stored if corrupted.isdisjoint(path.parts)
+            )
             self._add_checkpoints("the checkpoint directory", checkpoints)
             self._add_history(self._cluster.store_machine, history)
 
