@@ -63,6 +63,9 @@ def apply(state: MembershipState, event: Event, at: float) -> bool:
             is_current = event.after == log_state.last_seq(JobSubmitted)
             if is_current and event.spec.run not in runs.decided:
                 runs.requested_run, runs.requested_at = event.spec, at
+        case AgentJoined(run=log_state.run) if log_state.open:
+            # A launcher requests the replacement of the open run only if the run seems abandoned.
+            runs.requested_run = None
         case RunRemembered():
             run = event.spec.run
             runs.remembered[run] = max(runs.remembered.get(run, event), event, key=_recency)
@@ -75,7 +78,8 @@ def apply(state: MembershipState, event: Event, at: float) -> bool:
             runs.requested_run = runs.end_request = None
             runs.standing_requests.clear()
         case WorldChanged(status="running") | LeaseLoopChanged() if event.run == log_state.run:
-            runs.has_any_run_started |= log_state.open
+            if log_state.open:
+                runs.last_started_run = event.run
         case JobScaled() | HostsListed() | JobStopRequested():
             runs.standing_requests.add(type(event))
         case _:
@@ -87,9 +91,7 @@ def propose(state: MembershipState) -> JobFinished | list[Publication]:
     """Return the end of the current run, or the events that must precede any other decision."""
     runs, log_state = state.runs, state.log_state
     if log_state.open and (request := runs.end_request):
-        # A run that has lost its term is withdrawn, unless it may have trained.
-        may_have_trained = log_state.spec.continuation or runs.has_any_run_started
-        withdrawn = request.superseded and not may_have_trained
+        withdrawn = request.superseded and _can_withdraw(state)
         outcome = "stopped" if withdrawn else request.outcome
         return JobFinished(
             request.run, outcome, request.reason, log_state.committed, withdrawn=withdrawn
@@ -97,20 +99,26 @@ def propose(state: MembershipState) -> JobFinished | list[Publication]:
     if undecided := [memory for run, memory in runs.remembered.items() if run not in runs.decided]:
         return _continue_or_refuse(state, max(undecided, key=_recency))
     if runs.requested_run and state.local.broker_time - runs.requested_at < REQUEST_LIFETIME:
-        return _submit(log_state, runs.requested_run, "replaced by a new run")
+        return _submit(state, runs.requested_run, "replaced by a new run")
     if log_state.open and (memory := runs.remembered.get(log_state.run)):
         return _restate(state, memory)
     return []
 
 
+def _can_withdraw(state: MembershipState) -> bool:
+    """Return whether the open run has never started, so that its nodes may join another run."""
+    log_state = state.log_state
+    return not log_state.spec.continuation and state.runs.last_started_run != log_state.run
+
+
 def _submit(
-    log_state: LogState, spec: JobSubmitted, reason: str
+    state: MembershipState, spec: JobSubmitted, reason: str
 ) -> JobFinished | list[Publication]:
     """Submit `spec`. If a run is open, only end it for `reason`; a later tick then submits."""
+    log_state = state.log_state
     if log_state.open:
-        withdrawn = bool(spec.continuation)
         return JobFinished(
-            log_state.run, "stopped", reason, log_state.committed, withdrawn=withdrawn
+            log_state.run, "stopped", reason, log_state.committed, withdrawn=_can_withdraw(state)
         )
     last = log_state.last_seq(JobSubmitted)
     return [Publication(spec, f"{spec.run}/{last}", expect_last=last)]
@@ -137,7 +145,7 @@ def _continue_or_refuse(
     spec, current = memory.spec, state.log_state.spec
     current_term = current.term or 0
     has_missed_term = spec.term is not None and current_term > spec.term + 1
-    if state.runs.has_any_run_started or has_missed_term or current.continuation:
+    if state.runs.last_started_run or has_missed_term or current.continuation:
         refusal = RunRefused(spec.run, f"run {current.run} has replaced run {spec.run}")
         return [Publication(refusal, f"refused/{spec.run}")]
 
@@ -146,7 +154,7 @@ def _continue_or_refuse(
     earlier_logs = max(spec.generation_base, generation_of(memory)) // GENERATIONS_PER_LOG + 1
     continuation = Continuation(earlier_logs * GENERATIONS_PER_LOG, memory.checkpoint, first_term)
     continued = replace(spec, term=term, continuation=continuation)
-    return _submit(state.log_state, continued, f"other nodes continue run {spec.run}")
+    return _submit(state, continued, f"other nodes continue run {spec.run}")
 
 
 def _restate(state: MembershipState, memory: RunRemembered) -> list[Publication]:

@@ -461,7 +461,7 @@ class RunRequests(Struct):
 
     remembered: dict[str, RunRemembered] = {}  # The latest memory of each run of a lost log.
     decided: set[str] = set()  # The runs that this log has opened or refused.
-    has_any_run_started: bool = False
+    last_started_run: str = ""  # The latest run whose workers have started in this log.
 
     # Each submission resets these:
     requested_run: JobSubmitted | None = None

@@ -4,14 +4,16 @@ checkpoints.
 
 from __future__ import annotations
 
+import math
 import os
 
 import msgspec
 import pytest
 
+from reknit.events import JobFinished, RunRequested
 from reknit.job.run import terms
 from support.simulation.runs import log
-from support.simulation.runs.history import History, Violation
+from support.simulation.runs.history import ROUND_SECONDS, History, Violation
 from support.simulation.runs.node import Node
 
 
@@ -70,6 +72,55 @@ def test_replacement_that_loses_its_claim_waits_for_the_survivors() -> None:
     replacement.storage_hangs_until = history.now + 10
     assert history.finish().seen >= {"superseded", "withdrawn", "continued"}
     assert (survivor.code, replacement.code) == (0, 0)
+
+
+def test_job_completes_when_a_delayed_request_replaces_a_run_that_has_just_claimed_its_term() -> (
+    None
+):
+    """After the loss of all nodes, a new node misses a ping, so another one replaces its run.
+
+    Both runs request the same term. The service must withdraw the first one, which it replaces, and
+    the second one, which loses the claim, although an earlier run in this log has trained.
+    """
+    history = History(0)
+    history._has_faults = history._is_embedded = False
+    history.command = msgspec.structs.replace(history.command, min_nodes=2, max_nodes=2)
+    lost = history._submit()
+    event_log = lost[0].log
+    while not history.storage.acknowledged:
+        history._round()
+    for node in lost:
+        node.kill()
+
+    def prepare_run(node: Node) -> None:
+        while node._prepared is None:
+            history.now += ROUND_SECONDS
+            node.poll()
+            history._advance_tasks()
+
+    first, second = (history._start_node(lost[0].site) for _ in range(2))
+    prepare_run(first)
+    first.poll()
+    while event_log.run_state.run != first._prepared.run:
+        history._decide()
+    first.offline_until = math.inf
+    prepare_run(second)
+
+    first.offline_until = 0.0
+    first.poll()
+    history._advance_tasks()
+    assert history.storage.latest().run == first._prepared.run
+    second._requested.add(second._prepared.run)
+    event_log.append(
+        RunRequested(spec=second._prepared, after=event_log.run_state.seq), history.now
+    )
+    while event_log.run_state.run != second._prepared.run:
+        history._decide()
+
+    assert history.finish().seen >= {"superseded", "withdrawn"}
+    assert (first.code, second.code) == (0, 0)
+    ends = [event for event in event_log.events if isinstance(event, JobFinished)]
+    assert [end.withdrawn for end in ends] == [False, True, True, False]
 
 
 @pytest.mark.slow

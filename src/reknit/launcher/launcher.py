@@ -356,8 +356,8 @@ class Launcher:
     async def _train(self, run: Participation, spec: JobSubmitted) -> bool:
         """Claim the term, and run the agent. Return whether a competing run has displaced this one.
 
-        That happens if the other run already holds the term, or if the membership service withdraws
-        this run before it has trained.
+        That happens if the other run already holds the term, if it has opened before this node's
+        agent could join, or if the membership service withdraws this run before it has trained.
         """
         launch, bus = self._launch, run.bus
         if spec.transport != launch.spec.transport:
@@ -388,7 +388,9 @@ class Launcher:
             self._agent_code = await self._supervise_agent(run)
             self._raise_if_rejected(run)
         bus.remove_new_log_callback(run.on_new_log)
-        return has_lost_claim or bool(run.status.finished and run.status.finished.withdrawn)
+        has_joined_too_late = run.has_successor and not run.has_agent_joined
+        is_withdrawn = bool(run.status.finished and run.status.finished.withdrawn)
+        return has_lost_claim or has_joined_too_late or is_withdrawn
 
     async def _start_helpers(self, run: Participation) -> None:
         """Start the processes and tasks that accompany the agent. Only the first run calls this."""

@@ -105,6 +105,7 @@ class Participation:
         self.status = Status(job)
         self.finished = asyncio.Event()
         self.is_superseded = False  # The latest renewal found that the run has lost its term.
+        self.has_successor = False  # The run has finished, and the log has opened a later one.
         self.has_agent_joined = False
         self.agent_left: AgentLeft | None = None
         self.was_removed = False  # The latest drain was deliberate, and needs no replacement.
@@ -114,7 +115,6 @@ class Participation:
         self._memory = RunRemembered(spec=joined.spec)  # What a new log needs to continue the run.
         self._log_has_run = asyncio.Event()
         self._is_live = False  # The stored events have been replayed.
-        self._has_successor = False
         self._renewal_due = asyncio.Event()
         self._renewals: asyncio.Task[None] | None = None
 
@@ -161,13 +161,13 @@ class Participation:
         elif isinstance(event, JobSubmitted):
             self._log_has_run.set()
             if self.finished.is_set():
-                self._has_successor = True  # The summary and the exit code are those of this run.
+                self.has_successor = True  # The summary and the exit code are those of this run.
             elif event.run == run and received.event_log != self._event_log:
                 self._event_log, self.status = received.event_log, Status(self.job)
                 self._console.notify(
                     f"the broker has a new event log; run {run} continues without its history"
                 )
-        if self._has_successor or received.event_log != self._event_log:
+        if self.has_successor or received.event_log != self._event_log:
             return
 
         status = self.status
