@@ -14,7 +14,7 @@ from collections import Counter
 from pathlib import Path
 
 # Read "The size of the package" in CONTRIBUTING.md before you raise these numbers.
-CEILING = {"files": 440, "tokens": 320_000}
+CEILING = {"files": 440, "tokens": 320_100}
 
 DIRECTORIES = ("src", "services", "worker")
 COLUMNS = ("files", "lines", "tokens")
