@@ -1,6 +1,8 @@
 """Opens and ends the runs of a job, and recovers a run after the broker has lost its event log.
 
 Normally, a launcher publishes `RunRequested`, and the service opens the run with `JobSubmitted`.
+If a competing run wins before the open run has started, the service *withdraws* the open run: the
+run ends, but its nodes may join another one.
 
 A *term* is the number with which a run claims the job's checkpoint directory. A higher term fences
 the runs of all lower terms. Suppose that run A has term 3 when the broker's node is replaced, so
@@ -9,8 +11,8 @@ submission and membership. The result depends on what the replacement node has d
 
 * It has opened no run. The service *continues* A: it submits A again, with term 4, and publishes
   A's requests and its *inherited* membership again.
-* It has opened run B with term 4, but no worker has started. The service *withdraws* B, which ends
-  B but lets its nodes join another run, and continues A with term 5.
+* It has opened run B with term 4, but no worker has started. The service withdraws B, and continues
+  A with term 5.
 * The workers of B have started, and may have written checkpoints. The service *refuses* A.
 * B has term 5 or higher, or is itself a continued run. Another run may then have trained without
   a record in this log, so the service also refuses A.
@@ -64,7 +66,7 @@ def apply(state: MembershipState, event: Event, at: float) -> bool:
             if is_current and event.spec.run not in runs.decided:
                 runs.requested_run, runs.requested_at = event.spec, at
         case AgentJoined(run=log_state.run) if log_state.open:
-            # A launcher requests the replacement of the open run only if the run seems abandoned.
+            # The request assumed that the open run was abandoned, which this join disproves.
             runs.requested_run = None
         case RunRemembered():
             run = event.spec.run
@@ -106,7 +108,7 @@ def propose(state: MembershipState) -> JobFinished | list[Publication]:
 
 
 def _can_withdraw(state: MembershipState) -> bool:
-    """Return whether the open run has never started, so that its nodes may join another run."""
+    """Return whether the open run has never started. A continued run may have, in the lost log."""
     log_state = state.log_state
     return not log_state.spec.continuation and state.runs.last_started_run != log_state.run
 

@@ -17,7 +17,7 @@ from reknit.bus.bus_thread import BusThread
 from reknit.config import child_process_env
 from reknit.config.home import Home
 from reknit.deploy.embedded_broker import Broker, binary
-from reknit.events import Alert, JobExpired
+from reknit.events import Alert, JobExpired, JobSubmitted, RunRequested
 from reknit.job.run import lifecycle
 from reknit.job.status.model import Status, sort_by_severity
 from reknit.services.membership.job_expiry import expire_jobs
@@ -57,6 +57,18 @@ async def expire_finished_jobs(home: Path) -> None:
         await expire_jobs(bus, time.time() + lifecycle.RETENTION_SECONDS)
         remaining = await bus.backlog(areas=("job", "world"))
         assert {type(received.event) for received in remaining} == {JobExpired}
+    finally:
+        await bus.close()
+
+
+async def request_replacement(home: Path, job: str) -> None:
+    """Request a run in place of the open one, like a launcher whose request was delayed."""
+    bus = await Bus.connect(Home(home).up.endpoint(), source="test", timeout=TIMEOUT)
+    try:
+        stored = await bus.backlog(job=job, areas=("job",))
+        latest = [one for one in stored if isinstance(one.event, JobSubmitted)][-1]
+        spec = msgspec.structs.replace(latest.event, run="requested", term=latest.event.term + 1)
+        await bus.publish(job, RunRequested(spec=spec, after=latest.seq))
     finally:
         await bus.close()
 

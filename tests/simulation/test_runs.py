@@ -123,6 +123,30 @@ def test_job_completes_when_a_delayed_request_replaces_a_run_that_has_just_claim
     assert [end.withdrawn for end in ends] == [False, True, True, False]
 
 
+def test_suspended_node_does_not_repeat_the_job_that_has_replaced_its_run() -> None:
+    history = History(0)
+    history._has_faults = history._is_embedded = False
+    history.command = msgspec.structs.replace(history.command, min_nodes=1, max_nodes=1)
+    (suspended,) = history._submit()
+    event_log = suspended.log
+    while event_log.run_state.spec is None:
+        history.now += ROUND_SECONDS
+        suspended.poll()
+        history._advance_tasks()
+        history._decide()
+    suspended._enter(event_log)
+
+    # A suspended launcher neither polls nor replies.
+    suspended.is_alive = False
+    other = history._start_node(suspended.site)
+    history._run_to_end()
+    completed_run = event_log.run_state.run
+    suspended.is_alive = True
+    assert "withdrawn" in history.finish().seen
+    assert (suspended.code, other.code) == (0, 0)
+    assert event_log.run_state.run == completed_run
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 def test_many_histories() -> None:

@@ -344,6 +344,7 @@ class Launcher:
             self._name_lock,
             self._broker_key,
             self._plane.hosts_broker,
+            displaced_run=self.run.spec.run if self.run else "",
         )
         async with Tasks() as tasks:
             entering: asyncio.Task[JoinedRun] = tasks.start(submission.enter())
@@ -356,8 +357,8 @@ class Launcher:
     async def _train(self, run: Participation, spec: JobSubmitted) -> bool:
         """Claim the term, and run the agent. Return whether a competing run has displaced this one.
 
-        That happens if the other run already holds the term, if it has opened before this node's
-        agent could join, or if the membership service withdraws this run before it has trained.
+        That happens if the competing run already holds the term, or if it replaces this run before
+        this run has started or before this node's agent has joined.
         """
         launch, bus = self._launch, run.bus
         if spec.transport != launch.spec.transport:
@@ -388,9 +389,7 @@ class Launcher:
             self._agent_code = await self._supervise_agent(run)
             self._raise_if_rejected(run)
         bus.remove_new_log_callback(run.on_new_log)
-        has_joined_too_late = run.has_successor and not run.has_agent_joined
-        is_withdrawn = bool(run.status.finished and run.status.finished.withdrawn)
-        return has_lost_claim or has_joined_too_late or is_withdrawn
+        return has_lost_claim or run.was_replaced_before_start
 
     async def _start_helpers(self, run: Participation) -> None:
         """Start the processes and tasks that accompany the agent. Only the first run calls this."""

@@ -105,7 +105,6 @@ class Participation:
         self.status = Status(job)
         self.finished = asyncio.Event()
         self.is_superseded = False  # The latest renewal found that the run has lost its term.
-        self.has_successor = False  # The run has finished, and the log has opened a later one.
         self.has_agent_joined = False
         self.agent_left: AgentLeft | None = None
         self.was_removed = False  # The latest drain was deliberate, and needs no replacement.
@@ -115,6 +114,7 @@ class Participation:
         self._memory = RunRemembered(spec=joined.spec)  # What a new log needs to continue the run.
         self._log_has_run = asyncio.Event()
         self._is_live = False  # The stored events have been replayed.
+        self._has_successor = False
         self._renewal_due = asyncio.Event()
         self._renewals: asyncio.Task[None] | None = None
 
@@ -127,6 +127,16 @@ class Participation:
     def is_leaving(self) -> bool:
         """Whether the launcher must stop, or the run has finished."""
         return self.stop.requested.is_set() or self.finished.is_set()
+
+    @property
+    def was_replaced_before_start(self) -> bool:
+        """Whether another run has replaced this one before this node could train in it."""
+        finished = self.status.finished
+        if finished is None:
+            return False
+        is_unrequested_stop = finished.outcome == "stopped" and not self.status.stop_reason
+        was_replaced = is_unrequested_stop and self._has_successor
+        return finished.withdrawn or (was_replaced and not self.has_agent_joined)
 
     async def start(self, lease: TermLease) -> None:
         """Follow the events, and try to claim the term. A storage outage only delays the claim."""
@@ -161,13 +171,13 @@ class Participation:
         elif isinstance(event, JobSubmitted):
             self._log_has_run.set()
             if self.finished.is_set():
-                self.has_successor = True  # The summary and the exit code are those of this run.
+                self._has_successor = True  # The summary and the exit code are those of this run.
             elif event.run == run and received.event_log != self._event_log:
                 self._event_log, self.status = received.event_log, Status(self.job)
                 self._console.notify(
                     f"the broker has a new event log; run {run} continues without its history"
                 )
-        if self.has_successor or received.event_log != self._event_log:
+        if self._has_successor or received.event_log != self._event_log:
             return
 
         status = self.status

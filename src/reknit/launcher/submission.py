@@ -83,6 +83,7 @@ class Submission:
     name_lock: contextlib.ExitStack  # Receives the lock on this node's name.
     broker: str  # The result of `broker_key`.
     hosts_broker: bool
+    displaced_run: str = ""  # See `JoiningNode`.
 
     def __post_init__(self) -> None:
         self._run = RunState()
@@ -173,6 +174,7 @@ class Submission:
             identity=launch.identity,
             rendezvous=bool(launch.rendezvous),
             hosts_broker=self.hosts_broker,
+            displaced_run=self.displaced_run,
         )
         decision: StartDecision | JoinDecision | ExitDecision
         if run.open and run.participants and not alive and await self._is_obsolete(run):

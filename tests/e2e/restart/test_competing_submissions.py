@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 
+import pytest
+
 from harness.checkpoints import is_claimed_by_a_launcher
-from harness.control_plane import is_configured
-from harness.processes import AGENT_PROCESS, AGENT_VARIABLE
+from harness.control_plane import request_replacement
+from harness.events import job_events
+from harness.processes import AGENT_VARIABLE
 from harness.sandbox import Command, Sandbox
 from harness.waiting import until
 
@@ -54,24 +58,29 @@ def test_submission_is_refused_while_the_run_is_alive_and_waits_while_it_stops(
     assert not is_claimed_by_a_launcher(sandbox.directory / "shared", "j")
 
 
-def test_node_joins_the_next_run_when_that_run_opens_before_its_agent_has_started(
-    sandbox: Sandbox,
+@pytest.mark.parametrize("is_stopped_by_user", [False, True])
+def test_late_node_continues_only_when_its_run_was_replaced(
+    sandbox: Sandbox, is_stopped_by_user: bool
 ) -> None:
-    sandbox.script("train.py", "")
+    """A later run opens while the agent of the node `late` is still starting."""
+    sandbox.script("train.py", SCRIPT)
     sandbox.script("sitecustomize.py", SLOW_AGENT)
     slow_agent = {
         "PYTHONPATH": f"{sandbox.directory}{os.pathsep}{sandbox.env['PYTHONPATH']}",
-        "START_AGENT": str(sandbox.directory / "gate"),
+        "START_AGENT": str(sandbox.directory / "start-agent"),
     }
     sandbox.call("up")
-    run = ("run", "--job=j", "--nnodes=2")
+    run = ("run", "--job=j", "--nnodes=1:2", "--grace=1")
+    early = sandbox.start(*run, "--node=early", "train.py")
+    early.until("step 1 done")
     late = sandbox.start(*run, "--node=late", "train.py", variables=slow_agent)
-    until(lambda: any(map(is_configured, sandbox.pids(AGENT_PROCESS))), "the agent")
-    sandbox.call("stop", "--job=j")
+    late.until("node late is joining")
 
-    # In the same directory, the lease of the late node would delay the next run.
-    other = sandbox.start(*run, "--node=other", "--checkpoint-dir=next", "train.py")
-    other.until("job j:")
+    if is_stopped_by_user:
+        sandbox.call("stop", "--job=j")
+    asyncio.run(request_replacement(sandbox.home, "j"))
+    assert early.wait() == 143, early.shown  # A node that has trained does not join another run.
+    until(lambda: job_events(sandbox, "j").of("job.submitted", run="requested"), "the later run")
     sandbox.open("gate")
-    assert late.wait() == 0, late.shown
-    assert other.wait() == 0, other.shown
+    sandbox.open("start-agent")
+    assert late.wait() == (143 if is_stopped_by_user else 0), late.shown

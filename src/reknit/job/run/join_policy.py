@@ -34,6 +34,7 @@ class JoiningNode(Struct, frozen=True):
     identity: str = ""
     rendezvous: bool = False  # It found the broker through torchrun's rendezvous flags.
     hosts_broker: bool = False
+    displaced_run: str = ""  # The run that this node had entered before a competing run won.
 
 
 class StartDecision(Struct, frozen=True):
@@ -93,7 +94,10 @@ def decide_join(  # noqa: PLR0911 - There is one return for each rule.
     has_new_resume_option = not is_requeued and (command.fresh or command.resume)
 
     if end := run_state.end:
-        if joining.identity == spec.run:
+        # A displaced node belongs to the run that has won, even if that run has ended meanwhile.
+        # A new run would repeat a completed training, or undo a stop.
+        has_missed_winner = joining.displaced_run not in ("", spec.run) and not end.withdrawn
+        if joining.identity == spec.run or (has_missed_winner and is_same_command):
             return ExitDecision(end)
         if end.outcome != "completed" or end.left_loop_early:
             return StartDecision(command, run_state.seq, is_fresh_applied)

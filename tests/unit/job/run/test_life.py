@@ -349,3 +349,23 @@ def test_requeue_keeps_its_progress_when_the_script_left_its_loop_early(fresh: b
     mine = spec("r9", fresh=fresh)
     found = decision(spec(fresh=fresh), joined("a", "slurm-1"), end, mine=mine, identity="slurm-1")
     assert found == StartDecision(mine, 1, is_fresh_already_applied=fresh)
+
+
+@pytest.mark.parametrize(
+    ("end", "displaced_run", "command", "exits"),
+    [
+        (finished("completed"), "r0", spec("r9"), True),
+        (finished("stopped"), "r0", spec("r9"), True),
+        # The run that has won did not train what this command asks for.
+        (finished("completed"), "r0", spec("r9", args=("2",)), False),
+        # No run has won yet.
+        (finished("failed"), "r1", spec("r9"), False),
+        (JobFinished(run="r1", outcome="stopped", withdrawn=True), "r0", spec("r9"), False),
+    ],
+)
+def test_displaced_node_exits_only_when_the_winning_run_of_its_command_has_ended(
+    end: JobFinished, displaced_run: str, command: JobSubmitted, exits: bool
+) -> None:
+    joining = JoiningNode(command, "n", displaced_run=displaced_run)
+    decided = decide_join("j", run_state_of(log(spec(), end)), joining, set())
+    assert decided == (ExitDecision(end) if exits else StartDecision(command, 1))
