@@ -3,6 +3,7 @@ from __future__ import annotations
 import gc
 import multiprocessing
 import os
+import signal
 import sys
 from collections.abc import Generator, Iterator
 from functools import partial
@@ -23,6 +24,9 @@ settings.load_profile("reproducible")
 
 # The tests run more threads than there are CPUs, so a spinning thread delays the one it waits for.
 os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+
+# A shell makes its background jobs ignore SIGINT, and the commands under test would inherit that.
+signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # With the default threshold, full collections keep traversing the objects of large packages.
 gc.set_threshold(10_000)

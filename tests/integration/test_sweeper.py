@@ -13,10 +13,8 @@ from harness.waiting import until
 from support.agents import alive
 
 RUN = """
-import select, signal, subprocess, sys
+import select, subprocess, sys
 from harness import sweeper
-# A shell makes its background jobs ignore SIGINT.
-signal.signal(signal.SIGINT, signal.default_int_handler)
 kept = sweeper.start()
 print(subprocess.Popen(["sleep", "600"], start_new_session=True).pid, flush=True)
 """

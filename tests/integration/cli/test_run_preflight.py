@@ -14,10 +14,7 @@ from harness.sandbox import Command, Sandbox
 SCRIPT = "print('script-started')\n"
 
 SLOW_IMPORT = """
-import reknit.cli, signal, sys, time
-
-# A shell that runs the tests in the background ignores SIGINT, and its children inherit that.
-signal.signal(signal.SIGINT, signal.default_int_handler)
+import reknit.cli, sys, time
 
 class Blocker:
     def find_spec(self, name, path=None, target=None):
