@@ -139,14 +139,15 @@ async def test_killed_worker_is_detected_without_agent_report(endpoint: Endpoint
 
 
 @pytest.mark.slow
-async def test_workers_of_killed_agent_are_evicted_together(endpoint: Endpoint) -> None:
+async def test_workers_of_killed_agent_are_evicted_without_a_restart(endpoint: Endpoint) -> None:
+    """The number of changes depends on when the workers exit, so test_deaths.py checks it."""
     with ServiceProcess("membership", endpoint), Agent(endpoint, "a"), Agent(endpoint, "b", 3) as b:
         async with job(endpoint, max_nodes=2, nproc_per_node=2, last_call=60.0) as log:
             await until(
                 lambda: sorted(log.members()) == ["a-0", "b-0", "b-1", "b-2"],
                 "the initial membership",
             )
-            worlds, begin = len(log.worlds), time.monotonic()
+            begin = time.monotonic()
             b.kill()
             await until(lambda: log.members() == ["a-0"], "the node's workers to be evicted")
             print(
@@ -154,9 +155,6 @@ async def test_workers_of_killed_agent_are_evicted_together(endpoint: Endpoint) 
                 f"{(time.monotonic() - begin) * 1000:.0f} ms"
             )
             assert log.worlds[-1].restarts == 0
-            assert len(log.worlds) - worlds <= 2, (
-                "the workers of a node must not be evicted one at a time"
-            )
             assert_consecutive_generations(log)
 
 
