@@ -81,9 +81,9 @@ def leader(hosts: Hosts) -> str:
                 for stream in account.get("stream_detail", [])
                 if "LEDGER" not in stream["name"]
             ):
-                if group.get("leader") == host.name and [
-                    r["current"] for r in group["replicas"]
-                ] == [True, True]:
+                # A restarted broker names itself as the leader until it has rejoined the group.
+                are_current = [replica["current"] for replica in group.get("replicas", [])]
+                if group.get("leader") == host.name and are_current == [True, True]:
                     return host.name
     return ""
 
