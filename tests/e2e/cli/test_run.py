@@ -103,6 +103,18 @@ def test_second_ctrl_c_kills_everything_and_stop_finishes_the_interrupted_job(
     sandbox.call("stop", "--job", "j", code=2)
 
 
+def test_status_lists_the_worker_of_a_killed_launcher_as_lost(sandbox: Sandbox) -> None:
+    def worker_states() -> list[str]:
+        return [worker["state"] for worker in sandbox.json("status")["workers"]]
+
+    run = sandbox.start("run", "--job", "j", str(sandbox.script("s.py", GATED)))
+    wait_for_scripts(run)
+    poll(lambda: worker_states() == ["active"], "an active worker")
+    run.signal(signal.SIGKILL)
+    sandbox.assert_no_processes()
+    assert worker_states() == ["lost"]
+
+
 def test_sigterm_during_startup_leaves_no_process(sandbox: Sandbox) -> None:
     run = sandbox.start("run", "--job", "j", str(sandbox.script("s.py", GATED)))
     until(lambda: sandbox.pids("nats-server"), "the broker", TIMEOUT)

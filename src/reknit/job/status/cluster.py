@@ -261,12 +261,14 @@ class Cluster:
         return self.terms is None and bool(self.leases.current_leases)
 
     def mark_launchers_exited(self, nodes: Collection[str]) -> None:
-        """Mark nodes as gone, because a killed launcher cannot log that it has left."""
+        """Mark nodes and their workers as gone, because a killed launcher cannot log its exit."""
         for node in self.nodes.values():
             if node.up and node.node in nodes:
                 node.up = False
                 node.leave_reason = "its launcher has exited"
                 node.left_at = node.last_event_at
+                for worker in self.live_workers(node.node):
+                    worker.drop_out("lost", node.leave_reason)
 
     # --- Nodes ---
 

@@ -16,7 +16,7 @@ from reknit.config.hosts import HostIndex
 from reknit.events import ResumeChecked, ServerHeartbeat, ShardsPlanned, WorkerFailed, WorldChanged
 from reknit.job.leases.progress import progress_of
 
-from .cluster import UNRESPONSIVE_SECONDS, NodeStatus, ServerStatus, WorkerStatus
+from .cluster import GONE, UNRESPONSIVE_SECONDS, NodeStatus, ServerStatus, WorkerStatus
 from .model import Status, finite_or_none, sort_by_severity
 from .text import count_spares, describe_check
 
@@ -103,6 +103,10 @@ def status_report(status: Status, liveness: Liveness, now: float) -> dict[str, A
     summary = report(status, now if liveness.state == "running" else None)
     if (replacement := displayed_state(status, liveness)) is not None:
         summary["state"], summary["reason"] = replacement
+    if summary["state"] == "interrupted":  # A killed launcher cannot log the exit of its workers.
+        for worker in summary["workers"]:
+            if worker["state"] not in GONE:
+                worker.update(state="lost", note=summary["reason"])
     return summary
 
 

@@ -10,10 +10,11 @@ import time
 import pytest
 
 from reknit.events import JobFinished, JobSubmitted, WorldChanged
-from reknit.job.status.cluster import NodeStatus
+from reknit.job.status.cluster import NodeStatus, WorkerStatus
 from reknit.job.status.json_report import (
     ABSENT,
     RUNNING,
+    Liveness,
     liveness_without_heartbeats,
     status_report,
 )
@@ -76,6 +77,25 @@ def test_interrupted_job_is_not_reported_as_waiting() -> None:
         "interrupted",
         "no process of the job is running",
     )
+
+
+@pytest.mark.parametrize(
+    ("liveness", "state"), [(ABSENT, "lost"), (Liveness("unknown"), "active"), (RUNNING, "active")]
+)
+def test_workers_are_lost_only_if_the_job_is_interrupted(liveness: Liveness, state: str) -> None:
+    status = job(a=True)
+    status.workers["a-0"] = WorkerStatus("a-0", 1, "a", state="active")
+    status.workers["a-1"] = WorkerStatus("a-1", 1, "a", state="finished")
+    workers = status_report(status, liveness, time.monotonic())["workers"]
+    assert [worker["state"] for worker in workers] == [state, "finished"]
+
+
+def test_dashboard_shows_only_the_workers_of_an_exited_launcher_as_lost() -> None:
+    status = job(a=True, b=True)
+    for node in "ab":
+        status.workers[f"{node}-0"] = WorkerStatus(f"{node}-0", 1, node, state="active")
+    status.mark_launchers_exited(["a"])
+    assert [worker.state for worker in status.workers.values()] == ["lost", "active"]
 
 
 def test_job_is_not_interrupted_when_a_node_responds() -> None:
