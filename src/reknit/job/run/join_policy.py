@@ -183,8 +183,10 @@ def _admit(job: str, spec: JobSubmitted, joining: JoiningNode, live_nodes: Colle
     can_wait_as_spare = spec.mode == "restart" and max(spec.max_nodes, spec.allocated_nodes) > 1
     if len(live_nodes) >= limit and not like_torchrun and not can_wait_as_spare:
         raise UsageError(
-            f"job {job!r} is full: {len(live_nodes)} of {limit} nodes have joined ({listed})",
-            hint="to allow more nodes, start the job with a larger MAX in --nnodes MIN:MAX",
+            f"job {job!r} is already running and is full: {len(live_nodes)} of {limit} nodes have "
+            f"joined ({listed})",
+            hint="to start a second job, choose another name with --job; to allow more nodes, "
+            "start the job with a larger MAX in --nnodes MIN:MAX",
         )
     return node
 

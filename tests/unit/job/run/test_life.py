@@ -273,6 +273,13 @@ def test_node_limit_includes_spares(spares: int, nproc: int, most: int) -> None:
         decision(live, alive=names)
 
 
+def test_second_start_of_a_full_job_is_told_how_to_run_another_job() -> None:
+    alone = spec("r1", max_nodes=1)
+    with pytest.raises(UsageError, match="already running and is full") as raised:
+        decision(alone, alive="a", mine=alone)
+    assert "--job" in raised.value.hint
+
+
 def test_single_node_job_admits_a_spare_only_if_the_scheduler_has_allocated_one() -> None:
     alone = spec("r1", mode="restart", max_nodes=1)
     with pytest.raises(UsageError, match="is full"):
