@@ -109,7 +109,8 @@ async def _reply_with_status(runner: Runner[View], request: bytes) -> bytes:
 
 def _record_trace(job: str, trace: RecoveryTrace) -> None:
     """Record the spans of an incident that only the model knows. Other processes add their work."""
-    incident, phases = trace.incident, trace.phases
+    period = trace.period
+    incident = period.incident
     attributes: dict[str, telemetry.Value] = {
         "job": job,
         "cause": incident.cause,
@@ -120,13 +121,14 @@ def _record_trace(job: str, trace: RecoveryTrace) -> None:
         attributes["repeated_steps"] = incident.repeated_steps
     root = telemetry.Root(
         f"incident ({incident.kind})",
-        at=_nanoseconds(phases[0].start),
+        at=_nanoseconds(period.start),
         error=incident.cause if incident.kind in FAILURES else "",
         attributes=attributes,
         named=trace.name,
     )
-    root.end(_nanoseconds(max(phases[-1].end, incident.first_step_at or 0)))
-    for span in phases:
+    phases_end = period.spans[-1].end if period.spans else period.start
+    root.end(_nanoseconds(max(phases_end, incident.first_step_at or 0)))
+    for span in period.spans:
         if span.phase not in _OMITTED_PHASES[trace.mode]:
             name = span.phase.replace("_", " ")
             start, end = _nanoseconds(span.start), _nanoseconds(span.end)

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from reknit.bus.reducer_types import Decision, Publication, ReducerInput
 from reknit.events import Alert, AnyHeartbeat, Event, NodesRequested
 from reknit.job.status.alerts import AlertType
-from reknit.job.status.incidents import FAILURES, Incident, PhaseSpan
+from reknit.job.status.incidents import FAILURES, Period
 
 from . import autoscaler
 from .alerting import Finding, Notification
@@ -38,8 +38,7 @@ class RecoveryTrace:
 
     name: str  # Determines the trace ID.
     mode: str
-    incident: Incident = field(compare=False)
-    phases: list[PhaseSpan] = field(compare=False)
+    period: Period = field(compare=False)
 
 
 def decide(view: View, item: ReducerInput) -> Decision[View]:
@@ -96,9 +95,9 @@ def _apply_event(view: View, event: Event, item: ReducerInput) -> tuple[object, 
     view.traced_incidents += len(ended)
     if ended and item.live:
         actions += [
-            RecoveryTrace(name, status.mode, incident, phases)
-            for name, incident, phases in timeline.recoveries(ended)
-            if incident.has_trace(status.mode)
+            RecoveryTrace(period.incident.trace_name, status.mode, period)
+            for period in timeline.recoveries(ended)
+            if period.incident.has_trace(status.mode)
         ]
     # Of several monitors, only the one whose request was stored calls its provider.
     if isinstance(event, NodesRequested) and event.decided_by == view.instance_id and status.spec:

@@ -57,7 +57,7 @@ from reknit.events.worker import FailureCause
 from reknit.job.run.history import describe_report
 
 from .cluster import Cluster
-from .incidents import FAILURES, Costs, Incident, Kind, Period, PhaseSpan, divide, trace_name
+from .incidents import FAILURES, Costs, Incident, Kind, Period, divide, trace_name
 
 MAX_INCIDENTS = 1500  # Beyond this number, the oldest third remains only in `Timeline.archive`.
 # Seconds within which a working membership service reacts to the death of a worker.
@@ -177,16 +177,16 @@ class Timeline:
             return self._attempt.recovery.number
         return self.incident.number
 
-    def recoveries(self, numbers: range) -> list[tuple[str, Incident, list[PhaseSpan]]]:
-        """Return the trace name and the phases of each listed incident among `numbers`."""
+    def recoveries(self, numbers: range) -> list[Period]:
+        """Return the listed incidents among `numbers`. A very short one may have no phases."""
         # The preceding incident determines where the first one starts.
         incidents = [
             incident for incident in self.incidents if incident.number >= numbers.start - 1
         ]
         return [
-            (period.incident.trace_name, period.incident, period.spans)
+            period
             for period in divide(incidents, self.ended or self.last_event_at, self._outages, None)
-            if period.incident.number in numbers and period.incident.is_listed and period.spans
+            if period.incident.number in numbers and period.incident.is_listed
         ]
 
     def apply(self, event: Event, cluster: Cluster, at: float) -> None:

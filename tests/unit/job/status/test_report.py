@@ -200,8 +200,8 @@ def test_failure_is_divided_into_its_phases_and_compilation_counts_as_setup() ->
     assert report["goodput"] == pytest.approx(200 / 260)
     assert report["nodes"] == [{"node": "b", "failures": 1, "seconds": 33}]
     timeline = job.status.timeline
-    ((_, _, spans),) = timeline.recoveries(range(timeline.count_ended()))
-    assert [(span.phase, span.seconds) for span in spans] == [
+    (period,) = timeline.recoveries(range(timeline.count_ended()))
+    assert [(span.phase, span.seconds) for span in period.spans] == [
         (phase["phase"], phase["seconds"]) for phase in incident["phases"]
     ]
 
@@ -532,6 +532,19 @@ def test_steps_whose_records_were_lost_count_as_training(resume: Event, evidence
     job.at(66, resume)
     job.at(1005, evidence)
     assert seconds(job.report(now=1005)) == {"training": 1000, "detection": 2, "restoring": 3}
+
+
+@pytest.mark.parametrize("has_record", [False, True])
+def test_recovery_without_a_measurable_loss_is_still_traced(has_record: bool) -> None:
+    job = Job("ring")
+    job.start(0)
+    if has_record:  # The ten steps without a record explain all the time until the failure.
+        job.commit(50, 0, 49, 1, timed=49)
+    job.world(60, "a", removed=("b",), evidence=(Evidence("b", "exit", "b"),))
+    job.at(60.5, RingRecovered("a", 2, 60, 0.5))
+    assert job.report(now=61)["incidents"][0]["phases"] == []
+    timeline = job.status.timeline
+    assert len(timeline.recoveries(range(timeline.count_ended()))) == 1
 
 
 def job_with_failures(count: int) -> Job:

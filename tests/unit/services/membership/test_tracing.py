@@ -26,7 +26,7 @@ def monitored(log: Iterable[Event]) -> tuple[dict[str, str], dict[str, str]]:
         for action in decision.actions:
             if isinstance(action, monitor.RecoveryTrace):
                 assert action.name not in roots
-                roots[action.name] = action.incident.kind
+                roots[action.name] = action.period.incident.kind
     return roots, alerts
 
 
