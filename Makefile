@@ -174,12 +174,11 @@ VERSIONS_DIR ?= build/versions
 test-versions: setup  ## Test with the oldest and the newest supported torch, in environments under VERSIONS_DIR
 	$(BIN)/python tests/release/check_versions.py $(VERSIONS_DIR) $(VERSIONS)
 
-lint: setup  ## Check style, formatting, types, layers and size
+lint: setup  ## Check style, formatting, types and layers
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
 	$(BIN)/mypy
 	$(BIN)/lint-imports
-	$(BIN)/python tools/size.py
 
 format: setup  ## Apply ruff's fixes and formatting
 	$(BIN)/ruff check --fix

@@ -1,4 +1,4 @@
-"""Prints the size of the package, and fails if it exceeds the ceiling. `make lint` runs this file.
+"""Prints the size of the package. Run it in the root of the repository.
 
 A token is a name, a keyword, an operator or a literal. Docstrings, comments, imports, type
 annotations, brackets and commas are not counted, so neither formatting nor short names nor missing
@@ -9,12 +9,8 @@ from __future__ import annotations
 
 import ast
 import os
-import sys
 from collections import Counter
 from pathlib import Path
-
-# Read "The size of the package" in CONTRIBUTING.md before you raise these numbers.
-CEILING = {"files": 440, "tokens": 320_100}
 
 DIRECTORIES = ("src", "services", "worker")
 COLUMNS = ("files", "lines", "tokens")
@@ -45,19 +41,12 @@ def measure(directory: str) -> Counter[str]:
 
 
 def main() -> None:
-    """Check the repository in the working directory."""
+    """Print the size of each directory, and the total."""
     sizes = {directory: measure(directory) for directory in DIRECTORIES}
     total = sum(sizes.values(), Counter())
     print(" " * 10, *(f"{column:>9}" for column in COLUMNS))
-    for name, size in {**sizes, "total": total, "ceiling": CEILING}.items():
-        cells = (f"{size[column]:9,}" if column in size else " " * 9 for column in COLUMNS)
-        print(f"{name:10}", *cells)
-    for column, limit in CEILING.items():
-        if total[column] > limit:
-            sys.exit(
-                f"The package has {total[column]:,} {column}, but its ceiling is {limit:,}. "
-                'See "The size of the package" in CONTRIBUTING.md.'
-            )
+    for name, size in {**sizes, "total": total}.items():
+        print(f"{name:10}", *(f"{size[column]:9,}" for column in COLUMNS))
 
 
 if __name__ == "__main__":

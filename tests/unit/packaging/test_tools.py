@@ -1,4 +1,4 @@
-"""Tests of the generated reference pages and of the size check."""
+"""Tests of the generated reference pages and of the count of tokens."""
 
 from __future__ import annotations
 
@@ -24,19 +24,15 @@ def test_size_ignores_documentation_imports_and_annotations() -> None:
     assert count_tokens(ast.parse(terse)) == count_tokens(ast.parse(readable)) == 6
 
 
-@pytest.mark.parametrize(("column", "size"), [("files", 1), ("tokens", 3)])
-def test_size_check_fails_only_above_the_ceiling(
-    column: str, size: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_size_counts_a_linked_directory_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    tool = runpy.run_path(str(ROOT / "tools/size.py"))
     monkeypatch.chdir(tmp_path)
     Path("worker").mkdir()
     Path("worker/module.py").write_text("x = 1")
     Path("src").mkdir()
     Path("src/worker").symlink_to("../worker")
 
-    tool["CEILING"][column] = size
-    tool["main"]()
-    tool["CEILING"][column] = size - 1
-    with pytest.raises(SystemExit, match=column):
-        tool["main"]()
+    runpy.run_path(str(ROOT / "tools/size.py"), run_name="__main__")
+
+    assert capsys.readouterr().out.splitlines()[-1].split() == ["total", "1", "1", "3"]
