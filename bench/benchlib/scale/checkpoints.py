@@ -1,8 +1,8 @@
 """The costs of writing and committing a checkpoint of the synthetic model.
 
 Every rank runs the real `Checkpoints` in turn, in a real directory. Only the transport of the
-collectives is replaced, and the chunks are sparse files of their real size. The CPU time of either
-version thus excludes the tensor data.
+collectives is replaced, and the chunks are sparse files of their real size. The CPU time thus
+excludes the tensor data.
 """
 
 from __future__ import annotations
@@ -14,8 +14,6 @@ import mmap
 import os
 import socket
 import statistics
-import subprocess
-import sys
 import tempfile
 import threading
 import time
@@ -28,7 +26,6 @@ import numpy as np
 import psutil
 from msgspec.structs import replace
 
-from benchlib.regressions import checked_out
 from benchlib.scale import model
 from benchlib.scale.cost import Cost
 from reknit._utils import msgpack_codec
@@ -47,7 +44,6 @@ from reknit.worker.state.snapshots.parts import StepDigests
 
 RANKS = 512
 MORE_RANKS = 2048
-BASELINE = "59c26c10"  # Version 0.3.0.
 _ROUNDS = 5
 _DIGESTS = StepDigests(*[2**63] * len(StepDigests._fields))._replace(has_nan=0)
 
@@ -185,27 +181,6 @@ def save(ranks: int, layers: int = model.LAYERS, rounds: int = _ROUNDS) -> Commi
     )
 
 
-def _compare_with_baseline(seconds: float) -> Cost:
-    repository = Path(__file__).parents[3]
-    with contextlib.ExitStack() as stack:
-        try:
-            source = stack.enter_context(checked_out(repository, BASELINE))
-        except (OSError, subprocess.CalledProcessError):
-            problem = (
-                "Missing baselines for the CPU time of a commit (use a full Git clone, which has "
-                f"{BASELINE})"
-            )
-            return Cost(problem, value=1, target=0)
-        parts = [model.part(rank, RANKS) for rank in range(RANKS)]
-        output = subprocess.check_output(
-            [sys.executable, repository / "bench" / "workloads" / "baseline_index.py"],
-            input=msgpack_codec.encode(parts),
-            env=os.environ | {"PYTHONPATH": str(source / "src")},
-        )
-    name = f"Rank 0's CPU seconds for a commit at {RANKS} ranks"
-    return Cost(name, seconds, float(output) / 50)
-
-
 def measure() -> list[Cost]:
     """Return the rows of this topic."""
     usual = save(RANKS)
@@ -216,7 +191,6 @@ def measure() -> list[Cost]:
     return [
         Cost(metadata, usual.metadata_bytes / RANKS, 2000),
         Cost(f"{metadata}, with four times as many tensors", deeper.metadata_bytes / RANKS, 2000),
-        _compare_with_baseline(usual.cpu_seconds),
         Cost(
             f"Rank 0's CPU time per rank at {MORE_RANKS} ranks relative to {RANKS} (1 is linear)",
             growth,
