@@ -271,7 +271,7 @@ def node_row(node: dict[str, Any], now: float) -> dict[str, Any]:
         for key in ("node", "host", "state", "workers", "members", "restarts", "flaps")
     }
     cells |= {"quarantined until": "", "seen": "", "reason": node["reason"]}
-    until = max(node["held_until"], node["quarantined_until"])
+    until = node["quarantined_until"]
     if until > now and node["state"] != "gone":
         cells["quarantined until"] = f"{format_time(until, '%T')} ({until - now:.0f} s)"
     if node["silent"] is not None:

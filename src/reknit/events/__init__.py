@@ -168,8 +168,8 @@ STABLE_EVENTS: tuple[type[Event], ...] = (
 )
 """The events that external subscribers may rely on.
 
-Their tags never change, their fields are never removed, renamed or given another type, and a new
-field has a default. tests/unit/events/test_wire_format.py checks this against stored bytes.
+A new field has a default. A tag or a field is removed, renamed or given another type only with an
+upgrade step in CHANGELOG.md, and stored events must still open afterward.
 """
 
 

@@ -465,15 +465,14 @@ def describe_nodes(
                 reason = "the run has finished"
             gone_at = node.last_event_at
         workers = [] if state == "gone" else status.live_workers(name)
-        until = {cause: quarantine.until for cause, quarantine in node.quarantines.items()}
+        quarantine_ends = [quarantine.until for quarantine in node.quarantines.values()]
         details = {
             "labels": dict(node.labels),
             "state": state,
             "reason": reason,
             "workers": sum(worker.state != "refused" for worker in workers),
             "members": member_nodes.count(name),
-            "held_until": until.get("flapping", 0.0),
-            "quarantined_until": until.get("failing", 0.0),
+            "quarantined_until": max(quarantine_ends, default=0.0),
             "seen": node.last_event_at,
             "silent": _silence(node, now),
             "gone_at": gone_at,

@@ -194,7 +194,11 @@ def test_quarantine_shows_reason_and_expiry() -> None:
         quarantined("a", "flapping", 2000.0),
     )
     (a,) = describe_nodes(status, wall=1990.0)
-    assert (a["state"], a["held_until"], a["reason"]) == ("quarantined", 2000.0, "node is flapping")
+    assert (a["state"], a["quarantined_until"], a["reason"]) == (
+        "quarantined",
+        2000.0,
+        "node is flapping",
+    )
     assert node_row(a, 1990.0)["state"] == "quarantined"
     assert "(10 s)" in str(node_row(a, 1990.0)["quarantined until"])
     status.apply(quarantined("a", "failing", 3000.0), 9.0, 1009.0)
