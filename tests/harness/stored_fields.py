@@ -1,0 +1,39 @@
+"""Lists the names under which the imported release stores manifests and events.
+
+As a script, it prints them. It then runs with the code of earlier releases.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+
+from msgspec import inspect
+
+from reknit.checkpoint.manifest import Manifest
+from reknit.events import Event, kind_of
+
+
+def stored_fields() -> dict[str, dict[str, bool]]:
+    """Map `manifest` and each kind of event to its field paths, and whether each is required."""
+    types = {"manifest": Manifest} | {kind_of(event): event for event in Event.__subclasses__()}
+    return {name: dict(_paths(inspect.type_info(types[name]), "")) for name in sorted(types)}
+
+
+def _paths(kind: inspect.Type, prefix: str) -> Iterator[tuple[str, bool]]:
+    if hasattr(kind, "fields"):
+        is_array = isinstance(kind, inspect.NamedTupleType) or getattr(kind, "array_like", False)
+        for position, field in enumerate(kind.fields):
+            # An array stores only positions. Their names reveal that two fields have been swapped.
+            path = prefix + (f"{position}:" if is_array else "") + field.encode_name
+            yield path, field.required
+            yield from _paths(field.type, f"{path}.")
+    for attribute in ("type", "item_type", "value_type"):
+        if hasattr(kind, attribute):
+            yield from _paths(getattr(kind, attribute), prefix)
+    for member in (*getattr(kind, "types", ()), *getattr(kind, "item_types", ())):
+        yield from _paths(member, prefix)
+
+
+if __name__ == "__main__":
+    print(json.dumps(stored_fields(), indent=1))
