@@ -84,6 +84,7 @@ nav:
       - reference/alerts.md
       - reference/metrics.md
       - reference/report.md
+      - reference/stored-formats.md
       - glossary.md
   - Design:
       - architecture.md

@@ -115,7 +115,9 @@ class AlertTimers:
         releases = {}
         for key, alert in status.alerts.items():
             active = _TYPES.get((alert.alert, alert.variant))
-            if active is None:  # Another version of reknit raised it, so no rule would clear it.
+            # No rule clears an alert that only an earlier release has, such as the variant `left`
+            # of `bad-node` in a log of 0.5.0.
+            if active is None:
                 events.append(_cleared(alert, "resolved"))
                 continue
             if key in due and _PRECEDENCE[due[key].alert] > _PRECEDENCE[active]:

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 from reknit._utils import log
 from reknit._utils.errors import ReknitError
+from reknit._utils.version import VERSION
 from reknit.bus.bus import Bus
-from reknit.bus.service import package_version
 from reknit.deploy.service_health import ServiceWatcher
 from reknit.job.sampling.step_time_histogram import LAST_BUCKET, bound
 from reknit.job.status.cluster import GONE
@@ -231,7 +231,7 @@ class Sources:
                     yield metric
 
     def _samples(self) -> Samples:
-        yield "build_info", 1, package_version()
+        yield "build_info", 1, VERSION
         for job, view in self.views().items():
             summary = report(view.status, self.clock())
             for name, value, *labels in (

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from . import errors
+from ._utils import version as _version
 
 if TYPE_CHECKING:
     from .checkpoint.export import load
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
     from .worker.state.accumulation import accumulation_steps
     from .worker.state.api import State
 
-    __version__: str
+__version__: str = _version.VERSION
 
 __all__ = [
     "GradientNoise",
@@ -58,10 +59,6 @@ def __getattr__(name: str) -> Any:
         import importlib  # noqa: PLC0415
 
         return getattr(importlib.import_module(_LAZY_IMPORTS[name]), name)
-    if name == "__version__":
-        from importlib.metadata import version  # noqa: PLC0415
-
-        return version("reknit")
     raise AttributeError(f"module 'reknit' has no attribute {name!r}")
 
 

@@ -174,7 +174,7 @@ class CheckpointError(ReknitError):
 
 
 class UnsupportedFormat(UsageError):
-    """A checkpoint is intact, but was written by a version of reknit with another format.
+    """A checkpoint or other stored data is intact, but has the format of another release.
 
     This is not a `CheckpointError`, so that the code which skips or deletes damaged checkpoints
     does not handle it.

@@ -18,7 +18,6 @@ later. A job whose reducer never raises needs neither a rebuild nor a backup.
 from __future__ import annotations
 
 import asyncio
-import importlib.metadata
 import itertools
 import json
 import math
@@ -33,7 +32,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from copy import deepcopy
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 from reknit import telemetry
@@ -42,6 +41,7 @@ from reknit._utils.background_tasks import Tasks, until_next_period, wait_for_ev
 from reknit._utils.errors import ReknitError
 from reknit._utils.formatting import format_count
 from reknit._utils.processes import resident_bytes
+from reknit._utils.version import VERSION
 from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
 from reknit.events import AnyHeartbeat, JobExpired, JobFinished, JobSubmitted, StepsCommitted
 from reknit.events.subjects import service_subject
@@ -577,7 +577,6 @@ class Runner(Generic[S]):
         service = self._service
         name = f"reknit-{service.name}"
         instance = secrets.token_hex(5)
-        version = package_version()
 
         async def describe(operation: str, _request: bytes) -> bytes:
             status, reason = self.health
@@ -593,7 +592,7 @@ class Runner(Generic[S]):
                 "type": f"io.nats.micro.v1.{operation.lower()}_response",
                 "name": name,
                 "id": instance,
-                "version": version,
+                "version": VERSION,
                 "description": service.about,
                 "metadata": {
                     "node": socket.gethostname(),
@@ -621,12 +620,6 @@ async def _take_turns(apply: Callable[[Received], None], events: Iterable[Receiv
         if (elapsed := time.monotonic() - started) > _TURN_SECONDS:
             await asyncio.sleep(elapsed)
             started = time.monotonic()
-
-
-@cache
-def package_version() -> str:
-    """Return reknit's version. A service reads it at its start, because a disk may hang later."""
-    return importlib.metadata.version("reknit")
 
 
 def _stream_of(received: Received) -> str:

@@ -31,6 +31,7 @@ from reknit._utils.errors import (
     StaleWorld,
     UsageError,
 )
+from reknit._utils.formats import FIRST_FORMAT, refuse_newer
 from reknit.events.subjects import LEDGER_SUBJECT, LIVE, ROOT, STORED_SUBJECTS
 
 from .connection import Connection, RequestError
@@ -60,6 +61,7 @@ _STARTUP_SECONDS = 2.0  # The time that a broker may take to open its store.
 _LEADER_SETTLE_SECONDS = 10
 _CLUSTER_REPLICAS = 3  # The default, which tolerates the loss of one broker.
 _REPLICAS_KEY = "reknit-replicas"  # In a stream's metadata: the creator's request, or `auto`.
+_FORMAT_KEY = "reknit-format"  # In a stream's metadata. It also covers the stream's messages.
 _UNLIMITED = (-1,)
 
 _log = log.get("event_log")
@@ -93,6 +95,12 @@ LEDGER = StreamSpec(
     discard="old",
     byte_limits=(4 << 30, 256 << 20, 16 << 20, 1 << 20),
 )
+
+
+def check_stream_format(config: Json, location: object) -> None:
+    """Raise `NewerFormat` if a later release has written the stream with this configuration."""
+    found = int(config.get("metadata", {}).get(_FORMAT_KEY, FIRST_FORMAT))
+    refuse_newer(f"the stream {config['name']} at {location}", found)
 
 
 class Stream:
@@ -320,11 +328,11 @@ class Stream:
         known_seq = self.last_seen_seq
         try:
             info = await self._find() or await self._create()
+            self._validate(info["config"])  # A stream of another format must not be replaced.
             if info["config"]["name"] == self.name and await self._is_outdated(info, known_seq):
                 await self._delete_outdated()
                 info = await self._create()
             self.clock_offset = parse_timestamp(info.get("ts", "")) - time.monotonic()
-            self._validate(info["config"])
             await self._add_replicas(info["config"])
         except BaseException as error:
             self.mark_for_check()
@@ -385,13 +393,8 @@ class Stream:
             raise RequestError(f"failed to delete the stream {self.name}: {refused}") from refused
 
     def _validate(self, config: Json) -> None:
+        check_stream_format(config, self.connection.url)
         subjects = config.get("subjects", ())
-        if f"{ROOT}.*.shards.>" in subjects:  # Until 0.3.0, the event log contained the ledger.
-            raise UsageError(
-                f"the broker at {self.connection.url} has the event log of an older reknit",
-                hint="once its jobs have stopped, delete the `broker` directories in the state "
-                f"directory, or the stream {config['name']} on your own broker",
-            )
         if missing := set(self._spec.subjects).difference(subjects):
             problem = f"does not store {', '.join(sorted(missing))}"
         elif config.get("republish", {}).get("dest") != f"{LIVE}.>":
@@ -400,7 +403,8 @@ class Stream:
             return
         raise ReknitError(
             f"the stream {config['name']} at {self.connection.url} exists, but {problem}",
-            hint="use a broker on which reknit can create this stream itself",
+            hint="use a broker on which reknit can create this stream itself, or delete the stream "
+            "once its jobs have stopped; for reknit's own broker, delete its `broker` directory",
         )
 
     def _raise_if_unsupported(self, error: RequestError | JetStreamError) -> None:
@@ -469,7 +473,10 @@ class Stream:
                 "duplicate_window": int(DUPLICATE_WINDOW * SECOND),
                 "republish": {"src": ">", "dest": f"{LIVE}.>"},
                 "allow_direct": True,
-                "metadata": {_REPLICAS_KEY: str(self._requested_replicas or "auto")},
+                "metadata": {
+                    _FORMAT_KEY: str(FIRST_FORMAT),
+                    _REPLICAS_KEY: str(self._requested_replicas or "auto"),
+                },
             }
             await self._create_stream(name, config, spec.byte_limits)
         # From now on, the broker rejects any other name, because the subjects are in use.

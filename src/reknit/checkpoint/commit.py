@@ -33,6 +33,7 @@ from msgspec.structs import replace
 
 from reknit._utils.atomic_file import make_directory, sync_directory
 from reknit._utils.errors import CheckpointError
+from reknit._utils.formats import check_format
 from reknit.events import JobSubmitted
 from reknit.job.run import terms
 from reknit.job.run.terms import RunRecord
@@ -350,6 +351,7 @@ class RunRecords:
         for term, path in _numbered(self._leases, _LEASE):
             if term >= since_term and (data := read_if_exists(path)) is not None:
                 try:
+                    check_format(data, path)
                     leases[path.name] = msgspec.json.decode(data, type=terms.LauncherLease)
                 except msgspec.DecodeError:
                     leases[path.name] = None
@@ -389,8 +391,10 @@ class RunRecords:
         action = f"read the record of a run, {path}"
         with trying_to(action, "make the file readable, and repeat the command"):
             data = read_if_exists(path)
+        if data is None:
+            return None
         try:
-            return None if data is None else msgspec.convert(json.loads(data), RunRecord)
+            return msgspec.convert(json.loads(check_format(data, path)), RunRecord)
         except (ValueError, msgspec.ValidationError) as error:
             raise CheckpointError(
                 f"failed to {action}: {error}",

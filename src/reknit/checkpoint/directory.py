@@ -25,6 +25,7 @@ import xxhash
 
 from reknit._utils.atomic_file import TEMP_SUFFIX, DurableFile, sync_directory
 from reknit._utils.errors import MALFORMED, CheckpointError, UnsupportedFormat
+from reknit._utils.formats import check_format
 from reknit.job.run.history import RecordedChange
 from reknit.job.run.terms import is_late
 
@@ -93,7 +94,7 @@ def read_manifest(path: StoragePath) -> Manifest:
     except CheckpointError as error:
         raise CheckpointError(f"invalid checkpoint {path.name}: {error}") from error
     except UnsupportedFormat as error:
-        raise UnsupportedFormat(f"failed to read {path}: {error}", hint=error.hint) from error
+        raise type(error)(f"failed to read {path}: {error}", hint=error.hint) from error
     if manifest.directory != path.name:
         raise CheckpointError(f"{path.name}: its manifest belongs to {manifest.directory}")
     return manifest
@@ -255,7 +256,7 @@ def read_changes(job_directory: StoragePath) -> list[RecordedChange]:
         if data is None:
             return changes
         try:
-            changes.append(msgspec.json.decode(data, type=RecordedChange))
+            changes.append(msgspec.json.decode(check_format(data, path), type=RecordedChange))
         except MALFORMED as error:
             raise CheckpointError(
                 f"the record of a rollback or skip, {path}, is damaged: {error}",
@@ -432,8 +433,11 @@ def _unused_base_files(job_directory: StoragePath, names: set[str]) -> set[str]:
     known = {manifest.directory for manifest in manifests}
     for path in directories:
         # Without a readable manifest, a checkpoint may need any of the files.
-        if path.name not in known and any(is_checkpoint_file(one.name) for one in children(path)):
-            return set()
+        if path.name not in known:
+            files = [file.name for file in children(path)]
+            # The data files of another format may have any names.
+            if MANIFEST in files or any(map(is_checkpoint_file, files)):
+                return set()
     return names.difference(*(manifest.base_files for manifest in manifests))
 
 

@@ -13,6 +13,7 @@ from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from reknit._utils.errors import CheckpointError, UnsupportedFormat, UsageError
+from reknit._utils.formats import NewerFormat
 
 from .manifest import DirectoryName, Manifest, parse_directory, run_of
 
@@ -97,6 +98,11 @@ def check_formats(listed: Iterable[Listed]) -> None:
     for item in listed:
         if item.format_error is not None:
             raise item.format_error
+
+
+def check_not_newer(listed: Iterable[Listed]) -> None:
+    """Raise `NewerFormat` if a later release has written one of these checkpoints."""
+    check_formats(item for item in listed if isinstance(item.format_error, NewerFormat))
 
 
 def ancestry(manifests: Iterable[Manifest], *runs: str) -> frozenset[str]:
@@ -241,7 +247,8 @@ def candidates(listed: Sequence[Listed], selection: RunSelection = LATEST_RUN) -
     depths = {owner: len(ancestry(manifests, owner)) for owner in owners & runs}
     if resume_from is Resume.LATEST:
         # A run whose manifests are all unreadable may be the latest. Include it, so that the
-        # problem is reported. Its format is an error only if the job has no readable checkpoint.
+        # problem is reported. An older format is an error only if no checkpoint is readable.
+        check_not_newer(eligible)
         runs |= owners - {manifest.run for manifest in manifests}
         if not manifests:
             check_formats(eligible)

@@ -18,15 +18,24 @@ import msgspec
 import xxhash
 
 from reknit._utils.errors import MALFORMED, CheckpointError, UnsupportedFormat
+from reknit._utils.formats import check_format, format_of, refuse_newer
+from reknit._utils.version import VERSION
 from reknit.events import Record, RunConfiguration
 from reknit.job.sampling.sample_order import known_schedule
 
-FORMAT = 4  # Increase this whenever the code can no longer read existing checkpoints.
+FORMAT = 4  # It also covers the other files in a checkpoint's directory, and those in `BASE`.
 MANIFEST = "manifest.json"
 PIN = "pinned"
 BASE = "base"  # The directory of a job's frozen weights.
 INDEX_NUMBER = -1  # File number of a checkpoint's index. Chunks are numbered from 0.
 
+_SOURCE = "the checkpoint"
+# The code that reads each earlier format. No release has written the formats 2 and 3.
+_EXPORTERS = {
+    1: "reknit 0.3.0",
+    2: "commit 46a50850b of reknit (between 0.3.0 and 0.4.0)",
+    3: "commit 07a0274f4 of reknit (between 0.3.0 and 0.4.0)",
+}
 _DIRECTORY_PATTERN = re.compile(r"step-(\d{8,})-([A-Za-z0-9][A-Za-z0-9_-]*)")
 _FILE_PATTERN = re.compile(
     r"(?:chunk-\d{5,}|index)-[A-Za-z0-9][A-Za-z0-9_-]*\.(?:safetensors|msgpack)"
@@ -224,14 +233,8 @@ def draft_manifest(
     )
 
 
-class _Version(msgspec.Struct):
-    """The only field that the manifests of all formats have in common."""
-
-    format: int
-
-
-class _Envelope(msgspec.Struct):
-    hash: str
+class _Envelope(msgspec.Struct, kw_only=True):
+    hash: object = None  # Its type must not hide the number of a later format.
     manifest: msgspec.Raw
 
 
@@ -245,21 +248,23 @@ def encode_manifest(manifest: Manifest) -> bytes:
 def decode_manifest(data: bytes) -> Manifest:
     """Parse and validate a manifest, or raise `CheckpointError` or `UnsupportedFormat`."""
     try:
-        envelope = msgspec.json.decode(data, type=_Envelope)
+        envelope = msgspec.json.decode(check_format(data, _SOURCE, FORMAT), type=_Envelope)
         body = bytes(envelope.manifest)
+        version = format_of(body)
+        # A later format may have another kind of hash, so a mismatch does not prove damage. The
+        # number itself is damaged if the hash matches with the current number in its place.
+        repaired = body.replace(b'"format":%d' % version, b'"format":%d' % FORMAT)
+        if xxhash.xxh3_128_hexdigest(repaired) != envelope.hash:
+            refuse_newer(_SOURCE, version, FORMAT)
         if xxhash.xxh3_128_hexdigest(body) != envelope.hash:
             raise CheckpointError(f"{MANIFEST} is damaged: its hash does not match its contents")
-        version = msgspec.json.decode(body, type=_Version).format
         if version != FORMAT:
-            export_hint = (
-                "add --resume never to start at step 0. To keep the weights, run `reknit "
-                "checkpoints export` with the version of reknit that wrote them, and load the "
-                "result in the script; use --format dcp for a sharded model"
-            )
             raise UnsupportedFormat(
-                f"the checkpoint has format {version}, but this version of reknit reads only "
-                f"format {FORMAT}",
-                hint="upgrade reknit" if version > FORMAT else export_hint,
+                f"{_SOURCE} has format {version}, but reknit {VERSION} supports only format "
+                f"{FORMAT}",
+                hint="add --resume never to start at step 0. To keep the weights, run `reknit "
+                f"checkpoints export` with {_EXPORTERS[version]}, and load the result in the "
+                "script; use --format dcp for a sharded model",
             )
         manifest = msgspec.json.decode(body, type=Manifest)
     except MALFORMED as error:

@@ -22,6 +22,7 @@ from typer.core import TyperGroup
 from reknit._utils import output
 from reknit._utils.errors import ReknitError, UsageError
 from reknit._utils.non_utf8_text import pass_through_bytes
+from reknit._utils.version import VERSION
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
 from reknit.config.settings import Settings, get_help_text
@@ -112,9 +113,7 @@ app = typer.Typer(
 
 def _version(requested: bool) -> None:
     if requested:
-        from importlib.metadata import version
-
-        output.data(f"reknit {version('reknit')}")
+        output.data(f"reknit {VERSION}")
         raise typer.Exit
 
 

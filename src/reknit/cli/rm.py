@@ -15,6 +15,8 @@ from typer import Argument, Option
 from reknit._utils import output
 from reknit._utils.errors import CheckpointError, StoreUnreachable, UnsupportedFormat, UsageError
 from reknit._utils.formatting import format_bytes, format_count
+from reknit.bus.streams import check_stream_format
+from reknit.checkpoint.commit import RunRecords
 from reknit.checkpoint.directory import (
     CLAIMS_DIRECTORY,
     RUN_RECORDS,
@@ -23,12 +25,15 @@ from reknit.checkpoint.directory import (
     delete_uncommitted,
     delete_unused_base,
     has_manifest,
+    read_changes,
     remove_directory,
 )
+from reknit.checkpoint.lineage import check_not_newer
 from reknit.checkpoint.local_cache import list_checkpoints, local_directory
 from reknit.checkpoint.manifest import BASE, MANIFEST, decode_manifest
 from reknit.checkpoint.storage import StoragePath, call_within, children, is_address, storage_path
 from reknit.config.home import Home, JobDirectory
+from reknit.deploy._nats_server_compat import stream_configs
 from reknit.deploy.control_plane import DASHBOARD_PORT_FILE
 from reknit.deploy.job_reader import local_job_directory
 from reknit.events.subjects import valid_name
@@ -63,8 +68,9 @@ def rm(
 ) -> None:
     """Delete a finished job's checkpoints and logs.
 
-    The command refuses a job that is running or has a pinned checkpoint. It keeps files that you
-    have stored next to the checkpoints, and does not follow symbolic links.
+    The command refuses a job that is running, has a pinned checkpoint, or has data in the format of
+    a later release. It keeps files that you have stored next to the checkpoints, and does not
+    follow symbolic links.
     """
     home = Home.at(resolve_and_export_settings().control.home)
     job = local_job_directory(home, valid_name(name, "job"), strict=True)
@@ -100,10 +106,19 @@ def rm(
 
 
 def _check_removable(job: JobDirectory, roots: Sequence[str]) -> None:
+    # Data of a later release may be pinned or in use in ways that this release cannot see.
+    job.check_formats()
+    for config in stream_configs(job.store):
+        check_stream_format(config, job.store)
     for root in roots:
+        with contextlib.suppress(CheckpointError):  # A damaged record can be deleted.
+            RunRecords.at(root, job.name).latest()
+            read_changes(storage_path(root) / job.name)
         if has_live_term(root, job.name, output.note) or job.is_in_use:
             raise _running_error(job.name)
-        for checkpoint in list_checkpoints(root, job.name):
+        listed = list_checkpoints(root, job.name)
+        check_not_newer(listed)
+        for checkpoint in listed:
             if checkpoint.pinned:
                 raise UsageError(
                     f"cannot delete job {job.name!r}: it has a pinned checkpoint",

@@ -9,8 +9,9 @@ from typer import Option
 
 from reknit._utils import output
 from reknit._utils.errors import UsageError
+from reknit._utils.formats import NewerFormat
 from reknit.bus.bus import Bus
-from reknit.config.home import Home, JobDirectory
+from reknit.config.home import Home, JobDirectory, RunFile
 from reknit.config.settings import Settings
 from reknit.deploy.job_reader import JobReader, build_status, read_broker, read_job
 from reknit.deploy.service_health import check_services
@@ -151,14 +152,20 @@ def _show_jobs(home: Home, *, as_json: bool) -> None:
     from .rm import format_size, size_on_disk
 
     def describe(directory: JobDirectory) -> dict[str, Any]:
-        runs = [run for run in directory.runs().nodes.values() if run.launcher.alive]
+        try:
+            record = directory.runs()
+            size = size_on_disk(directory)
+        except NewerFormat:
+            record = RunFile(job=directory.name, ended="written by a later release")
+            size = None
+        runs = [run for run in record.nodes.values() if run.launcher.alive]
         return {
             "job": directory.name,
             "nodes": sorted(run.node for run in runs),
-            "ended": "" if runs else directory.runs().ended or "interrupted",
+            "ended": "" if runs else record.ended or "interrupted",
             "script": runs[0].script if runs else "",
             "used": directory.last_used_at,
-            "bytes": size_on_disk(directory),
+            "bytes": size,
             "path": str(directory.path),
         }
 

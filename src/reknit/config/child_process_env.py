@@ -16,6 +16,7 @@ from typing import Any, Literal, TypeVar
 import msgspec
 
 from reknit._utils.errors import UsageError
+from reknit._utils.formats import FIRST_FORMAT
 from reknit._utils.non_utf8_text import from_json, to_json
 from reknit.events import GradientDtype, Mode
 
@@ -51,6 +52,7 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     job: str = "*"
     # The worker or node whose heartbeats this connection may publish. `-` stands for neither.
     member: str = "-"
+    format: int = FIRST_FORMAT
 
     def acting_as(self, role: str, job: str, member: str = "-") -> Endpoint:
         """Return a copy that connects with the permissions of one role in one job.

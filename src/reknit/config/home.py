@@ -39,6 +39,7 @@ import msgspec
 
 from reknit._utils.atomic_file import DurableFile
 from reknit._utils.errors import UsageError
+from reknit._utils.formats import FIRST_FORMAT, NewerFormat, check_format
 from reknit._utils.non_utf8_text import from_json, to_json
 from reknit.events.subjects import valid_name
 
@@ -46,6 +47,7 @@ from .child_process_env import Endpoint
 
 _NOT_RUNNING = -1  # The start time of a process that has exited.
 _FALLBACK_PREFIX = "reknit-fallback-"
+_RECORDS = ("endpoint.json", "run.json", "up.json", "broker/credentials.json")
 _F_OFD_SETLK = 37  # Builds of Python for old versions of glibc lack this constant of Linux.
 # A `struct flock` that requests an exclusive lock on a whole file.
 _WHOLE_FILE = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
@@ -101,6 +103,7 @@ class RunFile(msgspec.Struct, kw_only=True):
     checkpoint_dir: str = ""
     # The outcome of the job's latest run. Empty while `reknit run` is running, or if it was killed.
     ended: str = ""
+    format: int = FIRST_FORMAT
 
 
 @dataclasses.dataclass
@@ -121,6 +124,7 @@ class ControlDirectory:
 
     def make(self) -> None:
         """Create this directory and those for logs and traces, accessible only to the user."""
+        self.check_formats()
         try:
             for directory in (self.path, self.logs, self.traces):
                 directory.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -130,6 +134,12 @@ class ControlDirectory:
                 f"failed to create the directory {self.path}: {error.strerror or error}",
                 hint="set REKNIT_HOME to a writable directory",
             ) from error
+
+    def check_formats(self) -> None:
+        """Raise `NewerFormat` if a later release has written one of this directory's records."""
+        for name in _RECORDS:
+            with contextlib.suppress(OSError):  # The file's reader or writer reports it.
+                check_format((self.path / name).read_bytes(), self.path / name)
 
     def endpoint(self) -> Endpoint | None:
         """Return the broker's URL and credentials, or None if their file is missing or damaged."""
@@ -221,7 +231,7 @@ class JobDirectory(ControlDirectory):
     def runs(self) -> RunFile:
         """Return the contents of `run.json`, or an empty record if it is missing or damaged."""
         try:
-            return from_json(self.run_file.read_bytes(), RunFile)
+            return from_json(check_format(self.run_file.read_bytes(), self.run_file), RunFile)
         except (OSError, ValueError):
             return RunFile(job=self.name)
 
@@ -253,7 +263,10 @@ class JobDirectory(ControlDirectory):
     @property
     def running(self) -> bool:
         """Whether a launcher for this job is running on this machine."""
-        return any(node.launcher.alive for node in self.runs().nodes.values())
+        try:
+            return any(node.launcher.alive for node in self.runs().nodes.values())
+        except NewerFormat:
+            return False  # One such job must not prevent the listing of the others.
 
     @property
     def is_in_use(self) -> bool:
@@ -379,7 +392,7 @@ def write_lock_holder(fd: int, holder: str) -> None:
 def read_endpoint(file: Path) -> Endpoint | None:
     """Read a broker's URL and credentials, or return None if the file is missing or invalid."""
     try:
-        return from_json(file.read_bytes(), Endpoint)
+        return from_json(check_format(file.read_bytes(), file), Endpoint)
     except (OSError, ValueError):
         return None
 

@@ -6,8 +6,11 @@ raising that limit, run tests/integration/deploy/test_broker_storage.py, includi
 
 from __future__ import annotations
 
+import contextlib
+import json
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Any
 
 
 def has_known_layout(directory: Path) -> bool:
@@ -29,6 +32,16 @@ def log_files(directory: Path) -> list[Path]:
             blocks += [file for file in _entries(stream / "msgs") if file.suffix == ".blk"]
     blocks.sort(key=lambda file: int(file.stem))
     return [file.relative_to(directory) for file in (*metadata, *blocks)]
+
+
+def stream_configs(directory: Path) -> list[dict[str, Any]]:
+    """Return the configuration of each stream in a stopped server's store, unless it is damaged."""
+    configs = []
+    for file in log_files(directory):
+        if file.name == "meta.inf":
+            with contextlib.suppress(ValueError):
+                configs.append(json.loads((directory / file).read_bytes()))
+    return configs
 
 
 def newest_blocks(files: Iterable[Path]) -> list[Path]:

@@ -25,6 +25,7 @@ import msgspec
 
 from reknit._utils import state_files
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, UsageError
+from reknit._utils.formats import FIRST_FORMAT, check_format
 from reknit._utils.processes import with_parent_death_signal
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import lock, write_lock_holder, write_private
@@ -54,6 +55,7 @@ class BrokerCredentials(msgspec.Struct, frozen=True, kw_only=True):
     password: str
     system_user: str = "system"
     system_password: str
+    format: int = FIRST_FORMAT
 
     def endpoint(self, url: str) -> Endpoint:
         """Return the endpoint that logs in at `url`."""
@@ -394,7 +396,7 @@ def _lock_store(store: Path) -> int:
 
 def _load_or_generate(file: Path) -> BrokerCredentials:
     try:
-        return msgspec.json.decode(file.read_bytes(), type=BrokerCredentials)
+        return msgspec.json.decode(check_format(file.read_bytes(), file), type=BrokerCredentials)
     except FileNotFoundError:
         return BrokerCredentials(
             server_name=f"reknit-{secrets.token_hex(6)}",

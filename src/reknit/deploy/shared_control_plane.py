@@ -15,6 +15,7 @@ from reknit import telemetry
 from reknit._utils import output, state_files
 from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, Unauthorized, UsageError
+from reknit._utils.formats import FIRST_FORMAT, check_format
 from reknit._utils.non_utf8_text import from_json, to_json
 from reknit.bus.bus import Bus
 from reknit.config.child_process_env import Endpoint
@@ -43,12 +44,14 @@ class UpFile(msgspec.Struct, frozen=True, kw_only=True):
 
     supervisor: ProcessId
     children: tuple[ProcessId, ...] = ()
+    format: int = FIRST_FORMAT
 
 
 def read_up_file(directory: ControlDirectory) -> UpFile | None:
     """Read up.json, or return None if the file is missing or invalid."""
+    file = directory.path / UP_FILE
     try:
-        return from_json((directory.path / UP_FILE).read_bytes(), UpFile)
+        return from_json(check_format(file.read_bytes(), file), UpFile)
     except (OSError, ValueError):
         return None
 

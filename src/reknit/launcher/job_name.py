@@ -15,6 +15,7 @@ import msgspec
 
 from reknit._utils import output
 from reknit._utils.errors import ReknitError, RunFailed
+from reknit._utils.formats import check_format
 from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.checkpoint.storage import (
     StoragePath,
@@ -153,7 +154,7 @@ class JobNamer:
         while True:
             path = directory / f"{len(claims) + 1}.json"
             try:
-                claim = msgspec.json.decode(path.read_bytes(), type=Claim)
+                claim = msgspec.json.decode(check_format(path.read_bytes(), path), type=Claim)
             except FileNotFoundError:
                 claim = choose_claim(invocation, claims, running)
                 if claim in claims:

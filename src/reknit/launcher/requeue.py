@@ -24,6 +24,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from reknit._utils.formats import FIRST_FORMAT
 from reknit._utils.formatting import format_names
 from reknit.config.home import ProcessId
 
@@ -61,6 +62,7 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
     job: int  # The jobs of a command are numbered from 1.
     resumes: bool  # Whether an earlier invocation started the job.
     has_ended: bool = False  # The run completed or failed, as opposed to being interrupted.
+    format: int = FIRST_FORMAT
 
 
 def fingerprint(variables: Mapping[str, str]) -> dict[str, str]:

@@ -35,6 +35,7 @@ from msgspec.structs import replace
 
 from reknit._utils import output
 from reknit._utils.errors import MISSING_NODES_EXIT_CODE, ReknitError, UsageError
+from reknit._utils.formats import FIRST_FORMAT, check_format
 from reknit.checkpoint.commit import RunRecords
 from reknit.checkpoint.lineage import run_of_listed
 from reknit.checkpoint.local_cache import list_checkpoints
@@ -113,6 +114,7 @@ class Record(msgspec.Struct, frozen=True):
     # The faults of the nodes. Their times are relative to the end of the allocation, so that they
     # do not expire while the job waits in the queue.
     node_faults: tuple[NodeFault, ...] = ()
+    format: int = FIRST_FORMAT
 
 
 class _JobFacts(msgspec.Struct):
@@ -640,8 +642,13 @@ class Allocation:
         )
 
     def _read(self, age: int = 0) -> Record | None:
-        with contextlib.suppress(ReknitError, OSError, msgspec.DecodeError):
-            return msgspec.json.decode(self._access(self._path(age).read_bytes), type=Record)
+        path = self._path(age)
+        try:
+            data = self._access(path.read_bytes)
+        except (ReknitError, OSError):
+            return None
+        with contextlib.suppress(msgspec.DecodeError):
+            return msgspec.json.decode(check_format(data, path), type=Record)
         return None
 
     def _claim(self, record: Record) -> bool:

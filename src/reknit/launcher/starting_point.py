@@ -28,6 +28,7 @@ from reknit.checkpoint.lineage import (
     RunSelection,
     candidates,
     check_formats,
+    check_not_newer,
     group_lineages,
     readable_manifests,
     rollback_target,
@@ -92,6 +93,7 @@ def choose_starting_point(
 
     lineage, notice = None, ""
     if spec.resume:
+        check_not_newer(() if spec.resume_run else eligible)  # Any of them may be the latest.
         lineage = select_lineage(job, manifests, _run_after_rollback(listed, spec.resume_run))
         if lineage:
             notice = _describe_requested_resume(spec, lineage, last, problems)

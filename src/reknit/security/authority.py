@@ -38,6 +38,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from reknit._utils.atomic_file import make_directory
 from reknit._utils.errors import UsageError
+from reknit._utils.formats import FIRST_FORMAT, check_format
 from reknit._utils.formatting import did_you_mean
 from reknit.config.home import lock, write_private
 from reknit.events.subjects import valid_name
@@ -164,6 +165,7 @@ class Authority(msgspec.Struct, kw_only=True):
     # One issuer, or the old and the new one during a rotation.
     issuers: list[Issuer]
     holders: dict[str, CredentialsHolder] = {}
+    format: int = FIRST_FORMAT
 
     def add(
         self,
@@ -342,8 +344,9 @@ def read_authority(directory: Path) -> Authority:
 
     Raise `UsageError` if it is missing or unreadable.
     """
+    file = directory / _STATE_FILE
     try:
-        return msgspec.json.decode((directory / _STATE_FILE).read_bytes(), type=Authority)
+        return msgspec.json.decode(check_format(file.read_bytes(), file), type=Authority)
     except FileNotFoundError:
         hint = (
             "create one with `reknit secure init`, or run this command on the machine where that "
@@ -352,7 +355,7 @@ def read_authority(directory: Path) -> Authority:
         raise UsageError(f"no certificate authority found in {directory}", hint=hint) from None
     except (OSError, ValueError) as error:
         raise UsageError(
-            f"failed to read {directory / _STATE_FILE}: {error}",
+            f"failed to read {file}: {error}",
             hint="restore the file from a backup",
         ) from None
 

@@ -22,6 +22,7 @@ import msgspec
 from reknit._utils import memfd
 from reknit._utils.background_writer import BackgroundWriter
 from reknit._utils.errors import MALFORMED, Unauthorized, UsageError
+from reknit._utils.formats import FIRST_FORMAT, NewerFormat, check_format
 
 # The role of a credentials file. The `agent` role also lets the node's workers connect with the
 # worker role.
@@ -92,6 +93,7 @@ class Key(msgspec.Struct, frozen=True, kw_only=True):
     # The current credentials. During a key rotation, this holds the old credentials followed by the
     # new ones.
     credentials: Annotated[tuple[Credentials, ...], msgspec.Meta(min_length=1, max_length=2)]
+    format: int = FIRST_FORMAT
 
     def __repr__(self) -> str:
         return f"Key({self.name!r})"
@@ -200,10 +202,13 @@ def _load(path: str) -> None:
     """Validate a file and store it in `_last_read`. Raise only if it has no earlier entry."""
     try:
         with Path(path).open("rb") as file:
-            key = msgspec.json.decode(file.read(_MAX_FILE_BYTES), type=Key)
+            key = msgspec.json.decode(check_format(file.read(_MAX_FILE_BYTES), path), type=Key)
         for credentials in key.credentials:
             tls_context(credentials.identity, credentials.authority)
         _last_read[path] = key
+    except NewerFormat:
+        if path not in _last_read:
+            raise
     except (OSError, *MALFORMED) as error:
         if path not in _last_read:
             raise UsageError(

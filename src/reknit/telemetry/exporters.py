@@ -21,6 +21,7 @@ from opentelemetry.trace import StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from reknit._utils import log
+from reknit._utils.version import VERSION
 
 from ._compat import isolate_exporter_randomness
 
@@ -117,7 +118,7 @@ def _resource(service: str, instance: str, attributes: Mapping[str, Any]) -> Res
     defaults: dict[str, Any] = {
         "service.name": service,
         "service.namespace": "reknit",
-        "service.version": importlib.metadata.version("reknit"),
+        "service.version": VERSION,
         "host.name": socket.gethostname(),
         "host.id": _machine_id(),
         "host.ip": addresses,

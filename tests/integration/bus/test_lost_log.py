@@ -14,7 +14,7 @@ import pytest
 
 from harness.clusters import Cluster
 from harness.waiting import TIMEOUT
-from reknit._utils.errors import ControlPlaneUnreachable, LogReplaced, UsageError
+from reknit._utils.errors import ControlPlaneUnreachable, LogReplaced, ReknitError
 from reknit.bus.bus import Bus, Received
 from reknit.bus.envelope import StoredMessage
 from reknit.config.child_process_env import Endpoint
@@ -120,7 +120,7 @@ async def test_log_of_an_older_version_is_rejected(broker: Broker) -> None:
         await client.jetstream().add_stream(
             name="REKNIT", subjects=["reknit.*.world.>", "reknit.*.shards.>"]
         )
-    with pytest.raises(UsageError, match="older reknit"):
+    with pytest.raises(ReknitError, match="does not store"):
         await Bus.connect(endpoint, source="test")
 
 

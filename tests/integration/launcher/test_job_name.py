@@ -15,6 +15,7 @@ from reknit.checkpoint.manifest import Manifest, StoredFile
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
 from reknit.config.torchrun_flags import interpret
+from reknit.errors import UnsupportedFormat
 from reknit.launcher.job_name import JobNamer
 from reknit.launcher.preflight import Script
 
@@ -56,6 +57,14 @@ def test_resume_reports_changed_variables_but_not_changed_endpoints(
         monkeypatch.setenv("SEED", host)
         namer(tmp_path, nnodes="2", rdzv_endpoint=host, rdzv_id=host).reserve()
     assert "differs in SEED;" in capfd.readouterr().err
+
+
+def test_claim_of_a_later_release_is_refused(tmp_path: Path) -> None:
+    namer(tmp_path).reserve()
+    (claim,) = tmp_path.rglob("1.json")
+    claim.write_text('{"format": 2}')
+    with pytest.raises(UnsupportedFormat, match="has format 2"):
+        namer(tmp_path).reserve()
 
 
 def test_further_claims_reveal_nothing_more_about_a_secret(

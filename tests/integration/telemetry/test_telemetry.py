@@ -4,7 +4,6 @@ environment variables.
 
 from __future__ import annotations
 
-import importlib.metadata
 import json
 import signal
 import socket
@@ -17,6 +16,7 @@ from typing import Any
 import pytest
 
 from reknit import telemetry
+from reknit._utils.version import VERSION
 from support.servers.collector import collector
 
 PARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
@@ -140,7 +140,7 @@ def test_spans_reach_collector_with_resource_attributes(tmp_path: Path) -> None:
         attributes["service.instance.id"],
     )
     assert kind == ("reknit-test", "reknit", "me")
-    assert attributes["service.version"] == importlib.metadata.version("reknit")
+    assert attributes["service.version"] == VERSION
     assert (attributes["host.name"], attributes["host.ip"][0]) == (
         socket.gethostname(),
         attributes["ip"],

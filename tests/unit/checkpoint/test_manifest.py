@@ -271,7 +271,8 @@ def test_invalid_manifest_contents_are_rejected(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("number", "hint"), [(FORMAT - 1, "--format dcp"), (FORMAT + 1, "upgrade")]
+    ("number", "hint"),
+    [(1, "reknit 0.3.0"), (2, "46a50850b"), (3, "07a0274f4"), (FORMAT + 1, "upgrade")],
 )
 def test_checkpoint_of_another_format_is_neither_skipped_nor_deleted(
     tmp_path: Path, number: int, hint: str

@@ -21,6 +21,7 @@ from reknit.checkpoint.manifest import INDEX_NUMBER, Manifest, StoredFile
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
 from reknit.config.torchrun_flags import interpret
+from reknit.errors import UnsupportedFormat
 from reknit.events import (
     Event,
     JobFinished,
@@ -610,3 +611,15 @@ def test_node_on_trial_is_excluded_until_the_next_allocation_clears_it(
 def test_checkpoint_shows_the_next_allocation_that_the_script_resumes(container: Any) -> None:
     finish_after_signal(container(), 5)
     assert container().describe_run(SPEC).known_to_resume
+
+
+def test_record_of_a_later_release_is_refused(
+    container: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    container().record_final("ended")
+    (record,) = tmp_path.rglob("0.json")
+    monkeypatch.setenv("SLURM_RESTART_COUNT", "1")
+    container()
+    record.write_text('{"format": 2}')
+    with pytest.raises(UnsupportedFormat, match="has format 2"):
+        container()

@@ -18,6 +18,7 @@ from collections.abc import Collection, Sequence
 from msgspec.structs import replace
 
 from reknit._utils.errors import UsageError
+from reknit._utils.formats import FIRST_FORMAT
 from reknit._utils.formatting import format_names
 from reknit.events import (
     Event,
@@ -47,6 +48,7 @@ class RecordedChange(Record, frozen=True):
     runs: tuple[str, ...]
     # The position of the rollback's checkpoint in the commit order.
     target_number: int | None = None
+    format: int = FIRST_FORMAT
 
     def abandons(self, *, run: str, generation: int, step: int, number: int) -> bool:
         """Return whether this change abandons a checkpoint, whose commit order is `number`.

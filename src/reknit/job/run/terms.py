@@ -23,6 +23,7 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
+from reknit._utils.formats import FIRST_FORMAT
 from reknit.events import HistoryRequest, JobSubmitted
 
 from .lifecycle import first_difference, hash_command
@@ -58,6 +59,7 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     left_loop_early: bool = False  # Set instead of `completed`. See `JobFinished`.
     term: int = 0  # A fencing token. Only the highest term may write the job's checkpoints.
     event_log: str = ""  # The incarnation of the event log that controls the run in this term.
+    format: int = FIRST_FORMAT
 
     @classmethod
     def of(cls, spec: JobSubmitted) -> RunRecord:
@@ -180,6 +182,7 @@ class LauncherLease(msgspec.Struct, frozen=True, kw_only=True):
     machine: str | None = None
     pid: int = 0
     started: int = 0  # The start time of the process, in clock ticks since boot.
+    format: int = FIRST_FORMAT
 
 
 class LeaseWatch:
