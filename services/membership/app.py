@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator
 from reknit._utils import log
 from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import ReknitError, UsageError
+from reknit._utils.version import VERSION
 from reknit.bus.bus import Bus
 from reknit.bus.service import Service, run_process, run_service
 from reknit.config.hosts import split
@@ -46,7 +47,7 @@ def main() -> None:
     service = Service(
         name=NAME,
         about="detects worker failures and publishes membership changes",
-        initial=functools.partial(MembershipState, proposer=proposer),
+        initial=functools.partial(MembershipState, proposer=proposer, version=VERSION),
         decide=decide,
         areas=AREAS,
         is_quiet=is_quiet,

@@ -478,3 +478,4 @@ class MembershipState(Struct):
     log_state: LogState = field(default_factory=LogState)
     local: LocalObservations = field(default_factory=LocalObservations)
     runs: RunRequests = field(default_factory=RunRequests)
+    version: str = ""  # The instance's version of reknit.

@@ -5,8 +5,13 @@ from __future__ import annotations
 # The installed metadata may describe other code, such as an earlier state of an editable install.
 # A test compares this value with pyproject.toml.
 VERSION = "0.7.0.dev0"
+MISMATCH_HINT = "use one version for all nodes and services; stop a job before you upgrade it"
 
 
-def describe_version(version: str) -> str:
-    """Name the version that a process has reported. Releases before 0.7.0 report none."""
-    return f"reknit {version or '0.6.0 or earlier'}"
+def describe_mismatch(first: str, first_version: str, second: str, second_version: str) -> str:
+    """Describe two parts of a job that have different versions."""
+    return f"{first} uses {_name(first_version)}, but {second} uses {_name(second_version)}"
+
+
+def _name(version: str) -> str:
+    return f"reknit {version or '0.6.0 or earlier'}"  # Those releases report no version.

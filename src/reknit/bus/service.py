@@ -53,6 +53,7 @@ from .reducer_types import Decision, Disconnected, ReducerInput, Tick
 from .service_outputs import OutputQueue, publish
 
 PING = "ping"
+CONNECT_TIMEOUT = 60.0  # A service may start before its broker.
 JOB = "REKNIT_TRACE_JOB"  # The variable with the job's name for tracing, if there is only one job.
 
 _SHUTDOWN_TIMEOUT = 2.0
@@ -126,7 +127,7 @@ async def run_service(service: Service[S]) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, ended.set)
 
-    bus = await Bus.connect(from_env(ENDPOINT, Endpoint), source=name, timeout=60.0)
+    bus = await Bus.connect(from_env(ENDPOINT, Endpoint), source=name, timeout=CONNECT_TIMEOUT)
     runner = Runner(service, bus)
     try:
         async with service.resources(bus, runner) if service.resources else nullcontext():
@@ -560,6 +561,7 @@ class Runner(Generic[S]):
         is_loading = any(job.loading and not job.loading.done() for job in self._jobs.values())
         reply = {
             "service": self._service.name,
+            "version": VERSION,
             "pid": os.getpid(),
             "ready": self.ready,
             "loading_history": is_loading,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from typing import Annotated
 
@@ -9,13 +10,14 @@ from typer import Argument, Option
 
 from reknit._utils.errors import ControlPlaneUnreachable, UsageError
 from reknit._utils.formatting import did_you_mean
+from reknit.bus.service import CONNECT_TIMEOUT
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import ControlDirectory, Home
 from reknit.config.settings import Settings, get_help_text
 from reknit.deploy import broker_lookup, local_addresses, shared_control_plane
 from reknit.deploy.control_plane import server_program, service_program
 from reknit.deploy.process_supervisor import Program
-from reknit.deploy.service_health import SERVICES
+from reknit.deploy.service_health import SERVICES, check_job_versions
 from reknit.events.subjects import valid_name
 from reknit.launcher import run_spec
 from reknit.launcher.run_spec import job_secret, key_for, take_secret
@@ -123,8 +125,15 @@ def service(
     if name == REDUCTION:
         program = _reduction_server(settings, server)
     else:
-        program = service_program(name, _endpoint(settings, Home.at(settings.control.home).up))
+        endpoint = _endpoint(settings, Home.at(settings.control.home).up)
+        asyncio.run(_check_jobs(endpoint, name))
+        program = service_program(name, endpoint)
     os.execve(program.argv[0], program.argv, program.environment)  # noqa: S606
+
+
+async def _check_jobs(endpoint: Endpoint, name: str) -> None:
+    async with broker_lookup.connected(endpoint, name, CONNECT_TIMEOUT) as bus:
+        await check_job_versions(bus)
 
 
 def _reduction_server(settings: Settings, name: str | None) -> Program:

@@ -41,6 +41,7 @@ from reknit._utils.atomic_file import DurableFile
 from reknit._utils.errors import UsageError
 from reknit._utils.formats import FIRST_FORMAT, NewerFormat, check_format
 from reknit._utils.non_utf8_text import from_json, to_json
+from reknit._utils.version import VERSION
 from reknit.events.subjects import valid_name
 
 from .child_process_env import Endpoint
@@ -427,8 +428,11 @@ def read_secret(file: Path) -> str:
 
 
 def secret_check(secret: str, job: str) -> str:
-    """Return an HMAC of the job name, with which nodes compare secrets without revealing them."""
-    return hmac.new(secret.encode(), job.encode(), hashlib.sha256).hexdigest()
+    """Return an HMAC of the job name, with which nodes compare secrets without revealing them.
+
+    It covers reknit's version, which also keeps out the releases that do not compare versions.
+    """
+    return hmac.new(secret.encode(), f"{job} {VERSION}".encode(), hashlib.sha256).hexdigest()
 
 
 def write_private(file: Path, data: bytes) -> None:

@@ -1,17 +1,21 @@
-"""Checks which services and launchers reply to pings through the broker."""
+"""Checks which services and launchers reply through the broker, and which version they have."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
+import json
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 
 from reknit._utils.background_tasks import until_next_period
-from reknit._utils.errors import ControlPlaneUnreachable
+from reknit._utils.errors import ControlPlaneUnreachable, UsageError
+from reknit._utils.version import MISMATCH_HINT, VERSION, describe_mismatch
 from reknit.bus.bus import Bus
 from reknit.bus.service import PING
+from reknit.job.run.lifecycle import RunState, apply_event
 from reknit.job.status.text import describe_missing_service
 
 SERVICES = ("membership", "shards", "checkpoint", "monitor")
@@ -59,6 +63,37 @@ async def check_services(bus: Bus) -> dict[str, bool]:
     if any(replies.values()) or await bus.is_broker_responding(PING_TIMEOUT):
         return replies
     return {}
+
+
+async def check_service_versions(bus: Bus) -> None:
+    """Raise `UsageError` if a service that replies has another version than this node."""
+    for name in SERVICES:
+        with contextlib.suppress(ControlPlaneUnreachable):  # A node can join during an outage.
+            reply = await bus.request_once(name, PING, timeout=PING_TIMEOUT)
+            if reply and (version := json.loads(reply).get("version", "")) != VERSION:
+                problem = describe_mismatch(f"the {name} service", version, "this node", VERSION)
+                raise UsageError(problem, hint=MISMATCH_HINT)
+
+
+async def check_job_versions(bus: Bus) -> None:
+    """Raise `UsageError` if services must not start, because a job of another version is running.
+
+    An interrupted run is also open in the log, but none of its launchers replies.
+    """
+    runs: dict[str, RunState] = defaultdict(RunState)
+    for received in await bus.backlog(areas=("job.submitted", "job.finished")):
+        runs[received.job] = apply_event(runs[received.job], received.event, received.seq)
+    others = {
+        job: run.spec.version
+        for job, run in runs.items()
+        if run.spec and run.open and run.spec.version != VERSION
+    }
+    pings = (ping(bus, run_service(job), CHECK_SECONDS, ACTIVE_RUN) for job in others)
+    for job in itertools.compress(others, await asyncio.gather(*pings)):
+        problem = describe_mismatch(
+            f"the running job {job!r}", others[job], "this command", VERSION
+        )
+        raise UsageError(problem, hint=MISMATCH_HINT)
 
 
 def missing_service_warnings(health: Mapping[str, bool]) -> list[str]:

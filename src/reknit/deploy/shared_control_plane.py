@@ -27,7 +27,7 @@ from . import process_supervisor
 from .broker_lookup import connected, store_directory
 from .control_plane import DASHBOARD_PORT_FILE, ControlPlane, read_dashboard_message
 from .local_addresses import check_host
-from .service_health import SERVICES, ping_services
+from .service_health import SERVICES, check_job_versions, ping_services
 
 UP_FILE = "up.json"
 
@@ -155,6 +155,7 @@ async def _supervise(directory: ControlDirectory, host: str, port: int) -> int:
         if not plane.try_start_broker("up", host, port):
             raise UsageError(f"another process already runs the broker: {directory.holder()}")
         async with connected(plane.endpoint, "up", timeout=10.0) as bus, Tasks() as tasks:
+            await check_job_versions(bus)
             await plane.serve()
             await _wait_for_services(bus, directory, stop_requested)
             has_started = True

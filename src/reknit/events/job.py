@@ -63,8 +63,8 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     nproc_per_node: int = 1
     # Ring mode: number of extra workers that hold the current state and replace failed workers.
     spares: int = 0
-    # An HMAC of the job name, keyed with the job's secret. It is used to reject nodes that have a
-    # different secret.
+    # An HMAC of the job name and reknit's version, keyed with the job's secret. It is used to
+    # reject nodes that have a different secret.
     secret_check: str = ""
 
     # Directory or object store URL under which checkpoints are stored.
@@ -179,6 +179,8 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     history: History = History()
     # The command's `--rollback-to` and `--skip-steps`. It is internal.
     history_request: HistoryRequest | None = None
+    # The version of reknit that all nodes of the run must have. It is empty before 0.7.0.
+    version: str = ""
 
     @property
     def generation_base(self) -> int:

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from reknit._utils import memfd, output
 from reknit._utils.errors import Unauthorized, UsageError
+from reknit._utils.version import VERSION
 from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT, storage_path
 from reknit.config import child_process_env
 from reknit.config.child_process_env import (
@@ -203,6 +204,7 @@ def _describe_run(
     return JobSubmitted(
         **matching_fields(JobSubmitted, job, saving, without=converted),
         run=new_run_id(),
+        version=VERSION,
         script=script.target,
         args=script.args,
         min_nodes=nodes.minimum,

@@ -23,13 +23,19 @@ from reknit._utils.errors import (
     StoreUnreachable,
     UsageError,
 )
+from reknit._utils.version import VERSION
 from reknit.bus.bus import Bus, Received
 from reknit.checkpoint.commit import RunRecords
 from reknit.checkpoint.lineage import RunSelection, candidates, readable_manifests
 from reknit.checkpoint.local_cache import list_within
 from reknit.checkpoint.storage import call_with_retries, call_within, in_thread
 from reknit.deploy.control_plane import Notify
-from reknit.deploy.service_health import ACTIVE_RUN, responding_nodes, run_service
+from reknit.deploy.service_health import (
+    ACTIVE_RUN,
+    check_service_versions,
+    responding_nodes,
+    run_service,
+)
 from reknit.events import JobFinished, JobScaled, JobSubmitted, RunRequested, subscriptions
 from reknit.job.run.history import format_flags, has_same_options
 from reknit.job.run.join_policy import (
@@ -37,6 +43,7 @@ from reknit.job.run.join_policy import (
     JoinDecision,
     JoiningNode,
     StartDecision,
+    check_version,
     decide_join,
     is_log_outdated,
     is_requeue_of,
@@ -102,9 +109,14 @@ class Submission:
             while True:
                 self.name_lock.close()  # The previous attempt may have reserved a name.
                 await subscription.caught_up.wait()
+                if self._run.open and self._run.spec and self._run.spec.version != VERSION:
+                    # If a node of another version was faster, the service is about to end its run.
+                    await asyncio.sleep(_RECONSIDER_INTERVAL)
                 self._outdated.clear()
                 run, event_log = self._run, bus.event_log_id
                 decision = await self._decide(run)
+                if not self.hosts_broker:
+                    await check_service_versions(bus)
                 if self._outdated.is_set():
                     continue
                 match decision:
@@ -155,6 +167,7 @@ class Submission:
     async def _decide(self, run: RunState) -> StartDecision | JoinDecision | ExitDecision:
         bus, launch, job, spec = self.bus, self.launch, self.launch.job, self.launch.spec
         if run.spec and run.run == spec.run:  # The service has opened the requested run.
+            check_version(job, run.spec, spec)  # A service of an earlier release drops it.
             return JoinDecision(run.spec, launch.node, interrupted=False)
 
         has_launcher = True
@@ -164,7 +177,8 @@ class Submission:
                 bus, job, launch.node, run
             )
             alive = await responding_nodes(bus, job, run.nodes)
-        # After a requeue with a new secret, the names belong to peers that also replace the run.
+        # After a requeue with a new secret or version, the names belong to peers that also replace
+        # the run.
         if not run.spec or run.spec.secret_check in ("", spec.secret_check):
             alive |= launch.directory.claimed()
         node = JoiningNode(

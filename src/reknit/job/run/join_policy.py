@@ -12,6 +12,7 @@ from collections.abc import Collection
 from msgspec import Struct
 
 from reknit._utils.errors import Unauthorized, UsageError
+from reknit._utils.version import MISMATCH_HINT, describe_mismatch
 from reknit.events import JobFinished, JobSubmitted
 
 from .history import has_same_options
@@ -75,7 +76,8 @@ def decide_join(  # noqa: PLR0911 - There is one return for each rule.
 
     Raises:
         Unauthorized: If the node's secret does not match the job's.
-        UsageError: If the open run has a different command, has a node of this name, or is full.
+        UsageError: If the open run has a different command or version, has a node of this name, or
+            is full.
     """
     command = joining.spec
     spec = run_state.spec
@@ -107,13 +109,17 @@ def decide_join(  # noqa: PLR0911 - There is one return for each rule.
         return StartDecision(command, run_state.seq)
 
     has_other_secret = spec.secret_check and spec.secret_check != command.secret_check
+    has_other_version = spec.version != command.version
     if run_state.can_be_rejoined:
         # A batch script may generate a new secret each time that it is requeued.
-        replaces_run = not live_nodes and (has_other_secret or has_new_resume_option)
+        # After an upgrade, a new run resumes from the checkpoints, so that a run has one version.
+        must_replace = has_other_secret or has_other_version or has_new_resume_option
+        replaces_run = not live_nodes and must_replace
     else:
         replaces_run = not has_launcher
     if replaces_run:
         return StartDecision(command, run_state.seq, is_fresh_applied, canceled_run=spec.run)
+    check_version(job, spec, command)
     if has_other_secret:
         raise Unauthorized(
             f"this node's secret does not match the secret of job {job!r}",
@@ -130,6 +136,13 @@ def decide_join(  # noqa: PLR0911 - There is one return for each rule.
     size = run_state.requested_workers or spec.nproc_per_node
     scale = command.nproc_per_node if may_scale and command.nproc_per_node != size else None
     return JoinDecision(spec, node, is_interrupted, scale)
+
+
+def check_version(job: str, spec: JobSubmitted, command: JobSubmitted) -> None:
+    """Raise `UsageError` if a run has another version of reknit than this node's command."""
+    if spec.version != command.version:
+        problem = describe_mismatch(f"job {job!r}", spec.version, "this node", command.version)
+        raise UsageError(problem, hint=MISMATCH_HINT)
 
 
 def _may_have_missed_end(run_state: RunState, node: str) -> bool:

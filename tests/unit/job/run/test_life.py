@@ -376,3 +376,20 @@ def test_displaced_node_exits_only_when_the_winning_run_of_its_command_has_ended
     joining = JoiningNode(command, "n", displaced_run=displaced_run)
     decided = decide_join("j", run_state_of(log(spec(), end)), joining, set())
     assert decided == (ExitDecision(end) if exits else StartDecision(command, 1))
+
+
+@pytest.mark.parametrize("mode", ["restart", "ring"])
+@pytest.mark.parametrize(("version", "name"), [("0.8.0", "0.8.0"), ("", "0.6.0 or earlier")])
+def test_node_joins_only_a_run_of_its_version(mode: str, version: str, name: str) -> None:
+    running = spec(mode=mode, max_nodes=2, version=version), joined("a")
+    same = spec("r9", mode=mode, version=version)
+    assert isinstance(decision(*running, mine=same, alive="a"), JoinDecision)
+    other = spec("r9", mode=mode, version="0.7.0", secret_check="other")
+    with pytest.raises(UsageError, match=f"uses reknit {name}, but this node uses reknit 0.7.0"):
+        decision(*running, mine=other, alive="a")
+
+
+def test_upgraded_node_starts_a_new_run_after_an_earlier_version() -> None:
+    upgraded = spec("r9", version="0.7.0")
+    assert decision(*INTERRUPTED, mine=upgraded) == StartDecision(upgraded, 1, canceled_run="r1")
+    assert decision(*DONE, mine=upgraded) == StartDecision(upgraded, 1)
