@@ -77,12 +77,18 @@ class StoredJob:
             self.sandbox.cleanup.callback(broker.stop)
         return [row["event"] for row in self.call("events", *flags)]
 
-    def resume(self, variables: dict[str, str]) -> list[dict[str, Any]]:
-        """Repeat the job's command, and return what the script records."""
+    def resume(self, variables: dict[str, str], *, new_run: bool = False) -> list[dict[str, Any]]:
+        """Repeat the job's command, and return what the script records.
+
+        With `new_run`, first end the interrupted run, so that only its checkpoint is continued.
+        """
         up = Home(self.sandbox.home).up
+        flags = ["--job=job"]
         if up.path.exists():
             self.sandbox.call("up")
-            self._old_credentials_for(up.endpoint().url)
+            flags.append(self._old_credentials_for(up.endpoint().url))
+        if new_run:
+            self.sandbox.call("stop", "--force", *flags)
         self.sandbox.call("run", "--job=job", *self.arguments, variables=variables)
         lines = (self.sandbox.directory / "records.jsonl").read_text().splitlines()
         return [json.loads(line) for line in lines]

@@ -131,7 +131,9 @@ def test_training_resumes_to_the_undisturbed_weights(archive: str, job: StoredJo
     step = max(row["step"] for row in job.call("checkpoints", "ls"))
     assert step > 0
 
-    records = job.resume(variables | {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"})
+    variables = variables | {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
+    # The interrupted run of a ring admits only its own processor type and version of torch.
+    records = job.resume(variables, new_run="--ring" in job.arguments)
     assert states(records, step) == states(job.undisturbed, step)
     assert inputs(records) == inputs(job.undisturbed, step)
     # Only the arithmetic after the resume can differ between processors.
