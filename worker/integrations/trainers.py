@@ -21,12 +21,18 @@ def announce(trainer: object) -> None:
         )
 
 
+def wrap(owner: object, name: str, wrapper: Callable[..., Any]) -> None:
+    """Make a method call ``wrapper(original, *args, **kwargs)``."""
+    original = getattr(owner, name)
+    setattr(owner, name, functools.update_wrapper(functools.partial(wrapper, original), original))
+
+
 @contextmanager
 def wrapped(owner: object, name: str, wrapper: Callable[..., Any]) -> Iterator[None]:
-    """Make a method call ``wrapper(original, *args, **kwargs)`` in this context."""
+    """Apply `wrap` in this context."""
     original = getattr(owner, name)
     is_instance_attribute = name in vars(owner)
-    setattr(owner, name, functools.partial(wrapper, original))
+    wrap(owner, name, wrapper)
     try:
         yield
     finally:

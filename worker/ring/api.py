@@ -119,6 +119,8 @@ class Ring:
     Create it with :func:`join`, and use it as a context manager.
     """
 
+    _loop_class: type[StepLoop] = StepLoop
+
     def __init__(self, session: Session) -> None:
         self._session = session
         self._pid = os.getpid()
@@ -291,7 +293,7 @@ class Ring:
                 hint="assign it before ring.steps: state.model = model",
             )
 
-        loop = StepLoop(
+        loop = self._loop_class(
             session.job,
             session.tracked,
             batches,

@@ -21,7 +21,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator
-from typing import Any
+from typing import Any, Literal
 
 from reknit._utils.errors import NotFinite, UsageError
 from reknit.events import Event, OrderDrawn, WorkerFinished, WorldChanged
@@ -61,6 +61,10 @@ _PROGRESS_INTERVAL = 0.25  # Seconds between checks whether a stream is being re
 class StepLoop:
     """Runs the steps of one training.
 
+    Args:
+        reduction: Whether ``.grad`` receives the weighted mean of the slots, or their sum.
+        ends_with_main: See `Membership`.
+
     Attributes:
         current: The step that the script has received last, or None outside the loop.
         recorder: The losses and metrics of the micro-batch in progress, if any.
@@ -78,6 +82,8 @@ class StepLoop:
         merge_rules: MergeRules,
         block_size: int,
         done: int,
+        reduction: Literal["mean", "sum"] = "mean",
+        ends_with_main: bool = False,
     ) -> None:
         context = job.context
         schedule = batches.schedule
@@ -111,6 +117,7 @@ class StepLoop:
             allocate=transport.allocate,
             on_device=transport.on_device,
             merge_rules=merge_rules,
+            averages=reduction == "mean",
         )
         replica = Replica(tracked, self._gradients, self._downloads, self._notify)
         ledger = Ledger(job, schedule.slots)
@@ -118,7 +125,9 @@ class StepLoop:
         self.core = RingCore(
             job,
             Membership(
-                job, lambda world: RingLinks(context, self._listener, world, job.incarnation)
+                job,
+                lambda world: RingLinks(context, self._listener, world, job.incarnation),
+                ends_with_main=ends_with_main,
             ),
             transport,
             self._gradients,
@@ -190,6 +199,11 @@ class StepLoop:
         members = self.core.membership.members
         enders = [member for member in members if member.worker in self.core.position.ended_by]
         return self._job.is_among((enders or members)[:1])
+
+    @property
+    def slot(self) -> int | None:
+        """The slot that the script is computing, if any."""
+        return self.failure_context[0]
 
     def _notify(self, text: str) -> None:
         if self.is_main_process:

@@ -61,7 +61,9 @@ class Membership:
         has_peer_finished: Whether another worker has published that the run is complete.
     """
 
-    def __init__(self, job: Job, create_links: Callable[[WorldChanged], RingLinks]) -> None:
+    def __init__(
+        self, job: Job, create_links: Callable[[WorldChanged], RingLinks], *, ends_with_main: bool
+    ) -> None:
         self.links: RingLinks | None = None
         self.is_connected = False
         self.is_established = False
@@ -71,7 +73,7 @@ class Membership:
         self.leave_reason: str | None = None
         self.is_stopping = False
         self.has_finished = False
-        self.ends_with_main = False
+        self.ends_with_main = ends_with_main
         self.has_peer_finished = False
         self._job = job
         self._create_links = create_links

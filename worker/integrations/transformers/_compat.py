@@ -17,7 +17,7 @@ import transformers
 from packaging.version import Version
 
 from reknit._utils.errors import UsageError
-from reknit.worker.integrations.trainers import wrapped
+from reknit.worker.integrations.trainers import wrap, wrapped
 
 
 class Arguments(SimpleNamespace):
@@ -94,13 +94,6 @@ def _unsupported(reason: str) -> UsageError:
             "'reknit[transformers]'`"
         ),
     )
-
-
-def wrap(trainer: Any, method: str, wrapper: Callable[..., Any]) -> None:
-    """Make a method of this Trainer call ``wrapper(original, *args, **kwargs)``."""
-    original = getattr(trainer, method)
-    replacement = functools.partial(wrapper, original)
-    setattr(trainer, method, functools.update_wrapper(replacement, original))
 
 
 def wrap_loop(trainer: Any, run_epoch: Callable[..., Any], finalize: Callable[..., Any]) -> None:

@@ -7,7 +7,6 @@ and receives the sum of all gradients from the ring.
 
 from __future__ import annotations
 
-import collections
 import copy
 import dataclasses
 import functools
@@ -15,7 +14,6 @@ import itertools
 import math
 import numbers
 import os
-import signal
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -31,8 +29,9 @@ from transformers import TrainerControl
 from transformers.trainer_utils import has_length
 
 from reknit._utils.errors import StateError, UsageError
-from reknit.worker.integrations.trainers import wrapped
-from reknit.worker.process import current_session, script_runner
+from reknit.worker.integrations.ring_driver import Decisions, trainer_session, unsupported
+from reknit.worker.integrations.trainers import wrap, wrapped
+from reknit.worker.process import current_session
 from reknit.worker.process.failure import Left
 from reknit.worker.process.global_generators import preserve_rng, seed_all
 from reknit.worker.process.metrics import log_scalars
@@ -56,8 +55,6 @@ _WRITING_EVENTS = ("on_log", "on_save")
 
 _running: list[Any] = []  # The Trainer that is in `train`, if any.
 
-_TERMINATED = 128 + signal.SIGTERM  # The code 0 would show that the script has run to its end.
-
 
 def train(
     trainer: Any, state: State | None, original: Callable[..., Any], /, *args: Any, **kwargs: Any
@@ -66,15 +63,10 @@ def train(
     if trainer in _running:  # Both `attach` and `--attach` have wrapped this call.
         return original(*args, **kwargs)
     _reject_unsupported(trainer)
-    try:
-        with TrainerRing(State() if state is None else state) as ring, ExitStack() as until_end:
-            _running.append(trainer)
-            until_end.callback(_running.clear)
-            return _RingTraining(trainer, ring, until_end).run(original, args, kwargs)
-    except Left as left:
-        # A `finally` block of the script could replace the result with this worker's weights.
-        has_trained = current_session.history.has_trained
-        script_runner.exit_interpreter(script_runner.report(left) if has_trained else _TERMINATED)
+    with trainer_session(state) as ring, ExitStack() as until_end:
+        _running.append(trainer)
+        until_end.callback(_running.clear)
+        return _RingTraining(trainer, ring, until_end).run(original, args, kwargs)
 
 
 class _RingTraining:
@@ -100,11 +92,7 @@ class _RingTraining:
         self._until_train_ends = until_train_ends
         # A resumed Trainer repeats callbacks whose effects the state already has. This undoes them.
         self._until_resumed = ExitStack()
-        # True while the workers may run different code, as in a slot or a callback. A worker that
-        # waited there for the main process could wait forever.
-        self._is_local = False
-        self._period = ""  # The end of the step or of the epoch, which identifies the decisions.
-        self._decisions = collections.Counter[str]()  # How many of each kind that period has had.
+        self._decisions = Decisions(ring)
         self._start_time: float | None = None  # As if one process had trained from the start.
 
     def run(
@@ -128,10 +116,10 @@ class _RingTraining:
 
         # The ring skips the consumed batches, so the Trainer must not.
         trainer.get_resumed_dataloader = lambda loader, _: loader
-        _compat.wrap(trainer.callback_handler, "call_event", self._call_event)
+        wrap(trainer.callback_handler, "call_event", self._call_event)
         _compat.wrap_loop(trainer, self._run_epoch, self._finalize)
-        _compat.wrap(trainer, "get_batch_samples", self._get_batch_samples)
-        _compat.wrap(trainer, "evaluate", self._evaluate)
+        wrap(trainer, "get_batch_samples", self._get_batch_samples)
+        wrap(trainer, "evaluate", self._evaluate)
         _compat.wrap_save(trainer, self._save_checkpoint)
         self._until_train_ends.enter_context(wrapped(trainer, "training_step", self._training_step))
         self._requested, train_from_state = request_checkpoint(
@@ -156,13 +144,13 @@ class _RingTraining:
         **kwargs: Any,
     ) -> Any:
         call = functools.partial(original, event, args, state, control, **kwargs)
-        if self._is_local:
+        if self._decisions.is_local:
             return call()
         if event == "on_train_begin":
             self._join()
-        self._ring.allow_long_pause()
+        self._ring.loop.allow_long_pause()
         if event not in _DECIDING_EVENTS:
-            with self._local():
+            with self._decisions.local():
                 control = call()
             if event == "on_train_begin":
                 owners = self._trainer, *self._trainer.callback_handler.callbacks
@@ -170,12 +158,11 @@ class _RingTraining:
             return control
 
         if event in ("on_step_end", "on_epoch_end"):
-            self._period = f"{state.global_step}/{event}"
-            self._decisions.clear()
+            self._decisions.start_period(f"{state.global_step}/{event}")
         if event == "on_evaluate":
             self._adopt_metrics("metrics", kwargs["metrics"])
         self._take_role()
-        with self._local():
+        with self._decisions.local():
             control = call()
         if event == "on_log":
             log_scalars(kwargs["logs"])
@@ -185,21 +172,8 @@ class _RingTraining:
             # A callback may stop the training because of SIGTERM, which must not end the others'.
             return {} if self._ring.is_leaving else dataclasses.asdict(control)
 
-        vars(control).update(self._follow_main(event, decide))
+        vars(control).update(self._decisions.follow_main(event, decide))
         return control
-
-    @contextmanager
-    def _local(self) -> Iterator[None]:
-        was_local, self._is_local = self._is_local, True
-        try:
-            yield
-        finally:
-            self._is_local = was_local
-
-    def _follow_main(self, kind: str, decide: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-        # Each kind has its own count, because a subclass may log only on the main process.
-        self._decisions[kind] += 1
-        return self._ring.follow_main(f"{self._period}/{kind}/{self._decisions[kind]}", decide)
 
     def _take_role(self, interrupted: Callable[[], object] | None = None) -> None:
         """Follow the ring's choice. A new main process also repeats an ``interrupted`` event."""
@@ -215,9 +189,9 @@ class _RingTraining:
         # Callbacks open their logs and progress bars at the start, and only on the main process.
         handler = trainer.callback_handler
         with (
-            self._local(),
+            self._decisions.local(),
             preserve_rng(),
-            self._ring.undoing_changes(),
+            self._ring.loop.undoing_changes(),
             self._keeping_attributes(),
         ):
             _compat.reset_trackers(trainer)
@@ -267,7 +241,7 @@ class _RingTraining:
         self._declared = ring.declare(items)
         modules = [item for item in self._declared.values() if isinstance(item, torch.nn.Module)]
         if set(parameters_of(optimizer)).difference(*(each.parameters() for each in modules)):
-            raise _unsupported("an optimizer that updates parameters outside the Trainer's model")
+            raise unsupported("an optimizer that updates parameters outside the Trainer's model")
 
         own_directory = args.output_dir
         ring.start(
@@ -324,7 +298,7 @@ class _RingTraining:
             )
         self._until_resumed.callback(setattr, args, "eval_on_start", args.eval_on_start)
         args.eval_on_start = False
-        self._until_resumed.enter_context(self._ring.undoing_changes())
+        self._until_resumed.enter_context(self._ring.loop.undoing_changes())
 
     # ----------------------------------------------------------------------------------- The steps
 
@@ -343,7 +317,7 @@ class _RingTraining:
 
         epoch, done = divmod(trainer.state.global_step, steps_per_epoch)
         if call.epoch > epoch:  # The Trainer's loop would end too early.
-            raise _unsupported("a subclass that loads a checkpoint that is ahead of the run")
+            raise unsupported("a subclass that loads a checkpoint that is ahead of the run")
         slots = trainer.args.gradient_accumulation_steps
         call.epoch = call.epochs_trained = epoch
         call.resume_from_checkpoint = NO_CHECKPOINT if done else None
@@ -355,7 +329,7 @@ class _RingTraining:
         original(**vars(call))
         is_incomplete = trainer.state.global_step < (epoch + 1) * steps_per_epoch
         if is_incomplete and not trainer.control.should_training_stop:
-            raise _unsupported("a callback that ends an epoch early")
+            raise unsupported("a callback that ends an epoch early")
 
     def _get_batch_samples(
         self, original: Callable[..., Any], _: object, count: int, device: torch.device
@@ -364,11 +338,11 @@ class _RingTraining:
         self._progress.position.seconds = time.time() - self._start_time
         if self._additions.stage == "new":
             self._additions.stage = "between steps"
-        loaded = self._ring.load_step()
-        with self._local():
+        loaded = self._ring.loop.load_step()
+        with self._decisions.local():
             batches, items = original(iter(copy.deepcopy([*loaded.values()])), len(loaded), device)
         if len(batches) != len(loaded):
-            raise _unsupported("a get_batch_samples that changes the number of micro-batches")
+            raise unsupported("a get_batch_samples that changes the number of micro-batches")
         self._batches = dict(zip(loaded, batches, strict=True))
         # The last steps of a stream have empty slots, which the Trainer must still count.
         batches = batches + [{}] * (count - len(batches))
@@ -392,7 +366,7 @@ class _RingTraining:
 
         def backward(original_backward: Callable[..., None], *args: Any, **kwargs: Any) -> None:
             original_backward(*args, **kwargs)
-            self._ring.after_backward()
+            self._ring.loop.after_backward()
 
         def compute(slot: int, step: Step) -> torch.Tensor:
             accelerator.sync_gradients = slot == max(self._batches)
@@ -408,8 +382,8 @@ class _RingTraining:
             return loss * count
 
         self._additions.stage = "inside step"
-        with self._local(), wrapped(accelerator, "backward", backward):
-            step = self._ring.compute_step(compute)
+        with self._decisions.local(), wrapped(accelerator, "backward", backward):
+            step = self._ring.loop.compute_step(compute)
         self._additions.stage = "between steps"
         accelerator.sync_gradients = True
         _compat.set_token_count(trainer, tokens + round(step.metrics["tokens"] * count))
@@ -417,13 +391,15 @@ class _RingTraining:
 
     def _evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         metrics = original(*args, **kwargs)
-        if metrics is not None and not self._is_local:  # They may change after `on_evaluate`.
+        if (
+            metrics is not None and not self._decisions.is_local
+        ):  # They may change after `on_evaluate`.
             self._adopt_metrics("result", metrics)
         return metrics
 
     def _adopt_metrics(self, kind: str, metrics: dict[str, Any]) -> None:
         numeric = {k: float(v) for k, v in metrics.items() if isinstance(v, numbers.Real)}
-        for name, value in self._follow_main(kind, lambda: numeric).items():
+        for name, value in self._decisions.follow_main(kind, lambda: numeric).items():
             if metrics.get(name) != value:  # An equal integer keeps its type.
                 metrics[name] = value
 
@@ -432,15 +408,15 @@ class _RingTraining:
 
         def save() -> dict[str, Any]:
             self._take_role()
-            with self._local():
+            with self._decisions.local():
                 original(*args, **kwargs)
             if state.best_global_step != state.global_step:
                 return {}
             return {"path": state.best_model_checkpoint, "digest": self._files.identify_best(None)}
 
-        if self._is_local:
+        if self._decisions.is_local:
             original(*args, **kwargs)
-        elif best := self._follow_main("save", save):
+        elif best := self._decisions.follow_main("save", save):
             state.best_model_checkpoint = best["path"]
             self._progress.position.best_checkpoint = best["digest"]
 
@@ -453,8 +429,8 @@ class _RingTraining:
         # If SIGTERM has made a callback stop the training, a resume must continue it.
         if not self._ring.is_leaving:
             self._additions.finished_with = trainer.state.max_steps
-        self._ring.finish()
-        self._is_local = True
+        self._ring.loop.finish()
+        self._decisions.is_local = True
         self._take_role()
         self._files.finish()
 
@@ -551,7 +527,7 @@ def _base_loader(loader: Any, seed: int) -> DataLoader[Any]:
     """Return the loader from which the ring takes the same samples as the Trainer would."""
     base = loader.base_dataloader if is_prepared(loader) else loader
     if type(base).__iter__ is not DataLoader.__iter__:
-        raise _unsupported(f"a training loader of the type {type(base).__name__}")
+        raise unsupported(f"a training loader of the type {type(base).__name__}")
     own: DataLoader[Any] = copy.copy(base)
     if is_indexed(base) and has_length(base) and base.batch_sampler is not None:
         # A DataLoader rejects an assignment to this attribute.
@@ -581,12 +557,7 @@ def _reject_unsupported(trainer: Any) -> None:
     }
     for feature, is_used in features.items():
         if is_used:
-            raise _unsupported(feature)
-
-
-def _unsupported(feature: str) -> UsageError:
-    hint = current_session.restart_mode_hint()
-    return UsageError(f"ring mode does not support {feature}", hint=hint)
+            raise unsupported(feature)
 
 
 def _warn(reason: str) -> None:

@@ -15,7 +15,7 @@ from transformers import Trainer, TrainerCallback
 
 from reknit._utils.errors import UsageError
 from reknit._utils.imports import class_if_imported
-from reknit.worker.integrations.trainers import RequestedCheckpoint, announce, wrapped
+from reknit.worker.integrations.trainers import RequestedCheckpoint, announce, wrap, wrapped
 from reknit.worker.process.current_session import is_ring_worker
 from reknit.worker.process.metrics import log_scalars
 from reknit.worker.state.api import State, TrainerHandle
@@ -94,7 +94,7 @@ def attach(
             f"{type(trainer).__name__}"
         )
     if is_ring_worker():
-        _compat.wrap(trainer, "train", functools.partial(_train_in_ring, trainer, state))
+        wrap(trainer, "train", functools.partial(_train_in_ring, trainer, state))
         return
     handle = TrainerHandle(state, "reknit.transformers.attach", resizable=resizable)
     if not handle.saves:
@@ -108,7 +108,7 @@ def attach(
     attachment.is_explicit = True
     attachment.handle = handle
     attachment.replay = replay
-    _compat.wrap(trainer, "train", attachment.train)
+    wrap(trainer, "train", attachment.train)
 
 
 def train_attached(
@@ -173,8 +173,8 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         # `State` and `_run_epoch` skip the consumed batches, so the Trainer must not.
         self._skip_batches = getattr(trainer, "get_resumed_dataloader", skip_first_batches)
         trainer.get_resumed_dataloader = lambda loader, _: loader
-        _compat.wrap(trainer, "set_initial_training_values", self._adapt_accumulation)
-        _compat.wrap(trainer, "get_batch_samples", self._get_batch_samples)
+        wrap(trainer, "set_initial_training_values", self._adapt_accumulation)
+        wrap(trainer, "get_batch_samples", self._get_batch_samples)
         _compat.wrap_loop(trainer, self._run_epoch, self._finalize)
         # It is first, so that the other callbacks see the restored step, as they do when the
         # Trainer itself resumes.

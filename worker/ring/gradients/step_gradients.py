@@ -96,12 +96,12 @@ class StepGradients:
     Args:
         allocate: Returns host memory that the transport can read and write.
         on_device: Whether the transport sums the gradients on the model's device.
+        averages: Whether ``.grad`` receives the weighted mean of the slots, instead of their sum.
 
     Attributes:
         shape: The current layout.
         parameters, names: The trained parameters, in the order of the model.
         computed: The slots that the sums contain.
-        averages: Whether ``.grad`` receives the weighted mean of the slots, instead of their sum.
     """
 
     def __init__(
@@ -116,6 +116,7 @@ class StepGradients:
         allocate: Callable[[int], Buffer],
         on_device: bool,
         merge_rules: MergeRules,
+        averages: bool = True,
     ) -> None:
         self._tracked = tracked
         self._downloads = downloads
@@ -125,7 +126,7 @@ class StepGradients:
         self._allocate = allocate
         self._on_device = on_device
         self.buffers = ModuleBuffers(tracked, merge_rules, slots)
-        self.averages = True
+        self._averages = averages
 
         self._structure = -1
         self._trainable: dict[str, torch.nn.Parameter] = {}  # Including the frozen ones.
@@ -481,7 +482,7 @@ class StepGradients:
         # give (g0 + g1 + 0.5 * g2) / 2.5. The divisors are tensors, because CUDA divides by a
         # number by multiplying with its reciprocal, which rounds differently.
         weight, loss_sum, loss_weight, *counts = counts
-        divisor = (weight or samples) / self._micro_batch if self.averages else 1.0
+        divisor = (weight or samples) / self._micro_batch if self._averages else 1.0
         divisors = {part.dtype: part.new_full((), divisor) for part in values}
         if accumulator:
             accumulator.record_norm(part / divisors[part.dtype] for part in values)

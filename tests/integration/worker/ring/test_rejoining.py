@@ -21,7 +21,7 @@ def test_partitioned_worker_registers_only_when_it_reaches_every_node(monkeypatc
     bus = SimpleNamespace(post=post, publish=post, connected=True, client_id=1)
     with LocalRing(4) as ring:
         links = ring.announce()[0]
-        membership = Membership(Job(context_of(0), bus), lambda _: links)
+        membership = Membership(Job(context_of(0), bus), lambda _: links, ends_with_main=False)
         membership.links = links
         world = replace(links.world, members=links.world.members[1:], partitioned=("w0",))
         membership.on_event(world)

@@ -94,9 +94,10 @@ class Worker:
             post=self._post, publish=self._post, connected=True, client_id=self.pid
         )
         self.job = _Job(context, bus)
-        self.membership = Membership(self.job, lambda world: Links(self, world))
+        self.membership = Membership(
+            self.job, lambda world: Links(self, world), ends_with_main=run.has_trainer
+        )
         self.membership._changed = cast(Any, _Condition(self))
-        self.membership.ends_with_main = run.has_trainer
         self._gradients = model.Gradients(self)
         self._ledger = _Ledger(self)
         stand_ins: tuple[Any, Any, Any, Any] = (

@@ -1,0 +1,70 @@
+"""What any framework's Trainer needs in a ring: its session, and the main process's decisions."""
+
+from __future__ import annotations
+
+import collections
+import signal
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from reknit._utils.errors import UsageError
+from reknit.worker.process import current_session, script_runner
+from reknit.worker.process.failure import Left
+from reknit.worker.ring.trainer_ring import TrainerRing
+from reknit.worker.state.api import State
+
+_TERMINATED = 128 + signal.SIGTERM  # The code 0 would show that the script has run to its end.
+
+
+@contextmanager
+def trainer_session(state: State | None) -> Iterator[TrainerRing]:
+    """Join the job. On a worker that leaves it, the process ends with this context."""
+    try:
+        with TrainerRing(State() if state is None else state) as ring:
+            yield ring
+    except Left as left:
+        # A `finally` block of the script could replace the result with this worker's weights.
+        has_trained = current_session.history.has_trained
+        script_runner.exit_interpreter(script_runner.report(left) if has_trained else _TERMINATED)
+
+
+class Decisions:
+    """Identifies the decisions of the main process, so that each worker waits for the same one.
+
+    Attributes:
+        is_local: Whether the workers may run different code now, as in a slot or a callback. A
+            worker that waited there for the main process could wait forever.
+    """
+
+    def __init__(self, ring: TrainerRing) -> None:
+        self.is_local = False
+        self._ring = ring
+        self._period = ""
+        self._counts = collections.Counter[str]()  # How many of each kind the period has had.
+
+    def start_period(self, name: str) -> None:
+        """Mark a point that all workers reach, such as the end of a certain step."""
+        self._period = name
+        self._counts.clear()
+
+    @contextmanager
+    def local(self) -> Iterator[None]:
+        """Set `is_local` in this context."""
+        was_local, self.is_local = self.is_local, True
+        try:
+            yield
+        finally:
+            self.is_local = was_local
+
+    def follow_main(self, kind: str, decide: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+        """Return the main process's result of ``decide``. See `RingCore.follow_main`."""
+        # Each kind has its own count, because a subclass may log only on the main process.
+        self._counts[kind] += 1
+        return self._ring.loop.follow_main(f"{self._period}/{kind}/{self._counts[kind]}", decide)
+
+
+def unsupported(feature: str) -> UsageError:
+    """Return the error for a Trainer that needs restart mode."""
+    hint = current_session.restart_mode_hint()
+    return UsageError(f"ring mode does not support {feature}", hint=hint)

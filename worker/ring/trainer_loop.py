@@ -1,0 +1,134 @@
+"""The steps of a framework's Trainer in a ring.
+
+A Trainer differs from a hand-written loop in four ways. It scales each loss for the whole step, so
+the gradients are summed. It needs all micro-batches of a step for that scale. Its main process
+makes the decisions for all workers. And only the main process runs the script after the training.
+"""
+
+from __future__ import annotations
+
+import collections
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+
+from reknit.worker.process.failure import Interrupted, Left
+
+from .data.loader import LoaderBatches
+from .loop import StepLoop
+from .step import Step
+
+
+class TrainerLoop(StepLoop):
+    """A loop whose steps are the optimizer steps of a Trainer.
+
+    Call `start`, then `load_step` and `compute_step` for each step, and then `finish`.
+    """
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs, reduction="sum", ends_with_main=True)
+        self._step: Step | None = None
+
+    def start(self, steps: Iterator[Step]) -> None:
+        """Wait until this worker has the run's state. ``steps`` is the result of `steps`."""
+        self._steps = steps
+        self._step = next(steps, None)
+
+    @property
+    def is_main_process(self) -> bool:
+        """Whether this worker is the main process, as of its latest wait for the peers."""
+        return self.core.is_main
+
+    @property
+    def outlasts_training(self) -> bool:
+        """Whether the training is complete, and the peers wait for the end of this script."""
+        return self.core.membership.has_finished and not self.core.position.is_interrupted
+
+    def load_step(self) -> dict[int, Any]:
+        """Start the next step, and return all its micro-batches by slot. Do not modify them.
+
+        Raises:
+            Interrupted: If the run has stopped before this step.
+        """
+        if self._step is not None and self._step.complete:
+            self._step = next(self._steps, None)
+        if self._step is None:  # The script's SIGINT handler has returned.
+            raise Interrupted("the run was stopped")
+        batches = self._batches
+        assert isinstance(batches, LoaderBatches)
+        self._job.set_phase("evaluate")  # Loading has the same limit as a micro-batch.
+        fetched = batches.fetch_all(self._step.index)
+        batches.start(self._step.index)
+        return {slot: each.batch for slot, each in enumerate(fetched) if each.size}
+
+    def compute_step(self, compute: Callable[[int, Step], torch.Tensor]) -> Step:
+        """Write the sum of all slots' gradients to ``.grad``, and return the complete step.
+
+        ``compute`` is called for each slot of this worker. It runs the backward pass, and returns
+        the loss. `Step.loss` is the mean of these losses.
+        """
+        step = self._step
+        assert step is not None
+        for _ in step:
+            assert self.slot is not None
+            assert self.recorder is not None
+            # With the weight of a full micro-batch, the ring does not scale the gradient.
+            self.recorder.add_loss(compute(self.slot, step), self._batches.schedule.micro_batch)
+        return step
+
+    def after_backward(self) -> None:
+        """Record the gradients, so that the user is warned if the slot modifies them later."""
+        self.checks.after_backward(self._job.step, None)
+
+    def allow_long_pause(self) -> None:
+        """Suspend the default of ``--stuck-after`` until this worker next waits or computes."""
+        self._job.set_phase("trainer")
+
+    def follow_main(self, key: str, decide: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+        """Return the main process's result of ``decide``. See `RingCore.follow_main`."""
+
+        def decide_slowly() -> dict[str, Any]:
+            self.allow_long_pause()
+            return decide()
+
+        result = self.core.follow_main(key, decide_slowly)
+        self.allow_long_pause()
+        return result
+
+    @contextmanager
+    def undoing_changes(self) -> Iterator[None]:
+        """Restore the declared state at the end of this context, from a copy in host memory.
+
+        Raises:
+            StateError: If the frozen base has changed, which is too large to copy.
+        """
+        replica = self.core.replica
+        pieces = collections.deque[bytes]()
+        base = replica.held_tensors(only_base=True) if replica.base else {}
+        replica.send_state(lambda piece: pieces.append(bytes(piece)), base)
+        yield
+        replica.load_state(pieces.popleft, base, compare=False)
+
+    def finish(self) -> None:
+        """Save the final state, and return only on the main process or on its successor.
+
+        Raises:
+            Left: On the other workers, once the script of the main process has ended.
+            Interrupted: If all workers must leave, so that the rest of the script has no time.
+        """
+        core = self.core
+        if core.position.is_at_end and next(self._steps, None) is not None:
+            raise Left("the run was rolled back after its last step", os.EX_TEMPFAIL)
+        self.leave()  # This ends the run if a callback has stopped the training.
+        if core.position.is_interrupted:
+            raise Interrupted("the run was stopped")
+        if not core.membership.has_finished:
+            raise core.membership.error or Left("the run continues without this worker")
+        self.checks.close()
+        self._batches.close()
+        if self.file_server:  # The main process exits without closing its loop.
+            self.file_server.close()
+        self.allow_long_pause()
