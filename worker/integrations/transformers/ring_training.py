@@ -391,9 +391,8 @@ class _RingTraining:
 
     def _evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         metrics = original(*args, **kwargs)
-        if (
-            metrics is not None and not self._decisions.is_local
-        ):  # They may change after `on_evaluate`.
+        # The metrics may change after `on_evaluate`.
+        if metrics is not None and not self._decisions.is_local:
             self._adopt_metrics("result", metrics)
         return metrics
 

@@ -1,0 +1,188 @@
+"""Finds the objects whose attributes may be the state of a training.
+
+The search reads only stored attributes, so it never runs a property or a dataset's ``__getitem__``.
+It avoids the objects of most libraries, whose attributes describe connections and caches.
+"""
+
+from __future__ import annotations
+
+import argparse
+import collections
+import dataclasses
+import functools
+import itertools
+import sys
+import types
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+from torch import nn
+from torch.utils.data import Dataset, Sampler
+
+from reknit._compat.torch_internals import DYNAMO_MODULE, own_modules
+from reknit.worker.process.script_snapshot import is_user_file
+from reknit.worker.state.items.items import has_state_dict
+
+_MAX_DEPTH = 6  # Below a root or a module.
+_MAX_OBJECTS = 5000  # For each root, without its modules.
+_MAX_CONTAINER_LENGTH = 256
+
+# The integrations save the state of these packages' objects themselves.
+_FRAMEWORKS = frozenset(
+    (
+        "accelerate",
+        "datasets",
+        "deepspeed",
+        "lightning",
+        "lightning_fabric",
+        "pytorch_lightning",
+        "reknit",
+        "torch",
+        "transformers",
+    )
+)
+_MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
+# These wrappers keep their own bookkeeping, which must not be restored.
+_WRAPPERS = ("torch.nn.parallel.", f"{DYNAMO_MODULE}.", "deepspeed.")
+_NAMESPACES = (types.SimpleNamespace, argparse.Namespace)
+_CODE = (type, types.ModuleType, types.FunctionType, types.MethodType, functools.partial)
+
+
+class Root(NamedTuple):
+    """An object from which the search starts.
+
+    Attributes:
+        ignored: The attributes that belong to the framework, or that another item saves.
+        is_data: Whether the loader uses it, as it does a dataset, a sampler or a collator.
+        is_saved: Whether the item saves its changes. Otherwise, they only appear in effects.
+    """
+
+    value: Any
+    ignored: Collection[str] = ()
+    is_data: bool = False
+    is_saved: bool = True
+
+
+class Owner(NamedTuple):
+    """An object or a class, and the names of the attributes that are not watched."""
+
+    value: Any
+    ignored: Collection[str] = ()
+
+
+def find_owners(
+    roots: Mapping[str, Root], excluded: Iterable[object]
+) -> dict[str, dict[str, Owner]]:
+    """Return the owners of each root by path. An object belongs to the first root that has it."""
+    seen = {*map(id, excluded), *(id(root.value) for root in roots.values())}
+    return {name: dict(_search(name, root, seen)) for name, root in roots.items()}
+
+
+def _search(name: str, root: Root, seen: set[int]) -> Iterator[tuple[str, Owner]]:
+    # For example, a dataset may be a list.
+    value = root.value if has_attributes(root.value) else types.SimpleNamespace(value=root.value)
+    queue = collections.deque([(name, Owner(value, root.ignored), 0)])
+    remaining = _MAX_OBJECTS
+    while queue:
+        path, owner, depth = queue.popleft()
+        kind = type(owner.value)
+        if issubclass(kind, nn.Module):
+            owner = Owner(owner.value, _MODULE_ATTRIBUTES.union(owner.ignored))
+            for key, child in own_modules(owner.value).items():
+                if child is not None and id(child) not in seen:
+                    seen.add(id(child))
+                    queue.append((f"{path}.{key}", Owner(child), 0))
+            if kind.__module__.startswith(_WRAPPERS):
+                continue
+        yield path, owner
+        for base in kind.__mro__:
+            if id(base) not in seen and _may_have_class_state(base):
+                seen.add(id(base))
+                queue.append((f"{base.__module__}.{base.__qualname__}", Owner(base), depth))
+
+        members = [
+            (f"{path}.{key}", member, depth + 1)
+            for key, member in list(vars(owner.value).items())
+            if is_watched(owner, key)
+        ]
+        for member_path, member, member_depth in members:  # The list grows by nested members.
+            if member_depth > _MAX_DEPTH or id(member) in seen or remaining <= 0:
+                continue
+            if issubclass(type(member), list | tuple | dict):
+                remaining -= 1
+                members += _members(member_path, member, member_depth + 1)
+            elif is_helper(member, holder=kind):
+                remaining -= 1
+                seen.add(id(member))
+                queue.append((member_path, Owner(member), member_depth))
+
+
+def _members(path: str, container: Any, depth: int) -> list[tuple[str, Any, int]]:
+    if len(container) > _MAX_CONTAINER_LENGTH:
+        return []
+    pairs = dict.items(container) if isinstance(container, dict) else enumerate(container)
+    return [(f"{path}.{key}", member, depth) for key, member in pairs if type(key) in (str, int)]
+
+
+def is_watched(owner: Owner, name: object) -> bool:
+    """Return whether an attribute of an owner is a place."""
+    return type(name) is str and name not in owner.ignored and not name.startswith("__")
+
+
+def has_attributes(value: object) -> bool:
+    """Return whether a value keeps its state in ``__dict__``, unlike code and containers."""
+    kind = type(value)  # `isinstance` would run the code of a proxy.
+    return bool(kind.__dictoffset__) and not issubclass(kind, (*_CODE, list, tuple, dict))
+
+
+def is_helper(value: object, holder: type = object) -> bool:
+    """Return whether an object's attributes may be state, given the class that holds the object."""
+    kind = type(value)
+    if not has_attributes(value):
+        return False
+    if issubclass(kind, nn.Module | Sampler) or is_record_class(kind):
+        return True
+    package = _package(kind)
+    if package in _FRAMEWORKS:
+        return package == "torch" and issubclass(kind, Dataset)
+    # For example, an AdaLoRA model of peft holds peft's allocator of ranks.
+    is_related = package in map(_package, holder.__mro__) and package not in sys.stdlib_module_names
+    return is_related or issubclass(kind, Dataset) or has_state_dict(kind) or _is_transform(kind)
+
+
+def is_record_class(kind: type) -> bool:
+    """Return whether the instances of a class are expected to consist of their attributes."""
+    if _package(kind) in _FRAMEWORKS - {"transformers"}:  # Its configurations are dataclasses.
+        return False
+    return kind in _NAMESPACES or dataclasses.is_dataclass(kind) or _is_from_script(kind.__module__)
+
+
+def _is_transform(kind: type) -> bool:
+    return "transforms" in kind.__module__.split(".")
+
+
+def _may_have_class_state(kind: type) -> bool:
+    package = _package(kind)
+    if issubclass(kind, type):  # It is the metaclass of an owner.
+        return False
+    return package not in _FRAMEWORKS and package not in sys.stdlib_module_names
+
+
+def _package(kind: type) -> str:
+    return str(kind.__module__).partition(".")[0]
+
+
+@functools.cache
+def _is_from_script(module: str) -> bool:
+    file = getattr(sys.modules.get(module), "__file__", None)
+    return module == "__main__" or bool(file and is_user_file(file))
+
+
+def spread(members: Collection[Any], count: int) -> list[Any]:
+    """Return at most about ``count`` members, with the last one, without copying a long list."""
+    stride = -(-len(members) // count)
+    if stride <= 1:
+        return list(members)
+    if isinstance(members, list | tuple | range):
+        return [*members[:-1:stride], members[-1]]
+    return list(itertools.islice(members, count))
