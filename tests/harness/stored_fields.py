@@ -1,4 +1,4 @@
-"""Lists the names under which the imported release stores manifests and events.
+"""Lists the names under which the imported release stores checkpoints, records and events.
 
 As a script, it prints them. It then runs with the code of earlier releases.
 """
@@ -10,13 +10,28 @@ from collections.abc import Iterator
 
 from msgspec import inspect
 
+from reknit.checkpoint.description import Description, StoredPart
 from reknit.checkpoint.manifest import Manifest
 from reknit.events import Event, kind_of
+from reknit.job.run.history import RecordedChange
+from reknit.job.run.terms import RunRecord
+from reknit.security.authority import Authority
+from reknit.security.key_file import Key
+
+FILES = {
+    "manifest": Manifest,
+    "checkpoint description": Description,
+    "checkpoint index": StoredPart,
+    "run record": RunRecord,
+    "rollback or skip": RecordedChange,
+    "certificate authority": Authority,
+    "credentials file": Key,
+}
 
 
 def stored_fields() -> dict[str, dict[str, bool]]:
-    """Map `manifest` and each kind of event to its field paths, and whether each is required."""
-    types = {"manifest": Manifest} | {kind_of(event): event for event in Event.__subclasses__()}
+    """Map each kind of file and of event to its field paths, and whether each is required."""
+    types = FILES | {kind_of(event): event for event in Event.__subclasses__()}
     return {name: dict(_paths(inspect.type_info(types[name]), "")) for name in sorted(types)}
 
 

@@ -79,7 +79,7 @@ def test_archives_are_complete() -> None:
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_manifest_and_events_keep_their_stored_names(release: str) -> None:
+def test_files_and_events_keep_their_stored_names(release: str) -> None:
     """A renamed field with a default would be read without an error, and lose its value."""
     current = stored_fields()
     missing, required = set(), set()
