@@ -13,7 +13,7 @@ from typer import Argument, Option
 
 from reknit._utils import output
 from reknit._utils.atomic_file import sync_directory
-from reknit._utils.errors import CheckpointError, UsageError
+from reknit._utils.errors import CheckpointError, UnsupportedFormat, UsageError
 from reknit._utils.formatting import format_bytes, format_count, format_names
 from reknit.checkpoint.chunks import fetch
 from reknit.checkpoint.chunks import verify as verify_files
@@ -120,7 +120,8 @@ def ls(
 ) -> int:
     """List a job's checkpoints, latest first.
 
-    Exits with code 1 if a checkpoint is found to be damaged.
+    Exits with code 1 if a checkpoint is found to be damaged. Otherwise, `--verify` exits with code
+    2 if a checkpoint has the format of another release.
     """
     directory, name = _locate(settings)
     stored = list_checkpoints(directory, name)
@@ -145,13 +146,18 @@ def ls(
     print_rows(
         rows, f"job {name} has no checkpoints in {directory}", _listing_cells, as_json=as_json
     )
-    return CheckpointError.exit_code if any(row["state"] == "damaged" for row in rows) else 0
+    states = {row["state"] for row in rows}
+    if "damaged" in states:
+        return CheckpointError.exit_code
+    return UnsupportedFormat.exit_code if check and "unsupported" in states else 0
 
 
 def _inspect(listed: Listed, *, check: bool) -> tuple[str, str]:
     """Return a checkpoint's state and its problem, if any. With `check`, read every file."""
     if listed.is_abandoned:
         return "abandoned", listed.problem
+    if listed.format_error:
+        return "unsupported", listed.problem
     if listed.problem:
         return "damaged", listed.problem
     if check:

@@ -386,6 +386,9 @@ def editing(directory: Path) -> Iterator[Authority]:
     with _locked(directory):
         authority = read_authority(directory)
         before = set(authority.holders)
+        for file in (key_path(directory, name) for name in before):
+            with contextlib.suppress(OSError):  # A missing file is regenerated.
+                check_format(file.read_bytes(), file)
         yield authority
 
         write_private(directory / _STATE_FILE, msgspec.json.encode(authority))

@@ -117,6 +117,22 @@ def test_newer_file_is_refused_and_kept(home: Home, name: str) -> None:
     assert (home.root / name).read_bytes() == NEWER
 
 
+def test_secure_replaces_no_newer_credentials_file(home: Home) -> None:
+    authority.create(home.secure)
+    write(key_path(home.secure, CONTROL), NEWER)
+    assert_refused("secure init", home)
+
+
+@pytest.mark.parametrize(("flag", "code"), [("", 0), ("--verify", UnsupportedFormat.exit_code)])
+def test_newer_checkpoint_is_not_listed_as_damaged(home: Home, flag: str, code: int) -> None:
+    save_newer(home.root / "saved", 1, RUN)
+    result = CliRunner().invoke(application(), f"checkpoints ls --job job --json {flag}")
+    assert result.exit_code == code, result.output
+    (row,) = json.loads(result.stdout)
+    assert row["state"] == "unsupported"
+    assert f"has format {FORMAT + 1}" in row["problem"]
+
+
 def test_files_have_a_number_and_are_read_without_it(home: Home) -> None:
     authority.create(home.secure)
     records(home).claim(JobSubmitted(run="r", script="t.py", term=1), "log")
