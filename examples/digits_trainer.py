@@ -2,7 +2,7 @@
 
 The script does not import reknit, and downloads nothing.
 
-    reknit run --ring --attach --nproc-per-node 3 examples/digits_trainer.py
+    reknit run --ring --attach --nproc-per-node 3 --slots 6 examples/digits_trainer.py
     OMP_NUM_THREADS=1 python examples/digits_trainer.py
 
 With the same number of threads, both commands produce bitwise identical weights, even if workers

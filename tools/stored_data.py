@@ -33,6 +33,7 @@ from harness.stored_location import LOCATION, reserved  # noqa: E402
 PYTHON = LOCATION / "venv/bin/python"
 HOST_NAME = "localhost"
 RING = ("--ring", "--nproc-per-node=2")
+TRAINER_RING = (*RING, "--attach", "--slots=2")
 
 
 class Case(NamedTuple):
@@ -45,8 +46,8 @@ class Case(NamedTuple):
 
 
 CASES = {
-    "trainer-ring-stream": Case("trainer_with_stream", (*RING, "--attach"), since=(0, 6, 0)),
-    "trainer-ring": Case("trainer", (*RING, "--attach"), since=(0, 6, 0)),
+    "trainer-ring-stream": Case("trainer_with_stream", TRAINER_RING, since=(0, 6, 0)),
+    "trainer-ring": Case("trainer", TRAINER_RING, since=(0, 6, 0)),
     "trainer": Case("trainer", ("--attach",)),
     "lightning": Case("lightning", ("--attach",)),
     "state": Case("state_loop", ("--nproc-per-node=2",)),

@@ -59,7 +59,7 @@ def training_members(lines: list[str]) -> list[dict[str, Any]]:
 
 
 def train_with_kill(job_flag: str, script: list[str]) -> Recovery:
-    flags = ("--ring", "--attach", job_flag, f"--nproc-per-node={WORKERS}")
+    flags = ("--ring", "--attach", job_flag, f"--nproc-per-node={WORKERS}", "--slots=6")
     with running(*REKNIT, "run", *flags, *script, echo=True) as job:
         job.wait_until(lambda: "dashboard" in job.output)
         with running(*REKNIT, "events", "--follow", "--json", job_flag) as log:

@@ -39,6 +39,8 @@ class Training:
         self.variables = _ENVIRONMENT | variables
         self.variables |= {"OUT": out, "FEATURES": features}
         self.variables["ARGUMENTS"] = json.dumps(arguments or {})
+        # The value of `--slots`, unless a command has its own. With 0, the flag is omitted.
+        self.slots = (arguments or {}).get("gradient_accumulation_steps", 4)
 
     def run_with_python(self) -> Training:
         command = self.sandbox.spawn([sys.executable, self.script], variables=self.variables)
@@ -46,6 +48,8 @@ class Training:
         return self
 
     def start(self, workers: int, *flags: str, attach: bool = True) -> Command:
+        if self.slots and not any(flag.startswith("--slots") for flag in flags):
+            flags += (f"--slots={self.slots}",)
         launcher = reknit_run(workers, "--ring", *["--attach"] * attach, *flags)
         variables = self.variables | preloading(_PRELOADED)
         return self.sandbox.spawn([*launcher, self.script], variables=variables)

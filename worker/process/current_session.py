@@ -58,6 +58,7 @@ class ProcessHistory:
     has_left: bool = False  # The worker was drained or the run was stopped.
     must_leave: bool = False  # SIGTERM preceded the session, even if the script ignored it.
     is_attached: bool = False  # With `--ring --attach`, the script does not know about reknit.
+    worker_pid: int = 0  # Set when a ring worker starts its script, and thus not in a standby.
 
 
 history = ProcessHistory()

@@ -106,6 +106,9 @@ def main(
 
         AutoAttach().install()
         current_session.history.is_attached = True
+    current_session.history.worker_pid = os.getpid()
+    if context.attach or "reknit.transformers" in sys.modules:  # A standby may have imported it.
+        importlib.import_module("reknit.worker.integrations.ring_setup").install()
     if imports:
         imports.set_inheritable(False)
         recorder.start(imports, directory)

@@ -297,6 +297,12 @@ def is_state_available(job: Job) -> bool:
     return _latest_manifest(context)[0] is not None
 
 
+def saved_slots(context: WorkerContext) -> int:
+    """Return the number of slots of the run's latest checkpoint, or 0 if there is none."""
+    manifest, _ = _latest_manifest(context)
+    return manifest.terms.slots if manifest and manifest.terms else 0
+
+
 def _latest_manifest(context: WorkerContext) -> tuple[Manifest | None, str | None]:
     """Return the latest manifest, and the error if the storage does not respond promptly."""
     if not context.checkpoint_dir:

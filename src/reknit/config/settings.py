@@ -156,7 +156,8 @@ class JobSettings:
         0,
         "Number of micro-batches per training step, across all workers. The global batch size is "
         "this number times the micro-batch size. 0 uses the value in the script, which for a "
-        "Trainer is gradient_accumulation_steps.",
+        "Trainer is gradient_accumulation_steps. A new run of a Trainer with several workers "
+        "requires this setting.",
         modes=RING,
     )
     block_size: NonNegativeInt = _setting(

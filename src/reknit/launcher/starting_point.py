@@ -168,6 +168,8 @@ def _with_lineage(spec: JobSubmitted, lineage: Lineage, last: RunRecord | None) 
         first_run = last.first_run or last.run  # That run's checkpoints may have been deleted.
     else:
         first_run = min(lineage.runs)  # A generated run ID starts with its time of submission.
+    if spec.attach and spec.mode == "ring" and not spec.slots and lineage.latest.terms:
+        spec = replace(spec, slots=lineage.latest.terms.slots)
     return replace(
         as_resumable(spec),  # Only a script with `State` has a lineage of checkpoints.
         resume=True,

@@ -116,7 +116,7 @@ def test_finetune_example_has_the_same_files_and_weights_when_the_main_process_i
     """The example has no gradient accumulation, so the reference is an undisturbed ring."""
     script = str(ROOT / "examples/finetune.py")
     arguments = f"--model={inputs / 'model'}", f"--text={ROOT / 'LICENSE'}", f"--steps={STEPS}"
-    command = in_ring("--slots=2", script, "--output=out", *arguments)
+    command = in_ring(script, "--output=out", *arguments)
     reference = run_reference(reference_directory, {}, command)
 
     job = ToolJob(sandbox, {})

@@ -34,7 +34,7 @@ def assert_same_result_after_kill(sandbox: Sandbox, source: str, precision: str)
     one_gpu = variables | {"CUDA_VISIBLE_DEVICES": first_gpu}
     run_source(sandbox, [sys.executable], source, "expected", **one_gpu)
 
-    launcher = reknit_run(2, "--ring", "--attach")
+    launcher = reknit_run(2, "--ring", "--attach", "--slots=4")
     faults = f"main:on_step_begin:{KILL_AFTER}"
     job = run_source(sandbox, launcher, source, "actual", FAULTS=faults, **variables)
     assert f"is the Trainer's main process after step {KILL_AFTER + 1}" in job.shown, job.shown

@@ -130,5 +130,5 @@ def attached(ranks: int, *arguments: str) -> list[str]:
 
 def in_ring(*arguments: str) -> list[str]:
     """Return the command that runs a tool on two workers in ring mode, in its environment."""
-    flags = ["--ring", "--attach", "--job=tool", "--nproc-per-node=2"]
+    flags = ["--ring", "--attach", "--job=tool", "--nproc-per-node=2", "--slots=2"]
     return ["python", "-m", "reknit", "run", *flags, *arguments]

@@ -44,7 +44,7 @@ from reknit.worker.state.items.held_modules import HeldModules
 from reknit.worker.state.items.optimizers import parameters_of
 from reknit.worker.state.loops.loaders import WithIterator, is_indexed, is_prepared
 
-from . import _compat
+from . import _compat, ring_slots
 from .checkpoint_files import NO_CHECKPOINT, CheckpointFiles, request_checkpoint
 from .items import CallbackStates, Progress, module_owners, stateful_attributes
 
@@ -63,6 +63,7 @@ def train(
     if trainer in _running:  # Both `attach` and `--attach` have wrapped this call.
         return original(*args, **kwargs)
     _reject_unsupported(trainer)
+    ring_slots.apply_to_trainer(trainer)
     with trainer_session(state) as ring, ExitStack() as until_end:
         _running.append(trainer)
         until_end.callback(_running.clear)
@@ -99,18 +100,6 @@ class _RingTraining:
         self, original: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
         trainer = self._trainer
-        context = self._ring.context
-        accumulation = trainer.args.gradient_accumulation_steps
-        workers = context.nproc_per_node * context.max_nodes
-        self._torchrun_slots = accumulation * workers
-        slots = context.slots or accumulation
-        if slots == 1 < workers:
-            raise UsageError(
-                f"{workers} workers cannot share a step that has a single micro-batch",
-                hint=f"add --slots {self._torchrun_slots} for the global batch of torchrun, or "
-                "raise gradient_accumulation_steps",
-            )
-        trainer.args.gradient_accumulation_steps = slots
         # Accelerate would wait for a broadcast from the main process when it evaluates a stream.
         trainer.accelerator.dataloader_config.dispatch_batches = False
 
@@ -267,16 +256,8 @@ class _RingTraining:
 
     def _announce(self) -> None:
         trainer = self._trainer
-        size = trainer.args.train_batch_size
-        slots = trainer.args.gradient_accumulation_steps
-        notice = (
-            f"attached the {type(trainer).__name__} to the ring; the global batch is "
-            f"{slots * size} samples ({slots} slots of {size}) for any number of workers"
-        )
-        if slots != self._torchrun_slots:
-            torchrun_batch = self._torchrun_slots * size
-            notice += f"; --slots {self._torchrun_slots} gives torchrun's {torchrun_batch}"
-        print_notice(notice)
+        batch = ring_slots.describe_batch(trainer.args)
+        print_notice(f"attached the {type(trainer).__name__} to the ring; {batch}")
 
         strategies = trainer.args.eval_strategy, trainer.args.save_strategy
         if "epoch" in strategies and not has_length(trainer.callback_handler.train_dataloader):

@@ -10,6 +10,7 @@ import math
 from collections.abc import Collection
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from reknit._utils.errors import Unauthorized, UsageError
 from reknit._utils.version import MISMATCH_HINT, describe_mismatch
@@ -159,7 +160,9 @@ def _admit(job: str, spec: JobSubmitted, joining: JoiningNode, live_nodes: Colle
     """Check that a node may join the open run, and return the name that it takes."""
     # As with torchrun, such nodes may have different commands, and may exceed the maximum number.
     like_torchrun = joining.rendezvous and "ring" not in (spec.mode, joining.spec.mode)
-    difference = first_difference(spec, joining.spec)
+    # A node without `--slots` inherits the value of the run.
+    command = replace(joining.spec, slots=joining.spec.slots or spec.slots)
+    difference = first_difference(spec, command)
     is_mismatch = difference and not like_torchrun
     # Suppose that the node with the broker of `a.py` fails, and a user starts `b.py` at the same
     # address under the same job name. The survivors of `a.py` then continue on the new broker.

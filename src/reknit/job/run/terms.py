@@ -83,7 +83,9 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
             if self.args_hash != _hash_args(command.args, self.run):
                 return "list of script arguments"
             args = command.args
-        recorded = replace(command, script=self.script, args=args, slots=self.slots)
+        inherits_slots = command.attach and not command.slots
+        slots = command.slots if inherits_slots else self.slots
+        recorded = replace(command, script=self.script, args=args, slots=slots)
         return first_difference(recorded, command)
 
     def after_success(self, *, left_loop_early: bool) -> RunRecord:

@@ -324,6 +324,11 @@ def test_first_difference_is_reported(change: dict[str, object], expected: str) 
         assert "reknit stop --job j" in raised.value.hint
 
 
+def test_joining_node_inherits_the_slots() -> None:
+    joined = decision(spec(slots=8, max_nodes=2), mine=spec(), alive="a")
+    assert joined.spec.slots == 8
+
+
 # Run ID
 
 

@@ -1,0 +1,27 @@
+"""Adapts Accelerate and ``TrainingArguments`` in a ring worker, before its script uses them.
+
+A worker imports this module before the script runs, so it must import neither torch nor a
+framework.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+from types import ModuleType
+
+import wrapt
+
+
+@functools.cache
+def install() -> None:
+    """Adapt the packages that a standby has imported, and those that the script will import."""
+    wrapt.register_post_import_hook(_adapt_arguments, "transformers.training_args")
+
+
+def _adapt_arguments(module: ModuleType) -> None:
+    _adapter("ring_slots").apply_on_creation(module.TrainingArguments)
+
+
+def _adapter(name: str) -> ModuleType:
+    return importlib.import_module(f"reknit.worker.integrations.transformers.{name}")
