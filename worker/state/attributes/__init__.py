@@ -10,5 +10,6 @@ See "Changed attributes" in docs/design/integrations.md.
 * An *effect* has the description of each address that some code has changed.
 
 ``item.ChangedAttributes`` is the interface. It finds the owners with `owners`, notices changes with
-`watch`, and describes and restores values with `descriptions`.
+`watch`, sets aside those of the process with `classification`, and describes and restores values
+with `descriptions`.
 """

@@ -10,7 +10,7 @@ is a tuple that starts with its kind::
     ("generator", state)
     ("reference", name)                                      An owner or a parameter.
     ("id", name)                                             The `id` of one, as a key.
-    ("opaque", has_data)
+    ("opaque", kind)                                         See `opaque_kind`.
     ("absent",)
 
 A value is restored *in place* only if the saved one was still the script's initial object. A hook
@@ -28,7 +28,7 @@ import itertools
 import pathlib
 import random
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import msgspec
@@ -119,7 +119,7 @@ class Describer:
         self._names: dict[int, str] = {}
         self._modules: list[nn.Module] = []
         self._remaining_bytes: float = 0
-        self._copies = False
+        self._is_effect = False
 
     def name(self, objects: Mapping[str, Any]) -> None:
         """Describe these objects and their parameters by name, because each process has them."""
@@ -186,17 +186,18 @@ class Describer:
         value: Any,
         address: Address | None = None,
         *,
-        copies: bool = False,
+        is_effect: bool = False,
         max_bytes: float = float("inf"),
     ) -> Description:
         """Describe a value. Without its ``address``, no part of it is restored in place.
 
-        The result shares its tensors and arrays with the value, unless it ``copies`` them.
+        The result shares its tensors and arrays with the value. That of an effect has copies in
+        host memory instead, and is never packed, so that it can be combined with others.
 
         Raises:
             TooLarge: If it would have about ``max_bytes`` or more.
         """
-        self._remaining_bytes, self._copies = max_bytes, copies
+        self._remaining_bytes, self._is_effect = max_bytes, is_effect
         return self._describe(value, address, _MAX_DEPTH)
 
     def _spend(self, size: int) -> None:
@@ -215,10 +216,11 @@ class Describer:
             return self._describe_contents(value, in_place=in_place)
         members = self.members(value)
         if members is None or not depth:
-            return "opaque", has_data(value)
+            return "opaque", opaque_kind(value)
 
         self._spend(len(members))
-        if len(members) >= _MIN_PACKED_LENGTH and (packed := _pack_long(value)):
+        is_long = len(members) >= _MIN_PACKED_LENGTH and not self._is_effect
+        if is_long and (packed := _pack_long(value)):
             self._spend(len(packed))
             return "packed", in_place, np.frombuffer(bytearray(packed), np.uint8)
         if not in_place and not isinstance(value, tuple):
@@ -236,9 +238,14 @@ class Describer:
             return "generator", accessors(value).read()
         self._spend(value.nbytes)
         if isinstance(value, np.ndarray):
-            return "array", in_place, value.copy() if self._copies else value
+            return "array", in_place, value.copy() if self._is_effect else value
         tensor = value.detach()
-        return "tensor", in_place, tensor.is_cpu, tensor.clone() if self._copies else tensor
+        return (
+            "tensor",
+            in_place,
+            tensor.is_cpu,
+            tensor.to("cpu", copy=True) if self._is_effect else tensor,
+        )
 
     def _describe_key(self, key: Any) -> Description:
         if type(key) is int and key in self._names:
@@ -334,12 +341,16 @@ class Describer:
         return target
 
 
-def has_data(value: Any) -> bool:
-    """Return whether an opaque value is a result of the training, unlike a file or a function."""
-    if issubclass(type(value), nn.Module):
-        return False  # `HeldModules` saves it.
+def opaque_kind(value: Any) -> str:
+    """Return whether an opaque value is an "activation", other "data", or else a "resource"."""
+    kind = type(value)
+    if issubclass(kind, torch.Tensor):
+        return "activation" if value.grad_fn else "data"
+    if issubclass(kind, nn.Module):
+        return "resource"  # `HeldModules` saves it.
     fields = vars(value).values() if has_attributes(value) else ()
-    return any(issubclass(type(each), torch.Tensor | np.ndarray) for each in (value, *fields))
+    has_data = any(issubclass(type(each), torch.Tensor | np.ndarray) for each in (value, *fields))
+    return "data" if has_data else "resource"
 
 
 def kinds_in(description: Description) -> Iterator[tuple[Any, ...]]:

@@ -31,6 +31,7 @@ _MAX_CONTAINER_LENGTH = 256
 _FRAMEWORKS = frozenset(
     (
         "accelerate",
+        "bitsandbytes",
         "datasets",
         "deepspeed",
         "lightning",

@@ -34,7 +34,7 @@ _MAX_QUICK_LENGTH = 1024  # Of a container that each comparison reads whole.
 _MAX_COPIED_LENGTH = 2**18
 _MAX_QUICK_ARRAY_BYTES = 2**16
 _MAX_HASHED_ARRAY_BYTES = 2**24
-_SAMPLED_ELEMENTS = 2**14
+_SAMPLED_ELEMENTS = 2**12
 MAX_UNDO_BYTES = 2**22  # Of the tensors in each place, which a copy in their memory can restore.
 
 
@@ -226,7 +226,7 @@ class Watch:
     ) -> None:
         self._describer = describer
         self._can_undo = can_undo
-        self._owners: dict[str, Owner] = {}
+        self._owners = dict(owners)
         self._attributes: dict[str, _Container] = {}
         self._nodes: dict[Place, list[_Node]] = {}
         self._sampled: set[Place] = set()  # They have members that are not watched.
@@ -234,17 +234,11 @@ class Watch:
         self._unversioned: set[Place] = set()
         self._has_changed: set[Place] = set()
         self._changed_nodes: list[_Node] = []  # Of the latest comparison.
-        self.add(owners)
-
-    def add(self, owners: Mapping[str, Owner]) -> None:
-        """Watch further owners from now on."""
         for path, owner in owners.items():
-            self._owners[path] = owner
             self._attributes[path] = _Container((path,), owner.value, vars(owner.value))
             for name in list(vars(owner.value)):
                 if is_watched(owner, name):
                     self._record((path, name), with_digests=True)
-        vars(self).pop("_summary", None)
 
     @functools.cached_property
     def _summary(self) -> _Summary:
@@ -304,17 +298,27 @@ class Watch:
             node.copy, node.length = copy, len(copy)
             vars(self).pop("_summary", None)
 
-    def accept(self, places: Collection[Place], *, thorough: bool = False) -> None:
+    def accept(self, places: Collection[Place]) -> None:
         """Make the current values of some places those with which `changes` compares."""
         for place in places:
             path, name = place
+            if not is_watched(self._owners[path], name):
+                continue
             node = self._attributes[path]
             put(node.copy, name, node.members.get(name, ABSENT))
             node.length = len(node.copy)
             is_unknown = place in self._unversioned or place not in self._has_changed
-            self._record(place, with_digests=thorough or is_unknown)
+            self._record(place, with_digests=is_unknown)
             self._has_changed.add(place)
             vars(self).pop("_summary", None)
+
+    def ignore(self, place: Place) -> None:
+        """Stop watching a place."""
+        path, name = place
+        owner = self._owners[path]
+        self._owners[path] = Owner(owner.value, {*owner.ignored, name})
+        self._nodes.pop(place, None)
+        vars(self).pop("_summary", None)
 
     def accept_versions(self) -> None:
         """Assume that the tensors have their accepted values, although they were written to."""
@@ -333,8 +337,8 @@ class Watch:
         places = set()
         for change in changes:
             places.add(change.place)
-            if len(change.address) == 2 and change.kind == "assigned":
-                path, name = change.place
+            path, name = change.place
+            if len(change.address) == 2 and change.kind == "assigned" and path in self._owners:
                 put(self._owners[path].value, name, change.old)
         for node in self._changed_nodes:
             if node.address[:2] in places:

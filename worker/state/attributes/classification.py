@@ -1,0 +1,119 @@
+"""Decides whether a changed attribute belongs to the training or to the process.
+
+A value of the process must not be restored. For example, a tracker sets ``_initialized = True``
+when it connects, and a new process with that flag would never connect. What distinguishes such a
+value is when it changes, and what changes together with it.
+"""
+
+from __future__ import annotations
+
+import collections
+import datetime
+import pathlib
+from collections.abc import Iterable, Sequence
+from typing import Any, Literal, NamedTuple
+
+from .descriptions import ABSENT, Describer, Place, opaque_kind
+from .watch import Change
+
+Section = Literal["setup", "first report", "loading", "training"]
+"""The code that has made some changes.
+
+Each process repeats the *setup*, such as ``on_train_begin``. In the *first report* of a run, which
+is its first log or the end of its first step, a callback may connect to a tracker.
+"""
+
+Kind = Literal["state", "setup", "clock", "flag", "resource", "cache"]
+"""What the latest change of a place has made of it.
+
+* ``setup``: state, unless it is 0 or 1 in both processes, as the index of a process is.
+* ``clock``: the time of the change. It is restored only if the new process has none.
+* ``flag``: a description of the process, which its setup would write again.
+* ``resource``: an object such as a file, or a value that has changed together with one.
+* ``cache``: samples that a dataset has kept. They are no longer watched.
+"""
+
+OF_PROCESS = frozenset(("flag", "resource", "cache"))
+
+_LABELS = (bool, type(None), str, pathlib.PurePath)
+
+
+class Circumstances(NamedTuple):
+    """What is known about the code that has changed the places of a root.
+
+    Attributes:
+        has_new_hooks: Whether the code has registered a hook of torch.
+        clocks: The first and the last reading of each clock while the code ran.
+    """
+
+    section: Section
+    is_data: bool
+    has_new_hooks: bool
+    clocks: Sequence[tuple[float, float]]
+
+
+def classify(
+    changes: Iterable[Change], circumstances: Circumstances, describer: Describer
+) -> dict[Place, Kind]:
+    """Return the kind of each changed place."""
+    by_owner = collections.defaultdict(list)
+    for change in changes:
+        by_owner[change.address[0]].append(change)
+    kinds: dict[Place, Kind] = {}
+    for group in by_owner.values():
+        kinds |= _classify_owner(group, circumstances, describer)
+    return kinds
+
+
+def _classify_owner(
+    changes: list[Change], circumstances: Circumstances, describer: Describer
+) -> dict[Place, Kind]:
+    section = circumstances.section
+    is_loading = circumstances.is_data and section == "loading"
+    assigned = {
+        change.place: change.new
+        for change in changes
+        if len(change.address) == 2 and change.kind == "assigned"
+    }
+    resources = {
+        change.place
+        for change in changes
+        if "resource" in map(opaque_kind, describer.opaque_parts(change.new))
+    }
+    caches = {change.place for change in changes if is_loading and _stores_sample(change)}
+    has_new_data = any(
+        describer.has_contents(value) or describer.members(value) is not None
+        for value in assigned.values()
+    )
+
+    def kind_of(place: Place) -> Kind:
+        value = assigned.get(place, ABSENT)
+        is_flag = type(value) is bool
+        is_opaque = place in resources and describer.members(value) is None and place in assigned
+        if place in caches:
+            return "cache"
+        # For example, a dataset has the number of its open file, or the order of its cached rows.
+        if is_opaque or (is_loading and (resources or caches)):
+            return "resource"
+        if (resources and isinstance(value, _LABELS)) or (is_flag and circumstances.has_new_hooks):
+            return "resource"
+        if _is_reading(value, circumstances.clocks):
+            return "clock"
+        if section == "setup":
+            return "flag" if isinstance(value, _LABELS) else "setup"
+        return "flag" if is_flag and section == "first report" and not has_new_data else "state"
+
+    return {change.place: kind_of(change.place) for change in changes}
+
+
+def _stores_sample(change: Change) -> bool:
+    """Return whether a change fills a new entry of a container with more than a number."""
+    is_new_entry = len(change.address) == 3 and (change.old is ABSENT or change.old is None)
+    is_number = isinstance(change.new, int | float)
+    return is_new_entry and change.kind == "assigned" and not is_number
+
+
+def _is_reading(value: Any, clocks: Sequence[tuple[float, float]]) -> bool:
+    if type(value) is datetime.datetime:
+        return True
+    return type(value) is float and any(first <= value <= last for first, last in clocks)
