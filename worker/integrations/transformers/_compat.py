@@ -47,6 +47,31 @@ _SIGNATURES = {
 }
 _SUMS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "current_flos")
 _RECENT_SUMS = ("_initial_global_step", "_initial_num_input_tokens_seen")  # Not in old versions.
+# The Trainer assigns these while it trains. Other items save them, or they describe the process.
+_OWN_ATTRIBUTES = (
+    "_attn_mask_causal_checked",
+    "_created_lr_scheduler",
+    "_eval_dataloaders",
+    "_mixed_mesh_grads",
+    "_signature_columns",
+    "_train_batch_size",
+    "_trial",
+    "accelerator",
+    "callback_handler",
+    "control",
+    "current_gradient_accumulation_steps",
+    "deepspeed",
+    "gather_function",
+    "is_in_train",
+    "lr_scheduler",
+    "model_preparation_time",
+    "model_wrapped",
+    "neftune_hook_handle",
+    "objective",
+    "optimizer",
+    "push_in_progress",
+    "training_step",
+)
 _TRL_BUFFER_POSITIONS = ("_step", "_buffer_step")
 _TRL_ONLINE_TRAINERS = {"GRPOTrainer", "OnlineDPOTrainer", "RLOOTrainer"}
 
@@ -122,6 +147,11 @@ def wrapped_rotation(wrapper: Callable[..., None]) -> AbstractContextManager[Non
     No method does this, and a changed ``save_total_limit`` would be saved in the checkpoints.
     """
     return wrapped(_TRAINER_MODULE, "rotate_checkpoints", wrapper)
+
+
+def own_attributes() -> set[str]:
+    """Return the attributes of a Trainer that its base class changes during a training."""
+    return {*_OWN_ATTRIBUTES, *_SUMS, *_RECENT_SUMS}
 
 
 def running_sums(trainer: Any) -> dict[str, Any]:

@@ -8,13 +8,16 @@ from typing import Any, NamedTuple
 
 import msgspec
 import torch
+from torch.utils.data import DataLoader
 from transformers import TrainerCallback, trainer_callback
 
 from reknit._utils.errors import NEW_RUN_HINT, UsageError
+from reknit.worker.state.attributes.owners import Root
 from reknit.worker.state.items.capture import serialization_problem
 from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.held_modules import name_by_class
 from reknit.worker.state.items.items import accessors, has_state_dict, is_data_source
+from reknit.worker.state.loops.loaders import index_sampler, is_prepared
 from reknit.worker.state.loops.trainer_loops import TrainerLoops
 
 from . import _compat
@@ -29,6 +32,7 @@ _FROM_ARGUMENTS = {
 }
 # These also come from the arguments, unless the run started from a Trainer's checkpoint.
 _INTERVALS = {"logging_steps", "eval_steps", "save_steps"}
+_MANAGED_ARGUMENTS = ("eval_on_start", "gradient_accumulation_steps", "local_rank", "output_dir")
 _STANDARD_ATTRIBUTES = (
     "optimizer",
     "lr_scheduler",
@@ -279,6 +283,39 @@ def module_owners(trainer: Any, ignored: object = None) -> dict[str, Any]:
         for callback in trainer.callback_handler.callbacks
         if callback is not ignored and not has_state_dict(callback)
     )
+
+
+def script_callbacks(trainer: Any) -> dict[str, Any]:
+    """Return the callbacks that neither transformers nor reknit defines, by stable names."""
+    return name_by_class(
+        callback
+        for callback in trainer.callback_handler.callbacks
+        if not type(callback).__module__.startswith(("transformers.", "reknit."))
+    )
+
+
+def attribute_roots(trainer: Any) -> dict[str, Root]:
+    """Return the objects whose changed attributes are saved. A shared one belongs to the first."""
+    loader = trainer.callback_handler.train_dataloader
+    base = loader.base_dataloader if is_prepared(loader) else loader
+    data = {
+        "dataset": trainer.train_dataset,
+        "collator": trainer.data_collator,
+        "sampler": index_sampler(base) if isinstance(base, DataLoader) else None,
+        "eval_dataset": trainer.eval_dataset,
+    }
+    # The attributes of a Hugging Face dataset are caches, and its own position.
+    roots = {
+        name: Root(value, is_data=True)
+        for name, value in data.items()
+        if value is not None and not type(value).__module__.startswith("datasets.")
+    }
+    roots["trainer"] = Root(trainer, _compat.own_attributes() | {"state"})
+    for name, callback in script_callbacks(trainer).items():
+        roots[name] = Root(callback, is_saved=not has_state_dict(callback))
+    roots["args"] = Root(trainer.args, _MANAGED_ARGUMENTS)
+    roots["model"] = Root(trainer.model)
+    return roots
 
 
 def stateful_attributes(
