@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+
 import pytest
 
 from reknit.events import (
@@ -364,9 +366,47 @@ def test_newcomers_do_not_outvote_two_older_workers(seed: int) -> None:
     assert run.restored == [0]
 
 
-def test_single_old_worker_that_differs_from_newcomers_causes_a_rollback(seed: int) -> None:
+def test_newcomers_do_not_take_a_single_older_worker_down(seed: int) -> None:
     run = grow_with_workers_that_lack_state(Run(seed, size=1))
-    assert (run.outcomes[:5], diverged(run)) == (["Diverged"] * 5, [])
+    blamed = sorted((event.worker, event.attribution) for event in run.events(WorkerDiverged))
+    assert blamed == [(name, "script") for name in "bcde"]
+    assert (run.outcomes, run.restored) == ([FINISHED] * 5, [0])
+
+
+def with_newcomer(seed: int, steps: int) -> Run:
+    return Run(seed, size=1, steps=steps).after(1, "a", join).after(1, "a", wait_for_generation)
+
+
+def change_two_weights(worker: Worker) -> None:
+    worker.state[0, [0, -1]] += 1
+
+
+@pytest.mark.parametrize(
+    ("step", "change"),
+    [
+        (4, Worker.flip_bit),
+        (6, functools.partial(Worker.flip_bit, row=1)),
+        (16, change_two_weights),
+        (18, change_two_weights),
+    ],
+)
+def test_older_worker_repairs_its_only_newcomer(seed: int, step: int, change: Action) -> None:
+    run = with_newcomer(seed, steps=18).after(step, "b", change).play()
+    assert [(each.worker, each.attribution) for each in run.events(WorkerDiverged)] == [
+        ("b", "script")
+    ]
+    assert (run.outcomes, run.restored) == ([FINISHED] * 2, [0])
+
+
+def test_newcomer_that_differs_twice_leaves_the_run_to_the_older_worker(seed: int) -> None:
+    run = with_newcomer(seed, steps=8).after(4, "b", Worker.flip_bit)
+    run.after(6, "b", Worker.flip_bit).play()
+    assert (run.outcomes, run.restored) == ([FINISHED, "RefusedByJob"], [0])
+
+
+def test_flip_in_the_older_worker_does_not_spread_to_an_established_peer(seed: int) -> None:
+    run = with_newcomer(seed, steps=18).after(16, "a", Worker.flip_bit).play()
+    assert (run.outcomes, diverged(run)) == (["Diverged", "Diverged", FINISHED], [])
     assert any("declares all state" in str(entry) for entry in run.trace)
 
 

@@ -41,6 +41,8 @@ UPDATE_HINT = (
 # The number of differing sketch bytes, out of eight, from which the script is blamed. A bit flip
 # changes at most one byte, whereas a different optimizer update changes nearly all of them.
 _SCRIPT_THRESHOLD = 5
+# In this many steps after a join, missing state is far more likely than a flipped bit.
+_PROBATION_STEPS = 10
 
 
 class Diverged(ReknitError):
@@ -154,6 +156,7 @@ class Digests(NamedTuple):
     optimizer: int = 0
     layout: int = 0  # Of the buffer that is summed.
     base: int = 0  # Of the frozen base. `weights` covers it too, but only if it was computed.
+    spread: int = 0  # One byte for each of a few parts that cover all weights. A flip changes one.
 
 
 class SlotNote(NamedTuple):
@@ -464,15 +467,16 @@ def outvoted(reports: Sequence[Report]) -> dict[str, Mismatch]:
         return {}
 
     mismatches = {}
-    weights = _majority("weights", {name: own.weights for name, own in digests.items()}, reports)
+    own_weights = {name: own.weights for name, own in digests.items()}
+    weights, by_seniority = _prevailing("weights", own_weights, reports)
     correct = next(own for own in digests.values() if own.weights == weights)
     position = reports[0].position
     independent = [digests[report.worker].weights for report in reports if report.is_verified]
     for worker, own in digests.items():
         if own.weights != weights:
-            regions = sum(map(bool, (own.sketch ^ correct.sketch).to_bytes(8)))
+            is_widespread = _differing_bytes(own.sketch, correct.sketch) >= _SCRIPT_THRESHOLD
             # Faulty memory does not flip the same bit in two workers.
-            by_script = regions >= _SCRIPT_THRESHOLD or independent.count(own.weights) > 1
+            by_script = by_seniority or is_widespread or independent.count(own.weights) > 1
             # Unlike the other weights, the frozen base may have differed in earlier steps too.
             first = position.step if own.base == correct.base else position.base_unverified_since
             mismatches[worker] = Mismatch(
@@ -485,25 +489,64 @@ def outvoted(reports: Sequence[Report]) -> dict[str, Mismatch]:
 
     states = {name: own.optimizer for name, own in digests.items() if name not in mismatches}
     try:
-        expected = _majority("states", states, reports)
+        expected, by_seniority = _prevailing("states", states, reports)
     except Diverged:
         if reports[0].activity == "end":
             return mismatches  # The final weights are valid even so.
         raise
     for worker, state in states.items():
         if state != expected:
-            mismatches[worker] = Mismatch("state", state, expected)
+            mismatches[worker] = Mismatch(
+                "state", state, expected, "script" if by_seniority else "majority"
+            )
     return mismatches
 
 
-def _majority(subject: str, digests: dict[str, int], reports: Sequence[Report]) -> int:
-    """Return the digest of the most senior majority.
+def _prevailing(
+    subject: str, digests: dict[str, int], reports: Sequence[Report]
+) -> tuple[int, bool]:
+    """Return the correct digest, and whether it has won without a majority, as that of the oldest.
+
+    The oldest workers win if all that differ are newcomers that probably lack some state.
+    """
+    voters = [report for report in reports if report.worker in digests]
+    if (winner := _majority(digests, voters)) is not None:
+        return winner, False
+    oldest = min(voters, key=lambda voter: voter.entry_step)
+    expected = digests[oldest.worker]
+    if all(_lacks_state(each, oldest) for each in voters if digests[each.worker] != expected):
+        return expected, True
+    listing = ", ".join(f"{worker} {digest:016x}" for worker, digest in digests.items())
+    raise Diverged(
+        f"the workers have different {subject} in step {reports[0].position.step}, and there is "
+        f"no majority ({listing})",
+        hint="the step was not committed, and the run resumes from its latest checkpoint; if a "
+        "worker has joined, check that the State declares all state, such as schedulers; "
+        + UPDATE_HINT,
+    )
+
+
+def _lacks_state(report: Report, oldest: Report) -> bool:
+    """Return whether a later start explains a difference better than a flipped bit of `oldest`."""
+    if report.entry_step == oldest.entry_step:
+        return False
+    assert report.digests is not None
+    assert oldest.digests is not None
+    is_recent = report.position.step - report.entry_step <= _PROBATION_STEPS
+    return is_recent or _differing_bytes(report.digests.spread, oldest.digests.spread) > 1
+
+
+def _differing_bytes(first: int, second: int) -> int:
+    return sum(map(bool, (first ^ second).to_bytes(8)))
+
+
+def _majority(digests: dict[str, int], voters: Sequence[Report]) -> int | None:
+    """Return the digest of the most senior majority, if there is one.
 
     Scripts that have started later may all lack the same undeclared state. They therefore vote
     only while the older ones are undecided, and cannot win without one of the oldest. A single
-    worker decides nothing, because it may have a flipped bit.
+    worker is no majority, because it may have a flipped bit.
     """
-    voters = [report for report in reports if report.worker in digests]
     entry_steps = sorted({voter.entry_step for voter in voters})
     oldest = {digests[voter.worker] for voter in voters if voter.entry_step == entry_steps[0]}
     if len(set(digests.values())) == 1:
@@ -516,14 +559,7 @@ def _majority(subject: str, digests: dict[str, int], reports: Sequence[Report]) 
         winner, count = votes.most_common(1)[0]
         if count > 1 and 2 * count > votes.total() and winner in oldest:
             return winner
-    listing = ", ".join(f"{worker} {digest:016x}" for worker, digest in digests.items())
-    raise Diverged(
-        f"the workers have different {subject} in step {reports[0].position.step}, and there is "
-        f"no majority ({listing})",
-        hint="the step was not committed, and the run resumes from its latest checkpoint; if a "
-        "worker has joined, check that the State declares all state, such as schedulers; "
-        + UPDATE_HINT,
-    )
+    return None
 
 
 def reassign(previous: Owners, reports: Sequence[Report], slots: int) -> Owners:

@@ -336,11 +336,11 @@ class RingCore:
         if verifies:
             self.replica.start_digest()
         nonfinite = self.gradients.finish()
-        weights, sketch = self.replica.weights_digest() if verifies else (0, 0)
+        weights, sketch, spread = self.replica.weights_digest() if verifies else (0, 0, 0)
         optimizer = self.replica.optimizer_digest() if verifies and with_optimizer else 0
         base = self.replica.base_digest() if verifies and with_base else 0
         return Digests(
-            weights ^ base, sketch, optimizer, self.gradients.shape.digest, base
+            weights ^ base, sketch, optimizer, self.gradients.shape.digest, base, spread
         ), nonfinite
 
     def _propose(self) -> Commit | None:

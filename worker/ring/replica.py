@@ -14,6 +14,7 @@ value on all members, as with a moving average or a layer that was unfrozen.
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
@@ -58,6 +59,8 @@ PIECE_BYTES = 2**20
 
 _TRAINED = -1  # In place of the checksum of a parameter in the base that a step has trained.
 _REGION_BYTES = 64
+_SPREAD_PARTS = 7  # With a prime, the same tensor of several layers falls into different parts.
+_LARGEST_ELEMENT_BYTES = 16
 _NUMPY_DTYPES = (torch.float32, torch.int64, torch.bool)  # The common dtypes of buffers.
 
 
@@ -96,6 +99,7 @@ class Replica:
         self._host_buffers: list[torch.Tensor] = []
         # The bytes of the host parameters, which are reused as long as they are views.
         self._bytes: list[memoryview] = []
+        self._halves: list[memoryview] = []
         self._addresses: list[int] = []
 
     def shrink_base(self, *, was_compared: bool, is_alone: bool) -> None:
@@ -152,20 +156,28 @@ class Replica:
         sums = iter(download_row_sums(remote, self._downloads))
         return [tensor if tensor.is_cpu else next(sums) for tensor in tensors]
 
-    def weights_digest(self) -> tuple[int, int]:
-        """Return a hash of those weights and the committed buffers, and a sketch. Neither is 0."""
+    def weights_digest(self) -> tuple[int, int, int]:
+        """Hash those weights and the committed buffers. See `Digests` for the sketch and spread.
+
+        Returns:
+            The hash, the sketch and the spread. The first two are never 0.
+        """
         if [tensor.data_ptr() for tensor in self._host_parameters] != self._addresses:
             arrays = [raw(_in_memory_order(tensor)) for tensor in self._host_parameters]
             self._addresses = [array.ctypes.data for array in arrays]
             self._bytes = [array.data for array in arrays]
-        hasher = xxhash.xxh3_64()
-        for data in self._bytes:
+            self._halves = [half for data in self._bytes for half in _halves(data)]
+        hashers = [xxhash.xxh3_64() for _ in range(_SPREAD_PARTS)]
+        turns = itertools.cycle(hashers)
+        for data, hasher in zip(self._halves, turns, strict=False):
             hasher.update(data)
-        for buffer in self._host_buffers:
+        for buffer, hasher in zip(self._host_buffers, turns, strict=False):
             # `raw` returns the same bytes, but takes longer than hashing a typical buffer.
             is_common = buffer.dtype in _NUMPY_DTYPES
             hasher.update((buffer.numpy(force=True).ravel() if is_common else raw(buffer)).data)
-        return hasher.intdigest() or 1, self._sketch() or 1
+        parts = [hasher.digest() for hasher in hashers]
+        spread = int.from_bytes(part[0] for part in parts)
+        return xxhash.xxh3_64_intdigest(b"".join(parts)) or 1, self._sketch() or 1, spread
 
     def _sketch(self) -> int:
         """Hash small regions, which are spread over the trained parameters, to one byte each.
@@ -424,6 +436,13 @@ def _in_memory_order(tensor: torch.Tensor) -> torch.Tensor:
     if tensor.is_contiguous():
         return tensor
     return tensor.detach().permute(sorted(range(tensor.dim()), key=tensor.stride, reverse=True))
+
+
+def _halves(data: memoryview) -> tuple[memoryview, memoryview]:
+    """Split a tensor's bytes, so that a change of the whole tensor does not resemble a flip."""
+    middle = len(data) // 2
+    middle -= middle % _LARGEST_ELEMENT_BYTES
+    return data[:middle], data[middle:]
 
 
 def _digest(tensors: dict[str, torch.Tensor], values: dict[str, Any]) -> int:

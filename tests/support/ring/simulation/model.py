@@ -146,8 +146,9 @@ class Replica:
     def start_digest(self) -> None:
         self._weights = self._worker.state[0].tobytes()
 
-    def weights_digest(self) -> tuple[int, int]:
-        return digest(self._weights), int.from_bytes(self._weights[::8])
+    def weights_digest(self) -> tuple[int, int, int]:
+        spread = int.from_bytes(digest(self._weights[n : n + 8]) & 0xFF for n in range(0, 64, 8))
+        return digest(self._weights), int.from_bytes(self._weights[::8]), spread
 
     def optimizer_digest(self) -> int:
         return digest(self._worker.state[1].tobytes())

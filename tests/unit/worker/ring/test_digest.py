@@ -39,7 +39,7 @@ class MixedTensors(torch.nn.Module):
 
 def hashes(replica: Replica) -> tuple[int, int]:
     replica.start_digest()
-    return replica.weights_digest()
+    return replica.weights_digest()[:2]
 
 
 def compute(replica: Replica) -> int:
@@ -95,6 +95,28 @@ def test_digest_covers_every_element() -> None:
                 flip(tensor, index, bit)
         assert compute(weights) == expected
     assert len(seen) > sum(t.numel() for t in tensors)
+
+
+def test_spread_tells_one_changed_element_from_a_changed_tensor() -> None:
+    model = MixedTensors()
+    replica = replica_of(Tracked(model=model))
+
+    def spread() -> bytes:
+        replica.start_digest()
+        return replica.weights_digest()[2].to_bytes(8)
+
+    def changed_parts(before: bytes) -> int:
+        return sum(old != new for old, new in zip(before, spread(), strict=True))
+
+    for tensor in model.parameters():
+        for index in range(tensor.numel()):
+            before = spread()
+            flip(tensor, index, 0)
+            flip(tensor, index, 8 * tensor.element_size() - 1)
+            assert changed_parts(before) <= 1
+    before = spread()
+    model.image.data.mul_(0.5)
+    assert changed_parts(before) == 2
 
 
 class AcceleratorParameter(torch.nn.Parameter):
