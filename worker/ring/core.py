@@ -614,7 +614,7 @@ class RingCore:
             try:
                 self.gradients.adopt_layout(links.fold(bytes, lambda earlier: earlier or own))
             except StateError as error:
-                self._refuse(f"result of step {self.position.step}: {error}", error.hint)
+                self.refuse(f"result of step {self.position.step}: {error}", error.hint)
 
     # -------------------------------------------------------------------------- Obtaining the state
 
@@ -704,7 +704,7 @@ class RingCore:
             differences = self.replica.load_state(receive, own_copies, compare=by_script)
         except StateError as error:
             subject = f"the run's state before step {position.step}"
-            self._refuse(f"this worker cannot load {subject}: {error}", error.hint)
+            self.refuse(f"this worker cannot load {subject}: {error}", error.hint)
         # The old state is discarded only now, so that it and its snapshots survive a broken link.
         self._discard_state()
         if by_script:
@@ -765,7 +765,7 @@ class RingCore:
             quantity: Final = "data" if cause is Cause.DATA else "gradient"
             mismatch = Mismatch(quantity, 0, 0, unverified_steps=unverified_steps)
             self._report_diverged(mismatch, observer=correct[0])
-            self._refuse(reason)
+            self.refuse(reason)
         if faulty:
             return False
         if cause is Cause.CONTESTED:
@@ -807,11 +807,12 @@ class RingCore:
         )
         reason = "; ".join([summary, *differences[:_MAX_DIFFERENCES_SHOWN]])
         if self._has_script_diverged:
-            self._refuse(f"{reason}, and this has happened before", _DIVERGENCE_HINT)
+            self.refuse(f"{reason}, and this has happened before", _DIVERGENCE_HINT)
         self._has_script_diverged = True
         print_notice(f"{reason}. If this happens again, the worker is evicted; {_DIVERGENCE_HINT}")
 
-    def _refuse(self, reason: str, hint: str = "") -> NoReturn:
+    def refuse(self, reason: str, hint: str = "") -> NoReturn:
+        """End this worker without a replacement, and let the run continue."""
         self.job.announce(WorkerRefused, reason=f"{reason} ({hint})" if hint else reason)
         raise RefusedByJob(reason, hint=hint)
 

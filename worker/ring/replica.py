@@ -36,6 +36,8 @@ from reknit.worker.process.global_generators import preserve_rng
 from reknit.worker.state.checkpoints.frozen_base import is_worth_sharing
 from reknit.worker.state.checks.numerics import Level, worst_level
 from reknit.worker.state.items.capture import capture
+from reknit.worker.state.items.optimizers import parameter_names
+from reknit.worker.state.items.parameter_groups import restore_groups
 from reknit.worker.state.items.restore import Restorer, RestoreSource
 from reknit.worker.state.snapshots.contents import CapturedState, digest
 from reknit.worker.state.tensors.dtensors import shard_identity
@@ -252,6 +254,7 @@ class Replica:
             "signature": tracked.signature(),
             "initially_trained": tracked.initially_trained,
             "initial_groups": tracked.initial_groups,
+            "schedule_functions": tracked.schedule_functions.describe(),
             "caches": sorted(tracked.caches),
             "base": self.base,
         }
@@ -282,6 +285,8 @@ class Replica:
         for name in description.optimizers.keys() & tracked.optimizers():
             groups = description.optimizers[name].groups
             _restore_groups(tracked, name, groups, metadata["initial_groups"].get(name))
+        # Version 0.6.0 did not save them.
+        tracked.schedule_functions.restore(metadata.get("schedule_functions", ()))
 
         # The restore sets `requires_grad`, so that a layer that was unfrozen in step 1000 remains
         # so. It must not undo an edit of the script that freezes other layers from the start.
@@ -497,10 +502,7 @@ def _check_parameters(tracked: Tracked, saved: dict[str, str]) -> None:
 def _restore_groups(
     tracked: Tracked, name: str, groups: list[list[str]], initial: list[list[str]] | None
 ) -> None:
-    """Give an optimizer its saved ``groups``, if it has started with the same ``initial`` ones.
-
-    A worker that starts at step 2000 never runs the code that added a group in step 1000.
-    """
+    """Give an optimizer its saved ``groups``, if it has started with the same ``initial`` ones."""
     current = tracked.groups()[name]
     if current == groups:
         return
@@ -518,18 +520,4 @@ def _restore_groups(
                     "that saved the state",
                 )
         return
-
-    parameters = dict(tracked.parameters())
-    if missing := set(saved_names) - parameters.keys():
-        tensor = min(missing) or "a tensor that is no longer in any module"
-        raise StateError(
-            f"in the saved state, {name} updates {tensor}, which this worker does not have"
-        )
-    optimizer = tracked.non_modules[name]
-    del optimizer.param_groups[len(groups) :]
-    for number, members in enumerate(groups):
-        group = {"params": [parameters[member] for member in members]}
-        if number < len(current):
-            optimizer.param_groups[number].update(group)
-        else:
-            optimizer.add_param_group(group)
+    restore_groups(name, tracked.non_modules[name], groups, parameter_names(tracked.modules))

@@ -117,6 +117,11 @@ class ScriptChecks:
                 self._unserializable.add(name)
                 self._notify(f"{problems[name]}, {_UNSAVABLE}")
 
+    @property
+    def has_unsavable_item(self) -> bool:
+        """Whether `before_step` has failed to serialize an item in its latest attempt."""
+        return bool(self._unserializable)
+
     def before_micro_batches(self, step: int) -> None:
         """Inspect the gradients that the step will overwrite."""
         if step < EARLY:

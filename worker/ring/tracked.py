@@ -16,6 +16,7 @@ from reknit._utils.errors import StateError, UsageError
 from reknit.checkpoint.codec import Encoder, check_tensor, dtype_name, leaves
 from reknit.worker.state.items import optimizers
 from reknit.worker.state.items.items import Items, has_state_dict, is_rng, needs_object
+from reknit.worker.state.items.parameter_groups import ScheduleFunctions
 
 ACCUMULATION_KEY = "reknit_rounds"  # The item that holds the schedule of gradient accumulation.
 
@@ -48,6 +49,7 @@ class Tracked:
         # The `requires_grad` flags and the `groups` before the first step.
         self.initially_trained: dict[str, bool] = {}
         self.initial_groups: dict[str, list[list[str]]] = {}
+        self.schedule_functions = ScheduleFunctions(())
         # An optimizer may keep a parameter after its layer was replaced.
         self._ever_tracked: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self._version = 0
@@ -95,6 +97,7 @@ class Tracked:
         """Record what the script trains, so that a load can distinguish edits from progress."""
         self.initially_trained = {name: weight.requires_grad for name, weight in self.parameters()}
         self.initial_groups = self.groups()
+        self.schedule_functions = ScheduleFunctions(self.non_modules.values())
 
     def end_training(self) -> None:
         """Return the ``State`` to the script."""

@@ -11,11 +11,13 @@ import collections
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 
+from reknit._utils.errors import StateError, UsageError
 from reknit.worker.process.failure import Interrupted, Left
+from reknit.worker.state.items.parameter_groups import repeating_additions
 
 from .data.loader import LoaderBatches
 from .loop import StepLoop
@@ -31,6 +33,7 @@ class TrainerLoop(StepLoop):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs, reduction="sum", ends_with_main=True)
         self._step: Step | None = None
+        self._has_captured = False
 
     def start(self, steps: Iterator[Step]) -> None:
         """Wait until this worker has the run's state. ``steps`` is the result of `steps`."""
@@ -47,14 +50,30 @@ class TrainerLoop(StepLoop):
         """Whether the training is complete, and the peers wait for the end of this script."""
         return self.core.membership.has_finished and not self.core.position.is_interrupted
 
+    @property
+    def step_generation(self) -> int:
+        """The generation that has committed the latest step, which is equal on all members."""
+        assert self._step is not None
+        return self._step.generation
+
+    def refuse(self, reason: str, *, hint: str) -> NoReturn:
+        """End this worker without a replacement, and let the run continue."""
+        self.core.refuse(reason, hint)
+
+    def end_setup(self) -> None:
+        """Accept the schedules that the hooks at the start have replaced, in each process."""
+        self.tracked.schedule_functions.accept(added=False)
+
     def load_step(self) -> dict[int, Any]:
         """Start the next step, and return all its micro-batches by slot. Do not modify them.
 
         Raises:
             Interrupted: If the run has stopped before this step.
+            UsageError: If the previous step has left a state that cannot be saved.
         """
         if self._step is not None and self._step.complete:
             self._step = next(self._steps, None)
+            self._check_savable()
         if self._step is None:  # The script's SIGINT handler has returned.
             raise Interrupted("the run was stopped")
         batches = self._batches
@@ -64,6 +83,16 @@ class TrainerLoop(StepLoop):
         batches.start(self._step.index)
         return {slot: each.batch for slot, each in enumerate(fetched) if each.size}
 
+    def _check_savable(self) -> None:
+        """Fail now instead of at the next failure, which the run could not survive."""
+        if self._has_captured and not self.checks.has_unsavable_item:
+            return
+        self._has_captured = True
+        try:
+            self.core.replica.capture()
+        except StateError as error:  # A `UsageError` is not retried.
+            raise UsageError(str(error), hint=error.hint) from error
+
     def compute_step(self, compute: Callable[[int, Step], torch.Tensor]) -> Step:
         """Write the sum of all slots' gradients to ``.grad``, and return the complete step.
 
@@ -72,6 +101,7 @@ class TrainerLoop(StepLoop):
         """
         step = self._step
         assert step is not None
+        self.tracked.schedule_functions.check()
         for _ in step:
             assert self.slot is not None
             assert self.recorder is not None
@@ -109,7 +139,8 @@ class TrainerLoop(StepLoop):
         pieces = collections.deque[bytes]()
         base = replica.held_tensors(only_base=True) if replica.base else {}
         replica.send_state(lambda piece: pieces.append(bytes(piece)), base)
-        yield
+        with repeating_additions():
+            yield
         replica.load_state(pieces.popleft, base, compare=False)
 
     def finish(self) -> None:

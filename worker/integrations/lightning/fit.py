@@ -249,6 +249,10 @@ class Fit:
         }
         self._handle.declare(model=trainer.strategy.model, **optimizers)
         self._create_loops_once()
+        self._groups = self._loops.track_groups(
+            lambda: {**self._handle.declared_items, "model": trainer.lightning_module},
+            [config.scheduler for config in trainer.lr_scheduler_configs],
+        )
         owners = {"module": trainer.lightning_module, "datamodule": trainer.datamodule}
         settings = {
             "hparams": {name: _compat.initial_hparams(owner) for name, owner in owners.items()},
@@ -390,6 +394,8 @@ class Fit:
             ignored_attributes=vars(_compat.package_of(trainer).LightningModule()),
             ignored_layers=state.metric_classes(),
         )
+        self._groups.end_setup()
+        self._handle.declare(parameter_groups=self._groups)
         self._handle.declare(held_modules=held_modules, collected_values=collected_values)
         for name in ("held_modules", "collected_values"):  # They report differences themselves.
             self._handle.skip_restore_check(name)

@@ -141,7 +141,8 @@ class TrainerState:
             self.load_callbacks()
             configs = trainer.lr_scheduler_configs
             for config, state in zip(configs, saved["lr_schedulers"], strict=True):
-                config.scheduler.load_state_dict(state)
+                # The scheduler keeps the lists, to which a repeated hook may append.
+                config.scheduler.load_state_dict(copy.deepcopy(state))
             if saved["precision"]:
                 trainer.precision_plugin.load_state_dict(saved["precision"])
             if saved["datamodule"]:

@@ -7,6 +7,8 @@ from __future__ import annotations
 import functools
 import importlib
 import inspect
+import operator
+import pkgutil
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from types import SimpleNamespace
@@ -36,14 +38,73 @@ class Arguments(SimpleNamespace):
 _TRAINER_MODULE = importlib.import_module("transformers.trainer")
 # These are the bounds of the extra `transformers`, which a training tool's environment may ignore.
 _OLDEST_VERSIONS = ((transformers, "5.5"), (accelerate, "1.11"))
-_SIGNATURES = {
-    "_run_epoch": set(Arguments.__annotations__),
-    "_finalize_training": {"start_time"},
-    "_save_checkpoint": {"self"},
-    "set_initial_training_values": {"args", "dataloader"},
-    "get_tp_size": {"self"},
-    "get_cp_size": {"self"},
-    "get_sp_size": {"self"},
+# The functions that reknit calls or wraps, with the parameters that it uses.
+_SIGNATURES: dict[str, set[str]] = {
+    "transformers:Trainer.train": set(),
+    "transformers:Trainer._run_epoch": set(Arguments.__annotations__),
+    "transformers:Trainer._finalize_training": {"start_time"},
+    "transformers:Trainer._save_checkpoint": set(),
+    "transformers:Trainer.set_initial_training_values": {"args", "dataloader"},
+    "transformers:Trainer.get_batch_samples": {"epoch_iterator", "num_batches", "device"},
+    "transformers:Trainer.training_step": set(),
+    "transformers:Trainer.evaluate": set(),
+    "transformers:Trainer.get_total_train_batch_size": {"args"},
+    "transformers:Trainer.get_tp_size": set(),
+    "transformers:Trainer.get_cp_size": set(),
+    "transformers:Trainer.get_sp_size": set(),
+    "transformers:Trainer.is_world_process_zero": set(),
+    "transformers.trainer:rotate_checkpoints": {
+        "output_dir",
+        "save_total_limit",
+        "best_model_checkpoint",
+    },
+    "transformers.trainer_utils:sort_checkpoints": {"output_dir", "use_mtime"},
+    "transformers.trainer_utils:get_last_checkpoint": set(),
+    "transformers.trainer_utils:has_length": set(),
+    "transformers.trainer_callback:CallbackHandler.call_event": {
+        "event",
+        "args",
+        "state",
+        "control",
+    },
+    "transformers.trainer_callback:ExportableState.state": set(),
+    "accelerate:Accelerator.backward": set(),
+    "accelerate:skip_first_batches": set(),
+    "accelerate.utils:send_to_device": set(),
+    "accelerate.optimizer:AcceleratedOptimizer.train": set(),
+} | {
+    f"transformers.trainer_callback:CallbackHandler.on_{event}": set()
+    for event in ("train_begin", "epoch_begin", "step_end", "epoch_end", "log", "evaluate", "save")
+}
+# The attributes that reknit reads or assigns, by their owner's path from a started Trainer. An
+# assignment to a renamed attribute would have no effect, and raise no error.
+_ATTRIBUTES = {
+    "": """model model_wrapped optimizer lr_scheduler train_dataset data_collator hp_search_backend
+        is_fsdp_enabled is_deepspeed_enabled""",
+    "args": """gradient_accumulation_steps train_batch_size max_steps num_train_epochs seed device
+        output_dir should_save process_index world_size eval_on_start eval_strategy save_strategy
+        load_best_model_at_end logging_nan_inf_filter optim auto_find_batch_size ignore_data_skip
+        dataloader_persistent_workers""",
+    "state": """global_step max_steps num_train_epochs train_batch_size log_history trial_params
+        logging_steps eval_steps save_steps best_global_step best_model_checkpoint
+        is_world_process_zero is_local_process_zero""",
+    "control": "should_training_stop",
+    "callback_handler": "callbacks train_dataloader",
+    "accelerator": "scaler sync_gradients split_batches use_stateful_dataloader",
+    "accelerator.dataloader_config": "dispatch_batches",
+    "accelerator.state": "process_index local_process_index",
+}
+# The same for some classes of TRL and of trackers. One name of each tuple must exist.
+_TRL_METRICS = ("_metrics", "_stored_metrics")
+_CLASS_ATTRIBUTES = {
+    "SFTTrainer": [("_metrics",), ("_total_train_tokens",)],
+    "GRPOTrainer": [("_metrics",)],
+    "RLOOTrainer": [("_metrics",)],
+    "RewardTrainer": [("_metrics",)],
+    "DPOTrainer": [_TRL_METRICS],
+    "KTOTrainer": [_TRL_METRICS],
+    "MLflowCallback": [("_initialized",)],
+    "WandbCallback": [("_initialized",)],
 }
 _SUMS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "current_flos")
 _RECENT_SUMS = ("_initial_global_step", "_initial_num_input_tokens_seen")  # Not in old versions.
@@ -88,11 +149,16 @@ def probe(trainer: Any) -> None:
             )
 
     for name, parameters in _SIGNATURES.items():
-        method = getattr(transformers.Trainer, name, None)
-        if method is None or not parameters <= inspect.signature(method).parameters.keys():
-            raise _unsupported(f"Trainer.{name} is missing or has other parameters")
-    if not hasattr(_TRAINER_MODULE, "rotate_checkpoints"):
-        raise _unsupported("the Trainer does not use rotate_checkpoints")
+        try:
+            found = inspect.signature(pkgutil.resolve_name(name)).parameters.keys()
+        except (ImportError, AttributeError):
+            found = None
+        if found is None or not parameters <= found:
+            raise _unsupported(f"{name.replace(':', '.')} is missing or has other parameters")
+    # Older releases call the function. reknit skips the consumed batches in place of the method.
+    can_skip = hasattr(transformers.Trainer, "get_resumed_dataloader")
+    if not can_skip and not hasattr(_TRAINER_MODULE, "skip_first_batches"):
+        raise _unsupported("Trainer.get_resumed_dataloader is missing")
 
     is_buffering = _trl_classes(trainer) & {"GRPOTrainer", "RLOOTrainer"}
     if is_buffering and generation_buffers(trainer).keys().isdisjoint(_TRL_BUFFER_POSITIONS):
@@ -105,15 +171,48 @@ def probe(trainer: Any) -> None:
 
 
 def probe_attributes(trainer: Any) -> None:
-    """Raise ``UsageError`` unless a started ``Trainer`` has the attributes that reknit saves."""
+    """Raise ``UsageError`` unless a started ``Trainer`` has the attributes that reknit uses."""
     missing = [name for name in _SUMS if not hasattr(trainer, name)]
+    for owner, names in _ATTRIBUTES.items():
+        paths = (f"{owner}.{name}".lstrip(".") for name in names.split())
+        missing += [path for path in paths if not _has_path(trainer, path)]
     if missing:
         raise _unsupported(f"the {type(trainer).__name__} has no {', '.join(missing)}")
+
+    for instance in (trainer, *trainer.callback_handler.callbacks):
+        # A subclass with its own constructor need not call that of the library.
+        library = str(getattr(type(instance).__init__, "__module__", "")).partition(".")[0]
+        if library not in ("trl", "transformers"):
+            continue
+        for kind in sorted(_class_names(instance, library) & _CLASS_ATTRIBUTES.keys()):
+            for names in _CLASS_ATTRIBUTES[kind]:
+                if not _existing(instance, *names):
+                    raise UsageError(
+                        f"reknit.transformers does not support this version of {library}: the "
+                        f"{kind} has no {names[0]}",
+                        hint=f"upgrade reknit, or install an earlier version of {library}",
+                    )
+
+
+def _has_path(owner: Any, path: str) -> bool:
+    try:
+        operator.attrgetter(path)(owner)
+    except AttributeError:
+        return False
+    return True
+
+
+def set_step_length(trainer: Any, micro_batches: int) -> None:
+    """Set the number by which the Trainer divides each loss. It exists only inside a step."""
+    if not hasattr(trainer, "current_gradient_accumulation_steps"):
+        raise _unsupported("the Trainer has no current_gradient_accumulation_steps")
+    trainer.current_gradient_accumulation_steps = micro_batches
 
 
 def _unsupported(reason: str) -> UsageError:
     return UsageError(
-        f"reknit.transformers does not support transformers {transformers.__version__}: {reason}",
+        f"reknit.transformers does not support transformers {transformers.__version__} with "
+        f"accelerate {accelerate.__version__}: {reason}",
         hint=(
             "upgrade reknit, or install a version that it supports with `pip install "
             "'reknit[transformers]'`"

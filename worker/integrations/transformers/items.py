@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 import msgspec
@@ -274,6 +274,19 @@ class BufferedGenerations:
             args.gradient_accumulation_steps,
             getattr(args, "steps_per_generation", None),
         ]
+
+
+def check_not_replaced(trainer: Any, declared: Mapping[str, Any]) -> None:
+    """Raise ``UsageError`` unless the Trainer still uses the optimizer and scheduler it saves."""
+    live = {"optimizer": unwrap_optimizer(trainer.optimizer), "scheduler": trainer.lr_scheduler}
+    for name, item in live.items():
+        if declared.get(name, item) is not item:  # DeepSpeed's engine includes the optimizer.
+            raise UsageError(
+                f"the Trainer's {name} was replaced during the training, which a resume would not "
+                "repeat",
+                hint="keep that object and change it, for example with add_param_group, or create "
+                "it in create_optimizer or create_scheduler",
+            )
 
 
 def module_owners(trainer: Any, ignored: object = None) -> dict[str, Any]:

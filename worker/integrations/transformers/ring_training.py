@@ -46,7 +46,8 @@ from reknit.worker.state.loops.loaders import WithIterator, is_indexed, is_prepa
 
 from . import _compat, ring_slots
 from .checkpoint_files import NO_CHECKPOINT, CheckpointFiles, request_checkpoint
-from .items import CallbackStates, Progress, module_owners, stateful_attributes
+from .items import CallbackStates, Progress, check_not_replaced, module_owners, stateful_attributes
+from .shared_directory import SharedDirectory
 
 # After these events, all workers take the `TrainerControl` of the main process.
 _DECIDING_EVENTS = ("on_step_end", "on_epoch_end", "on_log", "on_evaluate", "on_save")
@@ -94,6 +95,7 @@ class _RingTraining:
         # A resumed Trainer repeats callbacks whose effects the state already has. This undoes them.
         self._until_resumed = ExitStack()
         self._decisions = Decisions(ring)
+        self._directory = SharedDirectory(trainer, ring, self._decisions)
         self._start_time: float | None = None  # As if one process had trained from the start.
 
     def run(
@@ -117,7 +119,9 @@ class _RingTraining:
         try:
             return train_from_state()
         except UsageError as error:  # The ring's own hints are for a hand-written loop.
-            if error.hint != (hint := current_session.restart_mode_hint()):
+            hint = current_session.restart_mode_hint()
+            # Restart mode could not save such a state either.
+            if error.hint != hint and not isinstance(error.__cause__, StateError):
                 error.add_note(f"hint: if this Trainer does not fit ring mode, {hint}")
             raise
 
@@ -142,12 +146,15 @@ class _RingTraining:
             with self._decisions.local():
                 control = call()
             if event == "on_train_begin":
+                self._ring.loop.end_setup()
                 owners = self._trainer, *self._trainer.callback_handler.callbacks
                 self._initial_attributes = [(vars(owner), vars(owner).copy()) for owner in owners]
             return control
 
         if event in ("on_step_end", "on_epoch_end"):
             self._decisions.start_period(f"{state.global_step}/{event}")
+        if event == "on_step_end":
+            self._directory.check()
         if event == "on_evaluate":
             self._adopt_metrics("metrics", kwargs["metrics"])
         self._take_role()
@@ -341,7 +348,9 @@ class _RingTraining:
             return torch.zeros((), device=device)
 
         self._until_resumed.close()
-        count = trainer.current_gradient_accumulation_steps = len(self._batches)
+        check_not_replaced(trainer, self._declared)
+        count = len(self._batches)
+        _compat.set_step_length(trainer, count)
         tokens = _compat.token_count(trainer)
         trainer.optimizer.train()  # A schedule-free optimizer changes the weights after evaluating.
 

@@ -38,6 +38,7 @@ from .items import (
     CallbackStates,
     Position,
     Progress,
+    check_not_replaced,
     module_owners,
     stateful_attributes,
 )
@@ -222,6 +223,9 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         if not trainer.is_deepspeed_enabled:  # The engine includes its optimizer.
             items["optimizer"] = unwrap_optimizer(trainer.optimizer)
         self._loops = loops = self.handle.start(**items)
+        self._groups = loops.track_groups(
+            lambda: {**self.handle.declared_items, "model": trainer.model}, [trainer.lr_scheduler]
+        )
         loops.check_settings(_settings(trainer), is_trial=trainer.hp_search_backend is not None)
         for setting in inexact_settings(trainer):
             loops.warn(setting)
@@ -272,6 +276,8 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         items = stateful_attributes(trainer, declared.values(), loops.warn)
         held = HeldModules(owners, declared, loops.warn, loops.report_difference)
         items["held_modules"] = held
+        items["parameter_groups"] = self._groups
+        self._groups.end_setup()
         items["collected_values"] = loops.track_collections(
             lambda: {"model": trainer.model} | held.modules()
         )
@@ -347,6 +353,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
     def _get_batch_samples(
         self, original: Callable[..., Any], _: object, *args: Any, **kwargs: Any
     ) -> Any:
+        check_not_replaced(self._trainer, self.handle.declared_items)
         starts_epoch = self._batches is None
         if starts_epoch:
             self._batches = self._loops.open_batches(

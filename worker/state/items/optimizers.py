@@ -35,7 +35,8 @@ def parameters_of(optimizer: Optimizer) -> list[torch.Tensor]:
     return [parameter for group in _groups(optimizer) for parameter in group["params"]]
 
 
-def _parameter_names(values: Mapping[str, Any]) -> dict[torch.Tensor, str]:
+def parameter_names(values: Mapping[str, Any]) -> dict[torch.Tensor, str]:
+    """Return the first name of each parameter in the modules among some items."""
     names: dict[torch.Tensor, str] = {}
     for root, module in values.items():
         if isinstance(module, nn.Module):
@@ -46,7 +47,7 @@ def _parameter_names(values: Mapping[str, Any]) -> dict[torch.Tensor, str]:
 
 def describe(values: Mapping[str, Any]) -> dict[str, SavedOptimizer]:
     """Return each optimizer's parameter names, which are empty outside the declared modules."""
-    names = _parameter_names(values)
+    names = parameter_names(values)
     return {
         name: SavedOptimizer(
             [[names.get(weight, "") for weight in group["params"]] for group in _groups(item)]
@@ -59,7 +60,7 @@ def describe(values: Mapping[str, Any]) -> dict[str, SavedOptimizer]:
 def saved_parameters(values: Mapping[str, Any]) -> set[torch.Tensor]:
     """Return the parameters that are items, or belong to a declared module."""
     return {item for item in values.values() if isinstance(item, torch.Tensor)}.union(
-        _parameter_names(values)
+        parameter_names(values)
     )
 
 

@@ -58,6 +58,7 @@ from .capture import EncodedItem
 from .frameworks import EngineState, unwrap_optimizer
 from .held_modules import HeldModules
 from .items import MUTABLE_CONTAINERS, Items, accessors, is_data_source, members
+from .parameter_groups import ParameterGroups
 
 # Loading an object allocates a second copy of its tensors. If these copies need more device memory
 # than this in total, the spare tensors are freed first and must be read again. The limit is above
@@ -127,6 +128,10 @@ class Restorer:
         )
         each = functools.partial(_for_each, ignore_errors=ignore_errors)
         objects = self._of_kind(names, "object", "unstarted loader")
+        groups = [
+            name for name in objects if isinstance(self._items.values.get(name), ParameterGroups)
+        ]
+        objects = [name for name in objects if name not in groups]
         with_tensors = [name for name in objects if _indices_by_path(self._encoded[name].state)]
 
         freed = each(objects, self._free_optimizer)
@@ -136,6 +141,7 @@ class Restorer:
         has_changed = any(module.hook_changed_weights for module in loaded.values())
         if is_true_on_all and not is_true_on_all(not has_changed):
             each(loaded, lambda name: self._reload_module(name, loaded[name]))
+        each(groups, self._load_object)
         self._limit_spares([name for name in with_tensors if not freed.get(name)])
 
         # `set_optimizer_state_dict` initializes a new optimizer only if no gradients exist. An

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import ExitStack
 from typing import Any
 
 from reknit._utils.errors import UsageError
 from reknit.worker.state.items import random_state
 from reknit.worker.state.items.collected import CollectedValues
+from reknit.worker.state.items.parameter_groups import ParameterGroups, repeating_additions
 
 from .loaders import END, Resizable, check_declaration, samples_per_step
 from .nested_loops import Loops
@@ -47,6 +49,8 @@ class TrainerLoops:
         self._epochs: OpenLoop | None = None
         self._batches: OpenLoop | None = None
         self._collected: CollectedValues | None = None
+        self._groups: ParameterGroups | None = None
+        self._while_hooks_repeat = ExitStack()
         self._is_closed = False
 
         number = session.trainings.number
@@ -85,6 +89,13 @@ class TrainerLoops:
         self._collected = CollectedValues(modules, report, is_resized=self.is_resized, **ignored)
         return self._collected
 
+    def track_groups(
+        self, values: Callable[[], Mapping[str, Any]], schedulers: Iterable[object]
+    ) -> ParameterGroups:
+        """Return the item for the optimizers' groups, which the caller must declare."""
+        self._groups = ParameterGroups(values, schedulers)
+        return self._groups
+
     def has_saved_state(self) -> bool:
         """Return whether the loops have yet to return to a saved position."""
         return self._loops.resume is not None
@@ -103,6 +114,8 @@ class TrainerLoops:
         """Start the next epoch, or the saved one."""
         assert self._epochs
         self._loops.advance(self._epochs)
+        if self.has_saved_state():
+            self._while_hooks_repeat.enter_context(repeating_additions())
         self.mark_epoch_start()
 
     def mark_epoch_start(self) -> None:
@@ -128,6 +141,7 @@ class TrainerLoops:
         ``fetches_ahead`` is whether the framework holds one unused batch, as Lightning does for a
         loader without a length. The framework must discard that batch after a resize.
         """
+        self._while_hooks_repeat.close()
         check_declaration(loader, self._resizable)
         loops = self._loops
         # After a resize, the loop itself transfers the position or requests the previous size.
@@ -155,6 +169,8 @@ class TrainerLoops:
         nor the optimizer. ``prevents_skips`` names a setting with which that is impossible.
         """
         self._loops.start_step()
+        if self._groups:
+            self._groups.check()
         if self._collected:
             self._collected.step_starts()
         session = self._session
@@ -212,12 +228,13 @@ class TrainerLoops:
 
     def close(self) -> None:
         """Leave the loops without saving, for example after an exception. This is idempotent."""
+        self._while_hooks_repeat.close()
         self.end_epoch()
         if self._epochs:
             self._loops.leave(self._epochs)
             self._epochs = None
         if not self._is_closed:
             self._is_closed = True
-            self._collected = None
+            self._collected = self._groups = None
             self._loops.end_training()
             self._on_close()

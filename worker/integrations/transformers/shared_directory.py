@@ -1,0 +1,76 @@
+"""Refuses a ring worker that cannot read the directory in which the best model is saved."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from reknit.worker.integrations.ring_driver import Decisions
+from reknit.worker.ring.trainer_ring import TrainerRing
+
+_PREFIX = ".reknit-shared-"
+_VISIBILITY_TIMEOUT = 5.0  # A network file system may show a new file late.
+_POLL_INTERVAL = 0.1
+
+
+class SharedDirectory:
+    """Lets all workers look for a file of the main process, whenever the members have changed.
+
+    The file exists only for a moment, because many scripts refuse to start in a directory that is
+    not empty, and a replacement may start at any time.
+    """
+
+    def __init__(self, trainer: Any, ring: TrainerRing, decisions: Decisions) -> None:
+        self._args = trainer.args
+        self._ring = ring
+        self._decisions = decisions
+        self._checked_generation: int | None = None
+
+    def check(self) -> None:
+        """Refuse this worker unless it shares ``output_dir``. All call this after each step."""
+        ring = self._ring
+        generation = ring.loop.step_generation
+        is_needed = self._args.load_best_model_at_end and ring.context.max_nodes > 1
+        if not is_needed or generation == self._checked_generation:
+            return
+        self._checked_generation = generation
+        directory = Path(self._args.output_dir).absolute()
+
+        def write() -> dict[str, Any]:
+            name = _PREFIX + secrets.token_hex(8)
+            try:
+                directory.mkdir(parents=True, exist_ok=True)
+                (directory / name).touch()
+            except OSError:  # The Trainer's next save reports a lasting problem.
+                return {}
+            return {"name": name, "node": ring.context.node}
+
+        written = self._decisions.follow_main("directory", write)
+        is_remote = written and written["node"] != ring.context.node
+        if is_remote and not _appears(directory / written["name"]):
+            ring.loop.refuse(
+                f"{directory} on {ring.context.node} is not the output_dir of the main process on "
+                f"{written['node']}, so load_best_model_at_end could not find the best model "
+                "after a change of the main process",
+                hint="put output_dir on storage that all nodes share, or turn off "
+                "load_best_model_at_end",
+            )
+        self._decisions.follow_main("directory", dict)  # All workers have now looked.
+        if ring.is_main_process:
+            with suppress(OSError):
+                for path in directory.glob(f"{_PREFIX}*"):  # A predecessor may have left one.
+                    path.unlink(missing_ok=True)
+
+
+def _appears(path: Path) -> bool:
+    deadline = time.monotonic() + _VISIBILITY_TIMEOUT
+    while time.monotonic() < deadline:
+        with suppress(OSError):
+            # NFS may cache a listing, and also a failed lookup, but renews them independently.
+            if path.exists() or path in path.parent.iterdir():
+                return True
+        time.sleep(_POLL_INTERVAL)
+    return False
