@@ -63,7 +63,7 @@ class ProcessHistory:
 
 history = ProcessHistory()
 at_script_end = ExitStack()
-"""Closed when the script of a ring worker has ended, before any failure of it is reported."""
+"""Exited with the exception that has ended a ring worker's script, before that is reported."""
 _current: ActiveSession | None = None
 
 

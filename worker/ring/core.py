@@ -861,10 +861,11 @@ class RingCore:
                 # The save must notice a failed writer through the links, because no further
                 # generation aborts them if a planned one is already known.
                 links.check,
+                can_retry=membership.ends_with_main and not position.is_interrupted,
             )
         if links.rank == 0:
             self.ledger.wait_until_stored(membership)
 
         outcomes = links.all_gather(tuple[int, str | None], (self.saving.saved_steps, error))
-        if all(saved < position.step for saved, _ in outcomes):
-            self.save_error = next((error for _, error in outcomes if error), None)
+        is_unsaved = all(saved < position.step for saved, _ in outcomes)
+        self.save_error = next((error for _, error in outcomes if error and is_unsaved), None)

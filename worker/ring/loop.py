@@ -28,7 +28,7 @@ from reknit.events import Event, OrderDrawn, WorkerFinished, WorldChanged
 from reknit.network.links.listener import Listener
 from reknit.network.links.ring_links import RingLinks
 from reknit.worker.leases.file_cache import FileServer
-from reknit.worker.process import current_session, metrics, sigterm
+from reknit.worker.process import metrics, sigterm
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import Interrupted, Left
 from reknit.worker.process.script_misuse import print_notice
@@ -588,11 +588,10 @@ class StepLoop:
                 "could take over; it restarts to resume the run"
             )
             raise SystemExit(os.EX_TEMPFAIL)
-        result = self._describe_result()
-        if membership.ends_with_main and not position.is_interrupted:
-            current_session.at_script_end.callback(self._job.post, result)
-        else:
-            self._job.post(result)
+        self._publish_result(self._describe_result())
+
+    def _publish_result(self, result: WorkerFinished) -> None:
+        self._job.post(result)
 
     def _describe_result(self) -> WorkerFinished:
         core = self.core

@@ -88,14 +88,21 @@ class Membership:
         """Whether the ring has broken after the last step, when no new generation follows."""
         return self.has_finished and not self.is_connected
 
+    @property
+    def is_evicted(self) -> bool:
+        """Whether the job has removed this worker, although it was neither leaving nor failing."""
+        is_removed = self._was_admitted and not self._job.is_among(self._latest.members)
+        return is_removed and not self._is_released and self.error is None
+
     # ------------------------------------------------------------------------------ The bus thread
 
     def on_event(self, event: Event) -> None:
         """Store an event of the job."""
         job = self._job
         match event:
-            case WorldChanged(mode="ring", run=job.context.run) if not self.has_finished:
-                self._on_world(event)
+            case WorldChanged(mode="ring", run=job.context.run):
+                if self.ends_with_main or not self.has_finished:
+                    self._on_world(event)
             case ShardsPlanned():
                 owners = nonempty(event.ranges)
                 digest = xxhash.xxh3_64_intdigest(repr(owners).encode())

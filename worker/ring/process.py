@@ -21,7 +21,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import NoReturn
+from typing import BinaryIO, NoReturn
 
 from reknit._utils.atomic_file import own_directory
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, UsageError
@@ -116,7 +116,6 @@ def main(
     # No variable keeps the exception, whose traceback would prevent the finalization of files.
     code = _report(script_runner.run(spec.script, spec.args, module=spec.module), context)
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # `_drain` could interrupt the cleanup.
-    atexit.register(_flush_events)  # The script may have called `join` without a `with` statement.
     script_runner.exit_interpreter(code)
 
 
@@ -177,7 +176,8 @@ def _drain() -> None:
 
 def _report(error: BaseException | None, context: WorkerContext) -> int:
     """Print and publish the exception that has ended the script, and return the exit code."""
-    current_session.at_script_end.close()
+    atexit.register(_flush_events)  # The script may have called `join` without a `with` statement.
+    current_session.at_script_end.__exit__(type(error) if error else None, error, None)
     if not current_session.history.has_joined and not current_session.history.must_leave:
         problem, hint = "--ring was given, but the script never joined the ring", _USE_RESTART_MODE
         if context.attach:
@@ -225,20 +225,24 @@ def _flush_events() -> None:
             session.bus.close(_PUBLISH_TIMEOUT)
 
 
-@contextmanager
-def once(name: str, run: str) -> Iterator[bool]:
-    """Yield whether this process must run a block, after any other on its machine has tried it."""
-    key = f"{run}/{name}".encode(errors="surrogateescape")
+def open_lock_file(name: str) -> BinaryIO:
+    """Open the file that all workers of this machine find under a name."""
+    key = name.encode(errors="surrogateescape")
     try:
         directory = Path(tempfile.gettempdir(), f"reknit-once-{os.getuid()}")
         own_directory(directory)
-        file = (directory / hashlib.sha256(key).hexdigest()[:24]).open("a+b")
+        return (directory / hashlib.sha256(key).hexdigest()[:24]).open("a+b")
     except OSError as error:
         raise UsageError(
-            f"ring.once needs a directory for temporary files: {error}",
+            f"the workers need a directory for temporary files: {error}",
             hint="set TMPDIR to a writable directory",
         ) from error
-    with file:
+
+
+@contextmanager
+def once(name: str, run: str) -> Iterator[bool]:
+    """Yield whether this process must run a block, after any other on its machine has tried it."""
+    with open_lock_file(f"{run}/{name}") as file:
         # The kernel releases the lock after a SIGKILL. Unlike with `flock`, no fork inherits it.
         fcntl.lockf(file, fcntl.LOCK_EX)
         file.seek(0)

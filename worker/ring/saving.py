@@ -69,6 +69,9 @@ _RING_WAIT_SHARE = 0.5
 _SAVE_WAIT_SHARE = 0.9
 _MIN_SNAPSHOT_INTERVAL = 0.1  # This also limits the attempts to take over a node's snapshots.
 _POLL_INTERVAL = 0.05
+# Seconds without progress until a final save that can be retried gives up. A writer looks at the
+# progress of its peers only every 30 s.
+_RETRY_AFTER = 40.0
 _SHARE_ALIGNMENT = 4096  # Direct I/O needs it.
 
 _log = log.get("checkpoint")
@@ -249,11 +252,47 @@ class Saving:
         generation: int,
         writers: Sequence[str],
         check: Callable[[], object],
+        *,
+        can_retry: bool = False,
     ) -> str | None:
         """Write this worker's share of the agreed final state, and return any error to report.
 
-        The first writer also commits the checkpoint. ``check`` raises if the ring has broken.
+        The first writer also commits the checkpoint. ``check`` raises if the ring has broken. With
+        ``can_retry``, a failing storage ends the wait early, because `retry_final` follows.
         """
+        try:
+            pending = self._start_final(step, chain, generation, writers, "end")
+        except StateError as error:
+            if self._context.worker != writers[0]:
+                raise  # Its peers would wait for this share. They start again without this worker.
+            return f"{self._context.worker}: {error}"
+        return self._wait_for_final(pending, check, can_retry=can_retry) if pending else None
+
+    def retry_final(self, step: int, chain: int, generation: int) -> Callable[[], str | None]:
+        """Copy the whole final state, and write it in the background without the peers.
+
+        Returns:
+            A function that waits for the checkpoint, and returns any error to report.
+        """
+        worker = self._context.worker
+        try:
+            pending = self._start_final(step, chain, generation, [worker], "end2")
+        except StateError as error:
+            reason = f"{worker}: {error}"
+            return lambda: reason
+
+        def wait() -> str | None:
+            if pending is None:
+                return None
+            if not pending.has_ended:
+                print_notice("the script has ended; waiting for the final checkpoint")
+            return self._wait_for_final(pending, lambda: None, can_retry=False)
+
+        return wait
+
+    def _start_final(
+        self, step: int, chain: int, generation: int, writers: Sequence[str], suffix: str
+    ) -> PendingCheckpoint | None:
         context = self._context
         if not context.checkpoint_dir or self.saved_steps == step or context.worker not in writers:
             return None
@@ -262,19 +301,19 @@ class Saving:
             contents, common_size = self._capture(step, chain, generation, is_planned=True)
         except StateError:  # `ScriptChecks` has warned that this run cannot have checkpoints.
             return None
+        pending = self._copy_share(contents, common_size, writers)
+        if pending is not None:
+            self._snapshots.unconfirmed = None  # No step follows that could confirm it.
+            pending.checkpoint += suffix
+            pending.retries_errors = True
+            self._committer.start(pending)
+        return pending
+
+    def _wait_for_final(
+        self, pending: PendingCheckpoint, check: Callable[[], object], *, can_retry: bool
+    ) -> str | None:
         try:
-            pending = self._copy_share(contents, common_size, writers)
-        except StateError as error:
-            if context.worker != writers[0]:
-                raise  # Its peers would wait for this share. They start again without this worker.
-            return f"{context.worker}: {error}"
-        if pending is None:
-            return None
-        self._snapshots.unconfirmed = None  # No step follows that could confirm it.
-        pending.checkpoint += "end"
-        pending.retries_errors = True
-        try:
-            return self._write_final(pending, check)
+            return self._poll_final(pending, check, can_retry=can_retry)
         finally:
             self._committer.cancel(pending)
 
@@ -478,18 +517,19 @@ class Saving:
         pending.shares = shares
         return pending
 
-    def _write_final(self, pending: PendingCheckpoint, check: Callable[[], object]) -> str | None:
+    def _poll_final(
+        self, pending: PendingCheckpoint, check: Callable[[], object], *, can_retry: bool
+    ) -> str | None:
         committer = self._committer
         directory = self._context.checkpoint_dir
         now = time.monotonic()
         deadlines = {}  # When a periodic checkpoint must make way, to fit into the grace period.
-        for earlier in committer.unfinished:
+        for earlier in set(committer.unfinished) - {pending}:
             timeout = pending_checkpoint_timeout(
                 self._seconds_left(), self._checkpoint_seconds, now - earlier.start_time
             )
             deadlines[earlier] = math.inf if timeout is None else now + timeout
         committer.reset_outage_timer()
-        committer.start(pending)
 
         lacks_mark = None  # A future, whose result is true if the directory seems to be unshared.
         while self.saved_steps != pending.step and not self._is_unshared:
@@ -519,7 +559,8 @@ class Saving:
             until_outage = committer.seconds_until_outage()
             if self._seconds_left() <= 0:
                 return pending.last_error or "it was not committed within the grace period"
-            if until_outage <= 0:
+            is_failing = pending.last_error or until_outage < OUTAGE_TIMEOUT - _RETRY_AFTER
+            if until_outage <= 0 or (can_retry and is_failing):
                 return pending.last_error or f"timed out waiting for {directory}"
             for earlier, deadline in deadlines.items():
                 # A stall may affect only the earlier files, so half of the timeout is reserved.

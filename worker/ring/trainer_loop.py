@@ -7,6 +7,7 @@ makes the decisions for all workers. And only the main process runs the script a
 
 from __future__ import annotations
 
+import atexit
 import collections
 import os
 from collections.abc import Callable, Iterator
@@ -14,12 +15,16 @@ from contextlib import contextmanager
 from typing import Any, NoReturn
 
 import torch
+from msgspec.structs import replace
 
 from reknit._utils.errors import StateError, UsageError
-from reknit.worker.process.failure import Interrupted, Left
+from reknit.events import Event, WorkerFinished
+from reknit.worker.process import current_session
+from reknit.worker.process.failure import Interrupted, Left, is_successful_exit, one_line
 from reknit.worker.state.items.parameter_groups import repeating_additions
 
 from .data.loader import LoaderBatches
+from .fence import Fence
 from .loop import StepLoop
 from .step import Step
 
@@ -34,6 +39,19 @@ class TrainerLoop(StepLoop):
         super().__init__(*args, **kwargs, reduction="sum", ends_with_main=True)
         self._step: Step | None = None
         self._has_captured = False
+        self._fence: Fence | None = None
+        if self._job.bus is not None:
+            self._fence = Fence(self._job, self.core.membership, lambda: self.core.is_main)
+
+    def _on_event(self, event: Event) -> None:
+        super()._on_event(event)
+        if self._fence:
+            self._fence.enforce()
+
+    def close_fence(self) -> None:
+        """Let this process exit by itself, although the ring is about to continue without it."""
+        if self._fence:
+            self._fence.close()
 
     def start(self, steps: Iterator[Step]) -> None:
         """Wait until this worker has the run's state. ``steps`` is the result of `steps`."""
@@ -128,6 +146,13 @@ class TrainerLoop(StepLoop):
         self.allow_long_pause()
         return result
 
+    def confirm_role(self) -> None:
+        """Within a decision, return only if the peers still follow this main process.
+
+        Unlike the `Fence`, this also stops a process that is cut off from the broker.
+        """
+        self.follow_main("confirmation", dict)
+
     @contextmanager
     def undoing_changes(self) -> Iterator[None]:
         """Restore the declared state at the end of this context, from a copy in host memory.
@@ -163,3 +188,42 @@ class TrainerLoop(StepLoop):
         if self.file_server:  # The main process exits without closing its loop.
             self.file_server.close()
         self.allow_long_pause()
+        if self._fence:
+            self._fence.wait_for_predecessors()
+
+    def _publish_result(self, result: WorkerFinished) -> None:
+        """Publish the result of a complete training only with the outcome of the script."""
+        job = self._job
+        if result.interrupted:
+            self.close_fence()
+            job.post(result)
+            return
+        wait_for_save = None
+        if result.save_error:  # A storage outage must not keep the script from saving its model.
+            position = self.core.position
+            wait_for_save = self.core.saving.retry_final(
+                position.step, position.chain, job.generation
+            )
+
+        def publish(event: WorkerFinished) -> None:
+            self.close_fence()
+            job.post(event)
+
+        def on_script_end(_kind: object, error: BaseException | None, _trace: object) -> None:
+            session = current_session.current()
+            if session is None:  # This is a fork of the script.
+                return
+            if error is not None and session.leave_reason is not None:
+                # SIGTERM may have cut the script short, so a successor or a resume runs it again.
+                self.close_fence()
+                return
+            event = replace(result, ends_script=True)
+            if wait_for_save:
+                job.set_phase("finish")
+                event = replace(event, save_error=wait_for_save())
+            if error is None or is_successful_exit(error):
+                atexit.register(publish, event)  # Python first waits for the script's threads.
+            else:
+                publish(replace(event, script_error=one_line(error)))
+
+        current_session.at_script_end.push(on_script_end)

@@ -70,7 +70,10 @@ class TrainerRing(Ring):
     ) -> None:
         """Leave the ring, unless the other workers wait for the end of this worker's script."""
         loop = self._session.loop
-        if not isinstance(loop, TrainerLoop) or not loop.outlasts_training:
+        if not isinstance(loop, TrainerLoop):
+            super().__exit__(kind, error, trace)
+        elif not loop.outlasts_training:
+            loop.close_fence()  # The script's exception has yet to be printed.
             super().__exit__(kind, error, trace)
         elif isinstance(error, Left):
             # This worker has become the main process in a step that the run has not completed. Its

@@ -122,12 +122,23 @@ def outcome(  # noqa: PLR0911 - One return per way to end.
 
 
 def _after_last_step(log_state: LogState) -> JobFinished:
-    """Complete the run, unless its weights contain NaN or could not be saved."""
+    """Complete the run, unless its weights contain NaN, or its script or its final save failed."""
     endings = log_state.completions
     step = max(ending.step for ending in endings)
     nans = (describe_nan_weights(each.nan_parameter) for each in endings if each.nan_parameter)
-    if error := next(nans, None) or describe_unsaved_result([each.save_error for each in endings]):
-        return JobFinished(log_state.run, "failed", error, step=max(log_state.committed, step))
+    failed = functools.partial(
+        JobFinished, log_state.run, "failed", step=max(log_state.committed, step)
+    )
+    if error := next(nans, None):
+        return failed(error)
+    if main := next((each for each in endings if each.script_error), None):
+        return failed(
+            f"{main.worker}: {main.script_error}; the training is complete, so the same command "
+            "with this --job continues with the code after it",
+            root_worker=main.worker,
+        )
+    if error := describe_unsaved_result([each.save_error for each in endings]):
+        return failed(error)
     reason = f"{format_count(len(endings), 'worker')} finished at step {step}"
     hashes = sorted({ending.state_hash for ending in endings if ending.state_hash})
     if len(hashes) > 1:

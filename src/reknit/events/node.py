@@ -136,6 +136,8 @@ class AgentLeft(Event, frozen=True, tag="node.left"):
     done: bool = False
     # The agent exited by itself, because its workers failed and it does not restart them.
     gave_up: bool = False
+    # The training has reached its end, but a script of this node has failed afterwards.
+    script_failed: bool = False
 
     # --- Set by a third party ---
     lost_join_seq: int = field(default=0, name="arrival")

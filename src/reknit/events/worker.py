@@ -245,6 +245,10 @@ class WorkerFinished(Event, frozen=True, tag="worker.finished"):
     interrupted: bool = False
     # Why this worker cannot confirm that the final checkpoint is durable.
     save_error: str | None = None
+    # This is the main process of a Trainer, and its script has ended too.
+    ends_script: bool = False
+    # With `ends_script`, the exception that has ended the script, or empty if it has succeeded.
+    script_error: str = ""
 
 
 class ProcessStateChanged(Event, frozen=True, tag="worker.stuck"):

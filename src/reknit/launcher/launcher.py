@@ -292,7 +292,7 @@ class Launcher:
                 # The agent's failure does not count, because the other nodes have finished the run.
                 self._agent_code = 0
             outcome, reason = await determine_outcome(run, self._agent_code)
-        if outcome == "completed":
+        if outcome == "completed" and self._agent_code != RunFailed.exit_code:
             await run.record_completion()
         await summary.update_status_from_storage(run, console)
         result = summary.RunSummary(

@@ -175,7 +175,9 @@ state = reknit.State(model=model, optimizer=optimizer)
 with reknit.join(state) as ring:
     for step in ring.steps(data, micro_batch=10, slots=4, seed=0):
         train(step)
-    raise ValueError("the final save failed")
+    if not os.path.exists("repaired"):
+        raise ValueError("the final save failed")
+    pathlib.Path("saved").touch()
 """
 
 
@@ -185,6 +187,12 @@ def test_command_fails_when_script_raises_after_its_last_step(sandbox: Sandbox) 
     assert "ValueError: the final save failed" in "\n".join(run.err[-15:])
     assert sandbox.json("status", "--job", "t")["state"] == "completed"
     sandbox.assert_no_processes()
+
+    sandbox.open("repaired")
+    run = start(sandbox, FAILS_AFTER_TRAINING, 2)
+    assert run.wait(TIMEOUT) == 0, run.shown
+    assert (sandbox.directory / "saved").exists()
+    assert events(sandbox, "t", "checkpoint.restored")[-1]["step"] == 6
 
 
 FAILS_IN_STEP_5 = """

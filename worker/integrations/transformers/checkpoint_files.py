@@ -6,8 +6,8 @@ import functools
 import inspect
 import os
 import shutil
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -67,6 +67,7 @@ class CheckpointFiles:
         self._directory = directory = Path(trainer.args.output_dir).absolute()
         self._later_steps: dict[Path, int] = {}
         self._postponed: Callable[[], None] | None = None  # The Trainer's own rotation.
+        self._confirm_role: Callable[[], None] = lambda: None
         if directory in _best_model_directories and trainer.args.save_strategy != "no":
             report(
                 "warning: this training may replace the best checkpoint of an earlier one in "
@@ -110,12 +111,25 @@ class CheckpointFiles:
                 latest = max(complete, key=lambda path: later[path])
                 report_later_checkpoint(start, str(latest), self._report)
 
+    @contextmanager
+    def confirming_role(self, confirm: Callable[[], None]) -> Iterator[None]:
+        """Delete checkpoints in this context only after ``confirm`` has returned.
+
+        During a long save, a successor may have written newer checkpoints, or a better one.
+        """
+        previous, self._confirm_role = self._confirm_role, confirm
+        try:
+            yield
+        finally:
+            self._confirm_role = previous
+
     def rotate(self, original: Callable[..., None], output_dir: str, **options: Any) -> None:
         """Replace ``rotate_checkpoints``, which the Trainer calls after each save."""
         if output_dir != self._trainer.args.output_dir:  # A callback may run another Trainer.
             original(output_dir, **options)
             return
 
+        self._confirm_role()
         step = self._trainer.state.global_step
         current = Path(output_dir, f"checkpoint-{step}").resolve()
         with suppress(OSError):

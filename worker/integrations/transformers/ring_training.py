@@ -11,6 +11,7 @@ import copy
 import dataclasses
 import functools
 import itertools
+import json
 import math
 import numbers
 import os
@@ -397,17 +398,21 @@ class _RingTraining:
 
         def save() -> dict[str, Any]:
             self._take_role()
-            with self._decisions.local():
+            with self._decisions.local(), self._files.confirming_role(self._ring.loop.confirm_role):
                 original(*args, **kwargs)
-            if state.best_global_step != state.global_step:
-                return {}
-            return {"path": state.best_model_checkpoint, "digest": self._files.identify_best(None)}
+            # Only the saving Trainer updates this field.
+            callbacks = json.dumps(state.stateful_callbacks, default=dataclasses.asdict)
+            saved: dict[str, Any] = {"callbacks": callbacks}
+            if state.best_global_step == state.global_step:
+                saved["best"] = state.best_model_checkpoint, self._files.identify_best(None)
+            return saved
 
         if self._decisions.is_local:
             original(*args, **kwargs)
-        elif best := self._decisions.follow_main("save", save):
-            state.best_model_checkpoint = best["path"]
-            self._progress.position.best_checkpoint = best["digest"]
+        elif saved := self._decisions.follow_main("save", save):
+            state.stateful_callbacks = json.loads(saved["callbacks"])
+            if "best" in saved:
+                state.best_model_checkpoint, self._progress.position.best_checkpoint = saved["best"]
 
     # ------------------------------------------------------------------------------------- The end
 
@@ -431,7 +436,7 @@ class _RingTraining:
                     f"the best model is missing on {self._ring.context.node}, because {path} was "
                     "written on another node, deleted or replaced",
                     hint="all nodes must share output_dir; copy that directory there, and repeat "
-                    "the command with --resume latest",
+                    "the command",
                 )
         call.start_time = self._start_time or call.start_time
         return original(**vars(call))

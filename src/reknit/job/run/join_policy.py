@@ -97,6 +97,8 @@ def decide_join(  # noqa: PLR0911 - There is one return for each rule.
     has_new_resume_option = not is_requeued and (command.fresh or command.resume)
 
     if end := run_state.end:
+        if run_state.has_script_failed and end.outcome == "completed":
+            end = replace(end, outcome="failed", reason="the script failed after the training")
         # A displaced node belongs to the run that has won, even if that run has ended meanwhile.
         # A new run would repeat a completed training, or undo a stop.
         has_missed_winner = joining.displaced_run not in ("", spec.run) and not end.withdrawn
@@ -222,6 +224,8 @@ def previous_run(run_state: RunState, record: RunRecord | None) -> RunRecord | N
     if run_state.spec is None or is_log_outdated(run_state, record):
         return record
     previous = RunRecord.of(run_state.spec)
+    if run_state.has_script_failed:  # Another node may have recorded a success.
+        return previous
     if run_state.end is not None and run_state.end.outcome == "completed":
         return previous.after_success(left_loop_early=run_state.end.left_loop_early)
     if record is not None and record.has_succeeded:

@@ -53,6 +53,8 @@ class RunState(Struct, frozen=True):
     participants: Mapping[str, Participation] = {}  # In the order of their latest joins.
     scheduler_run_ids: frozenset[str] = frozenset()  # Those of the participants.
     requested_workers: int | None = None  # From the latest `reknit scale`.
+    # A script has failed after its ring had completed, so the same command resumes the run.
+    has_script_failed: bool = False
 
     @property
     def run(self) -> str:
@@ -101,6 +103,8 @@ def apply_event(state: RunState, event: Event, seq: int) -> RunState:
             if not is_stale_leave(event, participant.seq or None):
                 departed = replace(participant, present=False, done=event.done)
                 state = replace(state, participants={**state.participants, event.node: departed})
+                if event.script_failed:
+                    state = replace(state, has_script_failed=True)
     return state
 
 

@@ -244,7 +244,13 @@ class Saving:
         return self.saved_steps < step
 
     def save_final(
-        self, step: int, chain: int, generation: int, writers: list[str], check: Callable[[], Any]
+        self,
+        step: int,
+        chain: int,
+        generation: int,
+        writers: list[str],
+        check: Callable[[], Any],
+        **_: bool,
     ) -> str | None:
         worker = self._worker
         shares = worker.run.shares[generation]
