@@ -87,6 +87,15 @@ own_modules: Callable[[torch.nn.Module], dict[str, torch.nn.Module | None]] = op
 )
 
 
+def hook_ids(module: Any) -> list[int]:
+    """Return the IDs of the handles of the hooks on a module and on its own parameters."""
+    tables = [module._forward_pre_hooks, module._forward_hooks]
+    tables += module._backward_pre_hooks, module._backward_hooks
+    for parameter in module.parameters(recurse=False):
+        tables += parameter._backward_hooks, parameter._post_accumulate_grad_hooks
+    return [key for table in tables for key in table or ()]
+
+
 def has_unreduced_gradients(module: torch.nn.Module) -> bool:
     """Return whether FSDP2 holds gradients that it has not yet added to ``Parameter.grad``.
 

@@ -11,5 +11,5 @@ See "Changed attributes" in docs/design/integrations.md.
 
 ``item.ChangedAttributes`` is the interface. It finds the owners with `owners`, notices changes with
 `watch`, sets aside those of the process with `classification`, and describes and restores values
-with `descriptions`.
+with `descriptions`. Restart mode uses it through ``moments.ResumedAttributes``.
 """

@@ -10,7 +10,7 @@ from __future__ import annotations
 import collections
 import datetime
 import pathlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Literal, NamedTuple
 
 from .descriptions import ABSENT, Describer, Place, opaque_kind
@@ -30,7 +30,7 @@ Kind = Literal["state", "setup", "clock", "flag", "resource", "cache"]
 * ``clock``: the time of the change. It is restored only if the new process has none.
 * ``flag``: a description of the process, which its setup would write again.
 * ``resource``: an object such as a file, or a value that has changed together with one.
-* ``cache``: samples that a dataset has kept. They are no longer watched.
+* ``cache``: samples that a dataset has kept, or what a replay repeats. It is no longer watched.
 """
 
 OF_PROCESS = frozenset(("flag", "resource", "cache"))
@@ -42,13 +42,13 @@ class Circumstances(NamedTuple):
     """What is known about the code that has changed the places of a root.
 
     Attributes:
-        has_new_hooks: Whether the code has registered a hook of torch.
+        has_new_hooks: Returns whether the code has left a hook on a module or a parameter.
         clocks: The first and the last reading of each clock while the code ran.
     """
 
     section: Section
     is_data: bool
-    has_new_hooks: bool
+    has_new_hooks: Callable[[], bool]
     clocks: Sequence[tuple[float, float]]
 
 
@@ -95,7 +95,8 @@ def _classify_owner(
         # For example, a dataset has the number of its open file, or the order of its cached rows.
         if is_opaque or (is_loading and (resources or caches)):
             return "resource"
-        if (resources and isinstance(value, _LABELS)) or (is_flag and circumstances.has_new_hooks):
+        describes_hook = is_flag and circumstances.has_new_hooks()
+        if describes_hook or (resources and isinstance(value, _LABELS)):
             return "resource"
         if _is_reading(value, circumstances.clocks):
             return "clock"
@@ -107,10 +108,11 @@ def _classify_owner(
 
 
 def _stores_sample(change: Change) -> bool:
-    """Return whether a change fills a new entry of a container with more than a number."""
+    """Return whether a change puts more than a number into a new entry or into a row."""
     is_new_entry = len(change.address) == 3 and (change.old is ABSENT or change.old is None)
+    is_in_row = len(change.address) > 3
     is_number = isinstance(change.new, int | float)
-    return is_new_entry and change.kind == "assigned" and not is_number
+    return (is_new_entry or is_in_row) and change.kind == "assigned" and not is_number
 
 
 def _is_reading(value: Any, clocks: Sequence[tuple[float, float]]) -> bool:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
+from torch import nn
 from torch.utils.hooks import RemovableHandle
 
+from reknit._compat.torch_internals import hook_ids
 from reknit._utils.formatting import format_names
 
 from .classification import OF_PROCESS, Circumstances, Kind, Section, classify
@@ -30,6 +33,15 @@ class Entry(NamedTuple):
     kind: Kind
     is_from_setup: bool
     description: Any
+
+
+class _Instant(NamedTuple):
+    clocks: list[float]
+    next_hook: int  # Each hook has the next ID.
+
+    @classmethod
+    def now(cls) -> _Instant:
+        return cls([clock() for clock in _CLOCKS], RemovableHandle.next_id)
 
 
 class ChangedAttributes:
@@ -75,8 +87,7 @@ class ChangedAttributes:
         self._from_setup: set[Place] = set()
         self._known_flags: set[Place] = set()  # Those of the processes whose state was loaded.
         self._held: dict[Place, Entry] = {}  # The loaded values that this process cannot use.
-        self._polled_at = [clock() for clock in _CLOCKS]
-        self._next_hook = RemovableHandle.next_id
+        self._polled_at = dict.fromkeys(roots, _Instant.now())
 
     def _record_identities(self) -> None:
         for watch in self.watches.values():
@@ -84,14 +95,23 @@ class ChangedAttributes:
 
     # ---------------------------------------------------------------------------- Noticing changes
 
-    def poll(self, section: Section = "training", *, thorough: bool = False) -> None:
-        """Accept what has changed since the previous call. See `Watch` for ``thorough``."""
-        for changes, kinds in self._compare(section, thorough=thorough):
+    def poll(
+        self,
+        section: Section = "training",
+        *,
+        thorough: bool = False,
+        roots: Iterable[str] | None = None,
+    ) -> set[Place]:
+        """Accept and return what has changed in some or all roots. See `Watch` for ``thorough``."""
+        changed: set[Place] = set()
+        for changes, kinds in self._compare(section, thorough=thorough, roots=roots):
             self._accept(changes, kinds)
+            changed.update(kinds)
             if section != "loading":
                 self.recent.update(place for place in kinds if kinds[place] not in OF_PROCESS)
         if section == "setup":
             self._record_identities()
+        return changed
 
     def changes(self, *, thorough: bool) -> list[Change]:
         """Accept only the changes of the process, and return the others for `undo` or `poll`."""
@@ -111,24 +131,43 @@ class ChangedAttributes:
         return irreversible
 
     def _compare(
-        self, section: Section, *, thorough: bool
+        self, section: Section, *, thorough: bool, roots: Iterable[str] | None = None
     ) -> list[tuple[list[Change], dict[Place, Kind]]]:
-        started, self._polled_at = self._polled_at, [clock() for clock in _CLOCKS]
-        clocks = list(zip(started, self._polled_at, strict=True))
-        has_new_hooks = self._next_hook != RemovableHandle.next_id  # Each hook has the next ID.
-        self._next_hook = RemovableHandle.next_id
+        now = _Instant.now()
         found = []
-        for root, watch in self.watches.items():
-            if changes := watch.changes(thorough=thorough):
-                is_data = self._roots[root].is_data
-                circumstances = Circumstances(section, is_data, has_new_hooks, clocks)
+        for name in self._roots if roots is None else roots:
+            started, self._polled_at[name] = self._polled_at[name], now
+            if changes := self.watches[name].changes(thorough=thorough):
+                root = self._roots[name]
+                circumstances = Circumstances(
+                    "loading" if root.is_only_loaded else section,
+                    root.is_data,
+                    functools.cache(functools.partial(self._has_hook_since, started)),
+                    list(zip(started.clocks, now.clocks, strict=True)),
+                )
                 kinds = classify(changes, circumstances, self.describer)
-                # A new process connects in its own first report, which is not that of the run.
-                for place in self._known_flags.intersection(kinds).difference(self._kinds):
-                    if kinds[place] == "state":
-                        kinds[place] = "flag"
+                if root.is_replayed and section == "loading":
+                    kinds = dict.fromkeys(kinds, "cache")
+                self._apply_history(kinds, changes)
                 found.append((changes, kinds))
         return found
+
+    def _has_hook_since(self, instant: _Instant) -> bool:
+        # The next ID is no proof, because FSDP2 and each snapshot register temporary hooks.
+        if instant.next_hook == RemovableHandle.next_id:
+            return False
+        modules = (each for each in self._owners.values() if issubclass(type(each), nn.Module))
+        return any(key >= instant.next_hook for module in modules for key in hook_ids(module))
+
+    def _apply_history(self, kinds: dict[Place, Kind], changes: Iterable[Change]) -> None:
+        # A new process connects in its own first report, which is not that of the run.
+        for place in self._known_flags.intersection(kinds).difference(self._kinds):
+            if kinds[place] == "state":
+                kinds[place] = "flag"
+        for change in changes:  # A sum may pass the reading of a clock that counts from the boot.
+            was_state = self._kinds.get(change.place) == "state" and type(change.old) is float
+            if was_state and change.old and kinds[change.place] == "clock":
+                kinds[change.place] = "state"
 
     def _accept(self, changes: Iterable[Change], kinds: Mapping[Place, Kind]) -> None:
         for change in changes:
@@ -140,12 +179,18 @@ class ChangedAttributes:
             self._kinds[place] = kind
             self._held.pop(place, None)
             watch = self.watches[self._root_of[place[0]]]
-            # A container that changes in place stays state, so only effects need its changes.
-            is_settled = kind == "state" and not self._can_undo and place not in self._initial
-            if kind == "cache" or is_settled:
+            if kind == "cache" or (kind == "state" and self.is_settled(place)):
                 watch.ignore(place)
             else:
                 watch.accept([place])
+
+    def is_settled(self, place: Place) -> bool:
+        """Return whether `poll` stops watching a place once the training has changed it.
+
+        A container that changes in place stays state, so only effects and loading need its changes.
+        """
+        is_data = self._roots[self._root_of[place[0]]].is_data
+        return not (self._can_undo or is_data or place in self._initial)
 
     def reset_flags(self) -> None:
         """Make the setup act as in a new process, because this one has become the main process."""
@@ -168,6 +213,11 @@ class ChangedAttributes:
             value = get(value, key)
         return value
 
+    def places(self, roots: Collection[str]) -> list[Place]:
+        """Return the places of some roots that have an `entry`."""
+        changed = {place for place, kind in self._kinds.items() if kind not in OF_PROCESS}
+        return sorted(p for p in changed.union(self._held) if self._root_of[p[0]] in roots)
+
     def entry(self, place: Place, max_bytes: float = math.inf) -> Entry | None:
         """Return a changed place's entry, or None for one of the process. See `describe`."""
         if place in self._held:
@@ -182,6 +232,8 @@ class ChangedAttributes:
         """Give a place its value, or keep that for another process. Return False for lost data."""
         kind, is_from_setup, description = entry
         if place[0] not in self._owners:  # The script has been edited.
+            return True
+        if self._kinds.get(place) == "cache":
             return True
         live = self.value(place)
         is_index = kind == "setup" and _is_bit(live) and _is_bit(description)
@@ -210,17 +262,19 @@ class ChangedAttributes:
         """Return the entries by owner and attribute, without copying tensors."""
         self.poll(thorough=True)
         entries: dict[str, dict[str, Any]] = {}
-        for place in sorted(self._kinds.keys() | self._held.keys()):
-            path, name = place
-            if self._roots[self._root_of[path]].is_saved and (entry := self.entry(place)):
+        for path, name in self.places(
+            {name for name, root in self._roots.items() if root.is_saved}
+        ):
+            if entry := self.entry((path, name)):
                 entries.setdefault(path, {})[name] = tuple(entry)
         flags = self._known_flags.union(p for p, kind in self._kinds.items() if kind == "flag")
         return {"entries": entries, "flags": sorted(flags)}
 
-    def load_state_dict(self, saved: Mapping[str, Any]) -> None:
+    def load_state_dict(self, saved: Mapping[str, Any], *, undoes_setup: bool = True) -> None:
         """Restore the saved places, and undo what repeated callbacks have assigned to others."""
-        self.poll()
+        undone = ("state", "setup") if undoes_setup else ("state",)
         self._known_flags.update(saved["flags"])
+        self.poll()
         entries = {
             (path, name): Entry(*entry)
             for path, places in saved["entries"].items()
@@ -230,7 +284,7 @@ class ChangedAttributes:
             is_saved = self._roots[self._root_of[place[0]]].is_saved
             is_number = type(self._initial.get(place)) in (bool, int, float)
             is_index = kind == "setup" and _is_bit(self.value(place))
-            is_state = is_saved and kind in ("state", "setup") and not is_index
+            is_state = is_saved and kind in undone and not is_index
             if is_state and is_number and place not in entries:
                 self._reset(place)
         lost = [".".join(place) for place in entries if not self.load_entry(place, entries[place])]

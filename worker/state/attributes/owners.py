@@ -56,12 +56,16 @@ class Root(NamedTuple):
         ignored: The attributes that belong to the framework, or that another item saves.
         is_data: Whether the loader uses it, as it does a dataset, a sampler or a collator.
         is_saved: Whether the item saves its changes. Otherwise, they only appear in effects.
+        is_replayed: Whether a resume iterates over it again, which repeats what loading changes.
+        is_only_loaded: Whether each change counts as loading, as for the data of an evaluation.
     """
 
     value: Any
     ignored: Collection[str] = ()
     is_data: bool = False
     is_saved: bool = True
+    is_replayed: bool = False
+    is_only_loaded: bool = False
 
 
 class Owner(NamedTuple):

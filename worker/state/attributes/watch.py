@@ -29,7 +29,8 @@ from .owners import Owner, is_watched, spread
 _MAX_DEPTH = 6
 _MAX_NODES = 4096  # For each place.
 _MAX_TENSOR_MEMBERS = 1024  # A container with more members, or with others, has only a sample.
-_SAMPLED_MEMBERS = 64
+_MAX_WHOLE_MEMBERS = 64
+_SAMPLED_MEMBERS = 8
 _MAX_QUICK_LENGTH = 1024  # Of a container that each comparison reads whole.
 _MAX_COPIED_LENGTH = 2**18
 _MAX_QUICK_ARRAY_BYTES = 2**16
@@ -95,7 +96,7 @@ class _Container:
                 yield Change((*address, key), "assigned", ABSENT, old[key])
         elif not self.can_undo or isinstance(self.live, set):
             yield Change(address, "overwritten", self.live)
-        elif isinstance(self.live, list) and len(old) == len(self.live) <= _SAMPLED_MEMBERS:
+        elif isinstance(self.live, list) and len(old) == len(self.live) <= _MAX_WHOLE_MEMBERS:
             for index, (value, previous) in enumerate(zip(self.live, old, strict=True)):
                 if value is not previous:
                     yield Change((*address, index), "assigned", value, previous)
@@ -386,7 +387,7 @@ class Watch:
     def _watched_members(self, address: Address, members: Any) -> list[tuple[Address, Any]]:
         keys: Collection[Any] = members if isinstance(members, Mapping) else range(len(members))
         get: Callable[[Any], Any] = members.__getitem__
-        is_whole = len(keys) <= _SAMPLED_MEMBERS or (
+        is_whole = len(keys) <= _MAX_WHOLE_MEMBERS or (
             len(keys) <= _MAX_TENSOR_MEMBERS and isinstance(get(next(iter(keys))), torch.Tensor)
         )
         if not is_whole:
