@@ -250,6 +250,7 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         incarnation=2,
         results=(events.ShardResult(number=3, token=7, value=b"\x01\xff"),),
     ),
+    events.SetupReached(worker="n2-0", node="n2", run="r1", pid=7, stage="barrier", barrier="b/1"),
     events.WorkerCaughtUp(worker="n2-0", incarnation=1, generation=3, step=42, seconds=0.75),
     events.WorkerFinished(worker="n2-0", incarnation=1, generation=3, step=999, state_hash="ff00"),
     events.ProcessStateChanged(

@@ -22,7 +22,13 @@ def trainer_session(state: State | None) -> Iterator[TrainerRing]:
     """Join the job. On a worker that leaves it, the process ends with this context."""
     try:
         with TrainerRing(State() if state is None else state) as ring:
-            yield ring
+            try:
+                yield ring
+            except Exception as error:
+                # The ring would report the error as a failure of the script.
+                if restart := current_session.history.review_error(error):
+                    raise restart from None
+                raise
     except Left as left:
         # A `finally` block of the script could replace the result with this worker's weights.
         has_trained = current_session.history.has_trained

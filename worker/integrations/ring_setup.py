@@ -16,12 +16,23 @@ import wrapt
 @functools.cache
 def install() -> None:
     """Adapt the packages that a standby has imported, and those that the script will import."""
+    wrapt.register_post_import_hook(_adapt_state, "accelerate.state")
+    wrapt.register_post_import_hook(_adapt_accelerator, "accelerate.accelerator")
     wrapt.register_post_import_hook(_adapt_arguments, "transformers.training_args")
 
 
+def _adapt_state(module: ModuleType) -> None:
+    _adapter("ring_role").adapt_state(module.PartialState)
+
+
+def _adapt_accelerator(module: ModuleType) -> None:
+    _adapter("ring_role").adapt_accelerator(module.Accelerator)
+
+
 def _adapt_arguments(module: ModuleType) -> None:
-    _adapter("ring_slots").apply_on_creation(module.TrainingArguments)
+    _adapter("ring_role").adapt_arguments(module.TrainingArguments)
+    _adapter("transformers.ring_slots").apply_on_creation(module.TrainingArguments)
 
 
 def _adapter(name: str) -> ModuleType:
-    return importlib.import_module(f"reknit.worker.integrations.transformers.{name}")
+    return importlib.import_module(f"reknit.worker.integrations.{name}")

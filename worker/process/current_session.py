@@ -59,6 +59,8 @@ class ProcessHistory:
     must_leave: bool = False  # SIGTERM preceded the session, even if the script ignored it.
     is_attached: bool = False  # With `--ring --attach`, the script does not know about reknit.
     worker_pid: int = 0  # Set when a ring worker starts its script, and thus not in a standby.
+    # May add a hint to an error of the script, or return an exit that restarts the worker instead.
+    review_error: Callable[[Exception], SystemExit | None] = lambda _: None
 
 
 history = ProcessHistory()

@@ -351,6 +351,7 @@ class Report(msgspec.Struct, kw_only=True, omit_defaults=True):
     is_leaving: bool = False
     is_spare: bool = False
     is_main: bool = False  # An earlier handshake has made it the main process of a Trainer.
+    claims_main: bool = False  # It is joining, and was the main process in its script's setup.
     entry_step: int = 0  # The step since which its script has run every step.
 
     voted_chain: int | None = None  # The chain after `position.step`, if it holds that sum.
@@ -381,8 +382,9 @@ class Report(msgspec.Struct, kw_only=True, omit_defaults=True):
 def restorer(reports: Sequence[Report]) -> Report:
     """Return the member that provides the state if none is up to date. Memory is preferred."""
 
-    def progress(report: Report) -> tuple[int, int]:
-        return max(report.steps_in_memory, report.restorable_steps), report.steps_in_memory
+    def progress(report: Report) -> tuple[int, int, bool]:
+        steps = max(report.steps_in_memory, report.restorable_steps)
+        return steps, report.steps_in_memory, report.claims_main
 
     return max(reports, key=progress)
 
@@ -397,8 +399,12 @@ def main_process(reports: Sequence[Report]) -> Report:
     """Return the member that writes a Trainer's files and makes its decisions.
 
     A member keeps this role for as long as it has the state, because each change starts the
-    trackers again. The member whose script has run the most steps succeeds it.
+    trackers again. The member whose script has run the most steps succeeds it. A member that
+    claims the role takes it in the handshake that gives it the state.
     """
+    claimant = next((report for report in reports if report.claims_main), None)
+    if claimant and not is_repair_postponed(reports):
+        return claimant
     candidates = (report for report in reports if report.is_up_to_date)
     return min(candidates, key=lambda each: (not each.is_main, each.is_spare, each.entry_step))
 
@@ -407,6 +413,11 @@ def missed_commit(reports: Sequence[Report]) -> list[str]:
     """Return the members that have voted for a step without learning that it was committed."""
     chain = leader(reports).position.chain
     return [report.worker for report in reports if report.voted_chain == chain]
+
+
+def is_repair_postponed(reports: Sequence[Report]) -> bool:
+    """Return whether a member must return to its script before a handshake can repair anything."""
+    return bool(missed_commit(reports)) or any(report.evaluation for report in reports)
 
 
 def holders(reports: Sequence[Report]) -> list[Report]:

@@ -141,6 +141,7 @@ class RingCore:
         self.reassigned: set[int] = set()
         self.save_error: str | None = None
         self.is_main = False
+        self.claims_main = False  # See `Report`. It ends with `start`.
 
         self._is_settled = False
         self._negotiates = True
@@ -169,6 +170,7 @@ class RingCore:
         while not self.job.is_up_to_date:
             with self._surviving_failures():
                 self._recover("start")
+        self.claims_main = False
         self._initial_digest = 0
 
     def begin_step(self) -> None:
@@ -501,6 +503,7 @@ class RingCore:
             is_leaving=self.membership.leave_reason is not None,
             is_spare=links.world.members[links.rank].role == "spare",
             is_main=self.is_main,
+            claims_main=self.claims_main,
             entry_step=self._entry_step,
             voted_chain=None if self._voted is None else self._voted[0].chain,
             has_computed=bool(self.gradients.computed),
@@ -540,7 +543,7 @@ class RingCore:
 
         # A member that has missed a commit or runs an evaluation must return to its script first.
         # The repair is postponed until that script calls the ring again.
-        if agreement.missed_commit(reports) or any(report.evaluation for report in reports):
+        if agreement.is_repair_postponed(reports):
             return reports
         self._voted = None
         try:

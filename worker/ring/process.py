@@ -177,6 +177,9 @@ def _drain() -> None:
 def _report(error: BaseException | None, context: WorkerContext) -> int:
     """Print and publish the exception that has ended the script, and return the exit code."""
     atexit.register(_flush_events)  # The script may have called `join` without a `with` statement.
+    if isinstance(error, Exception) and (restart := current_session.history.review_error(error)):
+        current_session.at_script_end.pop_all()  # The next main process ends the run.
+        error = restart
     current_session.at_script_end.__exit__(type(error) if error else None, error, None)
     if not current_session.history.has_joined and not current_session.history.must_leave:
         problem, hint = "--ring was given, but the script never joined the ring", _USE_RESTART_MODE

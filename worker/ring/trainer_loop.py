@@ -53,8 +53,9 @@ class TrainerLoop(StepLoop):
         if self._fence:
             self._fence.close()
 
-    def start(self, steps: Iterator[Step]) -> None:
+    def start(self, steps: Iterator[Step], *, claims_main: bool) -> None:
         """Wait until this worker has the run's state. ``steps`` is the result of `steps`."""
+        self.core.claims_main = claims_main
         self._steps = steps
         self._step = next(steps, None)
 

@@ -45,12 +45,12 @@ class TrainerRing(Ring):
             declared.assign(name, item, in_loop=False)
         return declared.values
 
-    def start(self, loader: DataLoader[Any], **schedule: Any) -> None:
-        """Wait until this worker has the run's state. The arguments are those of `Ring.steps`."""
+    def start(self, loader: DataLoader[Any], *, claims_main: bool, **schedule: Any) -> None:
+        """Wait until this worker has the run's state. ``schedule`` is passed to `Ring.steps`."""
         steps = self.steps(loader, **schedule)
         assert isinstance(self._session.loop, TrainerLoop)
         self.loop = self._session.loop
-        self.loop.start(steps)
+        self.loop.start(steps, claims_main=claims_main)
 
     @property
     def is_main_process(self) -> bool:

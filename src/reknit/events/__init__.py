@@ -128,6 +128,7 @@ from .worker import (
     LeaseLoopChanged,
     ProcessStateChanged,
     RankError,
+    SetupReached,
     WorkerCaughtUp,
     WorkerDiverged,
     WorkerDying,

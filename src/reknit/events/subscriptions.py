@@ -18,7 +18,13 @@ from . import Logged, Mode, WorldChanged
 from .subjects import KINDS, ROOT, STORED_AREAS, root_of
 
 # What each worker or node reports. Other nodes need only the resulting decisions.
-_RING_REPORTS = ("worker.started", "worker.caught_up", "worker.dying", "worker.exited")
+_RING_REPORTS = (
+    "worker.started",
+    "worker.setup",
+    "worker.caught_up",
+    "worker.dying",
+    "worker.exited",
+)
 _RESTART_REPORTS = (
     "worker.started",
     "worker.leaving",
@@ -77,6 +83,7 @@ def for_ring_worker() -> list[str]:
     areas = ("world", "shards", "checkpoint", "job", "node", "worker", "evaluation")
     unhandled = (
         "worker.started",
+        "worker.setup",
         "worker.registered",
         "worker.caught_up",
         "worker.stuck",

@@ -25,6 +25,21 @@ class WorkerStarted(Event, frozen=True, tag="worker.started"):
     attempt: int = 0
 
 
+class SetupReached(Event, frozen=True, tag="worker.setup"):
+    """Ring mode: a Trainer's script needs its role, or has passed a barrier of its setup.
+
+    The order of these events decides which worker is the main process until the ring has started.
+    """
+
+    worker: str
+    node: str
+    run: str
+    pid: int
+    # After `successor_failed`, the next worker that starts is the main process of a running ring.
+    stage: Literal["start", "barrier", "successor_failed"]
+    barrier: str = ""
+
+
 class WorkerRegistered(Event, frozen=True, tag="worker.registered"):
     """A worker has built its model and opened its all-reduce port, and requests to join."""
 

@@ -32,7 +32,16 @@ _WORKER_EVENTS = {
     "ring": ("broken", "linked", "recovered"),
     "shards": ("committed", "not_finite"),
     "work": ("reported",),
-    "worker": ("registered", "failed", "leasing", "leaving", "caught_up", "finished", "diverged"),
+    "worker": (
+        "setup",
+        "registered",
+        "failed",
+        "leasing",
+        "leaving",
+        "caught_up",
+        "finished",
+        "diverged",
+    ),
     "world": ("refused",),  # After a failed redundant computation check.
 }
 _AGENT_EVENTS = {

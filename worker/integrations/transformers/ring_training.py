@@ -22,7 +22,6 @@ from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
-from accelerate import PartialState
 from accelerate.utils import send_to_device
 from torch.utils.data import DataLoader
 from torch.utils.hooks import RemovableHandle
@@ -30,6 +29,7 @@ from transformers import TrainerControl
 from transformers.trainer_utils import has_length
 
 from reknit._utils.errors import StateError, UsageError
+from reknit.worker.integrations import ring_role
 from reknit.worker.integrations.ring_driver import Decisions, trainer_session, unsupported
 from reknit.worker.integrations.trainers import wrap, wrapped
 from reknit.worker.process import current_session
@@ -66,6 +66,7 @@ def train(
         return original(*args, **kwargs)
     _reject_unsupported(trainer)
     ring_slots.apply_to_trainer(trainer)
+    ring_role.end_setup()
     with trainer_session(state) as ring, ExitStack() as until_end:
         _running.append(trainer)
         until_end.callback(_running.clear)
@@ -103,9 +104,6 @@ class _RingTraining:
         self, original: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> Any:
         trainer = self._trainer
-        # Accelerate would wait for a broadcast from the main process when it evaluates a stream.
-        trainer.accelerator.dataloader_config.dispatch_batches = False
-
         # The ring skips the consumed batches, so the Trainer must not.
         trainer.get_resumed_dataloader = lambda loader, _: loader
         wrap(trainer.callback_handler, "call_event", self._call_event)
@@ -176,7 +174,7 @@ class _RingTraining:
         """Follow the ring's choice. A new main process also repeats an ``interrupted`` event."""
         trainer = self._trainer
         was_main = trainer.state.is_world_process_zero
-        _set_main_process(trainer, is_main=self._ring.is_main_process)
+        ring_role.set_main_process(trainer, is_main=self._ring.is_main_process)
         if was_main or not self._ring.is_main_process:
             return
         step = trainer.state.global_step
@@ -243,12 +241,13 @@ class _RingTraining:
         own_directory = args.output_dir
         ring.start(
             _base_loader(trainer.callback_handler.train_dataloader, args.seed),
+            claims_main=ring_role.wait_for_turn(),
             slots=args.gradient_accumulation_steps,
             seed=args.seed,
             steps=trainer.state.max_steps,
             done=trainer.state.global_step,
         )
-        _set_main_process(trainer, is_main=ring.is_main_process)
+        ring_role.set_main_process(trainer, is_main=ring.is_main_process)
         self._files = CheckpointFiles(trainer, print_notice)
         self._until_train_ends.enter_context(_compat.wrapped_rotation(self._files.rotate))
         if self._requested.is_withheld and self._requested.path and not trainer.state.global_step:
@@ -527,13 +526,6 @@ def _base_loader(loader: Any, seed: int) -> DataLoader[Any]:
         # A DataLoader rejects an assignment to this attribute.
         vars(own)["batch_sampler"] = _EpochOrders(loader, base.batch_sampler, seed)
     return own
-
-
-def _set_main_process(trainer: Any, *, is_main: bool) -> None:
-    """Set what the Trainer, its arguments and Accelerate report about this process."""
-    for shared in (PartialState(), trainer.accelerator.state):
-        shared.process_index = shared.local_process_index = 0 if is_main else 1
-    trainer.state.is_world_process_zero = trainer.state.is_local_process_zero = is_main
 
 
 def _reject_unsupported(trainer: Any) -> None:

@@ -1,0 +1,191 @@
+"""Makes the guards of Accelerate and ``TrainingArguments`` hold on one worker of a ring.
+
+See "A Trainer in ring mode" in docs/design/integrations.md. This module is imported during the
+import of Accelerate, so it must import no framework.
+"""
+
+from __future__ import annotations
+
+import collections
+import functools
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch.distributed as dist
+import wrapt
+
+from reknit.worker.process import current_session
+from reknit.worker.ring.setup_role import SetupRole
+
+from .process_index import Index, Role, Size
+
+# A single process runs the function of each of these decorators, for any index.
+_DECORATORS = ("on_main_process", "on_last_process", "on_process")
+_LOCAL_DECORATORS = ("on_local_main_process", "on_local_process")
+
+_barriers = collections.Counter[str]()  # How many barriers of each kind the setup has reached.
+
+
+@functools.cache
+def _setup() -> SetupRole:
+    return SetupRole()
+
+
+@functools.cache
+def _role() -> Role:
+    current_session.history.review_error = _review_error
+    return Role(_setup().is_main, _setup().is_local_main)
+
+
+# --------------------------------------------------------------------------------------- The setup
+
+
+def adapt_state(state_class: Any) -> None:
+    """Adapt Accelerate's ``PartialState``, from which all other guards derive."""
+    wrapt.wrap_function_wrapper(state_class, "__init__", _init_state)
+    for name in (*_DECORATORS, *_LOCAL_DECORATORS):
+        setattr(state_class, name, _decorator(local=name in _LOCAL_DECORATORS))
+    state_class.main_process_first = lambda _: _main_first(local=False)
+    state_class.local_main_process_first = lambda _: _main_first(local=True)
+    wrapt.wrap_function_wrapper(state_class, "wait_for_everyone", _wait_for_everyone)
+    wrapt.wrap_function_wrapper(dist, "barrier", _barrier)
+
+
+def adapt_accelerator(accelerator_class: Any) -> None:
+    """Keep a stream's loader from waiting for a broadcast of the main process."""
+
+    def prepare(original: Callable[..., Any], accelerator: Any, args: Any, kwargs: Any) -> Any:
+        accelerator.dataloader_config.dispatch_batches = False
+        return original(*args, **kwargs)
+
+    wrapt.wrap_function_wrapper(accelerator_class, "prepare_data_loader", prepare)
+
+
+def adapt_arguments(arguments_class: Any) -> None:
+    """Adapt the guards of ``TrainingArguments`` that do not use ``PartialState``."""
+
+    def post_init(original: Callable[..., None], arguments: Any, args: Any, kwargs: Any) -> None:
+        original(*args, **kwargs)
+        if not _role().is_local_main:
+            arguments.local_rank = Index(arguments.local_rank, _role(), is_local=True)
+
+    def main_process_first(_: object, local: bool = True, desc: str = "work") -> Any:  # noqa: ARG001
+        return _main_first(local=local)
+
+    wrapt.wrap_function_wrapper(arguments_class, "__post_init__", post_init)
+    arguments_class.main_process_first = main_process_first
+
+
+def _init_state(original: Callable[..., None], state: Any, args: Any, kwargs: Any) -> None:
+    original(*args, **kwargs)
+    _describe_role(state)
+
+
+def _describe_role(state: Any) -> None:
+    if not _role().is_main and not isinstance(state.process_index, Index):
+        state.process_index = Index(0, _role(), is_local=False)
+        state.local_process_index = Index(0, _role(), is_local=True)
+        state.num_processes = Size(state.num_processes)
+
+
+def _decorator(*, local: bool) -> Callable[..., Any]:
+    """Replace a decorator that decides only once, and that ignores the role of a single process."""
+
+    def decorate(state: Any, function: Any = None, *_: object, **__: object) -> Any:
+        if function is None:
+            return functools.partial(decorate, state)
+
+        @functools.wraps(function)
+        def guarded(*args: Any, **kwargs: Any) -> Any:
+            holds = _role().is_local_main if local else _role().is_main
+            return function(*args, **kwargs) if holds else None
+
+        return guarded
+
+    return decorate
+
+
+@contextmanager
+def _main_first(*, local: bool) -> Iterator[None]:
+    if not _role().is_in_setup:
+        yield
+        return
+    barrier = _next_barrier("local_main_process_first" if local else "main_process_first")
+    _setup().wait(barrier, local=local)
+    yield
+    _setup().open(barrier)
+
+
+def _wait_for_everyone(original: Callable[..., None], _: object, args: Any, kwargs: Any) -> None:
+    """Wait only for the main processes. These need no peer, because the world size is 1."""
+    original(*args, **kwargs)
+    if _role().is_in_setup:
+        barrier = _next_barrier("wait_for_everyone")
+        _wait_for_main_processes(barrier)
+        _setup().open(barrier)
+
+
+def _barrier(original: Callable[..., Any], _: object, args: Any, kwargs: Any) -> Any:
+    """Support ``if local_rank not in (-1, 0): barrier()``, which no main process ever joins."""
+    if dist.is_initialized() or _role().is_local_main:
+        return original(*args, **kwargs)
+    if _role().is_in_setup:
+        _wait_for_main_processes()
+    return None
+
+
+def _next_barrier(kind: str) -> str:
+    _barriers[kind] += 1
+    return f"{kind}/{_barriers[kind]}"
+
+
+def _wait_for_main_processes(barrier: str = "") -> None:
+    _setup().wait(barrier, local=False)
+    _setup().wait(barrier, local=True)
+
+
+# ------------------------------------------------------------------------------------ The training
+
+
+def end_setup() -> None:
+    """Make guards return plain values again, which the Trainer stores in its state."""
+    _role().is_in_setup = False
+
+
+def wait_for_turn() -> bool:
+    """Wait until this worker may register, and return whether it must be the main process.
+
+    A ring that started without the main process of the setup would choose another one.
+    """
+    _wait_for_main_processes()
+    return _setup().is_main
+
+
+def set_main_process(trainer: Any, *, is_main: bool) -> None:
+    """Set what the Trainer, its arguments and Accelerate report about this process."""
+    role = _role()
+    is_successor = is_main and not role.is_main
+    role.is_main = role.is_local_main = is_main
+    for state in (trainer.args.distributed_state, trainer.accelerator.state):
+        _describe_role(state)
+    trainer.state.is_world_process_zero = trainer.state.is_local_process_zero = is_main
+    if is_successor:  # The Trainer's constructor does this only on the main process.
+        os.makedirs(trainer.args.output_dir, exist_ok=True)  # noqa: PTH103
+        if trainer.args.push_to_hub:
+            trainer.init_hf_repo()
+
+
+def _review_error(error: Exception) -> SystemExit | None:
+    role = _role()
+    if role.is_main:
+        return _setup().restart_after(error)
+    if role.compared_at:
+        error.add_note(
+            f"hint: {role.compared_at} compares process_index or local_rank, which selects only "
+            "the main process in ring mode; if that decides about the data, the model or the loss, "
+            + current_session.restart_mode_hint()
+        )
+        role.compared_at = ""  # The same error also ends the script.
+    return None
