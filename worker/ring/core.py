@@ -175,7 +175,7 @@ class RingCore:
 
     def begin_step(self) -> None:
         """Prepare for the first micro-batch of `position.step`."""
-        self._used_slots = self.batches.schedule.used_slots(self.position.step)
+        self._used_slots = self.batches.used_slots(self.position.step)
         self.gradients.begin_step(self.position.step, self._used_slots)
         self.audit.attempts.clear()
         self.reassigned.clear()
@@ -368,8 +368,7 @@ class RingCore:
             return None
         self.job.on_computed()
 
-        order = self.batches.epoch_order(position.step)
-        sample_order = order.digest if order is not None and slots else 0
+        sample_order = self.batches.order_digest(position.step) if slots else 0
         checksum = self.audit.checksum(position)
         plan = membership.plan
         is_new_plan = plan.generation == world.generation and plan.owners != position.owners

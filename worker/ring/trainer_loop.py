@@ -23,7 +23,7 @@ from reknit.worker.process import current_session
 from reknit.worker.process.failure import Interrupted, Left, is_successful_exit, one_line
 from reknit.worker.state.items.parameter_groups import repeating_additions
 
-from .data.loader import LoaderBatches
+from .data.live import LiveBatches
 from .fence import Fence
 from .loop import StepLoop
 from .step import Step
@@ -83,6 +83,12 @@ class TrainerLoop(StepLoop):
         """Accept the schedules that the hooks at the start have replaced, in each process."""
         self.tracked.schedule_functions.accept(added=False)
 
+    @property
+    def data(self) -> LiveBatches:
+        """The Trainer's micro-batches, which also determine where its epochs end."""
+        assert isinstance(self._batches, LiveBatches)
+        return self._batches
+
     def load_step(self) -> dict[int, Any]:
         """Start the next step, and return all its micro-batches by slot. Do not modify them.
 
@@ -95,11 +101,9 @@ class TrainerLoop(StepLoop):
             self._check_savable()
         if self._step is None:  # The script's SIGINT handler has returned.
             raise Interrupted("the run was stopped")
-        batches = self._batches
-        assert isinstance(batches, LoaderBatches)
         self._job.set_phase("evaluate")  # Loading has the same limit as a micro-batch.
-        fetched = batches.fetch_all(self._step.index)
-        batches.start(self._step.index)
+        fetched = self.data.load(self._step.index)
+        self.data.start(self._step.index)
         return {slot: each.batch for slot, each in enumerate(fetched) if each.size}
 
     def _check_savable(self) -> None:

@@ -7,14 +7,13 @@ from collections.abc import Mapping
 from types import TracebackType
 from typing import Any
 
-from torch.utils.data import DataLoader
-
 from reknit._utils.errors import UsageError
 from reknit.worker.process import current_session
 from reknit.worker.process.failure import Left
 from reknit.worker.state.api import State
 
 from .api import Ring, open_session
+from .data.live import ScriptLoader
 from .restore import is_state_available
 from .trainer_loop import TrainerLoop
 
@@ -45,7 +44,7 @@ class TrainerRing(Ring):
             declared.assign(name, item, in_loop=False)
         return declared.values
 
-    def start(self, loader: DataLoader[Any], *, claims_main: bool, **schedule: Any) -> None:
+    def start(self, loader: ScriptLoader, *, claims_main: bool, **schedule: Any) -> None:
         """Wait until this worker has the run's state. ``schedule`` is passed to `Ring.steps`."""
         steps = self.steps(loader, **schedule)
         assert isinstance(self._session.loop, TrainerLoop)

@@ -179,7 +179,8 @@ def configuration_difference(job: RunConfiguration, worker: RunConfiguration) ->
     for name in _PLAIN_FIELDS:
         if difference := _differs(_STORED_NAMES[name], getattr(job, name), getattr(worker, name)):
             return difference
-    if job.sampler_order_digest != worker.sampler_order_digest:
+    # A Trainer has no such digest, because its workers compare the samples of each step.
+    if len({job.sampler_order_digest, worker.sampler_order_digest} - {0}) > 1:
         if job.order == Order.STREAM:
             return (
                 "the stream starts with different samples on this worker. Check for different "

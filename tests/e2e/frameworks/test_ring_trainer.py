@@ -163,14 +163,13 @@ def test_micro_batch_without_labels_does_not_distort_the_logged_loss(sandbox: Sa
     assert all(9 < loss < 15 for loss in training.result["losses"]), training.result["losses"]
 
 
-def test_stream_gives_one_result(sandbox: Sandbox) -> None:
+def test_stream_has_the_order_and_the_epochs_of_python(sandbox: Sandbox) -> None:
     arguments = {"max_steps": 12, "eval_strategy": "epoch", "save_strategy": "epoch"}
-    alone = Training(sandbox, "alone", "stream", arguments)
-    assert "a stream without a length is a single epoch" in alone.run(1)
+    expected = Training(sandbox, "python", "stream", arguments).run_with_python()
     training = Training(sandbox, "ring", "stream", arguments, FAULTS="main:forward:5")
     training.run(3)
-    assert training.result == alone.result
-    assert {sample for _, *samples in alone.batches for sample in samples} == set(range(27))
+    training.assert_equals(expected)
+    assert training.batches == expected.batches
 
 
 # --------------------------------------------------------------------------------- The main process

@@ -10,7 +10,6 @@ from __future__ import annotations
 import copy
 import dataclasses
 import functools
-import itertools
 import json
 import math
 import numbers
@@ -23,10 +22,8 @@ from typing import Any, Literal
 import torch
 import torch.distributed as dist
 from accelerate.utils import send_to_device
-from torch.utils.data import DataLoader
 from torch.utils.hooks import RemovableHandle
 from transformers import TrainerControl
-from transformers.trainer_utils import has_length
 
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.integrations import ring_role
@@ -34,7 +31,7 @@ from reknit.worker.integrations.ring_driver import Decisions, trainer_session, u
 from reknit.worker.integrations.trainers import wrap, wrapped
 from reknit.worker.process import current_session
 from reknit.worker.process.failure import Left
-from reknit.worker.process.global_generators import preserve_rng, seed_all
+from reknit.worker.process.global_generators import preserve_rng
 from reknit.worker.process.metrics import log_scalars
 from reknit.worker.process.script_misuse import print_notice, warn_once
 from reknit.worker.ring.step import Step
@@ -43,11 +40,11 @@ from reknit.worker.state.api import State
 from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.held_modules import HeldModules
 from reknit.worker.state.items.optimizers import parameters_of
-from reknit.worker.state.loops.loaders import WithIterator, is_indexed, is_prepared
 
 from . import _compat, ring_slots
 from .checkpoint_files import NO_CHECKPOINT, CheckpointFiles, request_checkpoint
 from .items import CallbackStates, Progress, check_not_replaced, module_owners, stateful_attributes
+from .ring_data import idle_loader, script_loader
 from .shared_directory import SharedDirectory
 
 # After these events, all workers take the `TrainerControl` of the main process.
@@ -240,7 +237,7 @@ class _RingTraining:
 
         own_directory = args.output_dir
         ring.start(
-            _base_loader(trainer.callback_handler.train_dataloader, args.seed),
+            script_loader(trainer),
             claims_main=ring_role.wait_for_turn(),
             slots=args.gradient_accumulation_steps,
             seed=args.seed,
@@ -266,10 +263,6 @@ class _RingTraining:
         batch = ring_slots.describe_batch(trainer.args)
         print_notice(f"attached the {type(trainer).__name__} to the ring; {batch}")
 
-        strategies = trainer.args.eval_strategy, trainer.args.save_strategy
-        if "epoch" in strategies and not has_length(trainer.callback_handler.train_dataloader):
-            _warn("a stream without a length is a single epoch, so evaluate and save by steps")
-
     def _prepare_directory(self) -> None:
         self._files.remove_temporary_files()
         self._files.protect_later()
@@ -292,7 +285,6 @@ class _RingTraining:
 
     def _run_epoch(self, original: Callable[..., Any], call: _compat.Arguments) -> None:
         trainer = self._trainer
-        steps_per_epoch = call.num_update_steps_per_epoch
         if self._start_time is None:
             self._additions.start(self._declared)
             if self._additions.stage != "inside step":
@@ -303,7 +295,8 @@ class _RingTraining:
             trainer.control.should_training_stop = True
             return
 
-        epoch, done = divmod(trainer.state.global_step, steps_per_epoch)
+        data = self._ring.loop.data
+        epoch, done = data.begin_epoch(trainer.state.global_step)
         if call.epoch > epoch:  # The Trainer's loop would end too early.
             raise unsupported("a subclass that loads a checkpoint that is ahead of the run")
         slots = trainer.args.gradient_accumulation_steps
@@ -311,17 +304,21 @@ class _RingTraining:
         call.resume_from_checkpoint = NO_CHECKPOINT if done else None
         call.steps_trained_in_current_epoch = done * slots
         call.start_time = self._start_time
-        if not is_indexed(call.train_dataloader):  # The ring fills each step of a stream.
-            call.steps_in_epoch = steps_per_epoch * slots
-        call.train_dataloader = WithIterator(call.train_dataloader, lambda: iter(()))
+        if data.fills_steps:
+            call.steps_in_epoch = call.num_update_steps_per_epoch * slots
+        call.train_dataloader = idle_loader(call.train_dataloader)
         original(**vars(call))
-        is_incomplete = trainer.state.global_step < (epoch + 1) * steps_per_epoch
-        if is_incomplete and not trainer.control.should_training_stop:
+        if epoch + 1 >= trainer.state.num_train_epochs:  # A joining Trainer has counted fewer.
+            trainer.control.should_training_stop = True
+        has_ended = data.has_epoch_ended(trainer.state.global_step)
+        if not has_ended and not trainer.control.should_training_stop:
             raise unsupported("a callback that ends an epoch early")
 
     def _get_batch_samples(
-        self, original: Callable[..., Any], _: object, count: int, device: torch.device
+        self, original: Callable[..., Any], _: object, _count: int, device: torch.device
     ) -> Any:
+        if self._ring.loop.data.has_epoch_ended(self._trainer.state.global_step):
+            return [], None
         assert self._start_time is not None
         self._progress.position.seconds = time.time() - self._start_time
         if self._additions.stage == "new":
@@ -332,8 +329,6 @@ class _RingTraining:
         if len(batches) != len(loaded):
             raise unsupported("a get_batch_samples that changes the number of micro-batches")
         self._batches = dict(zip(loaded, batches, strict=True))
-        # The last steps of a stream have empty slots, which the Trainer must still count.
-        batches = batches + [{}] * (count - len(batches))
         self._remaining_calls = len(batches)
         return send_to_device(batches, device), items
 
@@ -482,50 +477,6 @@ class _Additions:
             self._received = saved["items"]
         for name in self._items.keys() & saved["items"]:
             self._items[name].load_state_dict(saved["items"][name])
-
-
-class _EpochOrders:
-    """A batch sampler with the batches of the Trainer's loader. Its epochs must be increasing.
-
-    The ring would otherwise divide the samples of an epoch's last step evenly, and reseed the
-    sampler's own generators. This class runs the sampler through all epochs, as the Trainer does.
-    """
-
-    def __init__(self, loader: Any, batch_sampler: Any, seed: int) -> None:
-        def draw() -> Iterator[tuple[int, list[Any]]]:
-            for epoch in itertools.count():
-                if hasattr(loader, "set_epoch"):
-                    loader.set_epoch(epoch)
-                seed_all(seed + epoch)
-                yield epoch, list(batch_sampler)
-
-        self._orders = draw()
-        self._length = len(loader)
-        self._epoch = 0
-
-    def __deepcopy__(self, _: object) -> _EpochOrders:
-        return self  # The ring copies a sampler for each epoch.
-
-    def __len__(self) -> int:
-        return self._length
-
-    def set_epoch(self, epoch: int) -> None:
-        self._epoch = epoch
-
-    def __iter__(self) -> Iterator[Any]:
-        return iter(next(batches for epoch, batches in self._orders if epoch >= self._epoch))
-
-
-def _base_loader(loader: Any, seed: int) -> DataLoader[Any]:
-    """Return the loader from which the ring takes the same samples as the Trainer would."""
-    base = loader.base_dataloader if is_prepared(loader) else loader
-    if type(base).__iter__ is not DataLoader.__iter__:
-        raise unsupported(f"a training loader of the type {type(base).__name__}")
-    own: DataLoader[Any] = copy.copy(base)
-    if is_indexed(base) and has_length(base) and base.batch_sampler is not None:
-        # A DataLoader rejects an assignment to this attribute.
-        vars(own)["batch_sampler"] = _EpochOrders(loader, base.batch_sampler, seed)
-    return own
 
 
 def _reject_unsupported(trainer: Any) -> None:

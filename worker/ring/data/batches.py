@@ -19,7 +19,7 @@ import dataclasses
 import random
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import numpy as np
 import torch
@@ -34,9 +34,12 @@ from reknit.worker.process.global_generators import seed_all
 from reknit.worker.process.object_walker import walk
 from reknit.worker.state.tensors import content_digest
 
+from .data_attributes import watch_counters
+
 if TYPE_CHECKING:
     from reknit.worker.ring.tracked import Tracked
 
+T = TypeVar("T")
 Collate = Callable[[list[Any]], Any]
 SEED_MASK = (1 << 63) - 1
 CPU_BUDGET = 0.5
@@ -67,7 +70,7 @@ class Fetched(NamedTuple):
 class EpochOrder(NamedTuple):
     """The micro-batches that a script's sampler has drawn for one epoch."""
 
-    batches: list[list[Any]]
+    batches: Sequence[Any]
     digest: int  # Never 0, which stands for a missing digest.
     samples: int  # Including repeats.
     distinct: int  # -1 if the samples cannot be compared.
@@ -116,13 +119,15 @@ class Batches:
     def fetch(self, step: int, slot: int) -> Fetched:
         """Load a micro-batch, and leave the generators as its forward pass must find them."""
         seed = slot_seed(self.schedule.seed, step, slot)
-        self._seeder.seed(seed)
         samples = self.samples(step, slot)
         if self._dataset is None:
+            self._seeder.seed(seed)
             return Fetched(Draw(samples[0], seed), 1, samples)
-        fetched = load_samples(self._dataset, samples, self._collate)
-        self._seeder.after_load()
-        return fetched
+        return self._seeder.load(seed, lambda: load_samples(self._dataset, samples, self._collate))
+
+    def used_slots(self, step: int) -> int:
+        """Return the number of micro-batches in a step."""
+        return self.schedule.used_slots(step)
 
     def seed_after_micro_batches(self, step: int, passes: int = 0) -> None:
         """Seed the generators identically on all workers, for the rest of the step."""
@@ -148,6 +153,11 @@ class Batches:
     def epoch_order(self, _step: int, /) -> EpochOrder | None:
         """Return the order of the step's epoch, if a custom sampler draws it."""
         return None
+
+    def order_digest(self, step: int, /) -> int:
+        """Return what the workers compare to confirm their order of the samples, or else 0."""
+        order = self.epoch_order(step)
+        return 0 if order is None else order.digest
 
     def fingerprint(self, seconds: float, /) -> DatasetFingerprint:
         """Hash samples in a fixed order for ``seconds`` of CPU time, to compare the workers' data.
@@ -247,30 +257,55 @@ class Draw:
 
 
 class Seeder:
-    """Seeds the global generators, those that ``roots`` refer to, and the `declared` ones."""
+    """Seeds the global generators, those that ``roots`` refer to, and the `declared` ones.
+
+    Attributes:
+        counts_once: Whether `load` undoes what its repeated call would count twice in the roots.
+    """
 
     def __init__(self, **roots: Any) -> None:
         self.declared: dict[str, Any] = {}
+        self.counts_once = False
         self._roots = roots
         self._reachable: list[Any] | None = None
-        self._has_loaded = False
+        self.has_loaded = False
 
     def seed(self, seed: int, *, with_declared: bool = True) -> None:
         """Give each generator a seed that is derived from ``seed``."""
         seed_all(seed)
-        if self._reachable is None:
-            self._reachable = find_generators(self._roots)
-        for own_seed, generator in enumerate(self._reachable, seed):
+        for own_seed, generator in enumerate(self.generators(), seed):
             _seed_generator(generator, own_seed & SEED_MASK)
         if with_declared:
             for key, generator in self.declared.items():
                 _seed_generator(generator, derive_seed(key, seed))
 
-    def after_load(self) -> None:
-        """Search again after the first load, in which a dataset may create a generator."""
-        if not self._has_loaded:
-            self._has_loaded = True
-            self._reachable = None
+    def generators(self) -> list[Any]:
+        """Return the generators that the roots have referred to in the latest search."""
+        if self._reachable is None:
+            self._reachable = find_generators(self._roots)
+        return self._reachable
+
+    def search_again(self) -> None:
+        """Search for generators before the next seed, because the roots may have changed."""
+        self._reachable = None
+
+    def load(self, seed: int, load: Callable[[], T]) -> T:
+        """Call ``load`` with a seed. Repeat the first call if it has created a generator."""
+        self.seed(seed)
+        if self.has_loaded:
+            return load()
+        known = self.generators()
+        undo_counting = watch_counters(self._roots) if self.counts_once else lambda: None
+        result = load()
+        self.has_loaded = True
+        self.search_again()
+        if set(map(id, self.generators())) <= set(map(id, known)):
+            return result
+        undo_counting()
+        self.seed(seed)
+        result = load()
+        self.search_again()
+        return result
 
 
 def derive_seed(key: str, seed: int = 0) -> int:

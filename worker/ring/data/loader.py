@@ -44,7 +44,7 @@ _WATCHED_ARRAY_BYTES = 1 << 16  # In-place changes to larger arrays are not dete
 # Through code, the walk would reach objects that change in every step, such as the model.
 _CODE_TYPES = (ModuleType, type, FunctionType, MethodType, partial)
 _OPAQUE_TYPES = (int, float, str, bytes, torch.Tensor, np.ndarray, *_CODE_TYPES)
-_original_iter: Callable[[DataLoader[Any]], Iterator[Any]] = inspect.unwrap(DataLoader.__iter__)
+original_iter: Callable[[DataLoader[Any]], Iterator[Any]] = inspect.unwrap(DataLoader.__iter__)
 """``DataLoader.__iter__`` without the wrapper that observes the script's own loaders."""
 
 Read = Callable[[int, Any], Fetched]
@@ -67,7 +67,7 @@ class LoaderBatches(Batches):
         super().__init__(dataset, schedule, custom_collate(loader))
         seeder = Seeder(dataset=dataset, collate=self._collate)
         self._read = read or partial(
-            _read_keys, dataset, loader.collate_fn, seeder, is_batched=loader.batch_sampler is None
+            read_keys, dataset, loader.collate_fn, seeder, is_batched=loader.batch_sampler is None
         )
         self._keeps_processes = loader.persistent_workers
         self._watcher = DatasetWatcher({"dataset": dataset, "collate": self._collate})
@@ -148,7 +148,7 @@ class LoaderBatches(Batches):
                 response = None if self._iterator is None else next(self._iterator, None)
                 if response is None:  # No request was in flight.
                     self._requests_sent = 0
-                    self._iterator = _original_iter(self._loader)
+                    self._iterator = original_iter(self._loader)
                 elif response:
                     arrived, result = response
                     self._requested[arrived] = result
@@ -242,16 +242,14 @@ def _version_of(value: object) -> object:
 # ----------------------------------------------------------------------------- In a loader process
 
 
-def _read_keys(
+def read_keys(
     dataset: Any, collate: Collate, seeder: Seeder, seed: int, keys: Any, *, is_batched: bool
 ) -> Fetched:
-    seeder.seed(seed)
+    """Load the micro-batch with a sampler's keys."""
     if is_batched:
-        fetched = Fetched(collate(dataset[keys[0]]), 1)
-    else:
-        fetched = load_samples(dataset, keys, None if collate is default_collate else collate)
-    seeder.after_load()
-    return fetched
+        return seeder.load(seed, lambda: Fetched(collate(dataset[keys[0]]), 1))
+    custom = None if collate is default_collate else collate
+    return seeder.load(seed, lambda: load_samples(dataset, keys, custom))
 
 
 @dataclasses.dataclass

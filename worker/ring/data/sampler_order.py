@@ -120,7 +120,8 @@ class SamplerBatches(LoaderBatches):
         return super().fetch(step, slot)._replace(samples=self.samples(step, slot))
 
     def _locate(self, step: int, slot: int) -> Batch:
-        return self.epoch_order(step).batches[self.schedule.first_batch(step) + slot]
+        keys: Batch = self.epoch_order(step).batches[self.schedule.first_batch(step) + slot]
+        return keys
 
     def _probe_infinite(self) -> int | None:
         """Return the nominal batch size of an infinite sampler, or None for a finite one."""

@@ -1,7 +1,8 @@
 """Builds micro-batches from an iterable dataset. ``stream_position`` defines its lanes.
 
 A dataset that calls ``get_worker_info()`` is split into lanes in the same way as among loader
-processes, and a Hugging Face dataset with ``split_dataset_by_node``. Any other has a single lane.
+processes, and a Hugging Face dataset with ``split_dataset_by_node``. Any other has a single lane,
+as does one that selects its samples by their position, which differs in a lane.
 An *offset* is the index of a sample in its lane, and determines the sample's seed.
 
 Suppose that worker A computes slot 2, and fails in step 500. Worker B must continue lane 2 at the
@@ -24,11 +25,12 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
+import msgspec
 import numpy as np
 import torch
 from torch.utils.data import DataLoader
 
-from reknit._compat import torch_internals
+from reknit._compat import datasets_internals, torch_internals
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import UnsupportedInRingMode, UsageError, WireError
 from reknit.events import DatasetFingerprint
@@ -41,16 +43,18 @@ from reknit.job.sampling.stream_position import (
     count_samples,
 )
 from reknit.worker.process import script_misuse
+from reknit.worker.process.object_walker import walk
 from reknit.worker.state.tensors import content_digest
 
-from .batches import Fetched, Seeder, collate_samples, derive_seed
+from .batches import Collate, Fetched, Seeder, collate_samples, derive_seed
 from .loader import LoaderBatches, custom_collate
 
-_MAX_STATE_BYTES = 1 << 16  # A larger state is not sent, so a successor rereads the lane.
+MAX_STATE_BYTES = 1 << 16  # A larger state is not sent, so a successor rereads the lane.
 _KEPT_STEPS = 4  # The samples of these past steps stay buffered, in case they are recomputed.
 _PROBED_SAMPLES = 2
 _RESUMED_SAMPLES = 8  # These must match after a trial resume. Fewer could match by chance.
 _LOOKAHEAD_SAMPLES = 2  # A single last sample would belong to the preceding micro-batch.
+_MAX_PIPELINE_DEPTH = 64
 
 Opened = tuple[Iterator[Any], Callable[[], Any] | None]
 """An iterator over samples, and the function that returns its ``state_dict()``, if any."""
@@ -87,7 +91,9 @@ class StreamBatches(LoaderBatches):
                 "the iterable dataset passed to ring.steps is empty",
                 hint="check its path and filters",
             )
-        self.first_order_digest = content_digest.digest(first_samples)
+        # A run of 0.6.0 has the digest of other lanes, and must still admit this worker.
+        if not reader.is_split_by_position:
+            self.first_order_digest = content_digest.digest(first_samples)
         self._committed_samples = schedule.global_batch_size
         self.restore(None, 0)
 
@@ -95,6 +101,8 @@ class StreamBatches(LoaderBatches):
         """Restore a position. Without one, as with ``done=step``, assume the first epoch."""
         self._guessed_step = step if position is None else 0
         self._position: StreamPosition = msgpack_codec.typed(position or {}, StreamPosition)
+        if len(self._position.states) > self._layout.lanes:  # That version has used more lanes.
+            self._position = msgspec.structs.replace(self._position, states={})
         # The script can still use the step before the position.
         self._previous: StreamPosition = self._position
         self._read_samples: dict[tuple[int, int], tuple[int, ...]] = {}  # Since the last commit.
@@ -204,6 +212,7 @@ class StreamReader:
         self._init = loader.worker_init_fn
         self._seed = schedule.seed
         self._seeder = Seeder(dataset=dataset, collate=self._collate)
+        self._collate_seeder = Seeder(collate=self._collate)  # It finds generators that come later.
         self._readers: dict[tuple[int, int], LaneReader] = {}  # By epoch and lane.
         self.has_progressed = multiprocessing.RawValue("b")  # Shared with the loader processes.
 
@@ -211,7 +220,12 @@ class StreamReader:
         kind: Any = getattr(sys.modules.get("datasets"), "IterableDataset", None)
         self._is_hugging_face = hasattr(kind, "n_shards") and isinstance(dataset, kind)
         slots = schedule.slots
-        lanes = slots if self._is_hugging_face or self._splits_itself(slots) else 1
+        self.is_split_by_position = is_split_by_position(dataset)
+        self._keeps_epoch = self._is_hugging_face and _selects_from_shuffle(dataset)
+        can_split = not self.is_split_by_position and (
+            self._is_hugging_face or self._splits_itself(slots)
+        )
+        lanes = slots if can_split else 1
         self.layout = StreamLayout(slots, schedule.micro_batch, lanes, loader.drop_last)
         self.can_resume = self._resumes_exactly()
 
@@ -241,8 +255,12 @@ class StreamReader:
         note = None
         if count != layout.size or has_ended or state:
             note = LaneNote(count, has_ended, is_last_epoch, state)
-        self._seeder.seed(seed)
-        batch, size, warning = self._make_batch(items[:count])
+
+        def collate() -> tuple[Any, int, str | None]:
+            self._seeder.seed(seed)
+            return collate_stream_samples(items[:count], self._collate, is_batched=self._is_batched)
+
+        batch, size, warning = self._collate_seeder.load(seed ^ 2, collate)
         samples = tuple(offset * layout.lanes + lane for offset in offsets)
         return Fetched(batch, size, samples, warning, note)
 
@@ -273,16 +291,6 @@ class StreamReader:
                 successor.samples(start, start, resume_point)
                 return successor.can_resume
         return False
-
-    def _make_batch(self, items: list[Any]) -> tuple[Any, int, str | None]:
-        if not items:
-            return None, 0, None
-        if self._collate is not None or self._is_batched:
-            # The script may modify samples that are needed again.
-            items = torch_internals.tree_map(_clone, items)
-        if self._is_batched:
-            return items[0] if self._collate is None else self._collate(items[0]), 1, None
-        return collate_samples(items, self._collate)
 
     def _check_guessed_step(self, epoch: int, step: int) -> None:
         layout = self.layout
@@ -342,7 +350,8 @@ class StreamReader:
         if self._is_hugging_face and lane.lanes > 1:
             distributed = importlib.import_module("datasets.distributed")
             data = distributed.split_dataset_by_node(data, lane.id, lane.lanes)
-        if callable(getattr(data, "set_epoch", None)):
+        # Another epoch would reshuffle the samples among which `skip` or `take` selects.
+        if callable(getattr(data, "set_epoch", None)) and not self._keeps_epoch:
             data.set_epoch(epoch)
 
         visible_info = info if info.lanes > 1 else None
@@ -409,7 +418,7 @@ class LaneReader:
             with suppress(TypeError, ValueError, OverflowError, WireError):
                 packed = msgpack_codec.pack([offset, count, digest, state])
                 is_lossless = msgpack_codec.unpack(packed)[-1] == state
-                if digest and is_lossless and len(packed) <= _MAX_STATE_BYTES:
+                if digest and is_lossless and len(packed) <= MAX_STATE_BYTES:
                     return packed
         return b""
 
@@ -420,6 +429,40 @@ class LaneReader:
         self._states: dict[int, Any] = {}
         self._first = self._next = offset
         self.length = None
+
+
+def is_split_by_position(dataset: Any) -> bool:
+    """Return whether a dataset has a Hugging Face stream that counts its samples to select them.
+
+    Each of four lanes of ``stream.skip(32)`` skips 8 samples of its own files, whereas
+    ``stream.take(32)`` has the first 32 samples of the first file.
+    """
+    return any(map(datasets_internals.counts_samples, _pipeline(dataset)))
+
+
+def _selects_from_shuffle(dataset: Any) -> bool:
+    selections = filter(datasets_internals.counts_samples, _pipeline(dataset))
+    return any(any(map(datasets_internals.is_shuffled, _pipeline(each))) for each in selections)
+
+
+def _pipeline(root: Any) -> list[Any]:
+    if "datasets" not in sys.modules:
+        return []
+    reachable = walk({"": root}, _MAX_PIPELINE_DEPTH, datasets_internals.may_hold_stream)
+    return [value for _, _, value in reachable]
+
+
+def collate_stream_samples(
+    items: list[Any], collate: Collate | None, *, is_batched: bool, copies: bool = True
+) -> tuple[Any, int, str | None]:
+    """Like `collate_samples`. The script may modify samples, so use ``copies`` to keep them."""
+    if not items:
+        return None, 0, None
+    if copies and (collate is not None or is_batched):
+        items = torch_internals.tree_map(_clone, items)
+    if is_batched:
+        return items[0] if collate is None else collate(items[0]), 1, None
+    return collate_samples(items, collate)
 
 
 def _load_state(target: Any, state: Any) -> Any:

@@ -71,12 +71,11 @@ def batches(worker: Worker) -> SimpleNamespace:
     run = worker.run
     steps = len(_DATA) if run.is_stream else run.steps
     return SimpleNamespace(
-        schedule=SimpleNamespace(steps=steps, slots=SLOTS, used_slots=lambda step: SLOTS),
+        schedule=SimpleNamespace(steps=steps, slots=SLOTS),
+        used_slots=lambda step: SLOTS,
         auditable=lambda step: True,
         samples=lambda step, slot: (step * SLOTS + slot,),
-        epoch_order=lambda step: (
-            SimpleNamespace(digest=worker.sample_order) if worker.sample_order else None
-        ),
+        order_digest=lambda step: worker.sample_order,
         advance_after_commit=lambda step, lanes: setattr(worker, "read_steps", step + 1),
         is_exhausted=lambda: run.is_stream and worker.read_steps >= run.steps,
         export=lambda: None,

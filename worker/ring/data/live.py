@@ -1,0 +1,604 @@
+"""Gives a Trainer the micro-batches of its own loader, and finds the same ones in another process.
+
+See "The data of a Trainer" in docs/design/integrations.md.
+
+A sampler or a stream is a running Python iterator, which cannot be saved. Another process therefore
+*replays* the epoch: it sets the attributes of the data objects to the values that they had at the
+epoch's start, iterates again, and repeats each change that a callback has made in between. It skips
+all micro-batches except those of the *window*, which consists of the latest few steps, and whose
+digests it compares.
+"""
+
+from __future__ import annotations
+
+import collections
+import copy
+import dataclasses
+import itertools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, suppress
+from typing import Any
+
+import msgspec
+from torch.utils.data import DataLoader, IterableDataset
+
+from reknit._utils.errors import NEW_RUN_HINT, StateError
+from reknit.events import DatasetFingerprint
+from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
+from reknit.job.sampling.stream_position import LaneNote
+from reknit.worker.process.global_generators import seed_all
+from reknit.worker.process.script_misuse import warn_once
+from reknit.worker.state.attributes.descriptions import Place
+from reknit.worker.state.items.items import has_state_dict
+from reknit.worker.state.loops.loaders import index_sampler
+from reknit.worker.state.tensors import content_digest
+
+from .batches import Batches, EpochOrder, Fetched, derive_seed
+from .data_attributes import DataAttributes, Values
+from .live_sources import Item, LiveSource, Plan, Start
+from .loader import custom_collate
+from .stream import StreamBatches, is_split_by_position
+
+_WINDOW_BATCHES = 8  # Fewer could match by chance.
+_MAX_HISTORY_BYTES = 1 << 24
+_EMPTY = Fetched(None, 0)
+
+
+@dataclasses.dataclass(frozen=True)
+class ScriptLoader:
+    """A Trainer's loader, and how that Trainer iterates over it.
+
+    Attributes:
+        batch_size: The nominal size of a micro-batch.
+        length: The number of micro-batches at which the Trainer ends an epoch, if any.
+        lookahead: How many micro-batches it loads before it needs them.
+        set_epoch: Does what the Trainer does before it iterates.
+        at_step: A context in which the Trainer reports an earlier step, given the epoch, its first
+            step and the completed steps in it. A sampler may read that progress.
+        further_roots: The data objects that the loader holds only through a library's wrapper.
+        excluded: The objects that a data object may refer to, but that are not part of the data.
+        is_standard: Whether the order is known to depend only on the epoch and on a seed.
+        distinct_samples: The samples of an epoch, if each is known to occur once.
+        accepts_other_data: Whether to continue although a replay has given other samples.
+    """
+
+    loader: DataLoader[Any]
+    batch_size: int
+    length: int | None
+    lookahead: int
+    set_epoch: Callable[[int], None]
+    at_step: Callable[[int, int, int], AbstractContextManager[None]]
+    further_roots: Mapping[str, Any]
+    excluded: Sequence[object]
+    is_standard: bool
+    distinct_samples: int | None
+    accepts_other_data: bool
+
+
+class _Load(msgspec.Struct):
+    """What a step of the window has taken from the source."""
+
+    done: int  # The steps of the epoch before it.
+    index: int  # The micro-batches that had been taken.
+    round: int  # The round of the last one.
+    values: Values  # Before the load.
+    digests: list[tuple[int, int]] = []  # Of the keys and of the content.
+
+
+class _Position(msgspec.Struct):
+    """The progress in an epoch, which is saved with the state."""
+
+    epoch: int = 0
+    first_step: int = 0
+    has_ended: bool = False
+    window: list[_Load] = []
+    # The latest places at which a stream has returned its state. The last may be incomplete.
+    starts: list[Start] = []
+
+    # The history of the attributes.
+    fork_epoch: int = 0  # The epoch in which the persistent loader processes were started.
+    at_fork: Values = {}
+    at_start: Values = {}
+    changes: list[msgspec.Raw] = []  # Each has the completed steps, and the new values.
+    current: Values = {}
+    changed: dict[Place, bool] = {}
+    lost: set[Place] = set()
+
+    @property
+    def loaded_steps(self) -> int:
+        return self.window[-1].done + 1 if self.window else 0
+
+
+class LiveBatches(Batches):
+    """The micro-batches of a Trainer. Call `begin_epoch`, and then `load` for each step."""
+
+    def __init__(self, script: ScriptLoader, schedule: SampleSchedule) -> None:
+        loader = script.loader
+        self._is_stream = isinstance(loader.dataset, IterableDataset)
+        # The generators of a stream determine its order, so they are not seeded.
+        dataset = None if self._is_stream else loader.dataset
+        super().__init__(dataset, schedule, custom_collate(loader))
+        self._seeder.counts_once = not loader.num_workers
+        self._script = script
+        self._source = LiveSource(loader, self._seeder, schedule.seed, schedule.slots)
+        self._is_persistent = bool(loader.num_workers and loader.persistent_workers)
+        self._window_steps = max(2, -(-_WINDOW_BATCHES // schedule.slots))
+        self._position = _Position()
+        self._attributes: DataAttributes | None = None  # None until an epoch has been opened.
+        self._items: Iterator[Item] | None = None  # None until it has reached the position.
+        self._history_bytes = 0
+        self._taken = self._round = 0
+        self._ahead = collections.deque[tuple[Fetched, tuple[int, int]]]()
+        self._loaded: list[Fetched] = []  # The micro-batches of the window's last step.
+        self._order_digest = 0
+        self._drawn_epochs = 0  # Those that this process's sampler has started.
+        self._initial_state = self._read_state()
+        self._has_loaded_state = False
+        self._skips_to = 0  # The step of a state that has no position.
+        self._partitions: StreamBatches | None = None  # The stream of a run that 0.6.0 has started.
+
+    # -------------------------------------------------------------------------------- The Trainer
+
+    @property
+    def fills_steps(self) -> bool:
+        """Whether an epoch's last step is full, because a partitioned stream starts again."""
+        return self._partitions is not None
+
+    def begin_epoch(self, step: int) -> tuple[int, int]:
+        """Return the epoch of the next step, and the number of its completed steps."""
+        position = self._position
+        if self.has_epoch_ended(step):
+            self._position = following = _Position(position.epoch + 1, step)
+            if self._is_persistent:
+                following.fork_epoch, following.at_fork = position.fork_epoch, position.at_fork
+                following.changed, following.lost = position.changed, position.lost
+            else:
+                self._attributes = None
+            self._items = None
+        return self._position.epoch, step - self._position.first_step
+
+    def has_epoch_ended(self, step: int) -> bool:
+        """Return whether the current epoch is known to end before a step."""
+        position = self._position
+        if self._partitions and (length := self._script.length):
+            return (step - position.first_step) * self.schedule.slots >= length
+        return position.has_ended and step - position.first_step >= position.loaded_steps
+
+    def load(self, step: int) -> list[Fetched]:
+        """Return the micro-batches of a step, which are none if the epoch has ended."""
+        if self._partitions:
+            return self._partitions.fetch_all(step)
+        done = step - self._position.first_step
+        if self._items is None:
+            self._open()
+        if done >= self._position.loaded_steps:
+            if self._position.has_ended:
+                return []
+            self._load_next(done)
+        return self._loaded if done < self._position.loaded_steps else []
+
+    # ----------------------------------------------------------------------------------- The ring
+
+    def used_slots(self, step: int) -> int:
+        """Return the number of slots, which includes empty ones unless the epochs are regular."""
+        position = self._position
+        is_regular = position.first_step == position.epoch * self.schedule.steps_per_epoch
+        if self._script.length is None or self._is_stream or not is_regular:
+            return self.schedule.slots
+        return self.schedule.used_slots(step)
+
+    def fetch(self, step: int, slot: int) -> Fetched:
+        """Return a micro-batch, and seed the generators for its forward pass."""
+        if self._partitions:
+            fetched = self._partitions.fetch(step, slot)
+        else:
+            loaded = self.load(step)
+            fetched = loaded[slot] if slot < len(loaded) else _EMPTY
+        # Dropout must not repeat the numbers of the augmentations.
+        self._seeder.seed(slot_seed(self.schedule.seed, step, slot) ^ 1)
+        return fetched
+
+    def samples(self, step: int, slot: int) -> tuple[int, ...]:
+        """Return IDs for the samples of a micro-batch, if it belongs to the latest step."""
+        if self._partitions:
+            return self._partitions.samples(step, slot)
+        is_latest = step + 1 == self._position.first_step + self._position.loaded_steps
+        return self._loaded[slot].samples if is_latest and slot < len(self._loaded) else ()
+
+    def count(self, step: int) -> int:
+        """Return the number of samples in the step that was committed last."""
+        if self._partitions:
+            return self._partitions.count(step)
+        return sum(len(fetched.samples) for fetched in self._loaded)
+
+    def epoch_of(self, step: int) -> int:
+        """Return the epoch of the current or the next step."""
+        return self._position.epoch + self.has_epoch_ended(step)
+
+    def epoch_order(self, step: int, /) -> EpochOrder | None:
+        """Describe a standard sampler's permutation in its first step, without drawing it."""
+        samples = self._script.distinct_samples
+        if samples is None or step != self._position.first_step:
+            return None
+        digest = derive_seed(f"permutation/{self.schedule.seed}/{self._position.epoch}")
+        return EpochOrder(range(self.schedule.batches), digest, samples, samples)
+
+    def order_digest(self, _step: int, /) -> int:
+        """Return a digest of the latest step's keys, or of its content for a stream."""
+        return self._order_digest
+
+    def fingerprint(self, seconds: float, /) -> DatasetFingerprint:
+        """Hash samples, and leave the dataset's attributes as they are."""
+        with self._find_attributes().preserved():
+            return super().fingerprint(seconds)
+
+    def poll_progress(self) -> bool:
+        """Return whether any process has read a micro-batch since the last call."""
+        if self._partitions:
+            return self._partitions.poll_progress()
+        flag = self._source.has_progressed
+        has_progressed, flag.value = bool(flag.value), False
+        return has_progressed
+
+    def advance_after_commit(self, step: int, notes: Sequence[tuple[int, LaneNote]]) -> None:
+        """Advance the partitions, if any. Otherwise, loading has advanced the position."""
+        if self._partitions:
+            self._partitions.advance_after_commit(step, notes)
+
+    def close(self) -> None:
+        """Stop the loader processes."""
+        self._source.reset(Plan())
+        self._items = self._attributes = None
+        if self._partitions:
+            self._partitions.close()
+
+    def export(self) -> Any:
+        """Return the position, with the history of the attributes that have changed."""
+        if self._partitions:
+            return self._partitions.export()
+        if self._skips_to:
+            return b""
+        position = self._position
+        if self._attributes is not None:
+            attributes = self._record_changes(thorough=not self._script.is_standard)
+            among_changed = attributes.among_changed
+            replace = msgspec.structs.replace
+            position = replace(
+                position,
+                window=[replace(old, values=among_changed(old.values)) for old in position.window],
+                at_fork=among_changed(position.at_fork) if self._is_persistent else {},
+                at_start=among_changed(position.at_start),
+                current=among_changed(attributes.values),
+                changed=attributes.changed,
+                lost=attributes.lost,
+            )
+        return msgspec.msgpack.encode(position)
+
+    def restore(self, position: Any, step: int) -> None:
+        """Adopt a position. The next `load` replays the epoch, unless this process is there."""
+        self._skips_to = 0
+        if not isinstance(position, bytes) or not position:
+            self.close()
+            slots, length = self.schedule.slots, self._script.length
+            epoch, done = divmod(step, -(-length // slots)) if length else (0, step)
+            self._position = _Position(epoch, step - done, fork_epoch=epoch)
+            if not (isinstance(position, dict) and self._restore_partitions(position, step)):
+                self._skips_to = step
+            return
+
+        own, received = self._position, msgspec.msgpack.decode(position, type=_Position)
+        if self._items is not None and received.window and _progress(own) == _progress(received):
+            return
+        self.close()
+        self._position = received
+        self._history_bytes = sum(map(len, received.changes))
+        if received.current:
+            self._find_attributes().apply(received.current)
+
+    def _restore_partitions(self, position: dict[str, Any], step: int) -> bool:
+        """Continue a stream with one partition for each slot, unless that order leaks samples."""
+        loader = self._script.loader
+        if is_split_by_position(loader.dataset):
+            warn_once(
+                "leaking partitions",
+                "warning: an earlier version of reknit has partitioned this stream, although it "
+                "selects samples by their position, as skip() and take() do. The first "
+                f"{step} steps may have trained on samples that were held out. The run continues "
+                f"in the stream's own order; for a reliable validation, {NEW_RUN_HINT}",
+            )
+            return False
+        self._partitions = self._partitions or StreamBatches(loader, self.schedule)
+        self._partitions.restore(position, step)
+        return True
+
+    # ------------------------------------------------------------------------------------ Loading
+
+    def _find_attributes(self) -> DataAttributes:
+        loader = self._script.loader
+        roots = {
+            "dataset": loader.dataset,
+            "sampler": None if self._is_stream else index_sampler(loader),
+            "collate": loader.collate_fn,
+            "generator": [loader.generator] if loader.generator else None,
+            **self._script.further_roots,
+        }
+        attributes = DataAttributes(roots, self._script.excluded)
+        if self._position.changed:
+            attributes.continue_from(self._position.changed, self._position.lost)
+        return attributes
+
+    def _open(self) -> None:
+        """Start the epoch, and reach the position in it."""
+        position = self._position
+        skips_to, self._skips_to = self._skips_to, 0
+        self._seeder.search_again()
+        if skips_to:
+            self._draw_earlier_epochs()
+            self._skip(skips_to - position.first_step)
+            return
+        if self._drawn_epochs < position.epoch:
+            with self._find_attributes().preserved():
+                self._draw_earlier_epochs()
+        if position.window or (self._needs_fork() and not self._attributes):
+            self._replay()
+        else:
+            self._begin()
+
+    def _begin(self) -> None:
+        position = self._position
+        if self._is_persistent and self._attributes:  # The history since the fork still matters.
+            self._attributes.poll(self._seeder.generators())
+        else:
+            self._attributes = self._find_attributes()
+            position.at_fork = self._attributes.values
+        position.at_start = self._attributes.values
+        self._history_bytes = 0
+        self._iterate(position.epoch, Start())
+        self._attributes.poll(self._seeder.generators(), after_load=True)
+
+    def _needs_fork(self) -> bool:
+        """Return whether the loader processes have the script's objects of an earlier epoch."""
+        return self._is_persistent and self._position.epoch > self._position.fork_epoch
+
+    def _iterate(self, epoch: int, start: Start) -> None:
+        if self._has_loaded_state and not start.states:
+            # A stream may keep a loaded state, and start from it again.
+            with self._find_attributes().preserved():
+                stream: Any = self._script.loader.dataset
+                stream.load_state_dict(self._initial_state)
+        self._has_loaded_state = bool(start.states) and not self._script.loader.num_workers
+        self._drawn_epochs = epoch + 1
+        self._seeder.seed(derive_seed(f"epoch/{self.schedule.seed}/{epoch}"))
+        self._script.set_epoch(epoch)
+        self._items = self._source.open(epoch, self._position.first_step)
+        self._taken, self._round = start.index, start.round
+        self._ahead.clear()
+
+    def _record_changes(self, *, thorough: bool = False) -> DataAttributes:
+        """Add what the script has changed since the latest load to the history."""
+        attributes, position = self._attributes, self._position
+        assert attributes is not None
+        new, has_objects = attributes.poll(self._seeder.generators(), thorough=thorough)
+        if has_objects:
+            self._seeder.search_again()
+        if new and position.window:
+            entry = msgspec.msgpack.encode((position.loaded_steps, new))
+            if self._history_bytes + len(entry) <= _MAX_HISTORY_BYTES:
+                position.changes.append(msgspec.Raw(entry))
+                self._history_bytes += len(entry)
+            else:
+                attributes.lost |= new.keys()
+        return attributes
+
+    def _load_next(self, done: int) -> None:
+        position = self._position
+        attributes = self._record_changes()
+        load = _Load(done, self._taken, self._round, attributes.values)
+        load.digests = self._take(done)
+        attributes.poll(self._seeder.generators(), after_load=True)
+        if self._loaded:
+            position.window = [*position.window, load][-self._window_steps :]
+
+    def _take(self, done: int) -> list[tuple[int, int]]:
+        """Take a step's micro-batches and the lookahead, and return the digests of the new ones."""
+        assert self._items is not None
+        position, length = self._position, self._script.length
+        first = done * self.schedule.slots
+        end = first + self.schedule.slots
+        if length is not None and end >= length:
+            end, position.has_ended = length, True
+
+        digests = []
+        while self._taken < end + self._script.lookahead:
+            item = next(self._items, None)
+            if item is None:
+                position.has_ended = True
+                break
+            if item.state:
+                self._add_state(item)
+            self._taken, self._round = self._taken + 1, item.round
+            fetched, pair = _EMPTY, (0, 0)
+            if item.fetched is not None:
+                fetched = item.fetched._replace(samples=tuple(item.fetched.samples))
+                pair = item.keys_digest, content_digest.digest(fetched.batch)
+            digests.append(pair)
+            self._ahead.append((fetched, pair))
+
+        # A replay can start after the first micro-batches of its step.
+        count = len(self._ahead) - max(0, self._taken - end)
+        step = [self._ahead.popleft() for _ in range(count)]
+        self._loaded = [fetched for fetched, _ in step]
+        self._order_digest = derive_seed(str([pair[self._is_stream] for _, pair in step]))
+        return digests
+
+    def _add_state(self, item: Item) -> None:
+        starts = self._position.starts
+        if item.round > self._round:  # This is the first micro-batch of its round.
+            starts[:] = [*starts[-2:], Start(self._taken, item.round)]
+        if starts and starts[-1].round == item.round:
+            starts[-1].states[item.lane] = item.state
+
+    # ---------------------------------------------------------------------------------- Replaying
+
+    def _read_state(self) -> Any:
+        """Return the state of a stream before its first sample, or None if none can be loaded."""
+        stream: Any = self._script.loader.dataset
+        # A persistent process cannot forget a state, but Hugging Face ties one to its epoch.
+        can_forget = not self._is_persistent or type(stream).__module__.startswith("datasets.")
+        if self._is_stream and can_forget and has_state_dict(stream):
+            with suppress(Exception):  # The script itself may never call this method.
+                return copy.deepcopy(stream.state_dict())
+        return None
+
+    def _draw_earlier_epochs(self) -> None:
+        """Advance what a sampler carries between epochs, such as a generator or an iterator."""
+        script = self._script
+        if script.is_standard or self._is_stream:
+            return
+        limit = script.length and script.length + script.lookahead
+        for epoch in range(self._drawn_epochs, self._position.epoch):
+            with script.at_step(epoch, epoch * self.schedule.steps_per_epoch, 0):
+                script.set_epoch(epoch)
+                seed_all(self.schedule.seed + epoch)
+                collections.deque(itertools.islice(index_sampler(script.loader), limit), maxlen=0)
+
+    def _skip(self, steps: int) -> None:
+        """Reach a step without a history, for example that of a Trainer's own checkpoint."""
+        script, position = self._script, self._position
+        # The latest step must be in the window, because it has loaded the lookahead.
+        index = max(0, steps - 1) * self.schedule.slots
+        index += script.lookahead if index else 0
+        lanes = (script.loader.num_workers or 1) if self._is_stream else 1
+        start = Start(index, index) if script.is_standard else Start()
+        self._source.reset(Plan(position.epoch, start, index // lanes))
+        self._begin()
+        self._taken, self._round = start.index, start.round
+        for done in range(start.index // self.schedule.slots, steps):
+            with script.at_step(position.epoch, position.first_step, done):
+                if done + 1 < steps:
+                    self._take(done)
+                else:
+                    assert self._attributes is not None
+                    self._attributes.poll(self._seeder.generators(), after_load=True)
+                    self._load_next(done)
+            if position.has_ended:
+                break
+
+    def _replay(self) -> None:
+        """Try the cheapest way to the position first, and leave the attributes as they are."""
+        saved = self._position
+        attributes = self._find_attributes()
+        for plan in self._plans(saved):
+            self._position = msgspec.structs.replace(saved, has_ended=False, starts=[])
+            # A stream may fail to load its state.
+            with attributes.preserved(), suppress(*[Exception] if plan.start.states else []):
+                if self._follow(plan, saved, attributes):
+                    break
+        else:
+            self._report_difference(attributes)
+        self._position = saved
+        self._seeder.search_again()
+        self._attributes = self._find_attributes()
+        if saved.window:  # The script may have changed an attribute since the state was captured.
+            later = self._attributes.among_changed(self._attributes.values).items()
+            new = {place: value for place, value in later if value != saved.current.get(place)}
+            saved.changes.append(msgspec.Raw(msgspec.msgpack.encode((saved.loaded_steps, new))))
+        # An attribute that changes from now on has had its current value all along.
+        unchanged = {p: v for p, v in self._attributes.values.items() if p not in saved.changed}
+        saved.at_fork = unchanged | saved.at_fork
+        saved.at_start = unchanged | saved.at_start
+        for load in saved.window:
+            load.values = unchanged | load.values
+        if not saved.window:
+            self._begin()
+
+    def _plans(self, position: _Position) -> Iterator[Plan]:
+        if not position.window:
+            yield Plan(position.epoch)
+            return
+        first = position.window[0]
+        if self._script.is_standard:
+            yield Plan(position.epoch, Start(first.index, first.index), first.index)
+        starts = [start for start in position.starts if start.index <= first.index]
+        if starts and self._initial_state is not None:
+            yield Plan(position.epoch, starts[-1], first.round)
+        yield Plan(position.epoch, Start(), first.round)
+        # The order may depend on what loading has done, or a loader process may have a state.
+        yield Plan(position.epoch)
+
+    def _follow(self, plan: Plan, saved: _Position, attributes: DataAttributes) -> bool:
+        """Replay the epoch, and return whether the window has the saved digests."""
+        script = self._script
+        self._source.reset(plan)
+        if self._needs_fork():
+            attributes.apply(saved.at_fork)
+            script.set_epoch(saved.fork_epoch)
+            self._source.start_processes()
+            is_complete = self._is_stream and plan == Plan(saved.epoch)
+            for epoch in range(saved.fork_epoch, saved.epoch) if is_complete else ():
+                script.set_epoch(epoch)
+                collections.deque(self._source.open(epoch, 0), maxlen=0)
+        if not saved.window:
+            return True
+
+        attributes.apply(saved.at_start)
+        self._seeder.search_again()
+        with script.at_step(saved.epoch, saved.first_step, 0):
+            self._iterate(saved.epoch, plan.start)
+        changes = collections.defaultdict[int, Values](dict)
+        for entry in saved.changes:
+            done, values = msgspec.msgpack.decode(entry, type=tuple[int, Values])
+            changes[done] |= values
+        window = {load.done: load for load in saved.window}
+        first = max(0, plan.start.index - script.lookahead) // self.schedule.slots
+        is_same = True
+        for done in sorted({*changes, *range(first, saved.loaded_steps)} - {saved.loaded_steps}):
+            if values := changes[done] | (window[done].values if done in window else {}):
+                attributes.apply(values)
+                self._seeder.search_again()
+            if done >= first:
+                with script.at_step(saved.epoch, saved.first_step, done):
+                    digests = self._take(done)
+                if done in window:
+                    is_same &= self._are_same(digests, window[done], plan)
+        return is_same
+
+    def _are_same(self, digests: list[tuple[int, int]], load: _Load, plan: Plan) -> bool:
+        if plan.start.states and not all(content for _, content in digests):
+            return False  # A stream's state cannot be trusted without a comparison.
+        if self._is_stream:
+            return digests == load.digests
+        # Augmentations need not be reproducible, and a difference in a completed step is harmless.
+        is_last = load.done + 1 == self._position.loaded_steps
+        if self._position.lost and is_last and digests[-1:] != load.digests[-1:]:
+            return False
+        return [keys for keys, _ in digests] == [keys for keys, _ in load.digests]
+
+    def _report_difference(self, attributes: DataAttributes) -> None:
+        position, loader = self._position, self._script.loader
+        sampler = index_sampler(loader)
+        source = loader.dataset if self._is_stream else getattr(sampler, "sampler", sampler)
+        name = type(source).__name__
+        cause = (
+            "It may depend on a global variable, a closure, a file, the model or an unseeded "
+            "random generator"
+        )
+        if position.lost:
+            names = ", ".join(sorted(map(attributes.label, position.lost)))
+            cause += f", or on the earlier values of {names}, which could not be recorded"
+        problem = (
+            f"cannot continue epoch {position.epoch + 1} after {position.loaded_steps} steps, "
+            f"because {name} has yielded other samples when the epoch was repeated. {cause}"
+        )
+        if not self._script.accepts_other_data:
+            raise StateError(
+                problem,
+                hint="keep whatever determines the samples in small attributes of the dataset or "
+                "the sampler; to continue this run with other samples, set ignore_data_skip=True "
+                "and start it with one worker",
+            )
+        warn_once("other samples", f"warning: {problem}; continuing because of ignore_data_skip")
+
+
+def _progress(position: _Position) -> object:
+    return position.epoch, position.first_step, [load.digests for load in position.window]

@@ -1,0 +1,295 @@
+"""Iterates over one epoch of a script's loader, with its live sampler, dataset and collator.
+
+An internal ``DataLoader`` has the settings of the script's. It therefore reads as far ahead, and
+divides a stream among its processes in the same way.
+
+A sampler or a stream keeps the states of its own random generators, and has its own sequence of the
+global ones. Everything else that loads a micro-batch receives a seed that identifies it.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import multiprocessing
+import operator
+import os
+import random
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, NamedTuple
+
+import msgspec
+import numpy as np
+import torch
+from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_info
+
+from reknit._compat import torch_internals
+from reknit.job.sampling.sample_order import slot_seed
+from reknit.job.sampling.stream_position import SNAPSHOT_INTERVAL
+from reknit.worker.process.global_generators import seed_all
+from reknit.worker.state.attributes import descriptions
+from reknit.worker.state.items.items import has_state_dict
+from reknit.worker.state.loops.loaders import index_sampler
+from reknit.worker.state.tensors import content_digest
+
+from .batches import Fetched, Seeder, derive_seed
+from .loader import custom_collate, init_process, original_iter, read_keys
+from .stream import MAX_STATE_BYTES, collate_stream_samples
+
+_IDLE = -1  # The number of an empty epoch.
+
+
+class Item(NamedTuple):
+    """A micro-batch. A *lane* is the part of a stream that one loader process reads."""
+
+    fetched: Fetched | None  # None if it was skipped.
+    keys_digest: int = 0  # Of the sampler's keys.
+    lane: int = 0
+    round: int = 0  # The index in its lane. A sampler has a single lane.
+    state: bytes = b""  # Occasionally, the state of the stream before this micro-batch.
+
+
+class Start(msgspec.Struct):
+    """A place in an epoch at which a source can start, which is the beginning by default."""
+
+    index: int = 0  # The number of micro-batches before it.
+    round: int = 0
+    states: dict[int, bytes] = {}  # By lane. A lane without a state is read from its start.
+
+
+@dataclasses.dataclass
+class Plan:
+    """How to iterate over one epoch. All later epochs are loaded completely."""
+
+    epoch: int = 0
+    start: Start = dataclasses.field(default_factory=Start)
+    first_loaded_round: int = 0  # The earlier micro-batches are skipped.
+
+
+class LiveSource:
+    """Opens the epochs of a loader.
+
+    Attributes:
+        has_progressed: A flag that each micro-batch sets, also in a loader process.
+    """
+
+    def __init__(self, loader: DataLoader[Any], seeder: Seeder, seed: int, slots: int) -> None:
+        self.has_progressed = multiprocessing.RawValue("b")
+        self._script_loader = loader
+        self._seeder = seeder
+        self._seed = seed
+        self._slots = slots
+        self._epoch = multiprocessing.RawValue("q")  # Persistent processes must see it.
+        self._plan = Plan()
+        self._first_step = 0
+        self._generator = torch.Generator()
+        self._loader: DataLoader[Any] | None = None
+        self._iterator: Iterator[Any] | None = None
+
+    def open(self, epoch: int, first_step: int) -> Iterator[Item]:
+        """Return the micro-batches of an epoch."""
+        self._epoch.value = epoch
+        self._first_step = first_step
+        self._generator.manual_seed(derive_seed(f"loader/{self._seed}/{epoch}"))
+        if self._loader is None:
+            self._loader = self._new_loader()
+        self._iterator = original_iter(self._loader)
+        return self._iterator
+
+    def start_processes(self) -> None:
+        """Start the persistent loader processes, which copy the script's objects."""
+        list(self.open(_IDLE, 0))
+
+    def reset(self, plan: Plan) -> None:
+        """Stop the loader processes, and follow a plan from now on."""
+        if self._loader is not None:
+            torch_internals.stop_loader_processes(self._loader, self._iterator)
+        self._loader = self._iterator = None
+        self._plan = plan
+
+    def _new_loader(self) -> DataLoader[Any]:
+        loader = self._script_loader
+        # See `LoaderBatches` for the choice of the start method.
+        start_method = multiprocessing.get_start_method(allow_none=True) or "fork"
+        init = partial(init_process, os.getpid(), loader.dataset, loader.worker_init_fn)
+        processes: dict[str, Any] = {
+            "num_workers": loader.num_workers,
+            "prefetch_factor": loader.prefetch_factor,
+            "persistent_workers": loader.persistent_workers,
+            "timeout": loader.timeout,
+            "worker_init_fn": init,
+            "multiprocessing_context": loader.multiprocessing_context or start_method,
+        }
+        data: dict[str, Any]
+        if isinstance(loader.dataset, IterableDataset):
+            data = {"dataset": self._new_lane()}
+        else:
+            is_batched = loader.batch_sampler is None
+            read = partial(
+                read_keys, loader.dataset, loader.collate_fn, self._seeder, is_batched=is_batched
+            )
+            data = {"dataset": _Loads(read), "sampler": _Reiterable(self._requests)}
+        return DataLoader(
+            batch_size=None,
+            collate_fn=_unchanged,
+            pin_memory=loader.pin_memory and torch.accelerator.is_available(),
+            generator=loader.generator or self._generator,
+            **data,
+            **(processes if loader.num_workers else {}),
+        )
+
+    def _new_lane(self) -> _Lane:
+        loader = self._script_loader
+        return _Lane(
+            loader.dataset,
+            custom_collate(loader),
+            loader.batch_size,
+            loader.drop_last,
+            self._seeder,
+            self._seed,
+            SNAPSHOT_INTERVAL * self._slots,
+            self._epoch,
+            self._plan,
+            self.has_progressed,
+        )
+
+    def _requests(self) -> Iterator[tuple[int, int, Any]]:
+        """Yield the index, the seed and the keys of each micro-batch, in the worker's process."""
+        epoch = self._epoch.value
+        if epoch == _IDLE:
+            return
+        plan = self._plan if self._plan.epoch == epoch else Plan()
+        loader = self._script_loader
+        generators = _GlobalGenerators(self._seed + epoch)
+        with generators.active():
+            batches = itertools.islice(index_sampler(loader), plan.start.index, None)
+        for index in itertools.count(plan.start.index):
+            self.has_progressed.value = True
+            with generators.active():
+                drawn = list(itertools.islice(batches, 1))
+            if not drawn:
+                return
+            keys = drawn if loader.batch_sampler is None else list(drawn[0])
+            step, slot = divmod(index, self._slots)
+            seed = slot_seed(self._seed, self._first_step + step, slot)
+            yield index, seed, keys if index >= plan.first_loaded_round else None
+
+
+@dataclasses.dataclass
+class _Reiterable:
+    create: Callable[[], Iterator[Any]]
+
+    def __iter__(self) -> Iterator[Any]:
+        return self.create()
+
+
+def _unchanged(item: Any) -> Any:
+    return item
+
+
+@dataclasses.dataclass
+class _Loads(Dataset[Item]):
+    read: Callable[[int, Any], Fetched]
+
+    def __getitem__(self, request: tuple[int, int, Any]) -> Item:
+        index, seed, keys = request
+        if keys is None:
+            return Item(None, round=index)
+        try:
+            samples = tuple(map(operator.index, keys))
+            digest = content_digest.digest(np.array(samples))
+        except TypeError:  # The keys may be names or (index, size) pairs.
+            samples = tuple(range(index * len(keys), (index + 1) * len(keys)))
+            digest = content_digest.digest(keys)
+        return Item(self.read(seed, keys)._replace(samples=samples), digest, round=index)
+
+
+@dataclasses.dataclass(eq=False)
+class _Lane(IterableDataset[Item]):
+    """Batches and collates the part of a stream that this process reads."""
+
+    stream: Any
+    collate: Any
+    size: int | None
+    drop_last: bool
+    seeder: Seeder
+    seed: int
+    state_interval: int
+    epoch: Any
+    plan: Plan
+    has_progressed: Any
+
+    def __iter__(self) -> Iterator[Item]:
+        epoch = self.epoch.value
+        if epoch == _IDLE:
+            return
+        plan = self.plan if self.plan.epoch == epoch else Plan()
+        info = get_worker_info()
+        lane, lanes = (info.id, info.num_workers) if info else (0, 1)
+        key = f"stream/{self.seed}/{epoch}/{lane}"
+        size = self.size or 1
+        interval = -(-self.state_interval // lanes)
+
+        generators = _GlobalGenerators(derive_seed(key))
+        first = 0
+        if packed := plan.start.states.get(lane):
+            first = plan.start.round
+            state, generators.states = descriptions.unpack(packed)
+            self.stream.load_state_dict(state)
+        with generators.active():
+            samples = iter(self.stream)
+        saves_state = has_state_dict(self.stream)
+        for number in itertools.count(first):
+            self.has_progressed.value = True
+            packed = b""
+            if saves_state and number > first and number % interval == 0:
+                packed = self._pack_state(generators)
+                saves_state = bool(packed)
+            with generators.active():
+                items = list(itertools.islice(samples, size))
+            if len(items) < (size if self.drop_last else 1):
+                return
+            if number < plan.start.round:
+                continue
+            fetched = None
+            if number >= plan.first_loaded_round:
+                collate = partial(
+                    collate_stream_samples,
+                    items,
+                    self.collate,
+                    is_batched=self.size is None,
+                    copies=not self.seeder.has_loaded,
+                )
+                batch, count, warning = self.seeder.load(derive_seed(f"{key}/{number}"), collate)
+                start = (number * lanes + lane) * size
+                fetched = Fetched(batch, count, tuple(range(start, start + len(items))), warning)
+            yield Item(fetched, 0, lane, number, packed)
+
+    def _pack_state(self, generators: _GlobalGenerators) -> bytes:
+        try:
+            packed = descriptions.pack((self.stream.state_dict(), generators.states))
+        except Exception:  # noqa: BLE001 - The script itself may never call this method.
+            return b""
+        return packed if len(packed) <= MAX_STATE_BYTES else b""
+
+
+class _GlobalGenerators:
+    """A separate sequence of the global generators of torch, NumPy and ``random``."""
+
+    def __init__(self, seed: int) -> None:
+        self.states: Any = None
+        self._seed = seed
+
+    @contextmanager
+    def active(self) -> Iterator[None]:
+        if self.states is None:
+            seed_all(self._seed)
+        else:
+            torch_state, numpy_state, python_state = self.states
+            torch.set_rng_state(torch_state)
+            np.random.set_state(numpy_state)
+            random.setstate(python_state)
+        yield
+        self.states = torch.get_rng_state(), np.random.get_state(legacy=False), random.getstate()
