@@ -8,17 +8,19 @@ from __future__ import annotations
 
 import collections
 import functools
-import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
 import wrapt
 
+from reknit._utils.errors import ReknitError
 from reknit.worker.process import current_session
 from reknit.worker.ring.setup_role import SetupRole
 
+from . import kept_checkpoints
 from .process_index import Index, Role, Size
 
 # A single process runs the function of each of these decorators, for any index.
@@ -26,6 +28,7 @@ _DECORATORS = ("on_main_process", "on_last_process", "on_process")
 _LOCAL_DECORATORS = ("on_local_main_process", "on_local_process")
 
 _barriers = collections.Counter[str]()  # How many barriers of each kind the setup has reached.
+_output_dirs: list[Path] = []  # That of the Trainer, once this worker is the ring's main process.
 
 
 @functools.cache
@@ -166,20 +169,27 @@ def wait_for_turn() -> bool:
 def set_main_process(trainer: Any, *, is_main: bool) -> None:
     """Set what the Trainer, its arguments and Accelerate report about this process."""
     role = _role()
-    is_successor = is_main and not role.is_main
     role.is_main = role.is_local_main = is_main
     for state in (trainer.args.distributed_state, trainer.accelerator.state):
         _describe_role(state)
     trainer.state.is_world_process_zero = trainer.state.is_local_process_zero = is_main
-    if is_successor:  # The Trainer's constructor does this only on the main process.
-        os.makedirs(trainer.args.output_dir, exist_ok=True)  # noqa: PTH103
-        if trainer.args.push_to_hub:
-            trainer.init_hf_repo()
+    if not is_main or _output_dirs:
+        return
+    _output_dirs.append(output_dir := Path(trainer.args.output_dir).resolve())
+    # The Trainer's constructor creates the directory and the repository only on the main process.
+    output_dir.mkdir(parents=True, exist_ok=True)
+    if _setup().is_main:
+        kept_checkpoints.restore(output_dir)
+    elif trainer.args.push_to_hub:
+        trainer.init_hf_repo()
 
 
 def _review_error(error: Exception) -> SystemExit | None:
     role = _role()
     if role.is_main:
+        if _setup().is_main or isinstance(error, ReknitError):
+            return None
+        kept_checkpoints.keep(*_output_dirs)
         return _setup().restart_after(error)
     if role.compared_at:
         error.add_note(

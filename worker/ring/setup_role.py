@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from reknit._utils.errors import ReknitError
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
@@ -71,13 +70,11 @@ class SetupRole:
                     print_notice(reason)
                     raise Left(reason, os.EX_TEMPFAIL)
 
-    def restart_after(self, error: Exception) -> Left | None:
+    def restart_after(self, error: Exception) -> Left:
         """Return the exit that replaces an error of a main process which has skipped its setup.
 
         Its script may lack a tracker or a file. The next worker that starts runs that setup.
         """
-        if self.is_main or isinstance(error, ReknitError):
-            return None
         traceback.print_exception(error)
         reason = (
             f"{self._context.worker} has not run the script's setup as the main process, which may "

@@ -70,6 +70,7 @@ TRACKER = """
 if arguments.process_index == 0:
     tracker = lambda: note("tracked", step=trainer.state.global_step)
     note("tracker")
+    shutil.rmtree(OUT, ignore_errors=True)
 """
 TRACKING_CALLBACK = """
 class Tracking(TrainerCallback):
@@ -159,11 +160,12 @@ def test_successor_without_the_tracker_restarts_as_the_main_process(
     sandbox: Sandbox, reference: Training, workers: int, callback: str, after_train: str
 ) -> None:
     source = script(TRACKER, callback, after_train)
-    training = Training(sandbox, "ring", source=source, FAULTS="main:forward:5")
+    training = Training(sandbox, "ring", source=source, FAULTS="main:forward:9")
     assert "restarts to run that setup" in training.run(workers)
     training.assert_equals(reference)
     _, second = pids(training.events("tracker"))
     assert pids(training.events("saved")) == [second]
+    assert not list(sandbox.directory.glob(".ring-*"))  # The links to the checkpoints.
 
 
 def test_error_of_every_main_process_fails_the_job(sandbox: Sandbox) -> None:
