@@ -166,6 +166,7 @@ class SlotNote(NamedTuple):
     metrics: Sums
     lane: LaneNote | None
     accumulates: bool  # A further round follows before the optimizer steps.
+    effect: bytes = b""  # What it has changed in the objects of a Trainer.
 
 
 class Proposal(msgspec.Struct, array_like=True):
@@ -191,6 +192,7 @@ class Proposal(msgspec.Struct, array_like=True):
     metrics: Sums = {}
     nonfinite: list[tuple[int, tuple[int, ...]]] = []
     lanes: list[tuple[int, LaneNote]] = []
+    effects: list[tuple[int, bytes]] = []
 
     @property
     def is_agreed(self) -> bool:
@@ -221,6 +223,8 @@ class Proposal(msgspec.Struct, array_like=True):
         self.accumulates |= note.accumulates
         if note.lane is not None:
             self.lanes.append((slot, note.lane))
+        if note.effect:
+            self.effects.append((slot, note.effect))
         if not is_finite:
             self.nonfinite.append((slot, note.samples))
 

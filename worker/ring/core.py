@@ -121,6 +121,7 @@ class RingCore:
         notes, audit: The outputs of this step's slots, and the digests of its audited slots. The
             caller's `Compute` function adds to both, and to `gradients`.
         reassigned: The slots of this step that a recovery has given to new owners.
+        main: The worker that the latest handshake has chosen as a Trainer's main process.
         save_error: Why the final state is not saved, once the run has finished.
     """
 
@@ -136,6 +137,7 @@ class RingCore:
 
     def __post_init__(self) -> None:
         self.position = Position(total=self.batches.schedule.steps)
+        self.main = ""
         self.notes: dict[int, SlotNote] = {}
         self.audit = Audit()
         self.reassigned: set[int] = set()
@@ -538,7 +540,8 @@ class RingCore:
             for member, report in zip(links.world.members, reports, strict=True)
             if report.is_up_to_date
         )
-        self.is_main = agreement.main_process(reports).worker == self.job.worker
+        self.main = agreement.main_process(reports).worker
+        self.is_main = self.main == self.job.worker
 
         # A member that has missed a commit or runs an evaluation must return to its script first.
         # The repair is postponed until that script calls the ring again.

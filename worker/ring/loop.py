@@ -389,6 +389,10 @@ class StepLoop:
     def _has_contributed(self, recorder: SlotRecorder) -> bool:
         return recorder.weight > 0 and (recorder.has_loss or self._gradients.has_gradients())
 
+    def _slot_effect(self, _recorder: SlotRecorder, /) -> bytes:
+        """Return what the latest slot has changed in the script's objects, if a subclass knows."""
+        return b""
+
     def _add_slot(
         self, index: int, slot: int, recorder: SlotRecorder, *, measures_noise: bool = False
     ) -> None:
@@ -400,7 +404,7 @@ class StepLoop:
             and index + 1 < self.core.position.total
             and not batches.ends_epoch(index)
         )
-        note = SlotNote(samples, {}, recorder.lane_note, accumulates)
+        note = SlotNote(samples, {}, recorder.lane_note, accumulates, self._slot_effect(recorder))
         if measures_noise and self._has_contributed(recorder):
             # The scaled gradient is that of the mean loss, multiplied by `weight / micro_batch`.
             norm = self._gradients.slot_squared_norm(recorder.scale)

@@ -32,10 +32,12 @@ from reknit.events import (
     CheckpointRequested,
     CheckpointRestored,
     Event,
+    Member,
     WorldChanged,
 )
 from reknit.job.run.stopping import pending_checkpoint_timeout
 from reknit.worker.process.devices import current_stream
+from reknit.worker.process.failure import Left
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.state.checkpoints.committer import OUTAGE_TIMEOUT, STALL_TIMEOUT, Committer
 from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share, Stage
@@ -82,6 +84,10 @@ class Saving:
 
     A checkpoint is identified by the number of its steps. It is *taken* when the ring decides to
     write it, and *saved* once it is committed.
+
+    Attributes:
+        first_writer: The member that must write the values that may differ between the workers.
+        is_partial: Whether this worker lacks some of these values.
     """
 
     def __init__(
@@ -106,6 +112,8 @@ class Saving:
         )
 
         self.saved_steps = 0
+        self.first_writer: Member | None = None
+        self.is_partial = False
         # A preemption may leave no time to write the frozen base, so an early checkpoint does that.
         self._requested_steps = preloaded_steps + 1 if replica.base else 0
         self._record_taken(0)
@@ -296,6 +304,7 @@ class Saving:
         context = self._context
         if not context.checkpoint_dir or self.saved_steps == step or context.worker not in writers:
             return None
+        writers = self._order_writers(writers)
         self._drop_unconfirmed()  # The script has left its loop in the step that would confirm it.
         try:
             contents, common_size = self._capture(step, chain, generation, is_planned=True)
@@ -409,7 +418,9 @@ class Saving:
 
     def _take_snapshot(self, after: Commit) -> None:
         cost = 0.0
-        if self._snapshots.try_to_lock():
+        if self._leaves_snapshots_to_peer():
+            self._snapshots.unlock()
+        elif self._snapshots.try_to_lock():
             started = self._start_timer()
             # `ScriptChecks` reports an unserializable state. Checksums need device memory.
             with suppress(StateError, torch.OutOfMemoryError):
@@ -417,6 +428,19 @@ class Saving:
                 started += self._snapshots.write(contents)
             cost = time.thread_time() - started
         self._schedule_snapshot(cost)
+
+    def _leaves_snapshots_to_peer(self) -> bool:
+        first, context = self.first_writer, self._context
+        has_better_peer = first and first.node == context.node and first.worker != context.worker
+        return bool(self.is_partial or has_better_peer)
+
+    def _order_writers(self, writers: Sequence[str]) -> list[str]:
+        """Put `first_writer` first, if it is among them."""
+        first = self.first_writer and self.first_writer.worker
+        ordered = sorted(writers, key=lambda writer: writer != first)
+        if self.is_partial and ordered[0] == self._context.worker:
+            raise Left("only the former main process had the whole state", os.EX_TEMPFAIL)
+        return ordered
 
     def _schedule_snapshot(self, cost: float) -> None:
         cost += self._replica.base_seconds  # The step after a snapshot compares the base.
@@ -426,9 +450,12 @@ class Saving:
     def _take_checkpoint(self, after: Commit) -> None:
         worker = self._context.worker
         owners = [owner.worker for owner in after.owners if owner.worker not in after.released]
+        if self.first_writer and self.first_writer.worker not in (*owners, *after.released):
+            owners.append(self.first_writer.worker)
         if worker not in owners:
             return
         owners.sort(key=lambda owner: owner != after.proposal.saving.base_writer)
+        owners = self._order_writers(owners)
         step = after.step + 1
         started = self._start_timer()
         try:
@@ -470,7 +497,9 @@ class Saving:
             ring=part.ring,
             is_urgent=self._leaving_since < math.inf,
         )
-        file = self._snapshots.write_for(pending, contents)
+        file = None
+        if not self._leaves_snapshots_to_peer():
+            file = self._snapshots.write_for(pending, contents)
         # An earlier checkpoint may still need the pages.
         if file or self._committer.unfinished:
             self._memory.drop()
@@ -623,12 +652,20 @@ class _NodeSnapshots:
         return bool(self._reader and self._reader.shares)
 
     def try_to_lock(self) -> bool:
-        """Return whether this worker writes the snapshots, which it then does until it exits."""
+        """Return whether this worker writes the snapshots, which it then does until `unlock`."""
         if self.files and not self.is_writer:
             with suppress(OSError):
                 fcntl.flock(self.files[0].descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 self.is_writer = True
         return self.is_writer
+
+    def unlock(self) -> None:
+        """Let another worker write the snapshots, once no checkpoint reads them."""
+        if self.is_writer and not self.is_being_read:
+            self.is_writer = False
+            self.unconfirmed = None
+            self._present.clear()
+            fcntl.flock(self.files[0].descriptor, fcntl.LOCK_UN)
 
     def describe_shortage(self, size: int) -> str | None:
         """Return why the node cannot keep its copies of a state, if it cannot."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import atexit
 import collections
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NoReturn
 
@@ -23,10 +23,17 @@ from reknit.worker.process import current_session
 from reknit.worker.process.failure import Interrupted, Left, is_successful_exit, one_line
 from reknit.worker.state.items.parameter_groups import repeating_additions
 
+from .agreement import Commit
+from .attributes.sharing import SharedAttributes
+from .attributes.slots import FollowMain, SlotEffects
 from .data.live import LiveBatches
 from .fence import Fence
+from .gradients.layout import Sum, as_real
 from .loop import StepLoop
-from .step import Step
+from .step import SlotRecorder, Step
+
+Compute = Callable[[int], tuple[torch.Tensor, dict[str, Any]]]
+"""Runs the forward and backward passes of a slot, and returns its loss and further metrics."""
 
 
 class TrainerLoop(StepLoop):
@@ -58,6 +65,19 @@ class TrainerLoop(StepLoop):
         self.core.claims_main = claims_main
         self._steps = steps
         self._step = next(steps, None)
+
+    def use_attributes(self, effects: SlotEffects, sharing: SharedAttributes) -> None:
+        """Name what keeps the script's attributes equal. Call it before the first `load_step`."""
+        self._effects = effects
+        self._sharing = sharing
+
+    def _restrict_saving(self) -> None:
+        """Keep a partial state from being saved."""
+        core = self.core
+        if self._sharing.has_large_values:
+            main = (member for member in core.membership.members if member.worker == core.main)
+            core.saving.first_writer = next(main, None)
+        core.saving.is_partial = bool(self._sharing.missing)
 
     @property
     def is_main_process(self) -> bool:
@@ -97,6 +117,7 @@ class TrainerLoop(StepLoop):
             UsageError: If the previous step has left a state that cannot be saved.
         """
         if self._step is not None and self._step.complete:
+            self._restrict_saving()
             self._step = next(self._steps, None)
             self._check_savable()
         if self._step is None:  # The script's SIGINT handler has returned.
@@ -116,21 +137,55 @@ class TrainerLoop(StepLoop):
         except StateError as error:  # A `UsageError` is not retried.
             raise UsageError(str(error), hint=error.hint) from error
 
-    def compute_step(self, compute: Callable[[int, Step], torch.Tensor]) -> Step:
+    def compute_step(self, compute: Compute) -> Step:
         """Write the sum of all slots' gradients to ``.grad``, and return the complete step.
 
-        ``compute`` is called for each slot of this worker. It runs the backward pass, and returns
-        the loss. `Step.loss` is the mean of these losses.
+        ``compute`` is called for each slot of this worker. The step has the means of its results.
         """
         step = self._step
         assert step is not None
         self.tracked.schedule_functions.check()
+        self._effects.begin_step(step.index)
         for _ in step:
             assert self.slot is not None
             assert self.recorder is not None
+            with self._effects.recording(self.slot):
+                loss, metrics = compute(self.slot)
+            step.log(**{name: (value, 1) for name, value in metrics.items()})
             # With the weight of a full micro-batch, the ring does not scale the gradient.
-            self.recorder.add_loss(compute(self.slot, step), self._batches.schedule.micro_batch)
+            self.recorder.add_loss(loss, self._batches.schedule.micro_batch)
         return step
+
+    def _slot_effect(self, recorder: SlotRecorder) -> bytes:
+        return self._effects.latest if recorder.size else b""
+
+    def _apply(self, step: Step, commit: Commit, work: Sum) -> None:
+        super()._apply(step, commit, work)
+        self._committed_effects = dict(commit.proposal.effects)
+
+    def apply_effects(
+        self, slots: Sequence[int], compute: Compute, follow_main: FollowMain
+    ) -> bool:
+        """After `compute_step`, update the script's attributes. See `SlotEffects.apply`."""
+        assert self._step is not None
+        index = self._step.index
+
+        def repeat(slot: int) -> torch.Tensor:
+            self._job.set_phase("evaluate")
+            gradients = [(parameter, parameter.grad) for parameter in self._gradients.parameters]
+            self._gradients.drop_gradients()
+            self._batches.fetch(index, slot)  # This seeds the generators.
+            loss, _ = compute(slot)
+            summary = _summarize(
+                loss, [each.grad for each, _ in gradients if each.grad is not None]
+            )
+            for parameter, gradient in gradients:
+                parameter.grad = gradient
+            self._batches.seed_after_micro_batches(index)
+            self._job.set_phase("user")
+            return summary
+
+        return self._effects.apply(self._committed_effects, slots, repeat, follow_main)
 
     def after_backward(self) -> None:
         """Record the gradients, so that the user is warned if the slot modifies them later."""
@@ -181,6 +236,7 @@ class TrainerLoop(StepLoop):
             Interrupted: If all workers must leave, so that the rest of the script has no time.
         """
         core = self.core
+        self._restrict_saving()
         if core.position.is_at_end and next(self._steps, None) is not None:
             raise Left("the run was rolled back after its last step", os.EX_TEMPFAIL)
         self.leave()  # This ends the run if a callback has stopped the training.
@@ -232,3 +288,16 @@ class TrainerLoop(StepLoop):
                 publish(replace(event, script_error=one_line(error)))
 
         current_session.at_script_end.push(on_script_end)
+
+
+def _summarize(loss: torch.Tensor, gradients: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Return a few numbers that change with the scale or the direction of any gradient."""
+    dense = [as_real(gradient.to_dense()) for gradient in gradients]
+    norms = [
+        torch.linalg.vector_norm(each, dtype=torch.promote_types(each.dtype, torch.float32))
+        for each in dense
+    ]
+    sums = [each.sum(dtype=norm.dtype) for each, norm in zip(dense, norms, strict=True)]
+    return torch.stack(
+        [each.detach().to(loss.device, torch.float32) for each in (loss, *norms, *sums)]
+    ).cpu()

@@ -7,6 +7,7 @@ and receives the sum of all gradients from the ring.
 
 from __future__ import annotations
 
+import collections
 import copy
 import dataclasses
 import functools
@@ -15,15 +16,15 @@ import math
 import numbers
 import os
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any, Literal
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from accelerate.utils import send_to_device
 from torch.utils.hooks import RemovableHandle
-from transformers import TrainerControl
+from transformers import TrainerCallback, TrainerControl
 
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.integrations import ring_role
@@ -33,24 +34,29 @@ from reknit.worker.process import current_session
 from reknit.worker.process.failure import Left
 from reknit.worker.process.global_generators import preserve_rng
 from reknit.worker.process.metrics import log_scalars
-from reknit.worker.process.script_misuse import print_notice, warn_once
-from reknit.worker.ring.step import Step
+from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring.trainer_ring import TrainerRing
 from reknit.worker.state.api import State
+from reknit.worker.state.attributes.classification import Section
 from reknit.worker.state.items.frameworks import unwrap_optimizer
-from reknit.worker.state.items.held_modules import HeldModules
 from reknit.worker.state.items.optimizers import parameters_of
 
 from . import _compat, ring_slots
 from .checkpoint_files import NO_CHECKPOINT, CheckpointFiles, request_checkpoint
-from .items import CallbackStates, Progress, check_not_replaced, module_owners, stateful_attributes
+from .items import Progress, check_not_replaced, script_callbacks, stateful_attributes
+from .ring_additions import Additions, warn
 from .ring_data import idle_loader, script_loader
 from .shared_directory import SharedDirectory
 
-# After these events, all workers take the `TrainerControl` of the main process.
+# After these events, all workers take the `TrainerControl` and the attributes of the main process.
 _DECIDING_EVENTS = ("on_step_end", "on_epoch_end", "on_log", "on_evaluate", "on_save")
-# In these events, callbacks write files, so a successor repeats one that was interrupted.
-_WRITING_EVENTS = ("on_log", "on_save")
+# These are decisions too if the script acts in them, so that a successor can take its place.
+_SCRIPT_EVENTS = ("on_epoch_begin", "on_step_begin", "on_pre_optimizer_step", "on_optimizer_step")
+# All workers reach these events, each at most once in a step.
+_PERIODS = ("on_epoch_begin", "on_step_begin", "on_step_end", "on_epoch_end")
+_REPEATED_EVENTS: dict[str, Section] = {"on_train_begin": "setup", "on_epoch_begin": "training"}
+_SLOW_SECONDS = 1.0
+_SLOW_REPETITIONS = 2
 
 _running: list[Any] = []  # The Trainer that is in `train`, if any.
 
@@ -93,7 +99,10 @@ class _RingTraining:
         self._until_train_ends = until_train_ends
         # A resumed Trainer repeats callbacks whose effects the state already has. This undoes them.
         self._until_resumed = ExitStack()
+        self._is_resuming = False
+        self._is_in_slot = False
         self._decisions = Decisions(ring)
+        self._slow_runs = collections.Counter[str]()  # In a row, for each kind of decision.
         self._directory = SharedDirectory(trainer, ring, self._decisions)
         self._start_time: float | None = None  # As if one process had trained from the start.
 
@@ -133,45 +142,87 @@ class _RingTraining:
         **kwargs: Any,
     ) -> Any:
         call = functools.partial(original, event, args, state, control, **kwargs)
+        if self._is_in_slot and event == "on_log":
+            self._additions.slot_logs.logs.append(kwargs["logs"])
+            return control
         if self._decisions.is_local:
             return call()
         if event == "on_train_begin":
             self._join()
         self._ring.loop.allow_long_pause()
-        if event not in _DECIDING_EVENTS:
+        if event not in self._deciding_events or self._is_resuming:
             with self._decisions.local():
                 control = call()
             if event == "on_train_begin":
+                self._additions.attributes.poll("setup")
                 self._ring.loop.end_setup()
-                owners = self._trainer, *self._trainer.callback_handler.callbacks
-                self._initial_attributes = [(vars(owner), vars(owner).copy()) for owner in owners]
             return control
 
-        if event in ("on_step_end", "on_epoch_end"):
+        if event in _PERIODS:
             self._decisions.start_period(f"{state.global_step}/{event}")
         if event == "on_step_end":
             self._directory.check()
         if event == "on_evaluate":
             self._adopt_metrics("metrics", kwargs["metrics"])
-        self._take_role()
-        with self._decisions.local():
-            control = call()
+        is_first_log = event == "on_log" and len(state.log_history) == 1
+        is_first_report = is_first_log or (event == "on_step_end" and state.global_step == 1)
+        control = self._decide(event, call, control, is_first_report=is_first_report)
+        if event == "on_step_end":
+            self._additions.sharing.start_period()
         if event == "on_log":
             log_scalars(kwargs["logs"])
-
-        def decide() -> dict[str, Any]:
-            self._take_role(call if event in _WRITING_EVENTS else None)
-            # A callback may stop the training because of SIGTERM, which must not end the others'.
-            return {} if self._ring.is_leaving else dataclasses.asdict(control)
-
-        vars(control).update(self._decisions.follow_main(event, decide))
         return control
 
-    def _take_role(self, interrupted: Callable[[], object] | None = None) -> None:
-        """Follow the ring's choice. A new main process also repeats an ``interrupted`` event."""
+    def _decide(
+        self, kind: str, call: Callable[[], Any], control: Any, *, is_first_report: bool = False
+    ) -> Any:
+        """Run callbacks on the main process and then on the others, which adopt its results.
+
+        If the main process dies in them, they have thus not run yet on its successor.
+        """
+        attributes, sharing = self._additions.attributes, self._additions.sharing
+        has_run = has_decided = False
+
+        def run() -> None:
+            nonlocal control, has_run
+            has_run = True
+            started = time.monotonic()
+            with self._decisions.local():
+                control = call() or control
+            is_slow = time.monotonic() - started > _SLOW_SECONDS
+            self._slow_runs[kind] = self._slow_runs[kind] + 1 if is_slow else 0
+            is_thorough = self._trainer.state.global_step.bit_count() <= 1
+            attributes.poll("first report" if is_first_report else "training", thorough=is_thorough)
+
+        def decide() -> dict[str, Any]:
+            nonlocal has_decided
+            has_decided = True
+            if has_run:  # The callbacks have acted as on any other worker, and cannot be undone.
+                sharing.missing.add(("callbacks", kind))
+            self._take_role()
+            run()
+            # A callback may stop the training because of SIGTERM, which must not end the others'.
+            flags = {} if self._ring.is_leaving else dataclasses.asdict(control)
+            return {"control": flags, "attributes": sharing.export()}
+
+        # Waiting would double the time of callbacks that are slow on every worker.
+        if self._slow_runs[kind] >= _SLOW_REPETITIONS and not self._ring.is_main_process:
+            run()
+        decision = self._decisions.follow_main(kind, decide)
+        if not has_decided:
+            if not has_run:
+                run()
+            sharing.adopt(decision.get("attributes", b""))
+        vars(control).update(decision.get("control", {}))
+        return control
+
+    def _take_role(self) -> None:
+        """Follow the ring's choice of the main process."""
         trainer = self._trainer
         was_main = trainer.state.is_world_process_zero
         ring_role.set_main_process(trainer, is_main=self._ring.is_main_process)
+        if self._ring.is_main_process:
+            self._additions.sharing.require_all()
         if was_main or not self._ring.is_main_process:
             return
         step = trainer.state.global_step
@@ -184,32 +235,17 @@ class _RingTraining:
             self._decisions.local(),
             preserve_rng(),
             self._ring.loop.undoing_changes(),
-            self._keeping_attributes(),
         ):
             _compat.reset_trackers(trainer)
+            self._additions.attributes.reset_flags()
             next_hook = RemovableHandle.next_id  # Each hook of torch receives the next ID.
-            for event in ("on_train_begin", "on_epoch_begin"):
+            for event, section in _REPEATED_EVENTS.items():
                 handler.call_event(event, trainer.args, trainer.state, TrainerControl())
+                self._additions.attributes.poll(section)
             if RemovableHandle.next_id != next_hook:
                 reason = "a callback has registered its hooks twice, so this worker restarts"
                 print_notice(reason)
                 raise Left(reason, os.EX_TEMPFAIL)
-            if interrupted:
-                interrupted()
-
-    @contextmanager
-    def _keeping_attributes(self) -> Iterator[None]:
-        """Restore the attributes of the Trainer and its callbacks that the training has assigned.
-
-        The other attributes may change, because a main process initializes more of them.
-        """
-        assigned = [
-            (live, {name: value for name, value in live.items() if value is not initial.get(name)})
-            for live, initial in self._initial_attributes
-        ]
-        yield
-        for live, values in assigned:
-            live.update(values)
 
     # ----------------------------------------------------------------------------------- The start
 
@@ -219,17 +255,17 @@ class _RingTraining:
         ring = self._ring
         _compat.probe_attributes(trainer)
         optimizer = unwrap_optimizer(trainer.optimizer)
-        self._progress = Progress(trainer, self._requested.path, _warn)
-        self._additions = additions = _Additions(trainer)
+        self._progress = Progress(trainer, self._requested.path, warn)
+        self._deciding_events = _deciding_events(trainer)
         items = {
             "model": trainer.model,
             "optimizer": optimizer,
             "scheduler": trainer.lr_scheduler,
             "scaler": trainer.accelerator.scaler,  # The ring initializes it for idle workers.
             "trainer": self._progress,
-            "additions": additions,
         }
-        items |= stateful_attributes(trainer, items.values(), _warn)
+        items |= stateful_attributes(trainer, items.values(), warn)
+        self._additions = items["additions"] = additions = Additions(trainer, items.values())
         self._declared = ring.declare(items)
         modules = [item for item in self._declared.values() if isinstance(item, torch.nn.Module)]
         if set(parameters_of(optimizer)).difference(*(each.parameters() for each in modules)):
@@ -245,6 +281,7 @@ class _RingTraining:
             done=trainer.state.global_step,
         )
         ring_role.set_main_process(trainer, is_main=ring.is_main_process)
+        ring.loop.use_attributes(additions.effects, additions.sharing)
         self._files = CheckpointFiles(trainer, print_notice)
         self._until_train_ends.enter_context(_compat.wrapped_rotation(self._files.rotate))
         if self._requested.is_withheld and self._requested.path and not trainer.state.global_step:
@@ -279,6 +316,8 @@ class _RingTraining:
             )
         self._until_resumed.callback(setattr, args, "eval_on_start", args.eval_on_start)
         args.eval_on_start = False
+        self._is_resuming = True
+        self._until_resumed.callback(setattr, self, "_is_resuming", False)
         self._until_resumed.enter_context(self._ring.loop.undoing_changes())
 
     # ----------------------------------------------------------------------------------- The steps
@@ -326,6 +365,7 @@ class _RingTraining:
         loaded = self._ring.loop.load_step()
         with self._decisions.local():
             batches, items = original(iter(copy.deepcopy([*loaded.values()])), len(loaded), device)
+        self._additions.attributes.poll("loading")
         if len(batches) != len(loaded):
             raise unsupported("a get_batch_samples that changes the number of micro-batches")
         self._batches = dict(zip(loaded, batches, strict=True))
@@ -353,26 +393,65 @@ class _RingTraining:
             original_backward(*args, **kwargs)
             self._ring.loop.after_backward()
 
-        def compute(slot: int, step: Step) -> torch.Tensor:
+        def compute(slot: int) -> tuple[torch.Tensor, dict[str, Any]]:
             accelerator.sync_gradients = slot == max(self._batches)
             # An audit or a recovery may need the unmodified micro-batch again.
             inputs = send_to_device(copy.deepcopy(self._batches[slot]), device)
-            loss: torch.Tensor = original(model, inputs, *args, **kwargs)
-            step.log(tokens=(_compat.token_count(trainer) - tokens, 1))
+            with self._deferring_logs():
+                loss: torch.Tensor = original(model, inputs, *args, **kwargs)
+            metrics: dict[str, Any] = {"tokens": _compat.token_count(trainer) - tokens}
             _compat.set_token_count(trainer, tokens)
             # For example, the mean over a micro-batch without labels is NaN, but has no gradient.
             if trainer.args.logging_nan_inf_filter and not loss.isfinite():
-                return torch.zeros_like(loss)
-            step.log(loss=(loss * count, 1))  # The ring averages, but the Trainer adds its losses.
-            return loss * count
+                return torch.zeros_like(loss), metrics
+            metrics["loss"] = loss * count  # The ring averages, but the Trainer adds its losses.
+            return metrics["loss"], metrics
 
-        self._additions.stage = "inside step"
+        loop = self._ring.loop
+        self._decisions.start_period(f"{trainer.state.global_step}/slots")
         with self._decisions.local(), wrapped(accelerator, "backward", backward):
-            step = self._ring.loop.compute_step(compute)
-        self._additions.stage = "between steps"
+            self._additions.stage = "inside step"
+            step = loop.compute_step(compute)
+            self._additions.stage = "between steps"
+            follow_main = functools.partial(self._decisions.follow_main, "examination")
+            was_replayed = loop.apply_effects(list(self._batches), compute, follow_main)
+        if was_replayed:  # A slot may act differently on the main process.
+            self._decide("replay", lambda: None, trainer.control)
+        self._emit_slot_logs()
         accelerator.sync_gradients = True
         _compat.set_token_count(trainer, tokens + round(step.metrics["tokens"] * count))
         return torch.tensor(step.metrics.get("loss", math.nan), device=device)
+
+    @contextmanager
+    def _deferring_logs(self) -> Iterator[None]:
+        """Turn a slot's calls of ``log()`` into a part of its effect."""
+        history = self._trainer.state.log_history
+        length = len(history)
+        self._is_in_slot = True
+        try:
+            yield
+        finally:
+            self._is_in_slot = False
+        self._additions.slot_logs.history += history[length:]
+        del history[length:]
+
+    def _emit_slot_logs(self) -> None:
+        trainer = self._trainer
+        deferred = self._additions.slot_logs
+        if not deferred.logs:
+            return
+        is_first_report = not trainer.state.log_history
+        trainer.state.log_history += deferred.history
+        all_logs = deferred.logs
+        deferred.history, deferred.logs = [], []
+        self._additions.attributes.poll("slots")
+
+        def call() -> None:
+            for logs in all_logs:
+                trainer.callback_handler.on_log(trainer.args, trainer.state, trainer.control, logs)
+                log_scalars(logs)
+
+        self._decide("slot logs", call, trainer.control, is_first_report=is_first_report)
 
     def _evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         metrics = original(*args, **kwargs)
@@ -436,47 +515,16 @@ class _RingTraining:
         return original(**vars(call))
 
 
-class _Additions:
-    """The output directory, and the state of the callbacks and of the Trainer's further modules.
+def _deciding_events(trainer: Any) -> set[str]:
+    def is_overridden(event: str) -> bool:
+        default = getattr(TrainerCallback, event)
+        callbacks = script_callbacks(trainer).values()
+        return any(getattr(type(callback), event, default) is not default for callback in callbacks)
 
-    A callback may create its objects only in ``on_train_begin``, which follows the join. Until
-    `start`, this item therefore only holds the state that it has received.
-
-    Attributes:
-        stage: Where the Trainer was when the state was captured.
-        finished_with: The ``max_steps`` of a finished training. Another value continues it.
-    """
-
-    def __init__(self, trainer: Any) -> None:
-        self.stage: Literal["new", "between steps", "inside step"] = "new"
-        self.finished_with: int | None = None
-        self._trainer = trainer
-        self._items: dict[str, Any] = {}
-        self._received: dict[str, Any] = {}
-
-    def start(self, declared: Mapping[str, Any]) -> None:
-        """Save and load the live objects from now on."""
-        held = HeldModules(module_owners(self._trainer), declared, _warn, _warn)
-        self._items = {"callbacks": CallbackStates(self._trainer), "held_modules": held}
-        self._received = {}
-
-    def state_dict(self) -> dict[str, Any]:
-        items = self._received | {name: item.state_dict() for name, item in self._items.items()}
-        return {
-            "stage": self.stage,
-            "finished_with": self.finished_with,
-            "output_dir": os.fspath(self._trainer.args.output_dir),
-            "items": items,
-        }
-
-    def load_state_dict(self, saved: dict[str, Any]) -> None:
-        self.stage = saved["stage"]
-        self.finished_with = saved["finished_with"]
-        self._trainer.args.output_dir = saved["output_dir"]
-        if not self._items:
-            self._received = saved["items"]
-        for name in self._items.keys() & saved["items"]:
-            self._items[name].load_state_dict(saved["items"][name])
+    events = {*_DECIDING_EVENTS, *filter(is_overridden, _SCRIPT_EVENTS)}
+    if is_overridden("on_train_begin"):  # Its results travel with the first decision.
+        events.add("on_epoch_begin")
+    return events
 
 
 def _reject_unsupported(trainer: Any) -> None:
@@ -495,7 +543,3 @@ def _reject_unsupported(trainer: Any) -> None:
     for feature, is_used in features.items():
         if is_used:
             raise unsupported(feature)
-
-
-def _warn(reason: str) -> None:
-    warn_once(reason, f"warning: {reason}")

@@ -274,10 +274,10 @@ class Seeder:
         """Give each generator a seed that is derived from ``seed``."""
         seed_all(seed)
         for own_seed, generator in enumerate(self.generators(), seed):
-            _seed_generator(generator, own_seed & SEED_MASK)
+            seed_generator(generator, own_seed & SEED_MASK)
         if with_declared:
             for key, generator in self.declared.items():
-                _seed_generator(generator, derive_seed(key, seed))
+                seed_generator(generator, derive_seed(key, seed))
 
     def generators(self) -> list[Any]:
         """Return the generators that the roots have referred to in the latest search."""
@@ -326,7 +326,8 @@ def _generator_kind(value: Any) -> str | None:
     return None
 
 
-def _seed_generator(generator: Any, seed: int) -> None:
+def seed_generator(generator: Any, seed: int) -> None:
+    """Seed a generator of torch, NumPy or ``random``."""
     match generator:
         case np.random.Generator():
             generator.bit_generator.state = type(generator.bit_generator)(seed).state

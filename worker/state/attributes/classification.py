@@ -16,11 +16,12 @@ from typing import Any, Literal, NamedTuple
 from .descriptions import ABSENT, Describer, Place, opaque_kind
 from .watch import Change
 
-Section = Literal["setup", "first report", "loading", "training"]
+Section = Literal["setup", "first report", "loading", "slots", "training"]
 """The code that has made some changes.
 
 Each process repeats the *setup*, such as ``on_train_begin``. In the *first report* of a run, which
-is its first log or the end of its first step, a callback may connect to a tracker.
+is its first log or the end of its first step, a callback may connect to a tracker. All workers of
+a ring have the same changes from *loading* and from the *slots*.
 """
 
 Kind = Literal["state", "setup", "clock", "flag", "resource", "cache"]

@@ -149,7 +149,7 @@ class Describer:
             return None
         if issubclass(kind, _CONTAINERS):
             return None if kind is torch.Size else value
-        is_special = issubclass(kind, (nn.Module, torch.Tensor, *_ATOMS)) or _is_generator(value)
+        is_special = issubclass(kind, (nn.Module, torch.Tensor, *_ATOMS)) or is_generator(value)
         return vars(value) if not is_special and is_helper(value) else None
 
     def has_contents(self, value: Any) -> bool:
@@ -158,7 +158,7 @@ class Describer:
         if kind is np.ndarray:
             return value.dtype.kind not in "OV"
         if not issubclass(kind, torch.Tensor):
-            return _is_generator(value)
+            return is_generator(value)
         if issubclass(kind, nn.Parameter) or not has_plain_data(value):
             return False
         if value.requires_grad and (value.is_leaf or value.nbytes > _MAX_ATTACHED_BYTES):
@@ -234,7 +234,7 @@ class Describer:
         return "container", in_place, _class_name(type(value)), _option(value), keys, described
 
     def _describe_contents(self, value: Any, *, in_place: bool) -> Description:
-        if _is_generator(value):
+        if is_generator(value):
             return "generator", accessors(value).read()
         self._spend(value.nbytes)
         if isinstance(value, np.ndarray):
@@ -288,7 +288,7 @@ class Describer:
     def _restore_contents(self, description: Description, live: Any) -> Any:
         kind, saved = description[0], description[-1]
         if kind == "generator":
-            if not _is_generator(live):
+            if not is_generator(live):
                 live = _new_generator(saved)
             accessors(live).load(saved)
             return live
@@ -393,7 +393,8 @@ def _is_atom(value: Any) -> bool:
     )
 
 
-def _is_generator(value: Any) -> bool:
+def is_generator(value: Any) -> bool:
+    """Return whether a value is a random generator with a state."""
     kinds = random.Random, np.random.Generator, np.random.RandomState, torch.Generator
     return issubclass(type(value), kinds) and type(value) is not random.SystemRandom
 

@@ -107,7 +107,7 @@ class ChangedAttributes:
         for changes, kinds in self._compare(section, thorough=thorough, roots=roots):
             self._accept(changes, kinds)
             changed.update(kinds)
-            if section != "loading":
+            if section not in ("loading", "slots"):
                 self.recent.update(place for place in kinds if kinds[place] not in OF_PROCESS)
         if section == "setup":
             self._record_identities()
@@ -237,9 +237,8 @@ class ChangedAttributes:
             return True
         live = self.value(place)
         is_index = kind == "setup" and _is_bit(live) and _is_bit(description)
-        if is_index or (kind == "clock" and not _is_missing(live) and live):
-            return True
-        if is_from_setup and _is_missing(live):
+        has_clock = kind == "clock" and not _is_missing(live) and live
+        if is_index or has_clock or (is_from_setup and _is_missing(live)):
             self._held[place] = entry
             return True
         try:

@@ -28,7 +28,7 @@ from .owners import Owner, is_watched, spread
 # A change that leaves no trace within these limits is not noticed.
 _MAX_DEPTH = 6
 _MAX_NODES = 4096  # For each place.
-_MAX_TENSOR_MEMBERS = 1024  # A container with more members, or with others, has only a sample.
+_MAX_MEMBERS = 2**14  # Of the short containers in each place.
 _MAX_WHOLE_MEMBERS = 64
 _SAMPLED_MEMBERS = 8
 _MAX_QUICK_LENGTH = 1024  # Of a container that each comparison reads whole.
@@ -372,24 +372,26 @@ class Watch:
     def _walk(self, address: Address, value: Any) -> Iterator[tuple[Address, Any]]:
         """Yield the mutable parts of a value, breadth first."""
         queue = collections.deque([(address, value)])
-        while queue:
+        remaining = _MAX_MEMBERS
+        while queue and remaining > 0:
             address, value = queue.popleft()
             members = self._describer.members(value)
             if members is None:
                 if self._describer.has_contents(value):
                     yield address, value
                 continue
+            remaining -= min(len(members), _MAX_QUICK_LENGTH)
             if not isinstance(value, tuple | frozenset):
                 yield address, value
             if len(address) < 2 + _MAX_DEPTH and not isinstance(value, set | frozenset):
                 queue += self._watched_members(address, members)
+        if queue:
+            self._sampled.add((address[0], address[1]))
 
     def _watched_members(self, address: Address, members: Any) -> list[tuple[Address, Any]]:
         keys: Collection[Any] = members if isinstance(members, Mapping) else range(len(members))
         get: Callable[[Any], Any] = members.__getitem__
-        is_whole = len(keys) <= _MAX_WHOLE_MEMBERS or (
-            len(keys) <= _MAX_TENSOR_MEMBERS and isinstance(get(next(iter(keys))), torch.Tensor)
-        )
+        is_whole = len(keys) <= _MAX_QUICK_LENGTH
         if not is_whole:
             keys = spread(keys, _SAMPLED_MEMBERS)
         watched = [((*address, key), get(key)) for key in keys if type(get(key)) not in SCALARS]

@@ -1,0 +1,117 @@
+"""The item for what the script adds to a Trainer in a ring: callbacks, modules and attributes."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import types
+from collections.abc import Iterable, Mapping
+from typing import Any, Literal, NoReturn
+
+from torch import nn
+from transformers import TrainerState
+
+from reknit._compat.torch_internals import own_buffers
+from reknit._utils.errors import UsageError
+from reknit.worker.process.script_misuse import warn_once
+from reknit.worker.ring.attributes.effects import BUFFERS
+from reknit.worker.ring.attributes.sharing import SharedAttributes
+from reknit.worker.ring.attributes.slots import SlotEffects
+from reknit.worker.state.attributes.descriptions import Place
+from reknit.worker.state.attributes.item import ChangedAttributes
+from reknit.worker.state.attributes.owners import Root, is_helper
+from reknit.worker.state.items.held_modules import HeldModules
+
+from .items import CallbackStates, attribute_roots, module_owners, script_callbacks
+
+
+class Additions:
+    """The output directory, and the state of the objects around the Trainer.
+
+    A callback may create its objects only in ``on_train_begin``, which follows the join. Until
+    `start`, this item therefore only holds the state that it has received.
+
+    Args:
+        declared: The objects that other items save.
+
+    Attributes:
+        stage: Where the Trainer was when the state was captured.
+        finished_with: The ``max_steps`` of a finished training. Another value continues it.
+        slot_logs: The ``history`` and the ``logs`` of the calls of ``log()`` in this step's slots.
+    """
+
+    def __init__(self, trainer: Any, declared: Iterable[object]) -> None:
+        self.stage: Literal["new", "between steps", "inside step"] = "new"
+        self.finished_with: int | None = None
+        self.slot_logs = types.SimpleNamespace(history=[], logs=[])
+        self._trainer = trainer
+        self._items: dict[str, Any] = {}
+        self._received: dict[str, Any] = {}
+
+        roots = attribute_roots(trainer)
+        seeded = [name for name, root in roots.items() if not root.is_data and name != "model"]
+        buffers = {
+            path: own_buffers(each) for path, each in trainer.model.named_modules(None, "model")
+        }
+        standard_fields = {field.name for field in dataclasses.fields(TrainerState)}
+        roots |= {  # Other items save these, but the slots may change them too.
+            "state": Root(trainer.state, standard_fields, is_saved=False),
+            BUFFERS: Root(types.SimpleNamespace(**buffers), is_saved=False),
+            "log()": Root(self.slot_logs, is_saved=False),
+        }
+        self.attributes = ChangedAttributes(roots, declared, _refuse_loss, can_undo=True)
+        self.effects = SlotEffects(self.attributes, seeded, trainer.args.seed)
+        self.sharing = SharedAttributes(self.attributes, self._modules_of_callbacks)
+
+    def start(self, declared: Mapping[str, Any]) -> None:
+        """Save and load the live objects from now on."""
+        self._items = {
+            "attributes": self.attributes,
+            "callbacks": CallbackStates(self._trainer),
+            "held_modules": HeldModules(module_owners(self._trainer), declared, warn, warn),
+            "effects": self.effects,
+            "sharing": self.sharing,
+        }
+        if "attributes" in self._received:  # The next micro-batches may depend on them.
+            self.attributes.load_state_dict(self._received["attributes"])
+        self._received = {}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state, without copying tensors."""
+        items = self._received | {name: item.state_dict() for name, item in self._items.items()}
+        return {
+            "stage": self.stage,
+            "finished_with": self.finished_with,
+            "output_dir": os.fspath(self._trainer.args.output_dir),
+            "items": items,
+        }
+
+    def load_state_dict(self, saved: dict[str, Any]) -> None:
+        """Restore the items that a state has. One of an earlier release lacks some."""
+        self.stage = saved["stage"]
+        self.finished_with = saved["finished_with"]
+        self._trainer.args.output_dir = saved["output_dir"]
+        if not self._items:
+            self._received = saved["items"]
+        for name, item in self._items.items():
+            if name in saved["items"]:
+                item.load_state_dict(saved["items"][name])
+
+    def _modules_of_callbacks(self) -> dict[Place, nn.Module]:
+        modules = {}
+        for owner, callback in script_callbacks(self._trainer).items():
+            for name, value in vars(callback).items():
+                is_wrapper = not isinstance(value, nn.Module) and is_helper(value)
+                for each in vars(value).values() if is_wrapper else [value]:
+                    if issubclass(type(each), nn.Module) and each is not self._trainer.model:
+                        modules[owner, name] = each
+        return modules
+
+
+def warn(reason: str) -> None:
+    """Print a warning once."""
+    warn_once(reason, f"warning: {reason}")
+
+
+def _refuse_loss(reason: str) -> NoReturn:
+    raise UsageError(reason, hint="collect tensors, numbers or their containers instead")
