@@ -1,4 +1,4 @@
-"""With `--attach`, each rank keeps the values that its modules collect, or a resume names them."""
+"""With `--attach`, each rank keeps the attributes that its training changes, or a resume names them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def run(sandbox: Sandbox, framework: str, **variables: str) -> str:
 def test_collected_values_equal_those_under_torchrun(
     sandbox: Sandbox, tmp_path_factory: pytest.TempPathFactory, framework: str
 ) -> None:
-    shown = run(sandbox, framework, KILL_AT="3 10")
+    shown = run(sandbox, framework, KILL_AT="5 10")
     assert shown.count("resume verified") >= 2, shown
     assert "reknit: warning" not in shown, shown
 

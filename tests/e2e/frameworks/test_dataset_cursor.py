@@ -1,4 +1,4 @@
-"""`--attach` reports a dataset that loses its own position in a preemption."""
+"""`--attach` reports a dataset that loses a position outside its attributes in a preemption."""
 
 from __future__ import annotations
 
@@ -10,22 +10,23 @@ from harness.sandbox import Sandbox
 from harness.waiting import TIMEOUT
 from support.framework_jobs import preloading
 
-# Like FlagEmbedding's, this dataset ignores the index.
+# Like FlagEmbedding's, this dataset ignores the index. An attribute would be restored.
 SCRIPT = """
 import os, time
 import torch
 from transformers import Trainer, TrainingArguments
 
+position = 0
+
 
 class Data(torch.utils.data.Dataset):
-    position = 0
-
     def __len__(self):
         return 20
 
     def __getitem__(self, _):
-        self.position += 1
-        return {"x": torch.tensor([self.position / 20])}
+        global position
+        position += 1
+        return {"x": torch.tensor([position / 20])}
 
 
 class Model(torch.nn.Linear):

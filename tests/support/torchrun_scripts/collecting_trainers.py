@@ -1,8 +1,9 @@
 """A submodule collects each rank's outputs, and has caches and a metric. Rank 0 is killed at KILL_AT.
 
+A callback keeps an average, draws each epoch's rows, and schedules a collator that has a generator.
 The first argument selects the Trainer. With OBJECTS, the outputs cannot be saved.
 """
-import os, signal, sys, types
+import os, random, signal, sys
 from pathlib import Path
 import torch
 import torchmetrics
@@ -22,7 +23,7 @@ class Bank(nn.Linear):
         if length not in self.masks:
             self.masks[length] = torch.ones(length)
         self.last = y = super().forward(x)
-        self.store.append(types.SimpleNamespace(y=y.detach()) if os.getenv("OBJECTS") else {"y": y.detach()})
+        self.store.append(torch.distributions.Normal(y.detach(), 1) if os.getenv("OBJECTS") else {"y": y.detach()})
         return y.square().mean()
 
 def reach(step):
@@ -32,8 +33,44 @@ def reach(step):
         os.kill(os.getpid(), signal.SIGKILL)
 
 torch.manual_seed(0)
-data = [{"x": x} for x in torch.randn(24, 4)]
+pool = torch.randn(48, 4)
 bank = Bank()
+
+class Rows(torch.utils.data.Dataset):
+    def __init__(self):
+        self.rows, self.cache = list(range(24)), {}
+
+    def __len__(self):
+        return 24
+
+    def __getitem__(self, index):
+        row = self.rows[index]
+        return self.cache.setdefault(row, {"x": pool[row]})
+
+class Noise:
+    scale = 0.0
+
+    def __init__(self):
+        self.random = random.Random(rank)
+
+    def __call__(self, rows):
+        return {"x": torch.stack([row["x"] for row in rows]) + self.scale * self.random.random()}
+
+class Hooks:
+    epochs = 0
+
+    def start(self):
+        self.average = {"weight": bank.weight.detach().clone()}
+
+    def start_epoch(self):
+        self.epochs += 1
+        data.rows = random.Random(self.epochs).sample(range(48), 24)
+
+    def end_step(self):
+        self.average["weight"].data.lerp_(bank.weight.data, 0.1)
+        noise.scale += 0.1
+
+data, noise = Rows(), Noise()
 if sys.argv[1] == "lightning":
     import lightning
 
@@ -55,9 +92,14 @@ if sys.argv[1] == "lightning":
         def configure_optimizers(self):
             return torch.optim.Adam(self.parameters(), 0.01)
 
-    model = Module()
-    trainer = lightning.Trainer(max_epochs=2, accelerator="cpu", devices=2, strategy="ddp", barebones=True)
-    trainer.fit(model, torch.utils.data.DataLoader(data, 2))
+    class Callback(Hooks, lightning.Callback):
+        def on_train_start(self, *_): self.start()
+        def on_train_epoch_start(self, *_): self.start_epoch()
+        def on_train_batch_end(self, *_): self.end_step()
+
+    model, callback = Module(), Callback()
+    trainer = lightning.Trainer(max_epochs=2, accelerator="cpu", devices=2, strategy="ddp", barebones=True, callbacks=callback)
+    trainer.fit(model, torch.utils.data.DataLoader(data, 2, collate_fn=noise))
 else:
     import transformers
 
@@ -70,11 +112,16 @@ else:
             reach(trainer.state.global_step)
             return {"loss": self.bank(x)}
 
-    model = Model()
+    class Callback(Hooks, transformers.TrainerCallback):
+        def on_train_begin(self, *_, **__): self.start()
+        def on_epoch_begin(self, *_, **__): self.start_epoch()
+        def on_step_end(self, *_, **__): self.end_step()
+
+    model, callback = Model(), Callback()
     arguments = transformers.TrainingArguments(
         out, num_train_epochs=2, per_device_train_batch_size=2, use_cpu=True, save_strategy="no", disable_tqdm=True
     )
-    trainer = transformers.Trainer(model, arguments, train_dataset=data)
+    trainer = transformers.Trainer(model, arguments, data_collator=noise, train_dataset=data, callbacks=[callback])
     trainer.train()
-outputs = [getattr(entry, "__dict__", entry)["y"].tolist() for entry in bank.store]
-(out / f"result-{rank}").write_text(repr((outputs, model.means)))
+outputs = [entry["y"].tolist() for entry in bank.store if isinstance(entry, dict)]
+(out / f"result-{rank}").write_text(repr((outputs, model.means, callback.epochs, callback.average["weight"].tolist())))

@@ -21,6 +21,7 @@ from reknit._utils.errors import UsageError
 from reknit.worker.integrations.trainers import RequestedCheckpoint, announce, wrapped
 from reknit.worker.process.metrics import log_scalars
 from reknit.worker.state.api import State, TrainerHandle
+from reknit.worker.state.attributes.moments import ATTRIBUTES_ITEM
 from reknit.worker.state.checks.settings import LIMIT
 from reknit.worker.state.group import report
 from reknit.worker.state.items.held_modules import HeldModules
@@ -31,6 +32,7 @@ from . import _compat
 from .batches import unpack
 from .files import CheckpointFiles, allow_existing_config_file
 from .resizing import BatchSettings, match_world_size, samples_per_batch
+from .roots import find_roots
 from .trainer_state import TrainerState
 
 _REJECTED_CALLBACKS = {
@@ -197,6 +199,7 @@ class Fit:
         # A step is counted only when the next one starts, so one is uncounted once this is true.
         self._has_run_batch = False
         self._has_saved_in_step = False
+        self._has_reported = False  # Whether the hooks after a batch have started to run.
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -380,7 +383,9 @@ class Fit:
         self._settings.start_training()
         self._files.protect_later(loops, resumes=resumes)
 
+        attributes = loops.track_attributes(*find_roots(trainer, self._handle.declared_items))
         original()
+        attributes.begin("training")
 
         held_modules = HeldModules(
             state.owners_of_modules(),
@@ -389,15 +394,10 @@ class Fit:
             loops.report_difference,
             ignored_attributes=[_compat.INITIAL_ARGUMENTS],
         )
-        collected_values = loops.track_collections(
-            lambda: {"model": trainer.lightning_module} | held_modules.modules(),
-            ignored_attributes=vars(_compat.package_of(trainer).LightningModule()),
-            ignored_layers=state.metric_classes(),
-        )
+        items = {"held_modules": held_modules, ATTRIBUTES_ITEM: attributes}
         self._groups.end_setup()
-        self._handle.declare(parameter_groups=self._groups)
-        self._handle.declare(held_modules=held_modules, collected_values=collected_values)
-        for name in ("held_modules", "collected_values"):  # They report differences themselves.
+        self._handle.declare(**items, parameter_groups=self._groups)
+        for name in items:  # They report differences themselves.
             self._handle.skip_restore_check(name)
         if not resumes:
             return
@@ -510,6 +510,9 @@ class Fit:
 
     def _training_step(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         output = original(*args, **kwargs)
+        if not self._has_saved_state and not self._has_reported:
+            self._has_reported = True
+            self._loops.begin_first_report()
         if "loss" not in self._reported_metrics:  # The module may log its own.
             log_scalars({"loss": output.get("loss") if isinstance(output, Mapping) else output})
         return output

@@ -190,14 +190,9 @@ class TrainerState:
         )
         return {"trainer": trainer, "module": trainer.lightning_module, **name_by_class(stateless)}
 
-    def metric_classes(self) -> tuple[Any, Any]:
-        """Return the classes of torchmetrics whose state this item includes."""
-        torchmetrics = importlib.import_module("torchmetrics")  # Lightning depends on it.
-        return torchmetrics.Metric, torchmetrics.MetricCollection
-
     def _refresh_metrics(self) -> dict[str, Any]:
         """Bring the members of each ``MetricCollection`` up to date, and return all metrics."""
-        metric_class, collection_class = self.metric_classes()
+        metric_class, collection_class = metric_classes()
         metrics = {}
         for name, module in self._trainer.lightning_module.named_modules():
             if isinstance(module, collection_class):
@@ -279,6 +274,12 @@ class TrainerState:
                 checkpoint[key] = checkpoint[key] | value if key in checkpoint else value
             for hook in self._hooks("on_load_checkpoint"):
                 hook(checkpoint)
+
+
+def metric_classes() -> tuple[Any, Any]:
+    """Return the classes of torchmetrics whose state `TrainerState` includes."""
+    torchmetrics = importlib.import_module("torchmetrics")  # Lightning depends on it.
+    return torchmetrics.Metric, torchmetrics.MetricCollection
 
 
 def _has_load_hook(owner: Any, base: Any) -> bool:

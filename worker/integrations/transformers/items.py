@@ -323,7 +323,10 @@ def attribute_roots(trainer: Any) -> dict[str, Root]:
         for name, value in data.items()
         if value is not None and not type(value).__module__.startswith("datasets.")
     }
-    roots["trainer"] = Root(trainer, _compat.own_attributes() | {"state"})
+    if "eval_dataset" in roots:
+        roots["eval_dataset"] = roots["eval_dataset"]._replace(is_only_loaded=True)
+    ignored = {"state", *_compat.own_attributes(), *_compat.generation_buffers(trainer)}
+    roots["trainer"] = Root(trainer, ignored)
     for name, callback in script_callbacks(trainer).items():
         roots[name] = Root(callback, is_saved=not has_state_dict(callback))
     roots["args"] = Root(trainer.args, _MANAGED_ARGUMENTS)

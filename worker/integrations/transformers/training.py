@@ -19,6 +19,7 @@ from reknit.worker.integrations.trainers import RequestedCheckpoint, announce, w
 from reknit.worker.process.current_session import is_ring_worker
 from reknit.worker.process.metrics import log_scalars
 from reknit.worker.state.api import State, TrainerHandle
+from reknit.worker.state.attributes.moments import ATTRIBUTES_ITEM
 from reknit.worker.state.batch_plan import BatchPlan, Constraints
 from reknit.worker.state.checks.settings import LIMIT
 from reknit.worker.state.items.frameworks import unwrap_optimizer
@@ -38,6 +39,7 @@ from .items import (
     CallbackStates,
     Position,
     Progress,
+    attribute_roots,
     check_not_replaced,
     module_owners,
     stateful_attributes,
@@ -60,10 +62,11 @@ def attach(
     saves the model, the optimizer, the scheduler, the gradient scaler, the random generators, the
     position in the data, the Trainer's logs and running losses, and each callback that is an
     ``ExportableState`` or has ``state_dict()``. It also saves the Trainer's further modules and
-    optimizers, and TRL's buffered generations. A saved state takes precedence over
-    ``resume_from_checkpoint``. The numbers that the Trainer logs are passed to :func:`reknit.log`.
-    After a resize, ``gradient_accumulation_steps`` is changed during ``train()``, so that the
-    global batch stays the same.
+    optimizers, TRL's buffered generations, and the plain data that the training changes in the
+    attributes of the Trainer, the callbacks, the model and the data. A saved state takes
+    precedence over ``resume_from_checkpoint``. The numbers that the Trainer logs are passed to
+    :func:`reknit.log`. After a resize, ``gradient_accumulation_steps`` is changed during
+    ``train()``, so that the global batch stays the same.
 
     With ``reknit run --ring``, the workers instead share the Trainer's gradient accumulation, and
     continue without a restart. ``replay``, ``resizable`` and the options of ``state`` then have no
@@ -166,6 +169,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._requested = RequestedCheckpoint(RESUME_ARGUMENT, None, is_withheld=False)
         self._is_training = False
         self._must_adapt = False
+        self._has_stepped = self._has_logged = True  # In this run, including earlier processes.
         # These undo changes to the script's arguments, which a later training may use again.
         self._until_first_epoch = ExitStack()
         self._until_train_ends = ExitStack()
@@ -256,12 +260,19 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             self._until_first_epoch.callback(setattr, args, "eval_on_start", True)
             args.eval_on_start = False  # That evaluation has preceded the first snapshot.
 
+        self._has_stepped = resumes
+        self._has_logged = resumes and bool(trainer.state.log_history)
+        saved = [*self.handle.declared_items.values(), trainer.optimizer]
+        excluded = [item for item in saved if not isinstance(item, torch.nn.Module)]
+        self._attributes = loops.track_attributes(attribute_roots(trainer), excluded)
+
     def _warn(self, reason: str) -> None:
         self._loops.warn(reason)  # The loops are created after the items that warn.
 
     def on_epoch_begin(self, *_: Any, **__: Any) -> None:
         if not self._has_run_epoch:  # The other callbacks have now run their `on_train_begin`.
             self._until_first_epoch.close()
+            self._attributes.begin("training")
             self._declare_additions()
             self._loops.start()
             self._generations.discard_if_incomplete()
@@ -274,13 +285,10 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         declared = self.handle.declared_items
         owners = module_owners(trainer, self)
         items = stateful_attributes(trainer, declared.values(), loops.warn)
-        held = HeldModules(owners, declared, loops.warn, loops.report_difference)
-        items["held_modules"] = held
+        items["held_modules"] = HeldModules(owners, declared, loops.warn, loops.report_difference)
         items["parameter_groups"] = self._groups
         self._groups.end_setup()
-        items["collected_values"] = loops.track_collections(
-            lambda: {"model": trainer.model} | held.modules()
-        )
+        items[ATTRIBUTES_ITEM] = self._attributes
         self._generations: BufferedGenerations = BufferedGenerations(trainer, loops)
         self.handle.declare(**items, buffered_generations=self._generations)
         # These items need not load all that they save, for example after a resize.
@@ -388,9 +396,16 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
 
     def on_step_end(self, *_: Any, **__: Any) -> None:
         self._until_step_ends.close()
+        if not self._has_stepped:
+            self._has_stepped = True
+            self._loops.begin_first_report()
 
     def on_log(self, *_: Any, logs: dict[str, Any], **__: Any) -> None:
         log_scalars(logs)
+        # An evaluation on start logs during the setup, and the script may log outside a training.
+        if self._is_training and not self._has_logged and self._has_run_epoch:
+            self._has_logged = True
+            self._loops.begin_first_report()
 
     def on_evaluate(self, *_: Any, **__: Any) -> None:
         self._has_evaluated = True  # Unlike a save, an evaluation always involves all ranks.

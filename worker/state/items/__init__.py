@@ -10,5 +10,4 @@ An *engine* is a DeepSpeed engine.
 * ``capture.capture`` serializes them, and ``restore.Restorer`` loads them.
 * ``random_state`` and ``modules.BucketOrders`` save the state that a script does not declare.
 * ``held_modules.HeldModules`` is the item for a Trainer's additional modules.
-* ``collected.CollectedValues`` is the item for the attributes that grow in a Trainer's modules.
 """

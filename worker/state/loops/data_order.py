@@ -75,6 +75,8 @@ class Context:
         self.workers = WorkerLoaders({}, self.warn)
         # The saved variables of idle loaders, until a loop starts with matching ones.
         self.unclaimed: list[SavedVariable] = []
+        # A resume calls this before it loads the batch again that Accelerate had prefetched.
+        self.before_prefetch: Callable[[], None] = lambda: None
 
     def warn(self, iterable: object, reason: str) -> None:
         """Print once why a loop may not resume exactly."""

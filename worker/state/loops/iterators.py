@@ -426,13 +426,14 @@ class AccelerateIterator(Iterator[Any]):
         finally:
             loader.base_dataloader = base
 
-    def skip(self, count: int) -> None:
+    def skip(self, count: int, before_prefetch: Callable[[], None]) -> None:
         """Advance past ``count`` batches, and load only the one that had been prefetched."""
 
         def placeholder_and_rest() -> Iterator[Any]:
             rest = self._open_source(count)  # This may draw a seed, as at the start of the epoch.
             yield None  # Accelerate prefetches the first real batch when it returns this one.
             self._before_fetch = self._saved["before_fetch"]
+            before_prefetch()
             _restore_generators(self._before_fetch)
             if not self._saved["exhausted"]:
                 yield from rest
@@ -442,11 +443,14 @@ class AccelerateIterator(Iterator[Any]):
         elif count:
             self._start(placeholder_and_rest)
 
-    def replay(self, count: int, report: Callable[[str], None]) -> None:
+    def replay(
+        self, count: int, report: Callable[[str], None], before_prefetch: Callable[[], None]
+    ) -> None:
         """Load and discard ``count`` batches. The last call prefetches the batch to train on."""
         if count:
             discard(self, count - 1, report)
             if count > 1 or not self._captures_after_first_batch:
+                before_prefetch()
                 _restore_generators(self._saved["before_fetch"])
             next(self, None)
 

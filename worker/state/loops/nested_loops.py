@@ -154,6 +154,7 @@ class Loops:
     def end_training(self) -> None:
         """Release the objects of the training, so that the script can free their memory."""
         self.context.items = Items({})
+        self.context.before_prefetch = lambda: None
         self.resume = None
         self.session.end_training()
 

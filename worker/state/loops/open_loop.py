@@ -182,9 +182,9 @@ class OpenLoop:
 
         self.iterator = batches = AccelerateIterator(self.iterable, open_source, prefetching)
         if position is not None or (is_indexed(source) and not dispatches and not self.replay):
-            batches.skip(count)
+            batches.skip(count, self.context.before_prefetch)
         else:
-            batches.replay(count, session.group.report)
+            batches.replay(count, session.group.report, self.context.before_prefetch)
 
     def _open_source(
         self, source: Any, count: int, position: Any, workers: LoaderState | None

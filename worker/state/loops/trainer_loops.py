@@ -7,12 +7,15 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from typing import Any
 
+from torch.utils.data import IterableDataset
+
 from reknit._utils.errors import UsageError
+from reknit.worker.state.attributes.moments import ResumedAttributes
+from reknit.worker.state.attributes.owners import Root
 from reknit.worker.state.items import random_state
-from reknit.worker.state.items.collected import CollectedValues
 from reknit.worker.state.items.parameter_groups import ParameterGroups, repeating_additions
 
-from .loaders import END, Resizable, check_declaration, samples_per_step
+from .loaders import END, Resizable, check_declaration, is_prepared, samples_per_step
 from .nested_loops import Loops
 from .open_loop import OpenLoop
 
@@ -48,7 +51,7 @@ class TrainerLoops:
         self._resizable = resizable
         self._epochs: OpenLoop | None = None
         self._batches: OpenLoop | None = None
-        self._collected: CollectedValues | None = None
+        self._attributes = _track_nothing()
         self._groups: ParameterGroups | None = None
         self._while_hooks_repeat = ExitStack()
         self._is_closed = False
@@ -80,14 +83,28 @@ class TrainerLoops:
                 "script from clearing that directory when it starts, and use shared storage"
             )
 
-    def track_collections(
-        self, modules: Callable[[], Mapping[str, Any]], **ignored: Any
-    ) -> CollectedValues:
-        """Return the item for what the modules collect, which the caller must declare."""
+    def track_attributes(
+        self, roots: Mapping[str, Root], excluded: Iterable[object]
+    ) -> ResumedAttributes:
+        """Return the item for the changed attributes, which the caller must declare.
+
+        Call this before the hooks of the setup, and ``begin("training")`` on the result after them.
+        """
         # A resize cannot avoid the loss, so that must not count as a mismatch.
         report = self.note_caveat if self.is_resized else self.report_difference
-        self._collected = CollectedValues(modules, report, is_resized=self.is_resized, **ignored)
-        return self._collected
+        # The order of the data and the loops restore what iterating changes.
+        roots = {
+            name: root._replace(is_replayed=root.is_data and _is_iterated(root.value))
+            for name, root in roots.items()
+            if root.is_saved
+        }
+        self._attributes = ResumedAttributes(roots, excluded, report, is_resized=self.is_resized)
+        self._loops.context.before_prefetch = lambda: self._attributes.reach("fetch")
+        return self._attributes
+
+    def begin_first_report(self) -> None:
+        """Record that callbacks may connect to a tracker between now and the end of the step."""
+        self._attributes.begin("first report")
 
     def track_groups(
         self, values: Callable[[], Mapping[str, Any]], schedulers: Iterable[object]
@@ -109,6 +126,8 @@ class TrainerLoops:
     def start(self) -> None:
         """Enter the loop over the epochs, which is endless because the framework ends it."""
         self._epochs = self._loops.enter(range(sys.maxsize))
+        if not self.has_saved_state():
+            self._attributes.complete_resume()
 
     def start_epoch(self) -> None:
         """Start the next epoch, or the saved one."""
@@ -121,11 +140,13 @@ class TrainerLoops:
     def mark_epoch_start(self) -> None:
         """Record that the epoch's hooks run only now, if it was started during a setup."""
         assert self._epochs
+        self._attributes.reach("epoch")
         self._loops.mark_iteration(self._epochs)
 
     def mark_first_batch(self) -> None:
         """Record the generators for the sampler, if hooks have run since :meth:`open_batches`."""
         assert self._batches
+        self._attributes.reach("open")
         self._batches.frame.at_first_item = random_state.capture(self._loops.context.device)
 
     def open_batches(
@@ -153,11 +174,25 @@ class TrainerLoops:
                     "on it, so training cannot continue at the right sample",
                     hint="resume with the previous batch size; no state was lost",
                 )
+        self._attributes.reach("open")
+        self._attributes.begin("loading")
         self._batches = loop = loops.enter(loader, replay=replay, resizable=self._resizable)
+        self._attributes.begin("training")
+        self._attributes.complete_resume()
         loop.frame.fetches_ahead = fetches_ahead
 
+        prefetches = is_prepared(loader)
+
+        def fetch() -> Any:
+            self._attributes.begin("loading")
+            if prefetches:
+                self._attributes.reach("fetch")
+            batch = loops.advance(loop)
+            self._attributes.begin("training")
+            return batch
+
         def batches() -> Iterator[Any]:
-            while (batch := loops.advance(loop)) is not END:
+            while (batch := fetch()) is not END:
                 yield batch
 
         return batches()
@@ -171,8 +206,6 @@ class TrainerLoops:
         self._loops.start_step()
         if self._groups:
             self._groups.check()
-        if self._collected:
-            self._collected.step_starts()
         session = self._session
         step = session.step + 1
         is_skipped = step in self._skipped_steps
@@ -190,6 +223,7 @@ class TrainerLoops:
 
     def step_completed(self, *, irregular: bool = False) -> None:
         """Count a step, and save or stop if that is due. An evaluation makes it ``irregular``."""
+        self._attributes.step_ended()
         self._session.step_work = 1.0  # A step has the same global batch at every world size.
         is_skipped = self._session.step + 1 in self._skipped_steps
         self._loops.complete_step(irregular=irregular or is_skipped, resumable=True)
@@ -202,8 +236,6 @@ class TrainerLoops:
 
     def _end_last_epoch(self, has_uncounted_step: bool) -> OpenLoop:
         self.end_epoch()
-        if self._collected:  # A finished training runs no step after its restore.
-            self._collected.check()
         if has_uncounted_step:
             # The loop over the batches is closed, so a resume could not return to this point.
             self._loops.complete_step(irregular=False, resumable=False)
@@ -235,6 +267,17 @@ class TrainerLoops:
             self._epochs = None
         if not self._is_closed:
             self._is_closed = True
-            self._collected = self._groups = None
+            self._groups = None
+            self._attributes = _track_nothing()
             self._loops.end_training()
             self._on_close()
+
+
+def _is_iterated(value: object) -> bool:
+    """Return whether a part of a loader is a sampler or a stream."""
+    is_indexable = hasattr(type(value), "__getitem__")
+    return isinstance(value, IterableDataset) or (isinstance(value, Iterable) and not is_indexable)
+
+
+def _track_nothing() -> ResumedAttributes:
+    return ResumedAttributes({}, (), lambda _: None)

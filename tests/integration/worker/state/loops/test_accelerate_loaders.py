@@ -69,7 +69,7 @@ def test_release_frees_source_without_garbage_collection() -> None:
     sources = [batches()]
     source = weakref.ref(sources[0])
     iterator = AccelerateIterator(loader, lambda _: sources.pop(), saved=None)
-    iterator.skip(2)
+    iterator.skip(2, before_prefetch=lambda: None)
     assert source() is not None
 
     iterator.release()
