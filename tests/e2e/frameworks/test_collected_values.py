@@ -1,4 +1,4 @@
-"""With `--attach`, each rank keeps the attributes that its training changes, or a resume names them."""
+"""With `--attach`, each rank keeps the attributes that change, or a resume names them."""
 
 from __future__ import annotations
 
