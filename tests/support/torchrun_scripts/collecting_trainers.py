@@ -1,6 +1,6 @@
 """A submodule collects each rank's outputs, and has caches and a metric. Rank 0 is killed at KILL_AT.
 
-A callback keeps an average, draws each epoch's rows, and schedules a collator that has a generator.
+A callback keeps an average, draws each epoch's rows, and schedules a sampler and a collator that has a generator.
 The first argument selects the Trainer. With OBJECTS, the outputs cannot be saved.
 """
 import os, random, signal, sys
@@ -47,13 +47,25 @@ class Rows(torch.utils.data.Dataset):
         row = self.rows[index]
         return self.cache.setdefault(row, {"x": pool[row]})
 
+class Mixing(torch.utils.data.Sampler):
+    share = 0.0
+
+    def __len__(self):
+        return 24
+
+    def __iter__(self):
+        generator = random.Random(0)
+        for index in range(24):
+            yield generator.randrange(24) if generator.random() < self.share else index
+
 class Noise:
     scale = 0.0
 
     def __init__(self):
-        self.random = random.Random(rank)
+        self.random = None
 
     def __call__(self, rows):
+        self.random = self.random or random.Random(rank)
         return {"x": torch.stack([row["x"] for row in rows]) + self.scale * self.random.random()}
 
 class Hooks:
@@ -69,8 +81,9 @@ class Hooks:
     def end_step(self):
         self.average["weight"].data.lerp_(bank.weight.data, 0.1)
         noise.scale += 0.1
+        sampler.share += 0.1
 
-data, noise = Rows(), Noise()
+data, noise, sampler = Rows(), Noise(), Mixing()
 if sys.argv[1] == "lightning":
     import lightning
 
@@ -121,7 +134,11 @@ else:
     arguments = transformers.TrainingArguments(
         out, num_train_epochs=2, per_device_train_batch_size=2, use_cpu=True, save_strategy="no", disable_tqdm=True
     )
-    trainer = transformers.Trainer(model, arguments, data_collator=noise, train_dataset=data, callbacks=[callback])
+    class Trainer(transformers.Trainer):
+        def _get_train_sampler(self, *_):
+            return sampler
+
+    trainer = Trainer(model, arguments, data_collator=noise, train_dataset=data, callbacks=[callback])
     trainer.train()
 outputs = [entry["y"].tolist() for entry in bank.store if isinstance(entry, dict)]
 (out / f"result-{rank}").write_text(repr((outputs, model.means, callback.epochs, callback.average["weight"].tolist())))

@@ -505,8 +505,12 @@ def _setting_that_prevents_skips(trainer: Any) -> str | None:
 
 def inexact_settings(trainer: Any) -> Iterator[str]:
     """Describe each setting that prevents an exact resume. ``State`` checks the training loader."""
-    if getattr(trainer.data_collator, "seed", None) is not None:
-        yield "the data collator has its own seed, and its generator is not saved; remove that seed"
+    has_seed = getattr(trainer.data_collator, "seed", None) is not None
+    if has_seed and trainer.args.dataloader_num_workers:
+        yield (
+            "the data collator has its own seed, and its generators in the loader's workers are "
+            "not saved; remove that seed"
+        )
 
     is_streaming = isinstance(
         trainer.train_dataset, class_if_imported("datasets", "IterableDataset")

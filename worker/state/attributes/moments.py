@@ -6,6 +6,9 @@ three earlier *moments*. A resume passes through them in this order::
     "epoch"    The hooks of the epoch's start follow, which may count epochs or draw a subset.
     "open"     The sampler draws the order of the epoch, and the loader's workers copy the dataset.
     "fetch"    Accelerate loads the batch that it keeps ahead of the training.
+
+Between the last two, a resume skips the consumed items of a sampler or a stream, which may read its
+attributes for each item. The *journal* has the training's changes to these, by the item's position.
 """
 
 from __future__ import annotations
@@ -30,6 +33,8 @@ Moment = Literal["epoch", "open", "fetch"]
 
 # A larger value is not copied, so the repeated code sees its latest version.
 _MAX_BYTES: dict[Moment, float] = {"epoch": 2**10, "open": float("inf"), "fetch": 2**14}
+_MAX_JOURNAL_BYTES = 2**20  # Beyond these limits, the resume check reports another order.
+_MAX_JOURNAL_LENGTH = 1024
 # A model has thousands of owners. After these steps, only snapshots and epochs compare them.
 _COMPARED_STEPS = 3
 
@@ -58,9 +63,14 @@ class ResumedAttributes:
         self._roots = list(roots)
         self._data = [name for name in roots if roots[name].is_data]
         self._small = [name for name in roots if not issubclass(type(roots[name].value), nn.Module)]
+        self._replayed = [name for name in roots if roots[name].is_replayed]
         self._section: Section = "setup"
         self._steps = 0
         self._saved: Mapping[str, Any] | None = None
+        self._applied: Mapping[str, Any] | None = None  # Until a loader is opened.
+        self._journal: dict[int, dict[Place, bytes | None]] = {}
+        self._journal_bytes = 0
+        self._has_news = False  # Whether the data may have changed since the journal's last entry.
         self._moments: dict[Moment, dict[Place, bytes | None]] = {}
         # The copies that still equal the live values of the data.
         self._current: dict[Place, dict[Moment, bytes | None]] = collections.defaultdict(dict)
@@ -68,6 +78,7 @@ class ResumedAttributes:
     def _poll(self, roots: Iterable[str], *, thorough: bool = False) -> None:
         for place in self._attributes.poll(self._section, thorough=thorough, roots=roots):
             self._current.pop(place, None)
+            self._has_news = True
 
     def begin(self, section: Section) -> None:
         """Attribute the changes so far to the current section, and start another one."""
@@ -91,10 +102,27 @@ class ResumedAttributes:
             self._return_to(self._saved["moments"].get(moment, {}), self._saved["entries"])
         if moment == "epoch":
             self._moments.clear()
+        if moment == "open":
+            self._journal, self._journal_bytes, self._applied = {}, 0, None
         places = self._attributes.places(roots)
         self._moments[moment] = {place: self._copy(place, moment) for place in places}
         for place in set(self._current).difference(self._attributes.places(self._data)):
             del self._current[place]  # `poll` does not report each change of the other roots.
+
+    def reach_item(self, position: int) -> None:
+        """Record or restore the values with which a sampler or a stream yields its next item."""
+        saved = self._saved
+        if saved and not self._is_resized and position in saved.get("journal", ()):
+            self._return_to(saved["journal"][position], saved["entries"])
+        if not self._has_news:
+            return
+        self._has_news = False
+        if self._journal_bytes < _MAX_JOURNAL_BYTES and len(self._journal) < _MAX_JOURNAL_LENGTH:
+            places = self._attributes.places(self._replayed)
+            copies = {place: self._copy(place, "fetch") for place in places}
+            if copies != next(reversed(self._journal.values()), {}):
+                self._journal[position] = copies
+                self._journal_bytes += sum(len(copy) for copy in copies.values() if copy)
 
     def _copy(self, place: Place, moment: Moment) -> bytes | None:
         copies = self._current[place]
@@ -112,6 +140,7 @@ class ResumedAttributes:
                 entry = latest[path][name] if copy is None else unpack(bytes(copy))
                 self._attributes.load_entry((path, name), Entry(*entry))
         self._current.clear()
+        self._has_news = True
 
     def state_dict(self) -> dict[str, Any]:
         """Return the latest values, and those of each moment that differ from them."""
@@ -123,7 +152,7 @@ class ResumedAttributes:
                 if copy and copy is not self._current.get(place, {}).get(moment):
                     is_long = len(copy) > _MAX_BYTES["fetch"]  # Only arrays are stored as chunks.
                     saved[place] = np.frombuffer(bytearray(copy), np.uint8) if is_long else copy
-        return self._attributes.state_dict() | {"moments": moments}
+        return self._attributes.state_dict() | {"moments": moments, "journal": self._journal}
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         """Keep a state for the rest of the resume."""
@@ -136,6 +165,17 @@ class ResumedAttributes:
             saved = {**saved, "entries": entries}
         self._saved = saved
 
+    def restore_finished(self) -> None:
+        """Restore a finished training, whose hooks `undo_hooks` undoes unless it is extended."""
+        self._applied = self._saved
+        self.complete_resume()
+
+    def undo_hooks(self) -> None:
+        """Restore a finished training again, because the Trainer has started an empty epoch."""
+        saved, self._applied = self._applied, None
+        if saved and "entries" in saved:
+            self._attributes.load_state_dict(saved, undoes_setup=not self._is_resized)
+
     def complete_resume(self) -> None:
         """Restore the latest values, if a state was loaded and has not been applied yet."""
         saved, self._saved = self._saved, None
@@ -143,6 +183,7 @@ class ResumedAttributes:
             return
         self.begin("training")
         self._current.clear()
+        self._has_news = True
         if "entries" not in saved:
             self._load_collections(saved)
             return

@@ -77,6 +77,8 @@ class Context:
         self.unclaimed: list[SavedVariable] = []
         # A resume calls this before it loads the batch again that Accelerate had prefetched.
         self.before_prefetch: Callable[[], None] = lambda: None
+        # It receives the number of items that a sampler or a stream has yielded in this loop.
+        self.before_item: Callable[[int], None] = lambda _: None
 
     def warn(self, iterable: object, reason: str) -> None:
         """Print once why a loop may not resume exactly."""
@@ -167,6 +169,7 @@ class DataOrder:
         }
         self.digest = OrderDigest(
             context.generator_states,
+            context.before_item,
             # Without a dataset, later items may depend on the model, so a replay can differ.
             only_first_item=not self.has_dataset,
             keeps_indices=self._session.guard.replay is not None,
@@ -462,9 +465,15 @@ class OrderDigest:
     """
 
     def __init__(
-        self, read_generators: Callable[[], object], *, only_first_item: bool, keeps_indices: bool
+        self,
+        read_generators: Callable[[], object],
+        before_item: Callable[[int], None],
+        *,
+        only_first_item: bool,
+        keeps_indices: bool,
     ) -> None:
         self._read_generators = read_generators
+        self._before_item = before_item
         self._only_first_item = only_first_item
         self._position = 0
         self._has_ended = False
@@ -478,9 +487,11 @@ class OrderDigest:
 
     def _count(self, iterator: Iterator[Any]) -> Iterator[Any]:
         # A `for` loop would call `iter()`, with which some iterators start again.
+        self._before_item(self._position)
         while (item := next(iterator, END)) is not END:
             self._position += 1
             yield item
+            self._before_item(self._position)
         self._has_ended = True
 
     def observe_indices(self, iterator: Iterator[Any]) -> Iterator[Any]:

@@ -155,6 +155,7 @@ class Loops:
         """Release the objects of the training, so that the script can free their memory."""
         self.context.items = Items({})
         self.context.before_prefetch = lambda: None
+        self.context.before_item = lambda _: None
         self.resume = None
         self.session.end_training()
 

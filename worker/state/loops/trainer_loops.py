@@ -52,6 +52,8 @@ class TrainerLoops:
         self._epochs: OpenLoop | None = None
         self._batches: OpenLoop | None = None
         self._attributes = _track_nothing()
+        loops.context.before_prefetch = lambda: self._attributes.reach("fetch")
+        loops.context.before_item = lambda position: self._attributes.reach_item(position)  # noqa: PLW0108
         self._groups: ParameterGroups | None = None
         self._while_hooks_repeat = ExitStack()
         self._is_closed = False
@@ -99,7 +101,6 @@ class TrainerLoops:
             if root.is_saved
         }
         self._attributes = ResumedAttributes(roots, excluded, report, is_resized=self.is_resized)
-        self._loops.context.before_prefetch = lambda: self._attributes.reach("fetch")
         return self._attributes
 
     def begin_first_report(self) -> None:
@@ -127,7 +128,7 @@ class TrainerLoops:
         """Enter the loop over the epochs, which is endless because the framework ends it."""
         self._epochs = self._loops.enter(range(sys.maxsize))
         if not self.has_saved_state():
-            self._attributes.complete_resume()
+            self._attributes.restore_finished()
 
     def start_epoch(self) -> None:
         """Start the next epoch, or the saved one."""
@@ -236,6 +237,7 @@ class TrainerLoops:
 
     def _end_last_epoch(self, has_uncounted_step: bool) -> OpenLoop:
         self.end_epoch()
+        self._attributes.undo_hooks()
         if has_uncounted_step:
             # The loop over the batches is closed, so a resume could not return to this point.
             self._loops.complete_step(irregular=False, resumable=False)

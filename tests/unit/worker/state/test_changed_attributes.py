@@ -279,3 +279,34 @@ def test_collections_of_0_6_0_are_restored_or_named():
     assert Process(nn.Sequential(layer_with([]))).resume(process).value[0].store == [1.5]
     [loss] = process.losses
     assert "in root.0.bank were not restored" in loss
+
+
+def test_replayed_sampler_sees_each_change_at_its_position():
+    def iterate(process, changes):
+        process.item.reach("open")
+        shares = []
+        for position in range(5):
+            process.item.reach_item(position)
+            shares.append(process.value.share)
+            process.value.share = changes.get(position, process.value.share)
+            process.item.step_ended()
+        return shares
+
+    process = Process(Plain(share=0), is_data=True, is_replayed=True)
+    assert iterate(process, {0: 1, 2: 5}) == [0, 1, 1, 5, 5]
+    for _restart in range(2):
+        saved = process.saved()
+        process = Process(Plain(share=0), is_data=True, is_replayed=True)
+        process.item.load_state_dict(saved)
+        assert iterate(process, {}) == [0, 1, 1, 5, 5]
+        process.item.complete_resume()
+
+
+def test_hooks_do_not_change_a_finished_training():
+    first = Process(Plain(epochs=0)).train(lambda value, x: setattr(value, "epochs", len(x)), 1, 4)
+    second = Process(Plain(epochs=0))
+    second.item.load_state_dict(first.saved())
+    second.item.restore_finished()
+    second.value.epochs += 1
+    second.item.undo_hooks()
+    assert second.value.epochs == 4
