@@ -209,3 +209,28 @@ while is_first and not Path(f"{OUT}.events").exists():
     training.wait(command)
     training.assert_equals(reference)
     assert pids(training.events("saved")) == pids(training.events("main"))[1:]
+
+
+def test_local_guards_hold_once_on_each_node(sandbox: Sandbox, reference: Training) -> None:
+    setup = """
+node = json.loads(os.environ["REKNIT_WORKER"])["node"]
+with arguments.main_process_first():
+    if state.is_local_main_process:
+        time.sleep(0.5)
+        Path(f"{OUT}.{node}").touch()
+        note("prepared", node=node, is_main=state.is_main_process)
+    assert Path(f"{OUT}.{node}").exists()
+"""
+    training = Training(sandbox, "ring", source=script(setup))
+    flags = "--job=trainer", "--nnodes=2"
+    first = training.start(2, *flags, "--node=a")
+    first.until("dashboard")
+    training.slots = 0  # A joining node inherits the value.
+    second = training.start(2, *flags, "--node=b")
+    training.wait(first)
+    training.wait(second)
+
+    training.assert_equals(reference)
+    prepared = training.events("prepared")
+    assert sorted(row["node"] for row in prepared) == ["a", "b"]
+    assert pids([row for row in prepared if row["is_main"]]) == pids(training.events("saved"))
