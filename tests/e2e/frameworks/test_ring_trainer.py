@@ -207,11 +207,28 @@ def test_main_process_without_the_best_model_saves_nothing(sandbox: Sandbox) -> 
     assert not (training.directory / "model.safetensors").exists()
 
 
-def test_successor_keeps_an_attribute_that_a_repeated_callback_changes(sandbox: Sandbox) -> None:
-    expected = Training(sandbox, "python", "undeclared attribute").run_with_python()
-    # No replacement, which would lack the attribute, can join after the last step.
-    training = Training(sandbox, "ring", "undeclared attribute", FAULTS="main:forward:11")
-    training.run(2)
+@pytest.mark.parametrize(
+    ("workers", "faults"),
+    [(3, "other:forward:2,main:on_step_end:6"), (2, "main:forward:0,all:on_step_end:7")],
+)
+def test_changed_attributes_and_the_logs_of_slots_equal_those_of_plain_python(
+    sandbox: Sandbox, workers: int, faults: str
+) -> None:
+    features = "undeclared attribute,average,slot metrics,counting buffer"
+    expected = Training(sandbox, "python", features).run_with_python()
+    training = Training(sandbox, "ring", features, FAULTS=faults)
+    assert "every worker computes all micro-batches" not in training.run(workers)
+    assert len(training.events("fault")) == 2
+    training.assert_equals(expected)
+    if "all" not in faults:
+        training.assert_no_step_was_repeated()
+
+
+def test_ring_returns_to_the_state_with_a_large_value_of_the_main_process(sandbox: Sandbox) -> None:
+    features = "large average,slot metrics,guarded log"
+    expected = Training(sandbox, "python", features).run_with_python()
+    training = Training(sandbox, "ring", features, FAULTS="main:forward:7")
+    assert "only the former main process had the latest MainAverage-0.average" in training.run(2)
     training.assert_equals(expected)
 
 
@@ -284,7 +301,7 @@ def test_ring_and_plain_python_continue_from_the_checkpoints_of_each_other(
         ("process group", {}, "a script that initializes a process group"),
         ("outside parameter", {}, "an optimizer that updates parameters outside"),
         ("", {"optim": "galore_adamw_layerwise"}, "which steps in the backward pass"),
-        ("counting buffer", {}, "changes in the forward pass"),
+        ("carries state", {}, "depends on trainer.previous_loss"),
         ("", {"fsdp": "full_shard"}, "fsdp"),
     ],
 )
@@ -337,9 +354,3 @@ def test_script_without_a_trainer_of_transformers_is_refused(
     shown = run_source(sandbox, launcher, source, "out", "lightning", code=1).shown
     assert message in shown
     assert RESTART_COMMAND in shown
-
-
-@pytest.mark.parametrize("workers", [1, 2])
-def test_state_between_micro_batches_is_reported(sandbox: Sandbox, workers: int) -> None:
-    shown = Training(sandbox, "ring", "carries state").run(workers)
-    assert "gradients are not reproducible" in shown

@@ -132,6 +132,36 @@ class Decay(TrainerCallback):
         weight.lerp_(self.average.weight[0], 0.01)
 
 
+class MainAverage(TrainerCallback):
+    """Keeps a moving average and a history, and a flag for its log, only on the main process."""
+
+    average = None
+    is_connected = False
+
+    def __init__(self):
+        self.history = []
+
+    def on_train_begin(self, args, state, control, model, **_):
+        if state.is_world_process_zero:
+            weights = model.transformer.wte.weight.detach()
+            self.average = weights.repeat(400 if "large average" in FEATURES else 1, 1, 1)
+
+    def on_optimizer_step(self, args, state, control, model, **_):
+        if self.average is not None:
+            self.average.data.lerp_(model.transformer.wte.weight.detach(), 0.1)
+
+    def on_log(self, args, state, control, **_):
+        if not self.is_connected:
+            self.is_connected = True
+            connections.append(state.is_world_process_zero)
+        if state.is_world_process_zero:
+            assert connections[-1]
+            self.history.append(state.global_step)
+
+
+connections = []
+
+
 class Hooks(TrainerCallback):
     def on_train_begin(self, args, state, control, model, **_):
         model.transformer.ln_f.register_forward_hook(lambda _, __, output: output * 0.5)
@@ -151,6 +181,7 @@ class WithoutCount(torch.nn.Module):
 class Subclass(Trainer):
     previous_loss = 0.0
     factor = 1.0
+    most_labels = 0
 
     def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
         if model.training:
@@ -165,6 +196,10 @@ class Subclass(Trainer):
             loss = loss + 0.1 * outputs.logits.logsumexp(-1).square().mean()
         if "counting buffer" in FEATURES:
             model.count += 1
+        if "slot metrics" in FEATURES and model.training:
+            self.most_labels = max(self.most_labels, int((inputs["labels"] >= 0).sum()))
+            if self.is_world_process_zero() or "guarded log" not in FEATURES:
+                self.log({"first": int(inputs["input_ids"][0, 0])})
         if "carries state" in FEATURES:
             loss, self.previous_loss = loss * (1 + self.previous_loss), loss.item() / 10
         loss = loss * self.factor
@@ -264,7 +299,9 @@ options = {
 arguments = transformers.TrainingArguments(
     **options | json.loads(os.environ.get("ARGUMENTS", "{}"))
 )
-callbacks = [Observer()]
+main_average = MainAverage()
+callbacks = [main_average] if {"average", "large average"} & set(FEATURES) else []
+callbacks += [Observer()]
 callbacks += [Decay()] if "decay" in FEATURES else []
 callbacks += [Hooks()] if "hooks" in FEATURES else []
 callbacks += [transformers.EarlyStoppingCallback(2)] if "noisy metric" in FEATURES else []
@@ -310,6 +347,9 @@ if trainer.is_world_process_zero():
         "losses": [entry["loss"] for entry in history if "loss" in entry],
         "rates": [entry["learning_rate"] for entry in history if "learning_rate" in entry],
         "epochs": [entry["epoch"] for entry in history],
+        "firsts": [entry["first"] for entry in history if "first" in entry],
+        "counts": [trainer.most_labels, int(getattr(model, "count", 0)), *main_average.history],
+        "average": main_average.average is not None and main_average.average.sum().item(),
         "tokens": trainer.state.num_input_tokens_seen,
         "operations": trainer.state.total_flos,
         "accumulation": arguments.gradient_accumulation_steps,

@@ -7,24 +7,20 @@ and receives the sum of all gradients from the ring.
 
 from __future__ import annotations
 
-import collections
 import copy
 import dataclasses
 import functools
 import json
 import math
-import numbers
 import os
 import time
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable
+from contextlib import ExitStack
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from accelerate.utils import send_to_device
-from torch.utils.hooks import RemovableHandle
-from transformers import TrainerCallback, TrainerControl
 
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.integrations import ring_role
@@ -32,31 +28,18 @@ from reknit.worker.integrations.ring_driver import Decisions, trainer_session, u
 from reknit.worker.integrations.trainers import wrap, wrapped
 from reknit.worker.process import current_session
 from reknit.worker.process.failure import Left
-from reknit.worker.process.global_generators import preserve_rng
-from reknit.worker.process.metrics import log_scalars
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring.trainer_ring import TrainerRing
 from reknit.worker.state.api import State
-from reknit.worker.state.attributes.classification import Section
 from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.optimizers import parameters_of
 
 from . import _compat, ring_slots
 from .checkpoint_files import NO_CHECKPOINT, CheckpointFiles, request_checkpoint
-from .items import Progress, check_not_replaced, script_callbacks, stateful_attributes
+from .items import Progress, check_not_replaced, stateful_attributes
 from .ring_additions import Additions, warn
+from .ring_callbacks import RingCallbacks
 from .ring_data import idle_loader, script_loader
-from .shared_directory import SharedDirectory
-
-# After these events, all workers take the `TrainerControl` and the attributes of the main process.
-_DECIDING_EVENTS = ("on_step_end", "on_epoch_end", "on_log", "on_evaluate", "on_save")
-# These are decisions too if the script acts in them, so that a successor can take its place.
-_SCRIPT_EVENTS = ("on_epoch_begin", "on_step_begin", "on_pre_optimizer_step", "on_optimizer_step")
-# All workers reach these events, each at most once in a step.
-_PERIODS = ("on_epoch_begin", "on_step_begin", "on_step_end", "on_epoch_end")
-_REPEATED_EVENTS: dict[str, Section] = {"on_train_begin": "setup", "on_epoch_begin": "training"}
-_SLOW_SECONDS = 1.0
-_SLOW_REPETITIONS = 2
 
 _running: list[Any] = []  # The Trainer that is in `train`, if any.
 
@@ -82,7 +65,7 @@ class _RingTraining:
     They appear in the order in which a training calls them::
 
         run                         Withholds the Trainer's checkpoint if the run has a state.
-        _call_event                 Runs the callbacks, and adopts the main process's decisions.
+        _call_event                 Runs the callbacks with `RingCallbacks`.
             _join                   Obtains the state and the role, before ``on_train_begin``.
         for each epoch:
             _run_epoch              Chooses the epoch's number and first step.
@@ -99,11 +82,8 @@ class _RingTraining:
         self._until_train_ends = until_train_ends
         # A resumed Trainer repeats callbacks whose effects the state already has. This undoes them.
         self._until_resumed = ExitStack()
-        self._is_resuming = False
-        self._is_in_slot = False
         self._decisions = Decisions(ring)
-        self._slow_runs = collections.Counter[str]()  # In a row, for each kind of decision.
-        self._directory = SharedDirectory(trainer, ring, self._decisions)
+        self._has_joined = False
         self._start_time: float | None = None  # As if one process had trained from the start.
 
     def run(
@@ -142,110 +122,12 @@ class _RingTraining:
         **kwargs: Any,
     ) -> Any:
         call = functools.partial(original, event, args, state, control, **kwargs)
-        if self._is_in_slot and event == "on_log":
-            self._additions.slot_logs.logs.append(kwargs["logs"])
-            return control
-        if self._decisions.is_local:
-            return call()
-        if event == "on_train_begin":
+        if not self._has_joined:
+            if event != "on_train_begin":  # A subclass may evaluate or log before the training.
+                return call()
+            self._has_joined = True
             self._join()
-        self._ring.loop.allow_long_pause()
-        if event not in self._deciding_events or self._is_resuming:
-            with self._decisions.local():
-                control = call()
-            if event == "on_train_begin":
-                self._additions.attributes.poll("setup")
-                self._ring.loop.end_setup()
-            return control
-
-        if event in _PERIODS:
-            self._decisions.start_period(f"{state.global_step}/{event}")
-        if event == "on_step_end":
-            self._directory.check()
-        if event == "on_evaluate":
-            self._adopt_metrics("metrics", kwargs["metrics"])
-        is_first_log = event == "on_log" and len(state.log_history) == 1
-        is_first_report = is_first_log or (event == "on_step_end" and state.global_step == 1)
-        control = self._decide(event, call, control, is_first_report=is_first_report)
-        if event == "on_step_end":
-            self._additions.sharing.start_period()
-        if event == "on_log":
-            log_scalars(kwargs["logs"])
-        return control
-
-    def _decide(
-        self, kind: str, call: Callable[[], Any], control: Any, *, is_first_report: bool = False
-    ) -> Any:
-        """Run callbacks on the main process and then on the others, which adopt its results.
-
-        If the main process dies in them, they have thus not run yet on its successor.
-        """
-        attributes, sharing = self._additions.attributes, self._additions.sharing
-        has_run = has_decided = False
-
-        def run() -> None:
-            nonlocal control, has_run
-            has_run = True
-            started = time.monotonic()
-            with self._decisions.local():
-                control = call() or control
-            is_slow = time.monotonic() - started > _SLOW_SECONDS
-            self._slow_runs[kind] = self._slow_runs[kind] + 1 if is_slow else 0
-            is_thorough = self._trainer.state.global_step.bit_count() <= 1
-            attributes.poll("first report" if is_first_report else "training", thorough=is_thorough)
-
-        def decide() -> dict[str, Any]:
-            nonlocal has_decided
-            has_decided = True
-            if has_run:  # The callbacks have acted as on any other worker, and cannot be undone.
-                sharing.missing.add(("callbacks", kind))
-            self._take_role()
-            run()
-            # A callback may stop the training because of SIGTERM, which must not end the others'.
-            flags = {} if self._ring.is_leaving else dataclasses.asdict(control)
-            return {"control": flags, "attributes": sharing.export()}
-
-        # Waiting would double the time of callbacks that are slow on every worker.
-        if self._slow_runs[kind] >= _SLOW_REPETITIONS and not self._ring.is_main_process:
-            run()
-        decision = self._decisions.follow_main(kind, decide)
-        if not has_decided:
-            if not has_run:
-                run()
-            sharing.adopt(decision.get("attributes", b""))
-        vars(control).update(decision.get("control", {}))
-        return control
-
-    def _take_role(self) -> None:
-        """Follow the ring's choice of the main process."""
-        trainer = self._trainer
-        was_main = trainer.state.is_world_process_zero
-        ring_role.set_main_process(trainer, is_main=self._ring.is_main_process)
-        if self._ring.is_main_process:
-            self._additions.sharing.require_all()
-        if was_main or not self._ring.is_main_process:
-            return
-        step = trainer.state.global_step
-        print_notice(f"{self._ring.id} is the Trainer's main process after step {step}")
-        self._prepare_directory()
-
-        # Callbacks open their logs and progress bars at the start, and only on the main process.
-        handler = trainer.callback_handler
-        with (
-            self._decisions.local(),
-            preserve_rng(),
-            self._ring.loop.undoing_changes(),
-        ):
-            _compat.reset_trackers(trainer)
-            self._additions.attributes.reset_flags()
-            next_hook = RemovableHandle.next_id  # Each hook of torch receives the next ID.
-            for event, section in _REPEATED_EVENTS.items():
-                handler.call_event(event, trainer.args, trainer.state, TrainerControl())
-                self._additions.attributes.poll(section)
-            if RemovableHandle.next_id != next_hook:
-                reason = "a callback has registered its hooks twice, so this worker restarts"
-                print_notice(reason)
-                raise Left(reason, os.EX_TEMPFAIL)
+        return self._callbacks.run(event, call, control, kwargs)
 
     # ----------------------------------------------------------------------------------- The start
 
@@ -256,7 +138,6 @@ class _RingTraining:
         _compat.probe_attributes(trainer)
         optimizer = unwrap_optimizer(trainer.optimizer)
         self._progress = Progress(trainer, self._requested.path, warn)
-        self._deciding_events = _deciding_events(trainer)
         items = {
             "model": trainer.model,
             "optimizer": optimizer,
@@ -266,6 +147,9 @@ class _RingTraining:
         }
         items |= stateful_attributes(trainer, items.values(), warn)
         self._additions = items["additions"] = additions = Additions(trainer, items.values())
+        self._callbacks = RingCallbacks(
+            trainer, ring, self._decisions, additions, self._prepare_directory
+        )
         self._declared = ring.declare(items)
         modules = [item for item in self._declared.values() if isinstance(item, torch.nn.Module)]
         if set(parameters_of(optimizer)).difference(*(each.parameters() for each in modules)):
@@ -316,8 +200,8 @@ class _RingTraining:
             )
         self._until_resumed.callback(setattr, args, "eval_on_start", args.eval_on_start)
         args.eval_on_start = False
-        self._is_resuming = True
-        self._until_resumed.callback(setattr, self, "_is_resuming", False)
+        self._callbacks.is_resuming = True
+        self._until_resumed.callback(setattr, self._callbacks, "is_resuming", False)
         self._until_resumed.enter_context(self._ring.loop.undoing_changes())
 
     # ----------------------------------------------------------------------------------- The steps
@@ -397,7 +281,7 @@ class _RingTraining:
             accelerator.sync_gradients = slot == max(self._batches)
             # An audit or a recovery may need the unmodified micro-batch again.
             inputs = send_to_device(copy.deepcopy(self._batches[slot]), device)
-            with self._deferring_logs():
+            with self._callbacks.deferring_logs():
                 loss: torch.Tensor = original(model, inputs, *args, **kwargs)
             metrics: dict[str, Any] = {"tokens": _compat.token_count(trainer) - tokens}
             _compat.set_token_count(trainer, tokens)
@@ -416,61 +300,24 @@ class _RingTraining:
             follow_main = functools.partial(self._decisions.follow_main, "examination")
             was_replayed = loop.apply_effects(list(self._batches), compute, follow_main)
         if was_replayed:  # A slot may act differently on the main process.
-            self._decide("replay", lambda: None, trainer.control)
-        self._emit_slot_logs()
+            self._callbacks.decide("replay", lambda: None, trainer.control)
+        self._callbacks.emit_slot_logs()
         accelerator.sync_gradients = True
         _compat.set_token_count(trainer, tokens + round(step.metrics["tokens"] * count))
         return torch.tensor(step.metrics.get("loss", math.nan), device=device)
 
-    @contextmanager
-    def _deferring_logs(self) -> Iterator[None]:
-        """Turn a slot's calls of ``log()`` into a part of its effect."""
-        history = self._trainer.state.log_history
-        length = len(history)
-        self._is_in_slot = True
-        try:
-            yield
-        finally:
-            self._is_in_slot = False
-        self._additions.slot_logs.history += history[length:]
-        del history[length:]
-
-    def _emit_slot_logs(self) -> None:
-        trainer = self._trainer
-        deferred = self._additions.slot_logs
-        if not deferred.logs:
-            return
-        is_first_report = not trainer.state.log_history
-        trainer.state.log_history += deferred.history
-        all_logs = deferred.logs
-        deferred.history, deferred.logs = [], []
-        self._additions.attributes.poll("slots")
-
-        def call() -> None:
-            for logs in all_logs:
-                trainer.callback_handler.on_log(trainer.args, trainer.state, trainer.control, logs)
-                log_scalars(logs)
-
-        self._decide("slot logs", call, trainer.control, is_first_report=is_first_report)
-
     def _evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         metrics = original(*args, **kwargs)
         # The metrics may change after `on_evaluate`.
-        if metrics is not None and not self._decisions.is_local:
-            self._adopt_metrics("result", metrics)
+        if metrics is not None and self._has_joined and not self._decisions.is_local:
+            self._callbacks.adopt_metrics("result", metrics)
         return metrics
-
-    def _adopt_metrics(self, kind: str, metrics: dict[str, Any]) -> None:
-        numeric = {k: float(v) for k, v in metrics.items() if isinstance(v, numbers.Real)}
-        for name, value in self._decisions.follow_main(kind, lambda: numeric).items():
-            if metrics.get(name) != value:  # An equal integer keeps its type.
-                metrics[name] = value
 
     def _save_checkpoint(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
         state = self._trainer.state
 
         def save() -> dict[str, Any]:
-            self._take_role()
+            self._callbacks.take_role()
             with self._decisions.local(), self._files.confirming_role(self._ring.loop.confirm_role):
                 original(*args, **kwargs)
             # Only the saving Trainer updates this field.
@@ -498,7 +345,7 @@ class _RingTraining:
             self._additions.finished_with = trainer.state.max_steps
         self._ring.loop.finish()
         self._decisions.is_local = True
-        self._take_role()
+        self._callbacks.take_role()
         self._files.finish()
 
         # The Trainer would only warn, and the script would save the last weights as the best.
@@ -513,18 +360,6 @@ class _RingTraining:
                 )
         call.start_time = self._start_time or call.start_time
         return original(**vars(call))
-
-
-def _deciding_events(trainer: Any) -> set[str]:
-    def is_overridden(event: str) -> bool:
-        default = getattr(TrainerCallback, event)
-        callbacks = script_callbacks(trainer).values()
-        return any(getattr(type(callback), event, default) is not default for callback in callbacks)
-
-    events = {*_DECIDING_EVENTS, *filter(is_overridden, _SCRIPT_EVENTS)}
-    if is_overridden("on_train_begin"):  # Its results travel with the first decision.
-        events.add("on_epoch_begin")
-    return events
 
 
 def _reject_unsupported(trainer: Any) -> None:
