@@ -51,9 +51,17 @@ def file_names(job: ToolJob) -> set[Path]:
     return {name for name in names if name.parts[0] != "runs"}
 
 
-def logged(job: ToolJob, key: str) -> dict[int, float]:
+def history(job: ToolJob) -> Any:
     state = json.loads((job.output / f"checkpoint-{STEPS}/trainer_state.json").read_text())
-    return {entry["step"]: entry[key] for entry in state["log_history"] if key in entry}
+    return state["log_history"]
+
+
+def metric_names(job: ToolJob) -> set[str]:
+    return {name for entry in history(job) for name in entry}
+
+
+def logged(job: ToolJob, key: str) -> dict[int, float]:
+    return {entry["step"]: entry[key] for entry in history(job) if key in entry}
 
 
 def tensorboard_steps(job: ToolJob) -> list[int]:
@@ -68,7 +76,10 @@ def tensorboard_steps(job: ToolJob) -> list[int]:
     )
 
 
-@pytest.mark.parametrize(("method", "dataset"), [("sft", "chat"), ("dpo", "preferences")])
+@pytest.mark.parametrize(
+    ("method", "dataset"),
+    [("sft", "chat"), ("dpo", "preferences"), ("kto", "preferences"), ("reward", "preferences")],
+)
 def test_trl_has_the_same_files_weights_and_logs_when_the_main_process_is_killed(
     sandbox: Sandbox, inputs: Path, reference_directory: Path, method: str, dataset: str
 ) -> None:
@@ -80,6 +91,8 @@ def test_trl_has_the_same_files_weights_and_logs_when_the_main_process_is_killed
         "lora_dropout": 0.0,
         "report_to": "tensorboard",
     }
+    if method == "reward":
+        settings["lora_task_type"] = "SEQ_CLS"
     module = "-m", f"trl.scripts.{method}", "--config", CONFIG
     reference = run_reference(reference_directory, settings, ["python", *module])
 
@@ -89,7 +102,9 @@ def test_trl_has_the_same_files_weights_and_logs_when_the_main_process_is_killed
     assert len(logged(job, "num_tokens")) == STEPS
     assert logged(job, "num_tokens") == logged(reference, "num_tokens")
     assert tensorboard_steps(job) == list(range(1, STEPS + 1))
-    assert logged(job, "loss") == pytest.approx(logged(reference, "loss"), rel=1e-5)
+    assert len(metric_names(reference)) > 6
+    for name in metric_names(reference):
+        assert logged(job, name) == pytest.approx(logged(reference, name), rel=1e-5), name
     assert job.weights() == reference.weights()
 
 
