@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from harness.job import Job
+from harness.processes import send_signal
 from harness.sandbox import Sandbox, until_or_exit
 from support.ring_trainer import SOURCE, Training
 
@@ -186,5 +187,51 @@ def test_script_saves_its_model_while_the_final_checkpoint_cannot_be_written(
     assert "latest checkpoint at step 12" in training.wait(command)
     (training.directory / "result.json").unlink()
     training.run(2, *FLAGS, "--checkpoint-dir=saved", "--resume=latest")
+    training.assert_equals(reference)
+    training.assert_no_step_was_repeated()
+
+
+# ------------------------------------------------------------------------------------ Several nodes
+
+
+def start_nodes(training: Training, job: Job) -> None:
+    job.variables = training.variables
+    flags = "--ring", "--attach", "--slots=4", "--nnodes=1:2", "--last-call=600"
+    for node in "ab":
+        job.launch(
+            *flags, f"--checkpoint-dir={job.sandbox.directory}/saved", training.script, node=node
+        )
+
+
+def test_main_process_changes_no_file_when_its_whole_node_wakes(sandbox: Sandbox) -> None:
+    faults = "main:save:4:wait,main:on_step_end:11:wait"
+    training = Training(sandbox, "ring", "", LATEST_ONLY, FAULTS=faults)
+    job = Job(sandbox, "trainer")
+    job.up()
+    start_nodes(training, job)
+    former = job.wait_for(lambda: training.events("fault"), "the save")[0]["pid"]
+    (suspended,) = (pids for node in "ab" if former in (pids := job.pids(node)))
+    send_signal(signal.SIGSTOP, *suspended)
+    training.open_gate(0)
+    job.wait_for(lambda: training.events("fault")[1:], "the successor")
+    before = files_of(training.directory)
+
+    send_signal(signal.SIGCONT, former)  # Its agent cannot end it yet.
+    job.wait_for(lambda: former not in sandbox.alive(), "the exit of the former main process")
+    assert files_of(training.directory) == before
+    send_signal(signal.SIGCONT, *suspended)
+    training.open_gate(1)
+    assert [launcher.wait() for launcher in job.launchers.values()] == [0, 0], job.describe()
+
+
+def test_failure_after_the_training_fails_all_nodes(sandbox: Sandbox, reference: Training) -> None:
+    source = after_training("if not Path('repaired').exists(): raise OSError")
+    training = Training(sandbox, "ring", source=source)
+    job = Job(sandbox, "trainer")
+    job.up()
+    for code in (1, 0):
+        start_nodes(training, job)
+        assert [each.wait() for each in job.launchers.values()] == [code] * 2, job.describe()
+        sandbox.open("repaired")
     training.assert_equals(reference)
     training.assert_no_step_was_repeated()
