@@ -216,11 +216,12 @@ bench-peers: setup  ## Install torchft and ft_launcher for the benchmarks, in en
 SOAK_MINUTES ?= 10
 SOAK_MODES ?= ring restart
 SOAK_CONTROL_PLANES ?= separate rendezvous
-soak: setup  ## Inject random faults into a job, for SOAK_MINUTES in each mode and with each control plane
+soak: setup  ## Inject random faults into a job, for SOAK_MINUTES in each mode and with each control plane, and into a Trainer
 	for plane in $(SOAK_CONTROL_PLANES); do for mode in $(SOAK_MODES); do \
 		$(BIN)/python bench/soak.py --mode $$mode --control-plane $$plane --minutes $(SOAK_MINUTES) \
 			$(if $(SOAK_SEED),--seed $(SOAK_SEED)) --json || exit; \
 	done; done
+	$(BIN)/python bench/soak_trainer.py --minutes $(SOAK_MINUTES) $(if $(SOAK_SEED),--seed $(SOAK_SEED)) --json
 
 coverage: setup  ## Run the tests with coverage, in every process they start
 	$(BIN)/coverage run $(BIN)/pytest
