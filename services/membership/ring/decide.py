@@ -86,7 +86,7 @@ _GROUP_SUMMARIES = {
     "dying": "processes are exiting",
     "refused": "connections refused",
     "leave": "agents left",
-    "verification": "data or results differ from the other workers'",
+    "verification": "rejected by the job",
     "join": "replaced, or their agents were restarted",
     "disconnect": "unresponsive, confirmed by a second source",
     "heartbeat": "unresponsive, confirmed by a second source",

@@ -122,7 +122,7 @@ def on_refused(log_state: LogState, event: WorkerRefused) -> None:
     log_state.announced_refusals.add(key)
     # After a rejected registration, a live worker with the same key is a different process.
     if log_state.live_worker(*key) and key not in log_state.refusals:
-        detail = "data or results differ from the other workers'"
+        detail = f"rejected: {event.reason}"
         log_state.end_process(key, "died", "verification", "peers", detail)
         log_state.refusals[key] = event.reason
 

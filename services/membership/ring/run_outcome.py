@@ -26,6 +26,8 @@ MAX_RETRIES = 3  # The number of restarts after identical failures without progr
 REPEAT_WINDOW = 10
 DIVERGENCE_WINDOW = 1000
 
+_SETUP_FAILS = "the replacements failed repeatedly in the script's setup, before they could join"
+
 # Exceptions that are usually a consequence of another process's failure.
 _SECONDARY_ERRORS = {
     "BrokenPipeError",
@@ -203,6 +205,9 @@ def _recurring_failure(log_state: LogState) -> JobFinished | None:  # noqa: PLR0
             f"step {last.step} failed repeatedly, which indicates a problem in the script or its "
             "data"
         )
+        if not last.registered and log_state.terms:
+            reason = _SETUP_FAILS
+            related = [each for each in related if not each.registered]
         return _failed(log_state, related, reason)
 
     recent = _latest(failures, DIVERGENCE_WINDOW)

@@ -50,7 +50,13 @@ def failed_workers(view: View) -> Findings:
 
 
 def _failed_ring_workers(status: Status) -> Findings:
+    in_setup = status.failures.in_setup
+    if not status.finished or status.finished.outcome == "failed":
+        for name, setup in in_setup.items():
+            yield Finding(AlertType.WORKER_FAILED, name, str(setup), setup.hint)
     for name, failure in status.failures.failed.items():
+        if name in in_setup:
+            continue
         step = f" in step {failure.step}" if failure.step >= 0 else ""
         slot = f", slot {failure.slot}" if failure.slot >= 0 else ""
         hint = "see `reknit events --area worker`"

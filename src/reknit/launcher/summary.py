@@ -225,6 +225,8 @@ class RunSummary:
             yield _NEVER_JOINED, "yellow"
         else:
             yield text, color
+        for failure in list(status.failures.in_setup.values())[:_MAX_FOLLOW_UPS]:
+            yield f"  {failure}; {failure.hint}", "yellow"
         for line in leases:
             yield f"  {line}", ""
         if warning := checkpoint_warning(status, outcome):

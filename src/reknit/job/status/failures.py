@@ -5,15 +5,20 @@ from __future__ import annotations
 import signal
 from dataclasses import dataclass
 
+from reknit._utils.errors import EXTERNAL_EXIT_CODES, ControlPlaneUnreachable
+from reknit._utils.formatting import format_count
 from reknit.events import (
     Event,
     JobFinished,
+    LeaseLoopChanged,
     WorkerCaughtUp,
     WorkerDiverged,
     WorkerExited,
     WorkerFailed,
     WorkerFinished,
     WorkerRefused,
+    WorkerRegistered,
+    WorkerStarted,
     WorldChanged,
 )
 from reknit.job.run import lifecycle
@@ -43,6 +48,32 @@ class WorkerFailure:
         return self.worker, self.incarnation
 
 
+@dataclass(slots=True)
+class SetupFailure:
+    """The latest error with which a ring worker's new processes have ended before they joined."""
+
+    worker: str
+    error: str
+    log: str = ""
+    count: int = 0
+
+    def __str__(self) -> str:
+        """Describe it in one line."""
+        return (
+            f"{self.worker} could not join the running job, because it failed in the script's "
+            f"setup ({format_count(self.count, 'time')}): {self.error}"
+        )
+
+    @property
+    def hint(self) -> str:
+        """The user's next step."""
+        log = f"; the traceback is in {self.log}" if self.log else ""
+        return (
+            "a new worker runs the script from its first line, so that code must accept the files "
+            f"that the job has written{log}"
+        )
+
+
 class Failures:
     """The failures of one run. A broken connection is only a consequence, and does not count."""
 
@@ -59,9 +90,15 @@ class Failures:
         self.diverged: dict[str, WorkerDiverged] = {}
         self.nodes_diverged: dict[str, list[WorkerDiverged]] = {}
 
+        # These remain after the run, unless the worker has passed the setup in the meantime.
+        self.in_setup: dict[str, SetupFailure] = {}
+        self._joining: dict[str, int] = {}  # The incarnations that a running ring still awaits.
+
     def apply(self, event: Event, cluster: Cluster) -> None:  # noqa: C901, PLR0912
         """Apply an event that `cluster` already includes."""
         is_ring = cluster.mode == "ring"
+        if is_ring:
+            self._track_setup(event, cluster)
         match event:
             case WorkerFailed():
                 self.failed[event.worker] = event
@@ -102,6 +139,29 @@ class Failures:
                     self._resolve_if_replaced(name, cluster)
         if is_ring and (name := getattr(event, "worker", "")) in cluster.workers:
             self._resolve_if_replaced(name, cluster)
+
+    def _track_setup(self, event: Event, cluster: Cluster) -> None:
+        match event:
+            case WorkerStarted() if cluster.terms is not None:
+                self._joining[event.worker] = event.incarnation
+            case WorkerRegistered() | LeaseLoopChanged():
+                self._joining.pop(event.worker, None)
+                self.in_setup.pop(event.worker, None)
+            case WorkerFailed() if self._joining.get(event.worker) == event.incarnation:
+                if event.error_type != ControlPlaneUnreachable.__name__:
+                    self._add_setup_failure(event.worker, failure_line(event))
+            case WorkerExited() if not event.expected and event.code > 0:
+                is_joining = self._joining.get(event.worker) == event.incarnation
+                if is_joining and event.code not in EXTERNAL_EXIT_CODES:
+                    self._add_setup_failure(event.worker, exit_line(event))
+                if event.worker in self.in_setup:
+                    self.in_setup[event.worker].log = event.log
+
+    def _add_setup_failure(self, worker: str, error: str) -> None:
+        del self._joining[worker]
+        failure = self.in_setup.setdefault(worker, SetupFailure(worker, error))
+        failure.error = error
+        failure.count += 1
 
     def _resolve_if_replaced(self, name: str, cluster: Cluster) -> None:
         worker = cluster.workers.get(name)

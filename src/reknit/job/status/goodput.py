@@ -141,6 +141,8 @@ def _advise(status: Status, costs: Costs, wall: float) -> Iterator[str]:
             "outage and everything before it. A separate control plane with a persistent disk "
             "keeps the history."
         )
+    for failure in status.failures.in_setup.values():
+        yield f"Worker {failure}. Note that {failure.hint}."
     if costs.first_differing:
         yield (
             f"The steps after incident {costs.first_differing} differed from the original ones, so "
@@ -181,7 +183,8 @@ def _avoidable_costs(status: Status, costs: Costs, wall: float) -> Iterator[tupl
         ),
     )
     yield (
-        seconds("waiting_for_nodes", {"failure", "hang"}),
+        # A script that fails in its setup has its own advice.
+        0.0 if status.failures.in_setup else seconds("waiting_for_nodes", {"failure", "hang"}),
         (
             "After failures, the job waited {} for new processes and for any `--health-check`. "
             "Check in `reknit status` that the standbys are ready. A spare node helps if nodes "

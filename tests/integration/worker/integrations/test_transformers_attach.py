@@ -4,6 +4,7 @@ settings.
 
 from __future__ import annotations
 
+import pkgutil
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -177,3 +178,38 @@ def test_temporary_files_are_not_removed_through_a_link(tmp_path: Path) -> None:
     CheckpointFiles(create_trainer(tmp_path), print).remove_temporary_files()
     assert linked.exists()
     assert not own.exists()
+
+
+@pytest.mark.parametrize(
+    ("owner", "name"),
+    [
+        ("transformers:Trainer", "get_batch_samples"),
+        ("transformers.trainer_callback:CallbackHandler", "call_event"),
+        ("transformers.trainer_utils", "sort_checkpoints"),
+        ("accelerate:Accelerator", "backward"),
+    ],
+)
+def test_probe_names_a_missing_function(
+    monkeypatch: pytest.MonkeyPatch, owner: str, name: str
+) -> None:
+    from reknit.worker.integrations.transformers import _compat
+
+    monkeypatch.delattr(pkgutil.resolve_name(owner), name)
+    with pytest.raises(UsageError, match=f"{name} is missing"):
+        _compat.probe(object())
+
+
+def test_probes_name_an_attribute_whose_assignment_would_have_no_effect(tmp_path: Path) -> None:
+    from reknit.worker.integrations.transformers import _compat
+
+    trainer = create_trainer(tmp_path)
+    with pytest.raises(UsageError, match="has no current_gradient_accumulation_steps"):
+        _compat.set_step_length(trainer, 3)
+    trainer.train()
+    _compat.set_step_length(trainer, 3)
+    assert trainer.current_gradient_accumulation_steps == 3
+    trainer.accelerator.dataloader_config = object()
+    with pytest.raises(
+        UsageError, match=r"has no accelerator\.dataloader_config\.dispatch_batches"
+    ):
+        _compat.probe_attributes(trainer)

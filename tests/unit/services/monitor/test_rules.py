@@ -401,3 +401,22 @@ def test_rule_evaluation_scales_to_1000_workers() -> None:
     assert job.alert_log() == []
     print(f"one second of 1,000 workers and 1,000 agents costs {spent:.2f} s of one core")
     assert spent < 30, "rule evaluation appears to be quadratic in the number of workers"
+
+
+def test_error_in_the_setup_of_a_replacement_is_quoted_until_one_joins() -> None:
+    job = MonitoredJob("w1-0", "w2-0")
+    job.publish(exited("w2-0", code=-9))
+    job.change("w1-0", removed=("w2-0",))
+
+    def start(incarnation: int) -> WorkerStarted:
+        return WorkerStarted(worker="w2-0", incarnation=incarnation, node="w2", pid=incarnation)
+
+    job.publish(start(2), exited("w2-0", 2, code=-9))
+    job.advance(5)
+    assert not job.alert_log("warning")
+    job.publish(start(3), exited("w2-0", 3, code=1, stderr_tail="ValueError: not empty\n"))
+    job.advance(5)
+    assert "setup (1 time): exit code 1: ValueError: not empty" in job.alert("worker-failed").reason
+    job.publish(start(4), registered("w2-0", TERMS, incarnation=4))
+    job.advance(5)
+    assert job.alert_log("warning")[-1] == ("worker-failed", "w2-0", "cleared")

@@ -314,3 +314,17 @@ def test_root_cause_skips_secondary_errors_when_only_last_node_gives_up() -> Non
     cluster.run(0.5)
     assert cluster.end is not None
     assert (cluster.end.root_worker, cluster.end.reason) == ("b-0", "b-0: ValueError: boom")
+
+
+def test_replacements_that_fail_in_the_setup_are_not_blamed_on_a_step() -> None:
+    cluster = open_ring("a-0")
+    cluster.exited("a-0")
+    for attempt in range(2, 20):
+        cluster.run(20.0)
+        if cluster.end:
+            break
+        cluster.workers["a-0"] = cluster.start("a-0", attempt)
+        cluster.exited("a-0", code=1, stderr_tail="ValueError: not empty\n")
+    assert cluster.end is not None
+    assert "ValueError: not empty" in cluster.end.reason
+    assert "failed repeatedly in the script's setup" in cluster.end.reason
