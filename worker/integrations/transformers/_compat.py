@@ -96,7 +96,7 @@ _ATTRIBUTES = {
 }
 # The same for some classes of TRL and of trackers. One name of each tuple must exist.
 _TRL_METRICS = ("_metrics", "_stored_metrics")
-_CLASS_ATTRIBUTES = {
+_CLASS_ATTRIBUTES: dict[str, list[tuple[str, ...]]] = {
     "SFTTrainer": [("_metrics",), ("_total_train_tokens",)],
     "GRPOTrainer": [("_metrics",)],
     "RLOOTrainer": [("_metrics",)],
@@ -185,11 +185,11 @@ def probe_attributes(trainer: Any) -> None:
         if library not in ("trl", "transformers"):
             continue
         for kind in sorted(_class_names(instance, library) & _CLASS_ATTRIBUTES.keys()):
-            for names in _CLASS_ATTRIBUTES[kind]:
-                if not _existing(instance, *names):
+            for choices in _CLASS_ATTRIBUTES[kind]:
+                if not _existing(instance, *choices):
                     raise UsageError(
                         f"reknit.transformers does not support this version of {library}: the "
-                        f"{kind} has no {names[0]}",
+                        f"{kind} has no {choices[0]}",
                         hint=f"upgrade reknit, or install an earlier version of {library}",
                     )
 
