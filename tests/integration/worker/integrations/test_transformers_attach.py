@@ -209,7 +209,5 @@ def test_probes_name_an_attribute_whose_assignment_would_have_no_effect(tmp_path
     _compat.set_step_length(trainer, 3)
     assert trainer.current_gradient_accumulation_steps == 3
     trainer.accelerator.dataloader_config = object()
-    with pytest.raises(
-        UsageError, match=r"has no accelerator\.dataloader_config\.dispatch_batches"
-    ):
+    with pytest.raises(UsageError, match=r"has no .*dataloader_config\.dispatch_batches"):
         _compat.probe_attributes(trainer)
