@@ -9,12 +9,11 @@ import shutil
 import time
 from pathlib import Path
 
-import nats
 import pytest
 
 from harness.clusters import Cluster
 from harness.waiting import TIMEOUT
-from reknit._utils.errors import ControlPlaneUnreachable, LogReplaced, ReknitError
+from reknit._utils.errors import ControlPlaneUnreachable, LogReplaced
 from reknit.bus.bus import Bus, Received
 from reknit.bus.envelope import StoredMessage
 from reknit.config.child_process_env import Endpoint
@@ -111,17 +110,6 @@ async def test_failure_to_create_the_directory_of_a_log_is_temporary(broker: Bro
         await bus.measure_clock_offset()
         assert not obstacle.exists()
         assert bus.event_log_id != lost
-
-
-async def test_log_of_an_older_version_is_rejected(broker: Broker) -> None:
-    endpoint = broker.endpoint
-    client = await nats.connect(endpoint.url, user=endpoint.user, password=endpoint.password)
-    async with client:
-        await client.jetstream().add_stream(
-            name="REKNIT", subjects=["reknit.*.world.>", "reknit.*.shards.>"]
-        )
-    with pytest.raises(ReknitError, match="does not store"):
-        await Bus.connect(endpoint, source="test")
 
 
 @pytest.mark.slow

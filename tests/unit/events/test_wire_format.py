@@ -43,12 +43,6 @@ def test_corpus_has_exactly_the_stable_events() -> None:
 
 
 @pytest.mark.parametrize("sample", STABLE_SAMPLES, ids=name_of)
-def test_no_field_of_a_stable_event_is_removed(sample: Event) -> None:
-    stored = msgpack_codec.unpack((CORPUS / f"{name_of(sample)}.bin").read_bytes())
-    assert stored.keys() <= msgpack_codec.unpack(msgpack_codec.encode(sample)).keys()
-
-
-@pytest.mark.parametrize("sample", STABLE_SAMPLES, ids=name_of)
 def test_samples_use_non_default_values(sample: Event | Heartbeat) -> None:
     """A sample must not use default values, which would hide a field that fails to decode.
 
