@@ -82,7 +82,9 @@ trainer.add_callback(Tracking())
 
 
 def script(setup: str, before_train: str = "", after_train: str = "") -> str:
-    source = SOURCE.replace("callbacks = [Observer()]", f"{NOTE}{setup}\ncallbacks = [Observer()]")
+    start, marker, rest = SOURCE.partition("\ncallbacks = ")  # This follows the arguments.
+    assert marker
+    source = f"{start}{NOTE}{setup}{marker}{rest}"
     source = source.replace("# ATTACH", f"{before_train}\n# ATTACH")
     return source.replace('reach("after")', f'reach("after")\n{after_train}')
 
