@@ -1,4 +1,4 @@
-"""Protects a Trainer's checkpoints while a worker repeats the setup of the main process.
+"""Protects a Trainer's files while a worker repeats the setup of the main process.
 
 That setup may empty ``output_dir``, although the training still needs its best model.
 """
@@ -16,24 +16,24 @@ _PATTERN = "checkpoint-*"
 
 
 def keep(output_dir: Path) -> None:
-    """Create hard links to the checkpoints next to ``output_dir``."""
+    """Create hard links to the files of ``output_dir`` next to it."""
     kept = _kept_directory(output_dir)
     try:
-        for checkpoint in output_dir.glob(_PATTERN):
-            shutil.rmtree(kept / checkpoint.name, ignore_errors=True)
-            shutil.copytree(checkpoint, kept / checkpoint.name, copy_function=os.link)
+        shutil.rmtree(kept, ignore_errors=True)
+        shutil.copytree(output_dir, kept, symlinks=True, copy_function=os.link)
     except OSError as error:
         shutil.rmtree(kept, ignore_errors=True)
-        print_notice(f"warning: failed to protect the checkpoints in {output_dir}: {error}")
+        print_notice(f"warning: failed to protect the files in {output_dir}: {error}")
 
 
 def restore(output_dir: Path) -> None:
-    """Remove the links of `keep`, or move them back if the setup has deleted all the originals."""
+    """Remove the links of `keep`, or move them back if the setup has deleted all checkpoints."""
     kept = _kept_directory(output_dir)
     checkpoints = list(kept.glob(_PATTERN))
     if not any((output_dir / checkpoint.name).exists() for checkpoint in checkpoints):
-        for checkpoint in checkpoints:
-            checkpoint.rename(output_dir / checkpoint.name)
+        for path in kept.glob("*"):
+            if not (output_dir / path.name).exists():
+                path.rename(output_dir / path.name)
     shutil.rmtree(kept, ignore_errors=True)
 
 

@@ -153,6 +153,21 @@ finish = state.on_main_process(lambda: note("finished", held=bool(is_main) and r
     training.assert_no_step_was_repeated()
 
 
+def test_successor_with_a_guard_in_a_plain_bool_restarts_as_the_main_process(
+    sandbox: Sandbox, reference: Training
+) -> None:
+    setup = """
+is_main = arguments.local_rank in (-1, 0)
+if is_main:
+    shutil.rmtree(OUT, ignore_errors=True)
+"""
+    source = script(setup, after_train="if is_main:\n    note('finished')")
+    training = Training(sandbox, "ring", source=source, FAULTS="main:forward:9")
+    assert "is_main was true only on the former main process" in training.run(2)
+    training.assert_equals(reference)
+    assert len(training.events("finished")) == 1
+
+
 @pytest.mark.parametrize(
     ("workers", "callback", "after_train"),
     [(2, TRACKING_CALLBACK, ""), (3, TRACKING_CALLBACK, ""), (2, "", "tracker()")],

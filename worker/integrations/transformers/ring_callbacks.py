@@ -16,6 +16,7 @@ from transformers import TrainerCallback, TrainerControl
 
 from reknit.worker.integrations import ring_role
 from reknit.worker.integrations.ring_driver import Decisions
+from reknit.worker.integrations.stored_guards import StoredGuards
 from reknit.worker.process.failure import Left
 from reknit.worker.process.global_generators import preserve_rng
 from reknit.worker.process.metrics import log_scalars
@@ -67,6 +68,7 @@ class RingCallbacks:
         self._deciding_events = _deciding_events(trainer)
         self._slow_runs = collections.Counter[str]()  # In a row, for each kind of decision.
         self._is_in_slot = False
+        self._guards = StoredGuards(script_callbacks(trainer))
 
     def run(
         self, event: str, call: Callable[[], Any], control: Any, details: Mapping[str, Any]
@@ -132,7 +134,7 @@ class RingCallbacks:
             run()
             # A callback may stop the training because of SIGTERM, which must not end the others'.
             flags = {} if self._ring.is_leaving else dataclasses.asdict(control)
-            return {"control": flags, "attributes": sharing.export()}
+            return {"control": flags, "attributes": sharing.export(), "true": self._guards.true}
 
         # Waiting would double the time of callbacks that are slow on every worker.
         if self._slow_runs[kind] >= _SLOW_REPETITIONS and not self._ring.is_main_process:
@@ -142,6 +144,7 @@ class RingCallbacks:
             if not has_run:
                 run()
             sharing.adopt(decision.get("attributes", b""))
+            self._guards.compare(decision.get("true", ()))
         vars(control).update(decision.get("control", {}))
         return control
 
@@ -156,6 +159,7 @@ class RingCallbacks:
             return
         step = trainer.state.global_step
         print_notice(f"{self._ring.id} is the Trainer's main process after step {step}")
+        self._guards.check_successor()
         self._on_succession()
 
         # Callbacks open their logs and progress bars at the start, and only on the main process.
