@@ -172,17 +172,13 @@ class _RingTraining:
             # The next process finds no state, and lets the Trainer load its checkpoint.
             raise Left("the run has lost its state", os.EX_TEMPFAIL)
         if ring.is_main_process:
-            self._announce()
+            batch = ring_slots.describe_batch(args)
+            print_notice(f"attached the {type(trainer).__name__} to the ring; {batch}")
             if args.output_dir != own_directory:
                 print_notice(f"the run keeps its first output_dir, {args.output_dir}")
             self._prepare_directory()
         if additions.stage != "new":
             self._resume()
-
-    def _announce(self) -> None:
-        trainer = self._trainer
-        batch = ring_slots.describe_batch(trainer.args)
-        print_notice(f"attached the {type(trainer).__name__} to the ring; {batch}")
 
     def _prepare_directory(self) -> None:
         self._files.remove_temporary_files()
