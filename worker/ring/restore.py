@@ -303,6 +303,12 @@ def saved_slots(context: WorkerContext) -> int:
     return manifest.terms.slots if manifest and manifest.terms else 0
 
 
+def saved_micro_batch(context: WorkerContext) -> int | None:
+    """Return the micro-batch size of the checkpoint from which the run would resume, if any."""
+    manifest, _ = _latest_manifest(context)
+    return manifest.terms.micro_batch if manifest and manifest.terms else None
+
+
 def _latest_manifest(context: WorkerContext) -> tuple[Manifest | None, str | None]:
     """Return the latest manifest, and the error if the storage does not respond promptly."""
     if not context.checkpoint_dir:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 from collections.abc import Mapping
 from types import TracebackType
 from typing import Any
+
+from torch.utils.data import BatchSampler
 
 from reknit._utils.errors import UsageError
 from reknit.worker.process import current_session
@@ -14,7 +17,7 @@ from reknit.worker.state.api import State
 
 from .api import Ring, open_session
 from .data.live import ScriptLoader
-from .restore import is_state_available
+from .restore import is_state_available, saved_micro_batch
 from .trainer_loop import TrainerLoop
 
 
@@ -46,6 +49,10 @@ class TrainerRing(Ring):
 
     def start(self, loader: ScriptLoader, *, claims_main: bool, **schedule: Any) -> None:
         """Wait until this worker has the run's state. ``schedule`` is passed to `Ring.steps`."""
+        # The size of a custom batch sampler's batches is only nominal, and 0.6.0 has saved another.
+        is_nominal = type(loader.loader.batch_sampler) is not BatchSampler
+        if is_nominal and (size := saved_micro_batch(self.context)):
+            loader = dataclasses.replace(loader, batch_size=size)
         steps = self.steps(loader, **schedule)
         assert isinstance(self._session.loop, TrainerLoop)
         self.loop = self._session.loop

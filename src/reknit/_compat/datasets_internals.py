@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from reknit._utils.errors import UsageError
@@ -25,6 +27,31 @@ def is_shuffled(value: Any) -> bool:
     return _is_stage(value, *_SHUFFLES) or (
         _is_stage(value, "MappedExamplesIterable") and (value.with_indices)
     )
+
+
+@contextmanager
+def sharded_stages() -> Iterator[list[Any]]:
+    """Collect the stages that may count samples, and that are divided among loader processes."""
+    stages: list[Any] = []
+    module = sys.modules.get(_MODULE)
+    names = (*_SELECTIONS, "MappedExamplesIterable", "FilteredExamplesIterable")
+    originals: dict[Any, Any] = {
+        kind: vars(kind)["shard_data_sources"]
+        for kind in (getattr(module, name, object) for name in names)
+        if "shard_data_sources" in vars(kind)
+    }
+    for kind, original in originals.items():
+
+        def shard(stage: Any, *args: Any, _original: Any = original, **kwargs: Any) -> Any:
+            stages.append(stage)
+            return _original(stage, *args, **kwargs)
+
+        kind.shard_data_sources = shard
+    try:
+        yield stages
+    finally:
+        for kind, original in originals.items():
+            kind.shard_data_sources = original
 
 
 def may_hold_stream(value: Any) -> bool:

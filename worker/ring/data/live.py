@@ -37,7 +37,7 @@ from .batches import Batches, EpochOrder, Fetched, derive_seed
 from .data_attributes import DataAttributes, Values
 from .live_sources import Item, LiveSource, Plan, Start
 from .loader import custom_collate
-from .stream import StreamBatches, is_split_by_position
+from .stream import StreamBatches
 
 _WINDOW_BATCHES = 8  # Fewer could match by chance.
 _MAX_HISTORY_BYTES = 1 << 24
@@ -298,7 +298,8 @@ class LiveBatches(Batches):
     def _restore_partitions(self, position: dict[str, Any], step: int) -> bool:
         """Continue a stream with one partition for each slot, unless that order leaks samples."""
         loader = self._script.loader
-        if is_split_by_position(loader.dataset):
+        partitions = self._partitions or StreamBatches(loader, self.schedule)
+        if partitions.is_split_by_position:
             warn_once(
                 "leaking partitions",
                 "warning: an earlier version of reknit has partitioned this stream, although it "
@@ -307,8 +308,8 @@ class LiveBatches(Batches):
                 f"in the stream's own order; for a reliable validation, {NEW_RUN_HINT}",
             )
             return False
-        self._partitions = self._partitions or StreamBatches(loader, self.schedule)
-        self._partitions.restore(position, step)
+        partitions.restore(position, step)
+        self._partitions = partitions
         return True
 
     # ------------------------------------------------------------------------------------ Loading
@@ -460,6 +461,7 @@ class LiveBatches(Batches):
             with script.at_step(epoch, epoch * self.schedule.steps_per_epoch, 0):
                 script.set_epoch(epoch)
                 seed_all(self.schedule.seed + epoch)
+                self._source.has_progressed.value = True
                 collections.deque(itertools.islice(index_sampler(script.loader), limit), maxlen=0)
 
     def _skip(self, steps: int) -> None:

@@ -81,6 +81,7 @@ class StreamBatches(LoaderBatches):
         super().__init__(loader, schedule, reader.read)
         self._layout = reader.layout
         self._has_progressed = reader.has_progressed
+        self.is_split_by_position = reader.is_split_by_position
         self.can_seek = reader.can_resume
         first_samples = [
             reader.open_lane(0, lane).samples(0, _PROBED_SAMPLES)
@@ -220,12 +221,15 @@ class StreamReader:
         kind: Any = getattr(sys.modules.get("datasets"), "IterableDataset", None)
         self._is_hugging_face = hasattr(kind, "n_shards") and isinstance(dataset, kind)
         slots = schedule.slots
-        self.is_split_by_position = is_split_by_position(dataset)
+        self.is_split_by_position = _is_split_by_position(dataset)
         self._keeps_epoch = self._is_hugging_face and _selects_from_shuffle(dataset)
-        can_split = not self.is_split_by_position and (
-            self._is_hugging_face or self._splits_itself(slots)
-        )
-        lanes = slots if can_split else 1
+        can_split = self._is_hugging_face
+        if not can_split and not self.is_split_by_position:
+            # The dataset may read a global stream, or create one in `__iter__`.
+            with datasets_internals.sharded_stages() as stages:
+                can_split = self._splits_itself(slots)
+            self.is_split_by_position = any(map(datasets_internals.counts_samples, stages))
+        lanes = slots if can_split and not self.is_split_by_position else 1
         self.layout = StreamLayout(slots, schedule.micro_batch, lanes, loader.drop_last)
         self.can_resume = self._resumes_exactly()
 
@@ -347,7 +351,9 @@ class StreamReader:
         if self._init is not None:
             with torch_internals.worker_info(info):
                 self._init(info.id)
-        if self._is_hugging_face and lane.lanes > 1:
+        if self._is_hugging_face and lane.lanes == 1:
+            data.__dict__ = dict(vars(data))  # Its copies share their attributes and loaded state.
+        elif self._is_hugging_face:
             distributed = importlib.import_module("datasets.distributed")
             data = distributed.split_dataset_by_node(data, lane.id, lane.lanes)
         # Another epoch would reshuffle the samples among which `skip` or `take` selects.
@@ -431,7 +437,7 @@ class LaneReader:
         self.length = None
 
 
-def is_split_by_position(dataset: Any) -> bool:
+def _is_split_by_position(dataset: Any) -> bool:
     """Return whether a dataset has a Hugging Face stream that counts its samples to select them.
 
     Each of four lanes of ``stream.skip(32)`` skips 8 samples of its own files, whereas
