@@ -1,4 +1,4 @@
-"""A Trainer with changing data has the weights of plain `python`, also after its only worker dies."""
+"""A Trainer with changing data has the weights of plain `python`, also after its worker dies."""
 
 from __future__ import annotations
 
@@ -43,6 +43,6 @@ def test_replacement_continues_with_the_data_of_python(
     arguments = {"dataloader_num_workers": processes}
     expected = Training(sandbox, "python", name, arguments, SOURCE).run_with_python()
     training = Training(sandbox, "ring", name, arguments, SOURCE, KILLS="1")
-    training.run(1)
+    training.run(1, "--slots", "3")
     assert Path(f"{training.directory}.killed").exists()
     assert training.result == expected.result

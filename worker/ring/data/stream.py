@@ -46,7 +46,7 @@ from reknit.worker.process import script_misuse
 from reknit.worker.process.object_walker import walk
 from reknit.worker.state.tensors import content_digest
 
-from .batches import Collate, Fetched, Seeder, collate_samples, derive_seed
+from .batches import Collate, Fetched, Seeder, collate_samples, derive_seed, find_generators
 from .loader import LoaderBatches, custom_collate
 
 MAX_STATE_BYTES = 1 << 16  # A larger state is not sent, so a successor rereads the lane.
@@ -79,6 +79,7 @@ class StreamBatches(LoaderBatches):
     def __init__(self, loader: DataLoader[Any], schedule: SampleSchedule) -> None:
         reader = StreamReader(loader, schedule)
         super().__init__(loader, schedule, reader.read)
+        self._seeder = Seeder(dataset=reader.seeded, collate=self._collate)
         self._layout = reader.layout
         self._has_progressed = reader.has_progressed
         self.is_split_by_position = reader.is_split_by_position
@@ -212,7 +213,11 @@ class StreamReader:
         self._is_batched = loader.batch_size is None
         self._init = loader.worker_init_fn
         self._seed = schedule.seed
-        self._seeder = Seeder(dataset=dataset, collate=self._collate)
+        self.is_split_by_position = _is_split_by_position(dataset)
+        self.seeded = dataset  # The generators that it refers to are seeded.
+        if self.is_split_by_position:
+            self.seeded = _generators_outside_shuffles(dataset)
+        self._seeder = Seeder(dataset=self.seeded, collate=self._collate)
         self._collate_seeder = Seeder(collate=self._collate)  # It finds generators that come later.
         self._readers: dict[tuple[int, int], LaneReader] = {}  # By epoch and lane.
         self.has_progressed = multiprocessing.RawValue("b")  # Shared with the loader processes.
@@ -221,7 +226,6 @@ class StreamReader:
         kind: Any = getattr(sys.modules.get("datasets"), "IterableDataset", None)
         self._is_hugging_face = hasattr(kind, "n_shards") and isinstance(dataset, kind)
         slots = schedule.slots
-        self.is_split_by_position = _is_split_by_position(dataset)
         self._keeps_epoch = self._is_hugging_face and _selects_from_shuffle(dataset)
         can_split = self._is_hugging_face
         if not can_split and not self.is_split_by_position:
@@ -449,6 +453,13 @@ def _is_split_by_position(dataset: Any) -> bool:
 def _selects_from_shuffle(dataset: Any) -> bool:
     selections = filter(datasets_internals.counts_samples, _pipeline(dataset))
     return any(any(map(datasets_internals.is_shuffled, _pipeline(each))) for each in selections)
+
+
+def _generators_outside_shuffles(dataset: Any) -> list[Any]:
+    """Omit the generators whose seeds determine which samples a selection receives."""
+    shuffles = list(filter(datasets_internals.is_shuffled, _pipeline(dataset)))
+    omitted = set(map(id, find_generators({"shuffles": shuffles})))
+    return [each for each in find_generators({"dataset": dataset}) if id(each) not in omitted]
 
 
 def _pipeline(root: Any) -> list[Any]:
