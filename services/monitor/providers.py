@@ -101,7 +101,8 @@ def _run_arguments(request: ProviderRequest) -> list[str]:
 
 def _split(text: str, description: str, hint: str) -> list[str]:
     try:
-        return shlex.split(text)
+        # As in a shell, an unknown home directory stays unexpanded, whereas pathlib would raise.
+        return [os.path.expanduser(word) for word in shlex.split(text)]  # noqa: PTH111
     except ValueError as error:
         raise UsageError(f"invalid {description} {text!r}: {error}", hint=hint) from error
 

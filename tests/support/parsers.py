@@ -338,7 +338,7 @@ add("state", state, DESCRIPTION, raises=MALFORMED)
 add("key", key, KEY.read_bytes())
 add(
     "endpoint",
-    lambda data: home.read_endpoint(file("endpoint.json", data)),
+    lambda data: home.ControlDirectory(file("endpoint.json", data).parent).endpoint(),
     b'{"url": "nats://a:1", "replicas": 1}',
 )
 add(

@@ -20,6 +20,7 @@ from reknit.config.hosts import join
 from reknit.config.resolve import MONITOR_PORT_FILE
 from reknit.config.settings import MonitorSettings
 from reknit.config.sockets import family_of, loopback
+from reknit.config.text_files import read_text
 from reknit.config.value_types import Port, convert, split_list
 from reknit.security.dashboard_token import TOKEN_FILE
 from reknit.services.monitor.metrics import Sources
@@ -136,16 +137,14 @@ def load_policy(settings: MonitorSettings, *, secured: bool) -> tuple[AccessPoli
 
 
 def _load_or_create_token(file: Path) -> str:
+    hint = "set REKNIT_MONITOR_TOKEN_FILE to a file that the monitor can read or create"
     try:
         if not file.exists():
             file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             write_private(file, f"{secrets.token_urlsafe(24)}\n".encode())
-        token = file.read_text(encoding="utf-8").strip()
-    except (OSError, UnicodeDecodeError) as error:
-        raise UsageError(
-            f"cannot use the token file {file}: {error}",
-            hint="set REKNIT_MONITOR_TOKEN_FILE to a file that the monitor can read or create",
-        ) from error
+    except OSError as error:
+        raise UsageError(f"cannot use the token file {file}: {error}", hint=hint) from error
+    token = read_text(file, "the token file", hint).strip()
     if not token:
         raise UsageError(
             f"the token file {file} is empty",

@@ -43,6 +43,12 @@ def format_names(names: Sequence[str], most: int) -> str:
     return text
 
 
+def quote_briefly(value: object) -> str:
+    """Return the `repr` of a value for an error message, without the middle if it is long."""
+    text = repr(value)
+    return text if len(text) <= 200 else f"{text[:150]}…{text[-49:]}"
+
+
 def format_node_counts(least: int, most: int, counts: Sequence[int]) -> str:
     """Format a value for `--nnodes`: the list `counts`, or the range if that list is empty."""
     if counts:

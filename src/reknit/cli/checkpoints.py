@@ -26,6 +26,7 @@ from reknit.checkpoint.manifest import BASE, MANIFEST, PIN, Manifest, base_bytes
 from reknit.checkpoint.policy import find_dependent_run, find_kept_for_spikes
 from reknit.checkpoint.storage import is_address
 from reknit.config.home import Home
+from reknit.config.paths import parse_path
 from reknit.config.settings import Settings
 from reknit.deploy.job_reader import (
     local_job_directory,
@@ -93,7 +94,7 @@ def _locate(settings: Settings, *, strict: bool = False) -> JobLocation:
             name, recorded = job.name, job.checkpoint_dir()
         directory = directory or recorded
     if not is_address(directory):
-        directory = str(Path(directory).expanduser().absolute())
+        directory = str(Path(directory).absolute())
     return directory, name
 
 
@@ -328,6 +329,7 @@ def export(
     """Export a model as safetensors, .pt, Hugging Face or DCP."""
     from reknit.checkpoint import export as formats
 
+    to = Path(parse_path(str(to)))
     output_format = formats.infer_format(to, form, what)
     formats.check_destination(to, output_format)
     state, skipped = find(

@@ -45,6 +45,8 @@ from reknit._utils.version import VERSION
 from reknit.events.subjects import valid_name
 
 from .child_process_env import Endpoint
+from .paths import parse_path
+from .text_files import read_text
 
 _NOT_RUNNING = -1  # The start time of a process that has exited.
 _FALLBACK_PREFIX = "reknit-fallback-"
@@ -144,7 +146,11 @@ class ControlDirectory:
 
     def endpoint(self) -> Endpoint | None:
         """Return the broker's URL and credentials, or None if their file is missing or damaged."""
-        return read_endpoint(self.endpoint_file)
+        file = self.endpoint_file
+        try:
+            return from_json(check_format(file.read_bytes(), file), Endpoint)
+        except (OSError, ValueError):
+            return None
 
     def save_endpoint(self, endpoint: Endpoint) -> None:
         """Save the broker's URL and credentials in a file that only the user can read."""
@@ -293,7 +299,7 @@ class Home:
     def at(cls, setting: str = "") -> Home:
         """Return the state directory at the given path, by default `~/.local/state/reknit`."""
         try:
-            return cls(Path(setting or "~/.local/state/reknit").expanduser().absolute())
+            return cls(Path(parse_path(setting) or "~/.local/state/reknit").expanduser().absolute())
         except RuntimeError as error:
             raise UsageError(
                 f"failed to determine the user's home directory: {error}", hint="set REKNIT_HOME"
@@ -390,14 +396,6 @@ def write_lock_holder(fd: int, holder: str) -> None:
         os.truncate(fd, os.pwrite(fd, holder.encode(), 0))
 
 
-def read_endpoint(file: Path) -> Endpoint | None:
-    """Read a broker's URL and credentials, or return None if the file is missing or invalid."""
-    try:
-        return from_json(check_format(file.read_bytes(), file), Endpoint)
-    except (OSError, ValueError):
-        return None
-
-
 def stored_secret(file: Path) -> str:
     """Return the secret stored in `file`.
 
@@ -418,10 +416,7 @@ def stored_secret(file: Path) -> str:
 
 def read_secret(file: Path) -> str:
     """Read a job's secret from a file."""
-    try:
-        secret = file.read_text(encoding="utf-8").strip()
-    except (OSError, UnicodeDecodeError) as error:
-        raise UsageError(f"failed to read the secret file {file}: {error}") from error
+    secret = read_text(file, "the secret file").strip()
     if not secret:
         raise UsageError(f"the secret file {file} is empty")
     return secret

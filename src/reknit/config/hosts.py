@@ -9,7 +9,11 @@ from pathlib import Path
 from typing import NamedTuple
 
 from reknit._utils.errors import UsageError
+from reknit._utils.formatting import quote_briefly
 from reknit.events import ListedHost
+
+from .limits import MAX_LISTED_HOSTS, MAX_PROCESSES_PER_NODE
+from .paths import parse_path
 
 Address = tuple[str, int]  # Host (without brackets) and port.
 MAX_PORT = 65535
@@ -28,8 +32,6 @@ _MIN_SPEED = 1e-6
 _MAX_SPEED = 1e6
 _LABEL = r"([A-Za-z0-9][A-Za-z0-9_.-]*)=([A-Za-z0-9_.:/-]+)"
 
-MAX_HOSTS = 10_000
-MAX_SLOTS = 1024
 _HOST_NAME = r"[A-Za-z0-9_]([A-Za-z0-9_.-]{0,252}[A-Za-z0-9_])?\.?"
 
 
@@ -65,7 +67,8 @@ def parse_labels(source: str | Mapping[str, object]) -> dict[str, str]:
         match = re.fullmatch(_LABEL, part)
         if match is None:
             raise UsageError(
-                f"invalid label {part!r}: expected KEY=VALUE", hint="for example, --label rack=r7"
+                f"invalid label {quote_briefly(part)}: expected KEY=VALUE",
+                hint="for example, --label rack=r7",
             )
         key, value = match.groups()
         if labels.setdefault(key, value) != value:
@@ -124,9 +127,10 @@ def source_of(text: str) -> HostSource:
     location = location.strip()
     if kind not in {"script", "file"} or not location:
         raise UsageError(
-            f"invalid host discovery source {text!r}", hint="use script:PATH or file:PATH"
+            f"invalid host discovery source {quote_briefly(text)}",
+            hint="use script:PATH or file:PATH",
         )
-    return HostSource(kind, str(Path(location).expanduser().absolute()))
+    return HostSource(kind, str(Path(parse_path(location)).absolute()))
 
 
 def parse_host_list(text: str) -> dict[str, int]:
@@ -143,9 +147,8 @@ def parse_host_list(text: str) -> dict[str, int]:
         try:
             _add_host(hosts, entry)
         except ValueError as error:
-            shown = entry if len(entry) <= 80 else entry[:79] + "…"
             raise UsageError(
-                f"line {number} of the host list, {shown!r}: {error}",
+                f"line {number} of the host list, {quote_briefly(entry)}: {error}",
                 hint="write one HOST or HOST:SLOTS per line",
             ) from None
     if not hosts:
@@ -171,20 +174,22 @@ def _add_host(hosts: dict[str, int], entry: str) -> None:
 
     # The length is limited, because `int` rejects thousands of digits.
     slots = int(count) if re.fullmatch("[0-9]{1,100}", count) else 0
-    if colon and not 0 < slots <= MAX_SLOTS:
-        raise ValueError(f"invalid worker count {count!r} (expected 1 to {MAX_SLOTS})")
+    if colon and not 0 < slots <= MAX_PROCESSES_PER_NODE:
+        raise ValueError(
+            f"invalid worker count {quote_briefly(count)} (expected 1 to {MAX_PROCESSES_PER_NODE})"
+        )
     if ":" in host:
         try:
             host = str(ipaddress.IPv6Address(host))
         except ValueError:
-            raise ValueError(f"invalid IPv6 address {host!r}") from None
+            raise ValueError(f"invalid IPv6 address {quote_briefly(host)}") from None
     elif not re.fullmatch(_HOST_NAME, host):
-        raise ValueError(f"invalid host name {host!r}")
+        raise ValueError(f"invalid host name {quote_briefly(host)}")
 
     if host in hosts:
         raise ValueError(f"{host} is listed twice")
-    if len(hosts) == MAX_HOSTS:
-        raise ValueError(f"there are more than {MAX_HOSTS} hosts")
+    if len(hosts) == MAX_LISTED_HOSTS:
+        raise ValueError(f"there are more than {MAX_LISTED_HOSTS} hosts")
     hosts[host] = slots
 
 

@@ -8,12 +8,13 @@ through the environment.
 from __future__ import annotations
 
 import dataclasses
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from reknit._utils.errors import MALFORMED, UsageError
-from reknit._utils.formatting import closest_match, did_you_mean
+from reknit._utils.formatting import closest_match, did_you_mean, quote_briefly
 
 from .settings import (
     GROUPS,
@@ -26,6 +27,7 @@ from .settings import (
     masked,
     modes_of,
 )
+from .text_files import read_text
 from .value_types import InvalidValueError, convert, split_list
 
 G = TypeVar("G")
@@ -34,6 +36,8 @@ _Given = dict[str, tuple[Any, str]]
 
 FILE = "reknit.toml"
 PYPROJECT = "pyproject.toml"
+# Text with null characters is probably UTF-16, which would hide the table.
+_MAY_CONFIGURE_REKNIT = re.compile(r"tool\W+reknit|\0")
 
 # The file to which the monitor writes the dashboard's port.
 MONITOR_PORT_FILE = "REKNIT_MONITOR_PORT_FILE"
@@ -78,7 +82,7 @@ class InvalidSettingError(UsageError):
 def resolve(flags: Mapping[str, Any], env: Mapping[str, str], directory: Path) -> Settings:
     """Resolve all settings from `flags`, `env` and the config file in `directory`, in that order.
 
-    Flags whose value is None and empty environment variables are ignored.
+    Flags whose value is None and blank environment variables are ignored.
 
     Raises:
         InvalidSettingError: If a value does not match the type of its setting.
@@ -154,48 +158,48 @@ def unknown_env(env: Mapping[str, str]) -> list[tuple[str, str]]:
     ]
 
 
+def parse_setting(name: str, value: Any, source: str) -> Any:
+    """Convert a value to the type of its setting, or raise `InvalidSettingError`."""
+    try:
+        return convert(value, field_of(name).type)
+    except InvalidValueError as error:
+        shown = quote_briefly(masked(name, value))
+        raise InvalidSettingError(name, source, f"{error}, not {shown}") from None
+    except UsageError as error:
+        raise InvalidSettingError(name, source, f"cannot be used: {error}") from None
+
+
 def _build(group: type[G], given: _Given) -> G:
-    values = {}
-    for field in dataclasses.fields(cast("Any", group)):
-        name = field.name
-        if name not in given:
-            continue
-        value, source = given[name]
-        try:
-            values[name] = convert(value, field.type)
-        except InvalidValueError as error:
-            raise InvalidSettingError(
-                name, source, f"{error}, not {masked(name, value)!r}"
-            ) from None
-        except UsageError as error:
-            raise InvalidSettingError(name, source, f"cannot be used: {error}") from None
-    return group(**values)
+    names = [field.name for field in dataclasses.fields(cast("Any", group))]
+    return group(**{name: parse_setting(name, *given[name]) for name in names if name in given})
 
 
 def _given_in_environment(env: Mapping[str, str]) -> _Given:
     given: _Given = {}
     for name in NAMES:
         for variable in env_names(name):
-            if env.get(variable):
+            if env.get(variable, "").strip():
                 given[name] = env[variable], f"environment {variable}"
                 break
     return given
 
 
 def _given_in_directory(directory: Path) -> _Given:
-    if (directory / FILE).is_file():
-        return _given_in_table(directory / FILE, "", _read_toml(directory / FILE))
+    file = directory / FILE
+    if file.is_file():
+        return _given_in_table(file, "", _parse_toml(file, read_text(file, "the settings file")))
     file = directory / PYPROJECT
     if not file.is_file():
         return {}
+    text = read_text(file, "the settings file")
     try:
-        table = _read_toml(file).get("tool", {}).get("reknit")
+        table = _parse_toml(file, text).get("tool", {}).get("reknit", {})
     except UsageError:
-        if "tool.reknit" in file.read_text(encoding="utf-8", errors="replace"):
+        if _MAY_CONFIGURE_REKNIT.search(text):
             raise
-        return {}  # An invalid file that does not configure reknit must not prevent a run.
+        return {}  # Other tools accept syntax that this Python does not, such as TOML 1.1.
     if not isinstance(table, dict):
-        return {}
+        raise UsageError(f"{file}: tool.reknit is not a table", hint="write [tool.reknit]")
     return _given_in_table(file, "[tool.reknit] ", table)
 
 
@@ -205,17 +209,15 @@ def _given_in_table(file: Path, title: str, table: dict[str, Any]) -> _Given:
         name = key.replace("-", "_")
         if name not in NAMES:
             hint = did_you_mean(name, NAMES) or "list all settings with `reknit config show`"
-            raise UsageError(f"{file}: {title}{key!r} is not a setting", hint=hint)
+            raise UsageError(f"{file}: {title}{quote_briefly(key)} is not a setting", hint=hint)
         given[name] = value, f"file {file}"
     return given
 
 
-def _read_toml(file: Path) -> dict[str, Any]:
+def _parse_toml(file: Path, text: str) -> dict[str, Any]:
     import tomllib  # noqa: PLC0415 - most commands have no config file
 
     try:
-        return tomllib.loads(file.read_text(encoding="utf-8"))
-    except (OSError, UnicodeDecodeError) as error:
-        raise UsageError(f"{file} cannot be read: {error}") from error
+        return tomllib.loads(text)
     except MALFORMED as error:
         raise UsageError(f"{file} is not valid TOML: {error}") from error

@@ -38,6 +38,7 @@ from .value_types import (
     JobName,
     KeyValues,
     Labels,
+    LocalPath,
     LocalRanks,
     LogFormat,
     LogLevel,
@@ -51,11 +52,15 @@ from .value_types import (
     Port,
     PositiveFloat,
     PositiveInt,
+    ProcessCount,
     RunToResume,
     ScalingGoal,
     SignalNames,
+    SlotCount,
     Steps,
     Streams,
+    ThreadCount,
+    Verbatim,
     WorkerCount,
 )
 
@@ -152,7 +157,7 @@ class JobSettings:
         env="PET_NPROC_PER_NODE",
         metavar="N|auto|gpu|cpu",
     )
-    slots: NonNegativeInt = _setting(
+    slots: SlotCount = _setting(
         0,
         "Number of micro-batches per training step, across all workers. The global batch size is "
         "this number times the micro-batch size. 0 uses the value in the script, which for a "
@@ -160,7 +165,7 @@ class JobSettings:
         "requires this setting.",
         modes=RING,
     )
-    block_size: NonNegativeInt = _setting(
+    block_size: SlotCount = _setting(
         0,
         "Number of consecutive micro-batches whose gradients are added first. A worker needs one "
         "gradient buffer per block, so set this to the number of micro-batches per worker to "
@@ -345,7 +350,7 @@ class NodeSettings:
         flags="--host --local-addr",
         metavar="ADDR",
     )
-    threads: NonNegativeInt = _setting(
+    threads: ThreadCount = _setting(
         0,
         "Intra-op threads per worker. 0 uses OMP_NUM_THREADS. If that is unset, ring mode uses "
         "1, and restart mode behaves like torchrun. Results are bitwise reproducible only with "
@@ -394,14 +399,14 @@ class NodeSettings:
         "restart mode across hosts, and --transport nccl. reknit's own connections stay "
         "authenticated and encrypted.",
     )
-    reduction_servers: NonNegativeInt = _setting(
+    reduction_servers: ProcessCount = _setting(
         0,
         "Number of reduction servers to start on this node, for example to try them out. Servers "
         "are faster than the ring only on separate machines, where `reknit service reduction` "
         "starts them. A job uses its servers while they number more than half of its nodes.",
         modes=RING,
     )
-    data_dir: str = _setting(
+    data_dir: LocalPath = _setting(
         "",
         "Local directory in which `reknit.open` caches files, under `reknit-data-UID`. Default: a "
         "subdirectory of the state directory.",
@@ -431,7 +436,7 @@ class NodeSettings:
         "most --grace. A rank that is blocked in a collective is killed without this wait.",
         modes=RESTART,
     )
-    accelerate_config: str = _setting(
+    accelerate_config: LocalPath = _setting(
         "",
         "Configuration file of `accelerate launch` to apply, including mixed precision, FSDP and "
         "DeepSpeed. `default` selects Accelerate's default file, and `none` hides the notice "
@@ -469,7 +474,7 @@ class NodeSettings:
         "notice, this node leaves the job gracefully.",
         metavar="URL",
     )
-    preempt_file: str = _setting(
+    preempt_file: LocalPath = _setting(
         "",
         "File that signals preemption. When the file appears, this node leaves the job gracefully.",
         metavar="PATH",
@@ -537,7 +542,7 @@ class CheckpointSettings:
 class ControlSettings:
     """Settings for finding or starting the control plane: the NATS broker and the services."""
 
-    home: str = _setting(
+    home: LocalPath = _setting(
         "",
         "State directory for the jobs on this machine. Default: ~/.local/state/reknit.",
         flags=None,
@@ -557,7 +562,7 @@ class ControlSettings:
     port: Port = _setting(
         0, "Port of the broker, if this command starts one. 0 selects a free port.", metavar="PORT"
     )
-    secret_file: str = _setting(
+    secret_file: LocalPath = _setting(
         "",
         "File that holds the job's secret, which must be the same on all nodes. Default: derived "
         "from REKNIT_SECRET, or generated in the job's directory.",
@@ -570,7 +575,7 @@ class ControlSettings:
         flags=None,
         secret=True,
     )
-    nats_system_password: str = _exported_setting(
+    nats_system_password: Verbatim = _exported_setting(
         "",
         "Password of the NATS user `system` on the broker given by --nats. reknit uses this "
         "account to be notified when a client disconnects.",
@@ -618,7 +623,7 @@ class MonitorSettings:
     monitor_port: Port = _exported_setting(
         0, "Port of the dashboard and the metrics. 0 selects a free port."
     )
-    monitor_token_file: str = _exported_setting(
+    monitor_token_file: LocalPath = _exported_setting(
         "",
         "File in which `reknit service monitor` stores the dashboard's access token. Default: "
         "monitor.token in the state directory.",
@@ -725,7 +730,7 @@ class TorchrunSettings:
         modes=RESTART,
         env="PET_ROLE",
     )
-    log_dir: str = _setting(
+    log_dir: LocalPath = _setting(
         "",
         "Base directory for the log files that --redirects and --tee write, and for error files.",
         modes=RESTART,
@@ -757,14 +762,14 @@ class TorchrunSettings:
         env="PET_LOCAL_RANKS_FILTER",
         metavar="RANKS",
     )
-    duplicate_stdout_filters: str = _setting(
+    duplicate_stdout_filters: Verbatim = _setting(
         "",
         "Copy the stdout lines of --tee that contain one of these comma-separated strings to a "
         "separate file.",
         modes=RESTART,
         env="PET_DUPLICATE_STDOUT_FILTERS",
     )
-    duplicate_stderr_filters: str = _setting(
+    duplicate_stderr_filters: Verbatim = _setting(
         "",
         "Copy the stderr lines of --tee that contain one of these comma-separated strings to a "
         "separate file.",
@@ -899,7 +904,7 @@ def get_help_text(name: str) -> str:
 def env_names(name: str) -> tuple[str, ...]:
     """Return the environment variables of a setting, in order of precedence.
 
-    Empty variables count as unset.
+    Blank variables count as unset.
     """
     return (f"REKNIT_{name.upper()}", *_FIELDS[name].metadata["env_aliases"])
 

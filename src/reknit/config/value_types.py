@@ -2,7 +2,8 @@
 
 A type is `str`, `bool`, a `Literal`, or an `Annotated` type with `msgspec.Meta` constraints. The
 description in `Meta` completes the error message "NAME must be ...". A function after `Meta`
-prepares the value before msgspec validates it.
+prepares the value before msgspec validates it. Whitespace around a value is removed first, unless
+its type is `Verbatim`.
 """
 
 from __future__ import annotations
@@ -19,11 +20,13 @@ import msgspec
 from msgspec import Meta
 
 from reknit._utils.errors import UsageError
-from reknit._utils.formatting import format_node_counts
+from reknit._utils.formatting import format_node_counts, quote_briefly
 from reknit.events import StepRanges
 from reknit.events.subjects import MAX_NAME
 
 from .hosts import MAX_PORT, format_labels, parse_labels, source_of
+from .limits import MAX_NODES, MAX_PROCESSES_PER_NODE, MAX_SLOTS, MAX_THREADS, MAX_VALUE_LENGTH
+from .paths import parse_path
 
 # The longest node name. A worker is called `<node>-<number>`, which must be a valid name too.
 MAX_NODE_NAME_LENGTH = 56
@@ -53,6 +56,10 @@ def convert(value: Any, kind: Any) -> Any:
         UsageError: If the type has its own parser, as node labels do, and that parser rejects the
             value.
     """
+    if len(str(value)) > MAX_VALUE_LENGTH:
+        raise InvalidValueError(f"must be at most {MAX_VALUE_LENGTH} characters long")
+    if isinstance(value, str) and kind is not Verbatim:
+        value = value.strip()
     if get_origin(kind) is not Annotated:
         kind = Annotated[kind, Meta()]
     base, meta, *steps = get_args(kind)
@@ -101,7 +108,7 @@ def _node_span(value: Any) -> NodeSpan:
         counts = range(minimum, maximum + 1, *step) if minimum <= maximum else ()
     else:
         counts = sorted({int(count) for count in text.split(",")})
-    if not counts or counts[0] < 1 or counts[-1] > sys.maxsize:
+    if not counts or counts[0] < 1 or counts[-1] > MAX_NODES:
         raise ValueError(value)
     has_gaps = len(counts) <= counts[-1] - counts[0]
     return NodeSpan(counts[0], counts[-1], tuple(counts) if has_gaps else ())
@@ -131,7 +138,7 @@ def parse_goal(text: str) -> Goal | None:
         elif name in ("min", "max") and value.isdecimal() and int(value) > 0:
             fields[f"{name}_workers"] = int(value)
         else:
-            raise UsageError(f"invalid autoscaling goal {option!r}", hint=_GOAL_HINT)
+            raise UsageError(f"invalid autoscaling goal {quote_briefly(option)}", hint=_GOAL_HINT)
     goal = Goal(**fields)
     if goal.max_workers and goal.max_workers < goal.min_workers:
         raise UsageError(
@@ -164,9 +171,9 @@ def format_goal(goal: Goal | None) -> str:
 
 def _worker_count(value: Any) -> Any:
     """Parse `--nproc-per-node` as a number, or as a device type that torch validates later."""
-    if isinstance(value, str) and value.strip().isalpha():
+    if isinstance(value, str) and value.isalpha():
         return _lowercase(value)
-    return convert(value, PositiveInt)
+    return convert(value, Annotated[int, _integer(1, MAX_PROCESSES_PER_NODE)])
 
 
 def _optional_step(value: Any) -> Any:
@@ -174,7 +181,7 @@ def _optional_step(value: Any) -> Any:
 
 
 def _duration(value: Any) -> float:
-    text = str(value).strip()
+    text = str(value)
     if text in ("0", "0.0"):
         return 0.0
     if match := re.fullmatch(r"(\d+(?:\.\d+)?)([smhd])", text):
@@ -200,27 +207,27 @@ def _scaling_goal(value: Any) -> str:
 
 
 def _steps(value: Any) -> str:
-    return "" if value == "" else str(StepRanges.parse(_stripped(value)))
+    return "" if value == "" else str(StepRanges.parse(str(value)))
 
 
 def _host_source(value: Any) -> str:
     return str(source_of(convert(value, str))) if value else ""
 
 
-def _without_file_scheme(value: Any) -> str:
-    return str.removeprefix(value, "file://")
+def _local_path(value: Any) -> str:
+    return parse_path(convert(value, str))
+
+
+def _path_or_url(value: Any) -> str:
+    return parse_path(convert(value, str), allow_url=True)
 
 
 def _comma_separated(value: Any) -> str:
     return ",".join(split_list(value))
 
 
-def _stripped(value: Any) -> str:
-    return str(value).strip()
-
-
 def _lowercase(value: Any) -> str:
-    return _stripped(value).lower()
+    return str(value).lower()
 
 
 def _integer(minimum: int, maximum: int = _MAX_INT) -> Meta:
@@ -247,6 +254,9 @@ OptionalStep = Annotated[
     int | None, Meta(description="the step of a checkpoint, which is at least 1"), _optional_step
 ]
 Port = Annotated[int, _integer(0, MAX_PORT)]
+SlotCount = Annotated[int, _integer(0, MAX_SLOTS)]
+ProcessCount = Annotated[int, _integer(0, MAX_PROCESSES_PER_NODE)]
+ThreadCount = Annotated[int, _integer(0, MAX_THREADS)]
 NonNegativeFloat = Annotated[float, Meta(ge=0, le=_MAX_FLOAT, description="a number of at least 0")]
 PositiveFloat = Annotated[float, Meta(gt=0, le=_MAX_FLOAT, description="a number above 0")]
 Duration = Annotated[float, Meta(description="a duration such as 30s, 10m, 2h or 1d"), _duration]
@@ -254,7 +264,10 @@ Duration = Annotated[float, Meta(description="a duration such as 30s, 10m, 2h or
 JobName = Annotated[str, _name(MAX_NAME)]
 NodeName = Annotated[str, _name(MAX_NODE_NAME_LENGTH)]
 Names = Annotated[str, Meta(description="a list of names"), _comma_separated]
-Directory = Annotated[str, Meta(description="a path or a URL"), _without_file_scheme]
+# Text whose surrounding whitespace has a meaning, such as a password that another program checks.
+Verbatim = Annotated[str, Meta(description="a string")]
+LocalPath = Annotated[str, Meta(description="a path"), _local_path]
+Directory = Annotated[str, Meta(description="a path or a URL"), _path_or_url]
 HttpUrl = Annotated[str, _matching(r"|https?://.+", "a URL that starts with http:// or https://")]
 Labels = Annotated[str, Meta(description="a list of KEY=VALUE"), _labels]
 DiscoverySource = Annotated[str, Meta(description="script:PATH or file:PATH"), _host_source]
@@ -277,14 +290,16 @@ NodeRange = Annotated[
     NodeSpan,
     Meta(
         description=(
-            "a number of nodes, a list such as 1,2,4, or MIN:MAX[:STEP] with 1 <= MIN <= MAX and "
-            "STEP >= 1"
+            "a number of nodes, a list such as 1,2,4, or MIN:MAX[:STEP] with "
+            f"1 <= MIN <= MAX <= {MAX_NODES} and STEP >= 1"
         )
     ),
     _node_span,
 ]
 WorkerCount = Annotated[
-    int | str, Meta(description="a positive integer, auto, cpu, gpu or xpu"), _worker_count
+    int | str,
+    Meta(description=f"an integer from 1 to {MAX_PROCESSES_PER_NODE}, auto, cpu, gpu or xpu"),
+    _worker_count,
 ]
 Streams = Annotated[
     str,
@@ -292,17 +307,17 @@ Streams = Annotated[
         r"[0-3]?|\d+:[0-3](,\d+:[0-3])*",
         "0, 1, 2 or 3, or a list of LOCAL_RANK:VALUE such as 0:1,1:3",
     ),
-    _stripped,
+    str,
 ]
 LocalRanks = Annotated[
-    str, _matching(r"(\d+(\s*,\s*\d+)*)?", "a list of local ranks such as 0,1"), _stripped
+    str, _matching(r"(\d+(\s*,\s*\d+)*)?", "a list of local ranks such as 0,1"), str
 ]
 KeyValues = Annotated[
     str,
     _matching(
         r"(\s*[^=,\s][^=,]*=\s*[^,\s][^,]*(,|$))*", "a list of KEY=VALUE, separated by commas"
     ),
-    _stripped,
+    str,
 ]
 SignalNames = Annotated[
     str,

@@ -14,11 +14,15 @@ from pathlib import Path
 import msgspec
 
 from reknit._utils.errors import ControlPlaneUnreachable, UsageError
+from reknit._utils.formats import check_format
+from reknit._utils.non_utf8_text import from_json
 from reknit.bus.bus import Bus
 from reknit.config.child_process_env import Endpoint
-from reknit.config.home import ControlDirectory, Home, JobDirectory, read_endpoint
+from reknit.config.home import ControlDirectory, Home, JobDirectory
 from reknit.config.hosts import join
+from reknit.config.paths import parse_path
 from reknit.config.settings import masked
+from reknit.config.text_files import read_text
 from reknit.security.key_file import read_key
 
 from .embedded_broker import CREDENTIALS_FILE, Broker
@@ -37,7 +41,7 @@ def parse_endpoint(nats: str, replicas: int = 0) -> Endpoint:
     With addresses, `REKNIT_NATS_SYSTEM_PASSWORD` adds the login of the broker's system account.
     """
     if nats.startswith("@") or nats.endswith(".json"):
-        endpoint = _endpoint_in_file(Path(nats.removeprefix("@")))
+        endpoint = _endpoint_in_file(Path(parse_path(nats.removeprefix("@"))))
         return msgspec.structs.replace(endpoint, replicas=replicas or endpoint.replicas)
 
     # An invalid part can be a fragment of a password, so errors mask the whole value.
@@ -92,22 +96,13 @@ def _parse_addresses(nats: str) -> tuple[list[str], set[tuple[str, str]]]:
 
 
 def _endpoint_in_file(file: Path) -> Endpoint:
-    if not file.exists():
-        raise UsageError(
-            f"{file} does not exist",
-            hint="set --nats to a broker's address, or to the endpoint.json in a job's directory",
-        )
-    try:
-        has_credentials = b'"credentials"' in file.read_bytes()
-    except OSError:
-        has_credentials = False
-    if not has_credentials:
-        if endpoint := read_endpoint(file):
-            return endpoint
-        raise UsageError(
-            f"{file} is not an endpoint file",
-            hint="set --nats to the endpoint.json in a job's directory",
-        )
+    hint = "set --nats to a broker's address, or to the endpoint.json in a job's directory"
+    data = read_text(file, "the endpoint file", hint).encode()
+    if b'"credentials"' not in data:
+        try:
+            return from_json(check_format(data, file), Endpoint)
+        except ValueError as error:
+            raise UsageError(f"{file} is not an endpoint file: {error}", hint=hint) from error
 
     if file.stat().st_mode & 0o007:
         raise UsageError(

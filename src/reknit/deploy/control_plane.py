@@ -21,7 +21,7 @@ from reknit._utils import output, state_files
 from reknit._utils.atomic_file import own_directory
 from reknit._utils.background_tasks import Tasks, until_next_period, wait_for_event
 from reknit._utils.background_writer import BackgroundWriter
-from reknit._utils.errors import ControlPlaneUnreachable, ReknitError
+from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, UsageError
 from reknit._utils.processes import with_parent_death_signal
 from reknit.bus.bus import Bus
 from reknit.bus.service import JOB
@@ -37,6 +37,7 @@ from reknit.config.hosts import join
 from reknit.config.resolve import MONITOR_PORT_FILE, SECRET_ENV
 from reknit.config.settings import NodeSettings
 from reknit.config.sockets import loopback
+from reknit.config.text_files import read_text
 from reknit.security.dashboard_token import TOKEN_FILE, view_token
 
 from .broker_lookup import LOCK_TIMEOUT, READ_ONLY_HOLDER, READER_TIMEOUT
@@ -455,8 +456,8 @@ def read_dashboard_message(
 def read_token(file: Path) -> str | None:
     """Return the dashboard's access token, or None if its file is empty or cannot be read."""
     try:
-        return file.read_text(encoding="utf-8").strip() or None
-    except (OSError, UnicodeDecodeError):
+        return read_text(file, "the token file").strip() or None
+    except UsageError:
         return None
 
 

@@ -15,6 +15,8 @@ from subprocess import DEVNULL, PIPE
 from reknit._utils.errors import UsageError
 from reknit.checkpoint.storage import in_thread
 from reknit.config.hosts import HostSource, parse_host_list
+from reknit.config.limits import MAX_FILE_BYTES
+from reknit.config.text_files import decode_text, read_text
 from reknit.deploy.control_plane import Notify
 from reknit.deploy.local_addresses import is_loopback
 from reknit.events import ListedHost
@@ -25,7 +27,6 @@ _RESOLVE_TIMEOUT = 5.0  # The system resolver's own timeout can be 30 seconds.
 _CONCURRENT_LOOKUPS = 32
 _STDOUT, _STDERR = 1, 2
 _REFRESH_PER_POLL = 4  # The number of known names that each poll resolves again.
-_MAX_BYTES = 4 << 20
 _WHOLE_LIST = ""  # The subject of a problem that concerns the list instead of one host.
 
 
@@ -119,35 +120,16 @@ def _slots(hosts: Sequence[ListedHost]) -> dict[str, int]:
 
 async def read(source: HostSource, timeout: float = 10.0) -> dict[str, int]:
     """Return each host's workers, or raise `UsageError`. `timeout` applies only to a script."""
+    if source.kind == "file":
+        hint = "the file must contain one HOST or HOST:SLOTS per line"
+        # Its file system may hang.
+        text = await in_thread(read_text, Path(source.path), "the host list", hint)
     try:
         if source.kind == "script":
-            data = await _run_script(source.path, timeout)
-        else:
-            data = await in_thread(_read_file, source.path)  # Its file system may hang.
-        if len(data) > _MAX_BYTES:
-            raise UsageError(
-                f"the host list is larger than {_MAX_BYTES >> 20} MiB",
-                hint="list only one HOST or HOST:SLOTS per line",
-            )
-        return parse_host_list(data.decode())
-    except UnicodeDecodeError as error:
-        raise UsageError(
-            f"{source}: the host list is not valid text: {error.reason} at byte {error.start}",
-            hint="use UTF-8",
-        ) from error
+            text = decode_text(await _run_script(source.path, timeout), "the host list")
+        return parse_host_list(text)
     except UsageError as error:
         raise UsageError(f"{source}: {error}", hint=error.hint) from error
-
-
-def _read_file(path: str) -> bytes:
-    try:
-        with Path(path).open("rb") as file:
-            return file.read(_MAX_BYTES + 1)
-    except OSError as error:
-        raise UsageError(
-            f"the host file cannot be read: {error.strerror}",
-            hint="the file must contain one HOST or HOST:SLOTS per line",
-        ) from error
 
 
 class _Script(asyncio.SubprocessProtocol):
@@ -159,7 +141,7 @@ class _Script(asyncio.SubprocessProtocol):
         self.closed = asyncio.Event()  # The script has exited, and no child holds its pipes.
 
     def pipe_data_received(self, fd: int, data: bytes) -> None:
-        if len(self.output[fd]) <= _MAX_BYTES:
+        if len(self.output[fd]) <= MAX_FILE_BYTES:
             self.output[fd] += data
 
     def process_exited(self) -> None:

@@ -58,7 +58,7 @@ class PreemptionWatcher:
                 hint=f"use an http:// or https:// URL, or one of {', '.join(CLOUDS)}",
             )
         self._urls = CLOUDS.get(url, (url,)) if url else ()
-        self._file = Path(file).expanduser().absolute() if file else None
+        self._file = Path(file).absolute() if file else None
         if self._file and self._file.exists():
             raise UsageError(
                 f"the preemption file {self._file} already exists",

@@ -14,6 +14,7 @@ import os
 import shutil
 import subprocess
 import sys
+import tempfile
 import traceback
 import zipfile
 from collections.abc import Mapping
@@ -26,7 +27,9 @@ import msgspec
 from reknit._utils import memfd, output
 from reknit._utils.errors import UsageError
 from reknit._utils.formatting import exception_line, format_count
+from reknit.config.resolve import parse_setting
 from reknit.config.settings import Settings
+from reknit.config.text_files import read_text
 
 _TRANSPORT_CHECK_TIMEOUT = 60.0
 _MAX_WORKERS_PER_CORE = 4  # Tests often oversubscribe a little.
@@ -155,7 +158,7 @@ def apply_accelerate_config(settings: Settings) -> Settings:
             )
         return settings
 
-    path = default if choice == "default" else Path(choice).expanduser()
+    path = default if choice == "default" else Path(choice)
     config = _read_accelerate_config(path)
     os.environ.update(config.environment)
     # The job must not be smaller than the user expects.
@@ -169,7 +172,9 @@ def apply_accelerate_config(settings: Settings) -> Settings:
         return settings
     if config.processes_per_machine is None:
         raise UsageError(f"{path} does not set num_processes", hint="add --nproc-per-node")
-    return settings.with_value("nproc_per_node", config.processes_per_machine, f"file {path}")
+    source = f"file {path}"
+    workers = parse_setting("nproc_per_node", config.processes_per_machine, source)
+    return settings.with_value("nproc_per_node", workers, source)
 
 
 def default_file(environment: Mapping[str, str]) -> Path:
@@ -181,19 +186,20 @@ def default_file(environment: Mapping[str, str]) -> Path:
 
 
 def _read_accelerate_config(path: Path) -> AccelerateConfig:
-    if not os.access(path, os.R_OK):
-        raise UsageError(
-            f"Accelerate's configuration file {path} does not exist or is not readable",
-            hint="create it with `accelerate config`; each node needs the file",
-        )
+    hint = "create it with `accelerate config`; each node needs the file"
+    text = read_text(path, "Accelerate's configuration", hint)
     # The result has its own file, because libraries print to stdout when they are imported.
     fd = memfd.create("accelerate-config")
-    with os.fdopen(fd, "rb") as result:
+    with os.fdopen(fd, "rb") as result, tempfile.TemporaryDirectory() as directory:
+        # Accelerate refuses JSON with a byte-order mark, and selects the format by the name.
+        copy = Path(directory, path.name)
+        copy.write_text(text, encoding="utf-8")
         module = "reknit.worker.integrations.accelerate_config"
-        reader = _run_python("-m", module, str(path), f"/proc/self/fd/{fd}", pass_fds=(fd,))
+        reader = _run_python("-m", module, str(copy), f"/proc/self/fd/{fd}", pass_fds=(fd,))
         if reader.returncode:
+            cause = exception_line(reader.stderr.replace(str(copy), str(path)))
             raise UsageError(
-                f"failed to read {path} with Accelerate: {exception_line(reader.stderr)}",
+                f"failed to read {path} with Accelerate: {cause}",
                 hint=f"check that `accelerate launch --config_file {path}` works in this Python "
                 "environment",
             )

@@ -268,7 +268,7 @@ def take_secret(settings: Settings) -> str:
     """Return the user's shared secret, if any, and hide `REKNIT_SECRET` from child processes."""
     os.environ.pop("REKNIT_SECRET", None)
     file = settings.control.secret_file
-    return read_secret(Path(file)) if file else settings.control.secret.strip()
+    return read_secret(Path(file)) if file else settings.control.secret
 
 
 def job_secret(settings: Settings, secret: str, directory: JobDirectory, key: Key | None) -> str:
@@ -327,7 +327,7 @@ def agent_context(
         node=node,
         secret=launch.secret,
         host=host,
-        data_dir=str(Path(settings.data_dir or directory.home / "data").expanduser().absolute()),
+        data_dir=str(Path(settings.data_dir or directory.home / "data").absolute()),
         nproc=count_node_workers(run, launch.spec.nproc_per_node),
         script=script.typed,
         args=script.args,

@@ -140,10 +140,7 @@ def usable_home(home: Home) -> Home:
 
 def check_data_dir(directory: str) -> None:
     """Raise `UsageError` unless the data cache can use this local directory."""
-    fault: str | None = "it is a URL, not a local path"
-    if not is_address(directory):
-        fault = probe_directory(Path(directory).expanduser().absolute(), ".")
-    if fault:
+    if fault := probe_directory(Path(directory).absolute(), "."):
         raise UsageError(
             f"cannot cache data in {directory}: {fault}",
             hint="set --data-dir to a local directory, or omit the flag to use the default "

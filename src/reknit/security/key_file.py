@@ -22,7 +22,8 @@ import msgspec
 from reknit._utils import memfd
 from reknit._utils.background_writer import BackgroundWriter
 from reknit._utils.errors import MALFORMED, Unauthorized, UsageError
-from reknit._utils.formats import FIRST_FORMAT, NewerFormat, check_format
+from reknit._utils.formats import FIRST_FORMAT, check_format
+from reknit.config.text_files import read_text
 
 # The role of a credentials file. The `agent` role also lets the node's workers connect with the
 # worker role.
@@ -48,7 +49,6 @@ USER = 20 << 3
 DAY = 86_400
 MAX_DAYS = 3650  # The longest validity of a certificate.
 _WARN_DAYS = 30
-_MAX_FILE_BYTES = 1 << 16
 # Seconds to wait for a reread. This is short, because the waiting event loop also sends heartbeats.
 _REREAD_TIMEOUT = 0.25
 
@@ -200,23 +200,24 @@ def read_key(path: str, *, wait: bool = True) -> Key:
 
 def _load(path: str) -> None:
     """Validate a file and store it in `_last_read`. Raise only if it has no earlier entry."""
+    hint = (
+        "create one with `reknit secure node NAME` on the broker's machine, copy it here and pass "
+        "it to --nats"
+    )
     try:
-        with Path(path).open("rb") as file:
-            key = msgspec.json.decode(check_format(file.read(_MAX_FILE_BYTES), path), type=Key)
+        data = read_text(Path(path), "the credentials file", hint).encode()
+        key = msgspec.json.decode(check_format(data, path), type=Key)
         for credentials in key.credentials:
             tls_context(credentials.identity, credentials.authority)
         _last_read[path] = key
-    except NewerFormat:
+    except UsageError:
         if path not in _last_read:
             raise
     except (OSError, *MALFORMED) as error:
         if path not in _last_read:
             raise UsageError(
                 f"failed to read the credentials file {path}: {getattr(error, 'strerror', error)}",
-                hint=(
-                    "create one with `reknit secure node NAME` on the broker's machine, copy it "
-                    "here and pass it to --nats"
-                ),
+                hint=hint,
             ) from None
 
 

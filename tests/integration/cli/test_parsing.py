@@ -54,7 +54,7 @@ def rejected(*args: str, code: int = 2) -> str:
         (["broken.py"], "def broken("),
         (
             ["--nnodes", "3:2", "fine.py"],
-            "MIN:MAX[:STEP] with 1 <= MIN <= MAX and STEP >= 1, not '3:2' (from flag --nnodes)",
+            "with 1 <= MIN <= MAX <= 100000 and STEP >= 1, not '3:2' (from flag --nnodes)",
         ),
         (["--nnodes", "2:8:0", "fine.py"], "nnodes must be a number of nodes"),
         (
@@ -78,11 +78,11 @@ def rejected(*args: str, code: int = 2) -> str:
         ),
         (
             ["--slots", "x", "fine.py"],
-            "slots must be an integer from 0 to 2147483647, not 'x' (from flag --slots)",
+            "slots must be an integer from 0 to 65536, not 'x' (from flag --slots)",
         ),
-        (["--slots", "99999999999", "fine.py"], "slots must be an integer from 0 to 2147483647"),
+        (["--slots", "99999999999", "fine.py"], "slots must be an integer from 0 to 65536"),
         (["--grace", "soon", "fine.py"], "grace must be a number of at least 0, not 'soon'"),
-        (["--slots", "-1", "fine.py"], "slots must be an integer from 0 to 2147483647"),
+        (["--slots", "-1", "fine.py"], "slots must be an integer from 0 to 65536"),
         (["--stuck-after", "-1", "fine.py"], "stuck_after must be a number of at least 0"),
         (["--job", "a.b", "fine.py"], "job must be a name of at most 64"),
         (["--node", "a b", "fine.py"], "node must be a name of at most 56"),
@@ -96,7 +96,7 @@ def rejected(*args: str, code: int = 2) -> str:
             ["--nats", "nats://u:secret@h:99999", "fine.py"],
             "invalid broker address 'nats://********@h:99999'",
         ),
-        (["--nats", "none.json", "fine.py"], "none.json does not exist"),
+        (["--nats", "none.json", "fine.py"], "none.json: No such file"),
         (["--nats", "h:1", "--standalone", "fine.py"], "cannot be combined"),
         (["--ring", "--tf-config", "fine.py"], "--tf-config can be used only in restart mode"),
         (["--spares=2", "fine.py"], "--spares can be used only in ring mode"),
@@ -359,5 +359,5 @@ def test_run_leaves_no_job_when_broker_is_invalid(tmp_path: Path) -> None:
     """`--rdzv-id` creates the job's directory before the broker is located."""
     (tmp_path / "fine.py").write_text("pass\n")
     error = rejected("run", "--rdzv-id", "trial", "--nats", "missing.json", "fine.py")
-    assert "missing.json does not exist" in error
+    assert "missing.json: No such file" in error
     assert not list((tmp_path / "home" / "jobs").iterdir())

@@ -173,7 +173,7 @@ def test_hosts_are_read_from_file(tmp_path: Path) -> None:
             "exited with code 3: no route to the API",
         ),
         ("kill -9 $$", "killed by SIGKILL"),
-        ("printf 'n1\\377'", "not valid text"),
+        ("printf 'n1\\377'", "not UTF-8 text"),
         ("echo n1:many", "line 1"),
         ("true", "empty"),
     ],
@@ -185,15 +185,20 @@ def test_script_failure_is_reported(tmp_path: Path, body: str, why: str) -> None
     assert caught.value.hint
 
 
+def test_host_list_may_start_with_a_byte_order_mark(tmp_path: Path) -> None:
+    assert asyncio.run(read(listing(tmp_path, "\ufeffn1:2\r\n"))) == {"n1": 2}
+    assert asyncio.run(read(script(tmp_path, r"printf '\357\273\277n1:2'"))) == {"n1": 2}
+
+
 def test_unusable_source_is_reported(tmp_path: Path) -> None:
     plain = listing(tmp_path, "n1\n")
     with pytest.raises(UsageError, match="cannot be run: Permission denied"):
         asyncio.run(read(HostSource("script", plain.path)))
     with pytest.raises(UsageError, match="cannot be run: No such file"):
         asyncio.run(read(HostSource("script", str(tmp_path / "none"))))
-    with pytest.raises(UsageError, match="cannot be read: No such file"):
+    with pytest.raises(UsageError, match=r"failed to read the host list .*: No such file"):
         asyncio.run(read(HostSource("file", str(tmp_path / "none"))))
-    with pytest.raises(UsageError, match="cannot be read: Is a directory"):
+    with pytest.raises(UsageError, match=r"failed to read the host list .*: Is a directory"):
         asyncio.run(read(HostSource("file", str(tmp_path))))
 
 

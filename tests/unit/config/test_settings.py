@@ -97,7 +97,7 @@ def test_reknit_variable_overrides_torchrun_variable(tmp_path: Path) -> None:
         ("slots = ", "is not valid TOML", ""),
         (
             "slots = 'many'",
-            "slots must be an integer from 0 to 2147483647, not 'many' (from file",
+            "slots must be an integer from 0 to 65536, not 'many' (from file",
             "micro-batches per training step",
         ),
         ("slots = true", "slots must be an integer", ""),

@@ -23,10 +23,10 @@ async def test_signal_without_a_name_is_reported_by_number(tmp_path: Path) -> No
 async def test_slow_host_file_does_not_block_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     loop_has_run = threading.Event()
 
-    def read_slowly(_path: str) -> bytes:
+    def read_slowly(*_arguments: object) -> str:
         assert loop_has_run.wait(TIMEOUT)
-        return b"a:2"
+        return "a:2"
 
-    monkeypatch.setattr("reknit.launcher.host_list_watcher._read_file", read_slowly)
+    monkeypatch.setattr("reknit.launcher.host_list_watcher.read_text", read_slowly)
     asyncio.get_running_loop().call_soon(loop_has_run.set)
     assert await read(HostSource(kind="file", path="hosts")) == {"a": 2}

@@ -1,0 +1,38 @@
+"""Reads the small text files that users write or copy, such as settings, host lists and secrets."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from reknit._utils.errors import UsageError
+
+from .limits import MAX_FILE_BYTES
+
+
+def read_text(file: Path, description: str, hint: str = "") -> str:
+    """Return the text of a file, as `decode_text` does. `hint` applies if it cannot be opened."""
+    subject = f"{description} {file}"
+    try:
+        with file.open("rb") as stream:
+            data = stream.read(MAX_FILE_BYTES + 1)
+    except OSError as error:
+        raise UsageError(f"failed to read {subject}: {error.strerror}", hint=hint) from error
+    return decode_text(data, subject)
+
+
+def decode_text(data: bytes, subject: str) -> str:
+    """Return UTF-8 text with Unix line ends and no byte-order mark, or raise `UsageError`."""
+    if len(data) > MAX_FILE_BYTES:
+        raise UsageError(
+            f"{subject} is larger than the limit of {MAX_FILE_BYTES >> 20} MiB",
+            hint="check that this is the intended file",
+        )
+    try:
+        text = data.decode("utf-8-sig")
+    except UnicodeDecodeError as error:
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise UsageError(
+            f"{subject} is not UTF-8 text: line {line} has the byte {error.object[error.start]:#x}",
+            hint="save the text as UTF-8",
+        ) from error
+    return text.replace("\r\n", "\n").replace("\r", "\n")
