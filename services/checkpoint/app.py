@@ -58,7 +58,7 @@ def main() -> None:
         ),
         initial=CheckpointState,
         decide=decide,
-        areas=("job", "checkpoint", "worker.diverged"),
+        areas=("job", "checkpoint"),
         act=act,
         is_quiet=lambda _state: True,
     )
@@ -184,7 +184,7 @@ def _apply_retention(
 ) -> dict[str, str]:
     # The ranks save when they stop for a rollback, which must not make its target expire.
     targets = {request.rollback_to for request in catalog.history.pending}
-    for step in catalog.good_steps:
+    if catalog.committed and (step := catalog.committed.good_step) is not None:
         lineage = readable_manifests(candidates(listed, RunSelection(resume_from=run)))
         if target := latest_up_to(lineage, step):
             targets.add(target.step)

@@ -23,7 +23,6 @@ from reknit.events import (
     JobFinished,
     JobSubmitted,
     MilestoneReached,
-    WorkerDiverged,
 )
 from reknit.job.run import history, lifecycle
 
@@ -37,14 +36,12 @@ class Catalog:
         committed: The latest commit.
         failed: The latest failure since then.
         history: The run's history, whose pending rollbacks need their checkpoints.
-        good_steps: For each failed audit, the step to which the user may want to return.
     """
 
     kept: tuple[str, ...] = ()
     committed: CheckpointCommitted | None = None
     failed: CheckpointFailed | None = None
     history: History = dataclasses.field(default_factory=History)
-    good_steps: tuple[int, ...] = ()
 
     def is_abandoned(self, checkpoint: str, step: int) -> bool:
         """Return whether a checkpoint of this run that has no manifest is no longer needed.
@@ -132,8 +129,6 @@ class CheckpointState:
                 if catalog.failed is None or catalog.failed.checkpoint != checkpoint:
                     catalog = replace(catalog, failed=event)
                     self.needs_cleanup = True
-            case WorkerDiverged() if event.unverified_steps:
-                catalog = replace(catalog, good_steps=(*catalog.good_steps, event.good_step))
             case CheckpointDeleted():
                 kept = tuple(other for other in catalog.kept if other != event.checkpoint)
                 catalog = replace(catalog, kept=kept)

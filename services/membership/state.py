@@ -27,6 +27,7 @@ from reknit.events import (
     RunConfiguration,
     RunEndRequested,
     RunRemembered,
+    WorkerDiverged,
     WorkerFinished,
     WorkerStarted,
     WorldChanged,
@@ -262,6 +263,7 @@ class LogState(Struct):
     workers: dict[str, Worker] = {}  # The latest accepted incarnations, even if they have ended.
     endings: dict[WorkerIncarnation, Termination] = {}
     completions: list[WorkerFinished] = []  # After the last step, the run only shuts down.
+    suspect: WorkerDiverged | None = None  # Until a rollback has undone the steps that it names.
     leasing_workers: set[WorkerIncarnation] = set()
     failures: list[Failure] = []
     ring_attempt: RingAttempt | None = None

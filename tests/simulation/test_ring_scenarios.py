@@ -319,11 +319,52 @@ def test_repair_sends_only_the_tensor_that_differs(seed: int) -> None:
     assert [worker.received_tensors for worker in run.workers] == [0, 1, 0]
 
 
-def test_flip_in_a_frozen_base_is_repaired_at_its_next_comparison(seed: int) -> None:
-    run = Run(seed, has_base=True).after(5, "b", lambda worker: setattr(worker, "base", 3)).play()
+def flip_base(worker: Worker) -> None:
+    worker.base = 3
+
+
+def test_flip_in_a_frozen_base_is_rolled_back_at_its_next_comparison(seed: int) -> None:
+    run = Run(seed, has_base=True).after(5, "b", flip_base).play()
     (event,) = run.events(WorkerDiverged)
     assert (event.worker, event.step, event.unverified_steps) == ("b", 6, 1)
-    assert [worker.base for worker in run.workers] == [1] * 3
+    assert run.outcomes[:3] == ["restarted", "Diverged", "restarted"]
+    assert run.restored == [0, 3]
+
+
+@pytest.mark.parametrize(("max_active", "step"), [(2, 5), (3, 4)])
+def test_flip_in_a_base_that_no_step_has_used_needs_no_rollback(
+    seed: int, max_active: int, step: int
+) -> None:
+    run = Run(seed, has_base=True, max_active=max_active).after(step, "c", flip_base).play()
+    assert (run.restored, [worker.base for worker in run.workers]) == ([0], [1] * 3)
+
+
+@pytest.mark.parametrize("step", [5, 6, 8])
+def test_single_worker_rolls_back_a_flip_in_its_base(seed: int, step: int) -> None:
+    run = Run(seed, size=1, has_base=True).after(step, "a", flip_base).play()
+    assert (run.outcomes, run.workers[1].base) == (["restarted", FINISHED], 1)
+    assert run.restored == [0, 6 if step == 8 else 3]
+
+
+def test_joiner_that_has_copied_a_flipped_base_does_not_confirm_it(seed: int) -> None:
+    run = Run(seed, size=1, has_base=True).after(3, "a", join).after(3, "a", wait_for_generation)
+    run.after(4, "a", flip_base).play()
+    assert {worker.base for worker in run.workers if worker.outcome == FINISHED} == {1}
+
+
+def test_small_change_of_the_base_on_all_workers_needs_no_rollback(seed: int) -> None:
+    run = Run(seed, size=2, has_base=True).after(5, "ab", flip_base).play()
+    assert (run.outcomes, diverged(run)) == ([FINISHED] * 2, [])
+
+
+@pytest.mark.parametrize("fault", [Worker.kill, Worker.reset_link, Worker.freeze])
+def test_rollback_survives_a_fault_at_any_moment(fault: Action, exhaustive: bool) -> None:
+    for moments in range(1, 110, 1 if exhaustive else 13):
+        run = Run(0, size=4, steps=5).after(4, "a", make_faulty)
+        run.after(4, "a", delayed(moments, fault)).play()
+        if any(event.unverified_steps for event in run.events(WorkerDiverged)):
+            assert run.restored[1:], moments
+            assert max(run.restored) <= 3, moments
 
 
 def test_several_flips_are_repaired(seed: int) -> None:
@@ -434,7 +475,7 @@ def test_flip_is_not_noticed_without_verification() -> None:
 def test_faulty_joiner_is_evicted_before_its_gradient_counts(seed: int, size: int) -> None:
     run = Run(seed, size).after(1, "a", join_faulty)
     run.after(1, "a", wait_for_generation).play()
-    assert run.outcomes == [FINISHED] * size + ["RefusedByJob"]
+    assert (run.outcomes, run.restored) == ([FINISHED] * size + ["RefusedByJob"], [0])
 
 
 def test_faulty_successor_of_the_last_worker_is_evicted(seed: int) -> None:
@@ -472,7 +513,8 @@ def test_recovery_causes_an_audit_only_if_an_owner_is_a_new_process(
 def test_audit_evicts_a_member_that_has_become_faulty(seed: int) -> None:
     run = Run(seed).after(4, "a", make_faulty).play()
     assert diverged(run) == [("a", "gradient", 4)]
-    assert run.outcomes == ["RefusedByJob", FINISHED, FINISHED]
+    assert run.outcomes[:3] == ["RefusedByJob", "restarted", "restarted"]
+    assert run.restored == [0, 3]
     assert run.events(WorkerDiverged)[0].unverified_steps == 1, "step 2 was audited, but not step 3"
     assert not run.events(JobInexact)
 

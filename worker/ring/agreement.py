@@ -345,6 +345,13 @@ class Attempt(NamedTuple):
     is_finite: bool = True
 
 
+class Rollback(NamedTuple):
+    """The decision that all members restart from a saved state, because theirs is suspect."""
+
+    good_step: int  # The state has at most this many steps.
+    reason: str
+
+
 class Report(msgspec.Struct, kw_only=True, omit_defaults=True):
     """What a member states about itself in a handshake."""
 
@@ -357,6 +364,8 @@ class Report(msgspec.Struct, kw_only=True, omit_defaults=True):
     is_main: bool = False  # An earlier handshake has made it the main process of a Trainer.
     claims_main: bool = False  # It is joining, and was the main process in its script's setup.
     entry_step: int = 0  # The step since which its script has run every step.
+    latest_contribution: int = -1  # The latest committed step that includes its gradients.
+    rollback: Rollback | None = None  # One that a broken link has interrupted.
 
     voted_chain: int | None = None  # The chain after `position.step`, if it holds that sum.
     has_computed: bool = False
@@ -367,6 +376,7 @@ class Report(msgspec.Struct, kw_only=True, omit_defaults=True):
     initial_digest: int = 0  # Of its untrained state, until its script starts a step.
 
     digests: Digests | None = None  # Set after a proposal, and at the end.
+    flipped: str = ""  # The frozen parameters whose changes resemble a flipped bit.
     is_verified: bool = True  # False if its weights are a copy that was not compared since.
     is_proven: bool = True  # False if it has joined, and has not passed an audit since.
     is_exact: bool = True  # It expects the gradients of all workers to be bitwise identical.
@@ -381,6 +391,12 @@ class Report(msgspec.Struct, kw_only=True, omit_defaults=True):
     def has_left_loop(self) -> bool:
         """Whether its script has left the training loop although steps remain."""
         return self.activity == "end" and not self.position.is_at_end
+
+    def suspect_steps(self, unverified_since: int) -> int:
+        """Return how many of the latest committed steps a fault of this member may have reached."""
+        if self.latest_contribution < unverified_since:
+            return 0
+        return self.position.step - max(unverified_since, self.entry_step)
 
 
 def restorer(reports: Sequence[Report]) -> Report:
@@ -467,7 +483,7 @@ class Mismatch(NamedTuple):
     quantity: Literal["weights", "state", "data", "gradient"]
     digest: int
     expected: int
-    attribution: Literal["majority", "script"] = "majority"
+    attribution: Literal["majority", "script", "checksum"] = "majority"
     unverified_steps: int = 0  # How many of the latest committed steps it may have affected.
 
 
@@ -485,21 +501,20 @@ def outvoted(reports: Sequence[Report]) -> dict[str, Mismatch]:
     own_weights = {name: own.weights for name, own in digests.items()}
     weights, by_seniority = _prevailing("weights", own_weights, reports)
     correct = next(own for own in digests.values() if own.weights == weights)
-    position = reports[0].position
     independent = [digests[report.worker].weights for report in reports if report.is_verified]
-    for worker, own in digests.items():
+    for report, (worker, own) in zip(reports, digests.items(), strict=True):
         if own.weights != weights:
             is_widespread = _differing_bytes(own.sketch, correct.sketch) >= _SCRIPT_THRESHOLD
             # Faulty memory does not flip the same bit in two workers.
             by_script = by_seniority or is_widespread or independent.count(own.weights) > 1
             # Unlike the other weights, the frozen base may have differed in earlier steps too.
-            first = position.step if own.base == correct.base else position.base_unverified_since
+            suspect_steps = report.suspect_steps(report.position.base_unverified_since)
             mismatches[worker] = Mismatch(
                 "weights",
                 own.weights,
                 weights,
                 "script" if by_script else "majority",
-                position.step - first,
+                0 if own.base == correct.base else suspect_steps,
             )
 
     states = {name: own.optimizer for name, own in digests.items() if name not in mismatches}
@@ -515,6 +530,17 @@ def outvoted(reports: Sequence[Report]) -> dict[str, Mismatch]:
                 "state", state, expected, "script" if by_seniority else "majority"
             )
     return mismatches
+
+
+def unconfirmed_flip(reports: Sequence[Report]) -> Report | None:
+    """Return a holder that has seen a flip in the common base, which its peers have only copied.
+
+    If two members have made the same change independently, the script is the cause.
+    """
+    have_all_hashed = all(report.digests is not None for report in reports)
+    if not have_all_hashed or sum(report.is_verified for report in reports) > 1:
+        return None
+    return next((report for report in reports if report.flipped), None)
 
 
 def _prevailing(

@@ -34,7 +34,6 @@ from reknit.worker.process.failure import (
 )
 from reknit.worker.state.api import State, enter_ring_mode
 
-from .agreement import Diverged
 from .data.batches import Collate
 from .data.inputs import batches_of, resolve_eval_inputs
 from .evaluation import Evaluator
@@ -608,15 +607,12 @@ class Session:
             self.bus.start(timeout=current_session.BROKER_TIMEOUT)
 
     def handle_failure(self, error: BaseException) -> None:
-        """Publish the script's exception once, and discard the state if it has diverged."""
+        """Publish the script's exception once."""
         if self._reported_error is error:
             return
         self._reported_error = error
         job = self.job
         slot, samples = (None, ()) if self.loop is None else self.loop.failure_context
-        if self.loop is not None and isinstance(error, Diverged):
-            # Unlike checkpoints, snapshots were not compared in full.
-            self.loop.core.saving.delete_snapshots()
         step = job.step if job.is_up_to_date else None
         job.post(
             failure(

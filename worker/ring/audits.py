@@ -228,7 +228,11 @@ def _diagnose(
     inputs = f"from the same weights and data in {slot}"
     if not trusted or not faulty:
         reason = f"{', '.join(attempts)} compute different gradients {inputs}"
-        return Verdict(Cause.NO_MAJORITY, f"{reason}, and no majority shows which is correct")
+        return Verdict(
+            Cause.NO_MAJORITY,
+            f"{reason}, and no majority shows which is correct",
+            unverified_steps=_unverified(attempts, owners),
+        )
     wrong, correct = _names(faulty, owners)
     reason = f"{wrong} computes a different gradient than {correct} {inputs}. {_GRADIENT_HINT}"
     return Verdict(Cause.GRADIENT, reason, faulty, unverified_steps=_unverified(faulty, owners))
@@ -259,7 +263,5 @@ def _names(faulty: Collection[str], owners: Sequence[Report]) -> tuple[str, str]
 
 def _unverified(faulty: Collection[str], owners: Sequence[Report]) -> int:
     """Return how many of the latest committed steps have suspect gradients."""
-    position = owners[0].position
-    is_any_proven = any(owner.is_proven for owner in owners if owner.worker in faulty)
-    first = position.unverified_since if is_any_proven else position.audits_since
-    return position.step - first
+    first = owners[0].position.unverified_since
+    return max(owner.suspect_steps(first) for owner in owners if owner.worker in faulty)

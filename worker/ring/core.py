@@ -34,6 +34,7 @@ from .agreement import (
     Position,
     Proposal,
     Report,
+    Rollback,
     SlotNote,
     Sums,
 )
@@ -58,6 +59,10 @@ _DIVERGENCE_HINT = (
     "code after the loop over the micro-batches may depend only on values that all workers share "
     "(step.loss, step.metrics and tracked state), not on untracked variables, the time, a file, "
     "ring.id or a local loss; " + agreement.UPDATE_HINT
+)
+_FLIP_HINT = (
+    "under `reknit run --ring`, such steps are repeated; if the script edits that tensor, do so "
+    "under torch.no_grad() instead of through .data or NumPy"
 )
 
 
@@ -158,12 +163,16 @@ class RingCore:
         self._is_verified = True
         self._is_proven = True
         self._entry_step = 0
+        self._latest_contribution = -1
         self._initial_digest = self.replica.state_digest()
         self._restorable_steps = self.saving.restorable_step()
         # The digest of a state that was just received, until `begin_step` has compared it.
         self._loaded_digest: int | None = None
         self._has_script_diverged = False
         self._has_reported_kernels = False
+        self._rollback: Rollback | None = None
+        # The error with which this worker ends after that rollback, if it is to blame.
+        self._fault: ReknitError | None = None
 
     # ------------------------------------------------------------- Where the script waits for peers
 
@@ -343,6 +352,8 @@ class RingCore:
         weights, sketch, spread = self.replica.weights_digest() if verifies else (0, 0, 0)
         optimizer = self.replica.optimizer_digest() if verifies and with_optimizer else 0
         base = self.replica.base_digest() if verifies and with_base else 0
+        if self.replica.flipped and self.membership.repeats_flip(self.position):
+            self.replica.accept_flip()  # It has recurred after a rollback, so it is no accident.
         return Digests(
             weights ^ base, sketch, optimizer, self.gradients.shape.digest, base, spread
         ), nonfinite
@@ -377,7 +388,7 @@ class RingCore:
         # Searching all weights for NaN is too expensive for ordinary steps.
         checks_for_nan = position.is_checkpointed or position.was_nonfinite
         own = Proposal(
-            digests=None if checksum is None else digests,
+            digests=None if checksum is None or self.replica.flipped else digests,
             sample_order=sample_order,
             audit_checksum=checksum or 0,
             has_nan=checks_for_nan and bool(self.replica.find_nonfinite_parameter(position)),
@@ -443,12 +454,18 @@ class RingCore:
         self._results.clear()
         if commit.compared and self.audit.attempts:
             self._is_proven = True
-        self.replica.shrink_base(
-            was_compared=commit.has_compared_base, is_alone=len(commit.owners) == 1
-        )
+        if any(owner.worker == self.job.worker for owner in commit.owners):
+            self._latest_contribution = commit.step
+        self.replica.shrink_base(was_compared=commit.has_compared_base)
         self.saving.commit(commit)
         self.batches.advance_after_commit(commit.step, commit.proposal.lanes)
         self.position.advance(commit, is_data_exhausted=self.batches.is_exhausted())
+        may_fail_audit = (
+            len(commit.owners) > 1
+            and self.position.is_deterministic
+            and self.job.context.verify_weights
+        )
+        self.saving.good_step = self.position.unverified_since if may_fail_audit else None
         self.job.on_committed(commit)
         # Switch to the next generation. A member that commits late, during a handshake, is not
         # settled, and has already switched.
@@ -506,6 +523,8 @@ class RingCore:
             is_main=self.is_main,
             claims_main=self.claims_main,
             entry_step=self._entry_step,
+            latest_contribution=self._latest_contribution,
+            rollback=self._rollback,
             voted_chain=None if self._voted is None else self._voted[0].chain,
             has_computed=bool(self.gradients.computed),
             steps_in_memory=self.position.step if self._is_intact else 0,
@@ -513,6 +532,7 @@ class RingCore:
             saved_steps=self.saving.saved_steps,
             can_write_base=self.saving.can_write_base,
             initial_digest=self._initial_digest,
+            flipped=", ".join(self.replica.flipped),
             is_verified=self._is_verified,
             is_proven=self._is_proven,
             is_exact=self.is_exact,
@@ -531,6 +551,11 @@ class RingCore:
 
         reports = links.all_gather(Report, self._report(activity, **details))
         membership.is_established = True
+        for report in reports:
+            if report.rollback and report.is_up_to_date:
+                self._roll_back(links, report.rollback)
+        if self._rollback:  # The peers have rolled back while this worker was evicted.
+            self._leave_after(self._rollback)
         if not any(report.is_up_to_date for report in reports):
             if agreement.restorer(reports).worker == self.job.worker:
                 self._restore(links, activity)
@@ -551,6 +576,9 @@ class RingCore:
         try:
             self._repair(links, reports)
         except Diverged:
+            if self._rollback:
+                raise
+            self.saving.delete_snapshots()  # Unlike checkpoints, they were not compared in full.
             # Wait until all peers have the reports, and thus raise the same error. A peer without
             # them would only see a broken link, and would continue without this worker.
             with contextlib.suppress(LinkBroken):
@@ -580,6 +608,8 @@ class RingCore:
         mismatch = mismatches.get(own.worker)
         if mismatch is not None:
             self._report_diverged(mismatch, observer=sources[0])
+        self._judge_base(links, list(holders.values()), mismatches)
+        if mismatch is not None:
             self._discard_state()
         self.membership.up_to_date = links.world.members
         if len(sources) < len(reports):
@@ -595,7 +625,7 @@ class RingCore:
             self._is_settled = have_all_hashed
         elif have_all_hashed:  # All members have proposed this step, and the proposals differed.
             self._agree_on_layout(links, reports)
-            self._is_settled = self._judge_audit(reports)
+            self._is_settled = self._judge_audit(links, reports)
         else:
             self._reassign_slots(reports)
             self._is_settled = True
@@ -744,7 +774,31 @@ class RingCore:
 
     # ---------------------------------------------------------------------------------- Divergence
 
-    def _judge_audit(self, reports: Sequence[Report]) -> bool:
+    def _judge_base(
+        self, links: RingLinks, holders: Sequence[Report], mismatches: dict[str, Mismatch]
+    ) -> None:
+        """Roll back if a wrong frozen base has reached a committed step, or has no intact copy."""
+        position = holders[0].position
+        if suspects := [name for name, each in mismatches.items() if each.unverified_steps]:
+            reason = f"the frozen weights of {', '.join(suspects)} differ from the other workers'"
+            if self.job.worker in suspects:  # Repeated failures end the run.
+                self._fault = Diverged(reason, hint=_DIVERGENCE_HINT)
+            steps = max(each.unverified_steps for each in mismatches.values())
+            self._roll_back(links, Rollback(position.step - steps, reason))
+
+        if not mismatches and (witness := agreement.unconfirmed_flip(holders)):
+            good_step = position.base_unverified_since
+            reason = f"a bit of the frozen {witness.flipped} has flipped on {witness.worker}"
+            if self.job.bus is None:
+                raise Diverged(f"{reason} since step {good_step}", hint=_FLIP_HINT)
+            if witness.worker == self.job.worker:
+                mismatch = Mismatch("weights", 0, 0, "checksum", position.step - good_step)
+                self._report_diverged(mismatch, observer=witness.worker)
+            self._roll_back(links, Rollback(good_step, reason))
+        if not mismatches and all(report.digests for report in holders):
+            self.replica.accept_flip()
+
+    def _judge_audit(self, links: RingLinks, reports: Sequence[Report]) -> bool:
         """Compare the audit results of all owners, and return False if a faulty peer is evicted."""
         position = self.position
         job = self.job
@@ -754,12 +808,14 @@ class RingCore:
         position.contested_slot = contested_slot
         correct = [owner.worker for owner in owners if owner.worker not in faulty]
 
+        rollback = Rollback(position.step - unverified_steps, reason)
         if cause is Cause.NO_MAJORITY:
-            raise Diverged(
+            self._fault = Diverged(
                 reason,
                 hint="use at least three workers so that a majority can identify the faulty one; "
-                "the run resumes from its latest checkpoint",
+                "the run resumes from its latest verified state",
             )
+            self._roll_back(links, rollback)
         if job.worker in faulty and cause is Cause.SKIPPED:
             raise UsageError(
                 reason,
@@ -770,6 +826,10 @@ class RingCore:
             quantity: Final = "data" if cause is Cause.DATA else "gradient"
             mismatch = Mismatch(quantity, 0, 0, unverified_steps=unverified_steps)
             self._report_diverged(mismatch, observer=correct[0])
+            self._fault = RefusedByJob(reason)
+        if unverified_steps:
+            self._roll_back(links, rollback)
+        if job.worker in faulty:
             self.refuse(reason)
         if faulty:
             return False
@@ -788,6 +848,26 @@ class RingCore:
                 JobInexact, worker="", run=context.run, node=context.node, difference=reason
             )
         return True
+
+    def _roll_back(self, links: RingLinks, rollback: Rollback) -> NoReturn:
+        """Abandon the suspect saved states, and restart, because the script's loop cannot go back.
+
+        If the ring breaks before all members know the decision, the next handshake repeats it.
+        """
+        self._rollback = rollback
+        # No member restarts before all have got here, so none can restore a suspect state.
+        self.job.set_phase("finish")
+        self.saving.abandon_after(rollback.good_step, links.world.generation)
+        links.all_gather(bool, True)
+        self._leave_after(rollback)
+
+    def _leave_after(self, rollback: Rollback) -> NoReturn:
+        if isinstance(self._fault, RefusedByJob):
+            self.refuse(rollback.reason)
+        if self._fault:
+            raise self._fault
+        reason = f"returning to a state with at most {rollback.good_step} steps: {rollback.reason}"
+        self.membership.leave_now(reason, restarts=True)
 
     def _report_diverged(self, mismatch: Mismatch, *, observer: str) -> None:
         """Publish this worker's own mismatch, so that the event precedes its `WorkerCaughtUp`."""

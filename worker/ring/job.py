@@ -30,6 +30,7 @@ from reknit.events import (
     RingRecovered,
     RunConfiguration,
     WorkerCaughtUp,
+    WorkerDiverged,
     WorkerFinished,
     WorkerHeartbeat,
     WorkerLeaving,
@@ -144,7 +145,7 @@ class Job:
                 from_seq=FollowFrom.NEW,
                 timeout=BROKER_TIMEOUT,
             )
-            for kind in (JobSubmitted, WorldChanged):
+            for kind in (JobSubmitted, WorkerDiverged, WorldChanged):
                 if latest := await bus.last(context.job, kind, BROKER_TIMEOUT):
                     dispatch(latest)
 

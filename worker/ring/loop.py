@@ -13,7 +13,6 @@ yields their micro-batches, and writes the mean gradient to ``.grad``.
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import inspect
 import os
@@ -545,8 +544,11 @@ class StepLoop:
             self._gradients.restore_buffers()
         self.recorder = None
         self._job.step = self.core.position.step
-        with contextlib.suppress(Left):
+        try:
             self._finish(can_continue=False)
+        except Left as left:
+            if left.code:  # The worker restarts, and its state may be suspect.
+                raise
 
     def _finish_with_peers(self) -> BaseException:
         """Finish a run that has ended before the script's step, and return what to raise."""

@@ -21,6 +21,7 @@ from reknit.events import (
     Member,
     RingBroken,
     ShardsPlanned,
+    WorkerDiverged,
     WorkerFinished,
     WorkerLeaving,
     WorkerRefused,
@@ -29,7 +30,7 @@ from reknit.events import (
 from reknit.network.links.ring_links import LinkBroken, RingLinks
 from reknit.worker.process.failure import Left
 
-from .agreement import Owners, nonempty
+from .agreement import Owners, Position, nonempty
 
 if TYPE_CHECKING:
     from .job import Job
@@ -78,6 +79,7 @@ class Membership:
         self._job = job
         self._create_links = create_links
         self._latest = WorldChanged(generation=0, run=job.context.run, status="paused")
+        self._flip: WorkerDiverged | None = None  # The job's latest, if no peer has confirmed it.
         self._was_admitted = False
         self._is_partitioned = False
         self._is_released = False
@@ -107,6 +109,8 @@ class Membership:
                 owners = nonempty(event.ranges)
                 digest = xxhash.xxh3_64_intdigest(repr(owners).encode())
                 self.plan = Plan(event.generation, owners, digest)
+            case WorkerDiverged(attribution="checksum"):
+                self._flip = event
             case JobStopRequested():
                 self.is_stopping = True
             case WorkerRefused(worker=job.worker, incarnation=job.incarnation):
@@ -172,6 +176,13 @@ class Membership:
         known = {(member.worker, member.incarnation) for member in self.up_to_date}
         alive = (member for member in world.members if (member.worker, member.incarnation) in known)
         return tuple(alive) or world.members
+
+    def repeats_flip(self, position: Position) -> bool:
+        """Return whether the base was last compared before a flip that has caused a rollback."""
+        flip = self._flip
+        if flip is None or position.base_unverified_since > flip.step:
+            return False
+        return self._latest.first_generation <= flip.generation < self._job.generation
 
     def check(self) -> RingLinks:
         """Return the links, or raise the reason why they cannot be used."""

@@ -34,6 +34,7 @@ from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import one_line
 from reknit.worker.process.global_generators import preserve_rng
 from reknit.worker.state.checkpoints.frozen_base import is_worth_sharing
+from reknit.worker.state.checks.flips import Fingerprint
 from reknit.worker.state.checks.numerics import Level, worst_level
 from reknit.worker.state.items.capture import capture
 from reknit.worker.state.items.optimizers import parameter_names
@@ -73,6 +74,7 @@ class Replica:
         base: The checksum of each parameter in the frozen base, by name, or None before its first
             comparison. This is equal on all members.
         base_seconds: How long the latest `base_digest` has taken.
+        flipped: The parameters in which the latest `base_digest` has found a flipped bit.
     """
 
     def __init__(
@@ -93,7 +95,9 @@ class Replica:
         is_base = is_worth_sharing(sum(sizes[name] for name in frozen), sum(sizes.values()))
         self.base: dict[str, int | None] = dict.fromkeys(sorted(frozen) if is_base else ())
         self._base_checksums: dict[str, int] = {}  # From the latest `base_digest`.
+        self._fingerprints: dict[str, Fingerprint] = {}
         self.base_seconds = 0.0
+        self.flipped: list[str] = []
         self._version = (0, 0)  # That of the modules and the base, when `_parameters` was listed.
         self._parameters: list[torch.Tensor] = []  # Outside the base.
         # The results of `_on_host` for the digest in progress.
@@ -104,17 +108,13 @@ class Replica:
         self._halves: list[memoryview] = []
         self._addresses: list[int] = []
 
-    def shrink_base(self, *, was_compared: bool, is_alone: bool) -> None:
+    def shrink_base(self, *, was_compared: bool) -> None:
         """After a commit, remove the parameters that a comparison has found to be changed."""
         for name, checksum in self._base_checksums.items() if was_compared else ():
             if self.base[name] in (None, checksum):
                 self.base[name] = checksum
-            elif self.base.pop(name) != _TRAINED and is_alone:
-                script_misuse.warn_once(
-                    "changed base",
-                    f"the frozen {name} has changed, and no other worker can confirm that; unless "
-                    "the script has changed it, a bit has flipped",
-                )
+            else:
+                del self.base[name]
         for name in self.base.keys() & self._gradients.names:
             if self.base[name] == _TRAINED:  # The run does not verify its weights.
                 del self.base[name]
@@ -131,13 +131,27 @@ class Replica:
 
     def base_digest(self) -> int:
         """Return a hash of the frozen base, or 0 if there is none. This waits for the device."""
+        self.flipped = []
         if not self.base:
             return 0
         started = time.monotonic()
         weights = {name: each for name, each in self.tracked.parameters() if name in self.base}
         self._base_checksums = dict(zip(weights, checksums(list(weights.values())), strict=True))
         self.base_seconds = time.monotonic() - started
+        for name, weight in weights.items():
+            fingerprint = self._fingerprints.get(name)
+            if self.base[name] is None:
+                self._fingerprints[name] = Fingerprint(weight)
+            elif fingerprint and self.base[name] == self._base_checksums[name]:
+                fingerprint.renew(weight)
+            elif fingerprint and self.base[name] != _TRAINED and fingerprint.shows_flip(weight):
+                self.flipped.append(name)
         return digest(list(self._base_checksums.values()))
+
+    def accept_flip(self) -> None:
+        """Attribute the changes of `flipped` to the script."""
+        while self.flipped:
+            del self._fingerprints[self.flipped.pop()]
 
     def start_digest(self) -> None:
         """Start to hash the other weights on their devices. Wait for the downloads afterward."""
@@ -300,6 +314,10 @@ class Replica:
             parameter.requires_grad_(requires_grad)
         tracked.caches = set(metadata["caches"])
         self.base = dict(metadata.get("base", self.base))  # Version 0.5.0 did not save it.
+        self.flipped = []
+        self._fingerprints = {
+            name: Fingerprint(weight) for name, weight in tracked.parameters() if name in self.base
+        }
         self._version = (0, 0)
 
     def held_tensors(self, *, only_base: bool = False) -> dict[int, torch.Tensor]:
@@ -326,12 +344,11 @@ class Replica:
         send(msgpack_codec.encode(len(description)))
         pairs = zip(captured.description.tensors, captured.tensors, strict=True)
         sent = [(stored, live) for stored, live in pairs if _key(stored) not in omitted]
-        # This worker may be the only one left, so that no comparison can confirm its base.
         if replaced := [stored.path for stored, _ in sent if stored.in_base]:
             script_misuse.print_notice(
                 f"warning: this worker replaces the frozen {replaced[0]} of another worker, which "
                 "differs; unless the script changes it or initializes it randomly, the workers "
-                "have loaded different weights, or a bit has flipped"
+                "have loaded different weights"
             )
         tensors = [live for _, live in sent]
         for tensor in (torch.frombuffer(description, dtype=torch.uint8), *tensors):

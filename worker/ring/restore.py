@@ -6,6 +6,7 @@ the script has created. One member restores the state, and the others receive it
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
@@ -24,12 +25,21 @@ from reknit._utils.errors import (
     UsageError,
 )
 from reknit.checkpoint.chunks import verify
+from reknit.checkpoint.directory import append_change
 from reknit.checkpoint.lineage import RunSelection, candidates, readable_manifests
 from reknit.checkpoint.local_cache import list_within
 from reknit.checkpoint.lookup import read_latest
 from reknit.checkpoint.manifest import Manifest
+from reknit.checkpoint.storage import call_with_retries, storage_path
 from reknit.config.child_process_env import WorkerContext
-from reknit.events import CheckpointRestored, WorldChanged
+from reknit.events import (
+    CheckpointRestored,
+    HistoryChanged,
+    HistoryRequest,
+    StepRanges,
+    WorldChanged,
+)
+from reknit.job.run.history import RecordedChange
 from reknit.job.sampling.sample_order import schedule_of
 from reknit.worker.process.current_session import BROKER_TIMEOUT
 from reknit.worker.process.script_misuse import print_notice, warn_once
@@ -166,6 +176,22 @@ class SavedStates:
                 "checkpoints to avoid this",
             )
         return resume(preloaded_steps, None), 0.0
+
+    def abandon_checkpoints(self, good_step: int, generation: int) -> None:
+        """Exclude the later checkpoints up to this generation, even if they are still unfinished.
+
+        All members store the same record, so it is enough that one of them succeeds.
+        """
+        root, run = self._context.checkpoint_dir, self._context.run
+        if not root:
+            return
+        request = HistoryRequest(f"{run}-{generation}", rollback_to=good_step)
+        event = HistoryChanged(run, generation + 1, request, StepRanges(), good_step)
+        change = RecordedChange(event, (run,), target_number=sys.maxsize)  # Only the step counts.
+        directory = storage_path(root) / self._context.job
+        self._through_outages(
+            lambda: call_with_retries(lambda: append_change(directory, change), root)
+        )
 
     def _snapshots(self, manifest: Manifest | None) -> list[tuple[Part, SnapshotFile]]:
         """Return the snapshots that take precedence over a checkpoint, best first."""

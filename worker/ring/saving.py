@@ -88,6 +88,7 @@ class Saving:
     Attributes:
         first_writer: The member that must write the values that may differ between the workers.
         is_partial: Whether this worker lacks some of these values.
+        good_step: The step to which a failed audit would return, or None if there are no audits.
     """
 
     def __init__(
@@ -114,6 +115,7 @@ class Saving:
         self.saved_steps = 0
         self.first_writer: Member | None = None
         self.is_partial = False
+        self.good_step: int | None = None
         # A preemption may leave no time to write the frozen base, so an early checkpoint does that.
         self._requested_steps = preloaded_steps + 1 if replica.base else 0
         self._record_taken(0)
@@ -305,6 +307,7 @@ class Saving:
         if not context.checkpoint_dir or self.saved_steps == step or context.worker not in writers:
             return None
         writers = self._order_writers(writers)
+        self.good_step = None
         self._drop_unconfirmed()  # The script has left its loop in the step that would confirm it.
         try:
             contents, common_size = self._capture(step, chain, generation, is_planned=True)
@@ -331,6 +334,14 @@ class Saving:
         self._snapshots.unconfirmed = None
         for file in self._snapshots.files:
             file.invalidate()
+
+    def abandon_after(self, good_step: int, generation: int) -> None:
+        """Keep all workers and later runs from restoring a state with more steps."""
+        self._drop_unconfirmed()
+        for file in self._snapshots.files:
+            if (part := read_header(file.descriptor)) and part.step > good_step:
+                file.invalidate()
+        self._sources.abandon_checkpoints(good_step, generation)
 
     def close(self) -> None:
         """Stop writing checkpoints."""
@@ -359,6 +370,8 @@ class Saving:
         return self._leaving_since + share * self._context.grace - time.monotonic()
 
     def _announce(self, event: CheckpointCommitted | CheckpointFailed) -> None:
+        if isinstance(event, CheckpointCommitted):
+            event = replace(event, good_step=self.good_step)
         self._job.post(event)
         if isinstance(event, CheckpointCommitted):
             self.on_event(event)

@@ -389,13 +389,14 @@ class RingTick:
         if not _has_quorum(log_state, workers):
             return False
         expected = log_state.max_active
+        # A rejected worker will not join, so the start does not wait for it.
+        refused = {name for name, _ in log_state.refusals}.difference(_names(workers))
         if log_state.status == "paused" and log_state.has_committed:
             # All members were lost. Only the nodes that are still present will start new workers.
             if capacity := sum(node.nproc for node in log_state.present_nodes.values()):
-                expected = min(expected, capacity)
-        else:  # A rejected worker will not join, so the start does not wait for it.
-            refused = {name for name, _ in log_state.refusals}
-            expected += log_state.spec.spares - len(refused.difference(_names(workers)))
+                expected = min(expected, capacity - len(refused))
+        else:
+            expected += log_state.spec.spares - len(refused)
         return len(workers) >= expected or self._local.has_elapsed(
             self._local.ready_since, log_state.spec.last_call
         )

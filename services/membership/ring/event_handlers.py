@@ -29,6 +29,7 @@ from reknit.events import (
     RingRecovered,
     StepsCommitted,
     WorkerCaughtUp,
+    WorkerDiverged,
     WorkerDying,
     WorkerExited,
     WorkerFailed,
@@ -79,6 +80,8 @@ def apply(state: MembershipState, event: Event, seq: int) -> bool:  # noqa: C901
             _record_commit(log_state, event.generation, event.step)  # A replay may skip its record.
         case CheckpointRestored(run=log_state.run):
             _on_restored(log_state, event)
+        case WorkerDiverged() if log_state.open and event.unverified_steps:
+            log_state.suspect = event
         case RingBroken(generation=log_state.generation):
             return _on_ring_broken(state, event)
 
@@ -160,6 +163,8 @@ def _forget_rebuilds(log_state: LogState) -> None:
 
 def _on_restored(log_state: LogState, event: CheckpointRestored) -> None:
     log_state.committed = event.step
+    if log_state.suspect and event.step <= log_state.suspect.good_step:
+        log_state.suspect = None
     if not log_state.has_committed:  # A later restore is a recovery.
         log_state.start_step = event.step
     # A state restored from memory was committed, even if the event log does not show that yet.

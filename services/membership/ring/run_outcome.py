@@ -14,6 +14,7 @@ from collections.abc import Collection, Sequence
 from reknit._utils.formatting import format_count
 from reknit.events import JobFinished, Member
 from reknit.job.run.lifecycle import describe_nan_weights, describe_unsaved_result
+from reknit.job.status.text import describe_unverified
 from reknit.services.membership.attempts import FailureSeries
 from reknit.services.membership.observations import LocalObservations
 from reknit.services.membership.quarantine import CLOCK_TOLERANCE
@@ -124,7 +125,7 @@ def outcome(  # noqa: PLR0911 - One return per way to end.
 
 
 def _after_last_step(log_state: LogState) -> JobFinished:
-    """Complete the run, unless its weights contain NaN, or its script or its final save failed."""
+    """Complete the run, unless its weights are suspect, or its script or its final save failed."""
     endings = log_state.completions
     step = max(ending.step for ending in endings)
     nans = (describe_nan_weights(each.nan_parameter) for each in endings if each.nan_parameter)
@@ -133,6 +134,11 @@ def _after_last_step(log_state: LogState) -> JobFinished:
     )
     if error := next(nans, None):
         return failed(error)
+    if suspect := log_state.suspect:  # A worker that had missed the rollback has kept its state.
+        return failed(
+            f"{describe_unverified(suspect)}, which were not repeated; delete the checkpoints "
+            f"after step {suspect.good_step} with `reknit checkpoints rm`, and resume the run"
+        )
     if main := next((each for each in endings if each.script_error), None):
         return failed(
             f"{main.worker}: {main.script_error}; the training is complete, so the same command "

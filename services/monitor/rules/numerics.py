@@ -57,8 +57,15 @@ def _diverged_workers(view: View) -> Findings:
             problem, hint = _EVICTIONS[event.quantity]
             reason = f"{name} on {event.node} {problem} (step {event.step}); it was evicted"
             if event.unverified_steps:
-                reason += f"; {describe_unverified(event)}"
+                reason += f"; {describe_unverified(event)}, which are repeated"
             yield Finding(AlertType.DIVERGED_WORKER_EVICTED, name, reason, hint)
+            continue
+        if event.attribution == "checksum":
+            reason = (
+                f"a bit of the frozen base had flipped in {name} on {event.node} by step "
+                f"{event.step}; the run returns to its latest verified state"
+            )
+            yield Finding(AlertType.WORKER_DIVERGED, name, reason, "test the node's memory")
             continue
         if event.attribution == "script":
             evidence = "the difference is so large that the script must have caused it"
@@ -74,12 +81,12 @@ def _diverged_workers(view: View) -> Findings:
                 f"a single occurrence can be transient; if it recurs on {event.node}, test that "
                 "node's memory"
             )
-        effect = "no corrupted data was committed"
+        effect = "no corrupted data was committed; the worker is resyncing"
         if event.unverified_steps:
-            effect = describe_unverified(event)
+            effect = f"{describe_unverified(event)}, which are repeated"
         reason = (
             f"{name} on {event.node} had {_DIFFERENCES[event.quantity]} step {event.step} "
-            f"({evidence}); {effect}; the worker is resyncing"
+            f"({evidence}); {effect}"
         )
         yield Finding(AlertType.WORKER_DIVERGED, name, reason, hint)
 

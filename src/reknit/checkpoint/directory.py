@@ -243,6 +243,15 @@ def change_path(job_directory: StoragePath, number: int) -> StoragePath:
     return job_directory / RUN_RECORDS / f"{number:08d}.change"
 
 
+def append_change(job_directory: StoragePath, change: RecordedChange) -> None:
+    """Store a rollback or a skip, unless it is stored already."""
+    # If another writer takes the next number first, the write has no effect, and the loop tries
+    # the following number. If this writer is first, the change appears in the next read.
+    while change not in (changes := read_changes(job_directory)):
+        path = change_path(job_directory, len(changes) + 1)
+        write_record(path, msgspec.json.encode(change), overwrite=False)
+
+
 def read_changes(job_directory: StoragePath) -> list[RecordedChange]:
     """Return the rollbacks and skips of all runs of a job, oldest first."""
     with contextlib.suppress(OSError):

@@ -36,6 +36,8 @@ class CheckpointCommitted(Event, frozen=True, tag="checkpoint.committed"):
     parent: str = ""  # ID of the preceding checkpoint, or empty if there is none.
     finite: bool = True  # False if any weight is NaN or Inf.
     cost: float = 0.0  # Ring mode: the seconds of training time that the copy of the state took.
+    # Ring mode: the step to which a failed audit would return. Its checkpoint is kept.
+    good_step: int | None = None
 
 
 class CheckpointFailed(Event, frozen=True, tag="checkpoint.failed"):

@@ -293,6 +293,7 @@ class WorkerDiverged(Event, frozen=True, tag="worker.diverged"):
 
     The worker's results of this step are not committed. The worker copies the correct state from
     another worker, unless its data or gradients differ, in which case it is removed from the job.
+    If it may have affected committed steps, all workers return to an earlier state.
     """
 
     worker: str
@@ -313,7 +314,10 @@ class WorkerDiverged(Event, frozen=True, tag="worker.diverged"):
     # * `majority`: more than half of the other workers agree with each other.
     # * `script`: the other workers agree, and so many weights differ that the script must be the
     #   cause.
-    attribution: Literal["majority", "script"] = msgspec.field(default="majority", name="by")
+    # * `checksum`: a bit has flipped in the frozen base, of which no intact copy remains.
+    attribution: Literal["majority", "script", "checksum"] = msgspec.field(
+        default="majority", name="by"
+    )
     # The worker that reported the divergence.
     observer: str = ""
     # The number of steps before `step` that may have committed wrong gradients of this worker.

@@ -315,13 +315,7 @@ class RunSummary:
             yield f"  {describe_spike(spike)}; {advice}", "" if spike.has_recovered else "yellow"
 
         for event in status.failures.unverified:
-            remedy = (
-                f"to repeat them, find a checkpoint up to step {event.good_step} with `reknit "
-                f"checkpoints ls --job {job}`, delete each later one with `reknit checkpoints rm "
-                f"--job {job} ID`, and run `{command({'--resume': 'latest'})}`; if there is none, "
-                "start again with --resume never"
-            )
-            yield f"  {describe_unverified(event)}; {remedy}", "red"
+            yield f"  {describe_unverified(event)}; such steps are rolled back", "yellow"
 
         if not finished or not (fault := finished.numerical_fault):
             return

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 import signal
 import subprocess
 import sys
@@ -270,33 +269,48 @@ def test_nan_weights_stop_the_run_and_keep_the_last_good_checkpoint(sandbox: San
 WRONG_GRADIENTS = """
 with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
     for step in ring.steps(data, micro_batch=10, slots=3, epochs=5, seed=0):
-        is_wrong = ring.id == "n-1" and step.index > 10 and not os.path.exists("corrected")
+        is_wrong = ring.id == "n-1" and step.index > 10
         for inputs, labels in step:
             step.backward(F.cross_entropy(model(inputs), labels) * (1 + is_wrong))
         optimizer.step()
 """
 
 
-def test_summary_shows_how_to_undo_wrong_gradients(sandbox: Sandbox) -> None:
-    def state_hash(run: Command) -> str:
-        assert run.wait(TIMEOUT) == 0, run.shown
-        return str(re.findall(r"state hash (\w+)", run.shown)[0])
+def state_hash(run: Command) -> str:
+    assert run.wait(TIMEOUT) == 0, run.shown
+    return str(re.findall(r"state hash (\w+)", run.shown)[0])
 
-    run = start(sandbox, WRONG_GRADIENTS, 3, "--checkpoint-every-steps=8", "--keep=1")
-    wrong = state_hash(run)
-    suspicion = "wrong gradients of n-1 may have been committed in steps 9 to 15"
-    assert f"it was evicted; {suspicion}" in run.shown
-    [(remove, resume)] = re.findall(
-        rf"{suspicion}.* up to step 9 .* `reknit (.*?) ID`, and run `reknit (.*?)`", run.shown
-    )
 
-    (sandbox.directory / "corrected").touch()
-    for saved in sandbox.json("checkpoints", "ls", "--job", "t"):
-        if saved["step"] > 9:
-            sandbox.call(*shlex.split(remove), saved["id"])
-    repeated = state_hash(sandbox.start(*shlex.split(resume)))
-    assert events(sandbox, "t", "checkpoint.restored")[-1]["step"] == 8
-    assert wrong != repeated == state_hash(start(sandbox, WRONG_GRADIENTS, 1, "--resume=never"))
+def test_steps_before_a_failed_audit_are_repeated(sandbox: Sandbox) -> None:
+    run = start(sandbox, WRONG_GRADIENTS, 3, "--checkpoint-every-steps=4", "--keep=1")
+    repeated = state_hash(run)
+    assert "wrong gradients of n-1 may have been committed in steps 9 to 15" in run.shown
+    assert events(sandbox, "t", "checkpoint.restored")[-1]["step"] <= 9
+    assert sandbox.json("ledger", "verify", "--job", "t")["ok"]
+    assert repeated == state_hash(start(sandbox, WRONG_GRADIENTS, 1, "--resume=never"))
+
+
+FLIPS_FROZEN_BIT = """
+frozen = torch.nn.ParameterList([torch.zeros(5_000_000), torch.ones(1)]).requires_grad_(False)
+with reknit.join(reknit.State(model=model, optimizer=optimizer, frozen=frozen)) as ring:
+    for step in ring.steps(data, micro_batch=10, slots=3, epochs=3, seed=0):
+        for inputs, labels in step:
+            step.backward(F.cross_entropy(model(inputs), labels) * frozen[1])
+        optimizer.step()
+        if step.index == 10 and {condition}:
+            pathlib.Path("flipped").touch()
+            frozen[1].numpy().view("int32")[0] ^= 1 << 22
+"""
+
+
+def test_single_worker_undoes_a_flipped_bit_but_not_an_edit_that_recurs(sandbox: Sandbox) -> None:
+    def train(condition: str) -> str:
+        script = FLIPS_FROZEN_BIT.format(condition=condition)
+        return state_hash(start(sandbox, script, 1, "--resume=never", "--max-restarts=0"))
+
+    flipped_once = train('not os.path.exists("flipped")')
+    assert [event["by"] for event in events(sandbox, "t", "worker.diverged")] == ["checksum"]
+    assert flipped_once == train("False") != train("True")
 
 
 # Each worker owns one slot, so its second micro-batch serves the audit.

@@ -9,7 +9,6 @@ import psutil
 import torch
 from torch import nn
 
-from reknit.worker.ring import audits
 from support.scripts.leavers import digest
 from support.worker.declaration import declare
 
@@ -59,10 +58,8 @@ def train(
     model = Model(path, table_seed)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     declare(ring, model=model, optimizer=optimizer)
-    read, compared, computed = [], [], []
+    read, computed = [], []
     for step in ring.steps(torch.randn(64, 8), micro_batch=4, slots=SLOTS, steps=steps):
-        if audits.compares_base(ring._session.loop.core.position):
-            compared.append(step.index)
         for number, inputs in enumerate(step):
             gate.hold_if_requested(step.index, number)
             step.backward((model(inputs) - inputs[:, :1]).square().mean())
@@ -84,7 +81,6 @@ def train(
     return {
         "final": digest(model),
         "read": read,
-        "compared": compared,
         "computed": computed,
         "base": list(ring._session.loop.core.replica.base),
     }

@@ -11,6 +11,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from reknit.bus.reducer_types import ReducerInput
@@ -25,7 +26,6 @@ from reknit.events import (
     CleanupFailed,
     Event,
     JobSubmitted,
-    WorkerDiverged,
 )
 from reknit.services.checkpoint.app import act, clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog, CheckpointState, Cleanup, decide
@@ -62,10 +62,11 @@ class Service:
                 self.receive(CheckpointDeleted(checkpoint=checkpoint, reason=reason))
         return steps_in(self.root)
 
-    def commit(self, step: int, generation: int = 1) -> list[int]:
+    def commit(self, step: int, generation: int = 1, good_step: int | None = None) -> list[int]:
         checkpoint = f"{RUN}-g{generation}n{step}"
         save(self.root, step, checkpoint)
-        return self.receive(catalog_after(checkpoint, step).committed)
+        event = catalog_after(checkpoint, step).committed
+        return self.receive(msgspec.structs.replace(event, good_step=good_step))
 
 
 def test_uncommitted_save_is_deleted_only_once_it_cannot_be_in_progress(tmp_path: Path) -> None:
@@ -80,29 +81,14 @@ def test_uncommitted_save_is_deleted_only_once_it_cannot_be_in_progress(tmp_path
     assert service.deleted == [f"{RUN}-g1n10", f"{RUN}-g1n20"]
 
 
-@pytest.mark.parametrize(("unverified_steps", "kept"), [(0, [30]), (5, [20, 30]), (6, [10, 30])])
-def test_checkpoint_from_before_a_failed_audit_is_kept(
-    tmp_path: Path, unverified_steps: int, kept: list[int]
+@pytest.mark.parametrize(("good_step", "kept"), [(None, [30]), (20, [20, 30]), (19, [10, 30])])
+def test_checkpoint_from_before_the_latest_audit_is_kept(
+    tmp_path: Path, good_step: int | None, kept: list[int]
 ) -> None:
     service = Service(tmp_path)
     for step in 10, 20:
         save(tmp_path, step)
-    service.receive(
-        WorkerDiverged(
-            worker="w",
-            incarnation=1,
-            node="n",
-            generation=1,
-            step=25,
-            quantity="gradient",
-            digest=0,
-            expected_digest=0,
-            attribution="majority",
-            observer="v",
-            unverified_steps=unverified_steps,
-        )
-    )
-    assert service.commit(30) == kept
+    assert service.commit(30, good_step=good_step) == kept
 
 
 def test_checkpoint_that_the_user_has_removed_is_reported_once(tmp_path: Path) -> None:

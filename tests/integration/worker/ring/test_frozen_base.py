@@ -11,8 +11,9 @@ import torch
 
 from reknit._utils.errors import StateError
 from reknit.config.child_process_env import Endpoint
-from reknit.events import WorkerDiverged
+from reknit.events import WorkerDiverged, WorkerLeaving
 from reknit.worker.ring import saving
+from reknit.worker.ring.agreement import Diverged
 from reknit.worker.ring.audits import AUDIT_INTERVAL
 from reknit.worker.ring.tracked import Tracked
 from support.scripts.frozen_table import Model
@@ -54,13 +55,15 @@ def test_base_is_sent_only_if_it_differs_and_then_with_a_warning(
     assert ("replaces the frozen model.table" in capsys.readouterr().err) == is_sent
 
 
-def test_changed_tensors_leave_the_base_and_a_single_worker_warns(
-    tmp_path: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
+def test_changed_tensors_leave_the_base_of_a_single_worker(tmp_path: Path) -> None:
     result = alone(SCRIPT, tmp_path, changes_base=True)
     # The script edits the table, trains `layer`, and averages only the weight of `average`.
     assert result["base"] == ["model.average.bias"]
-    assert "no other worker can confirm that" in capfd.readouterr().err
+
+
+def test_flipped_bit_stops_a_script_without_a_launcher(tmp_path: Path) -> None:
+    with pytest.raises(Diverged, match=r"a bit of the frozen model\.layer\.weight has flipped"):
+        alone(SCRIPT, tmp_path, flips_at=5)
 
 
 def test_omitted_base_that_a_load_hook_overwrites_is_refused(tmp_path: Path) -> None:
@@ -94,20 +97,19 @@ def test_joiner_receives_all_changes_of_the_base_and_computes_at_once(group: Wor
 
 
 @pytest.mark.slow
-def test_flipped_bit_in_the_base_is_found_and_reported_with_its_steps(group: WorkerGroup) -> None:
+def test_flipped_bit_in_the_base_is_found_with_its_steps(group: WorkerGroup) -> None:
     flipped_after = 17
     group.options["steps"] = 40
     group.start("w0", "w1")
     group.start("w2", flips_at=flipped_after)
     group.world("w0", "w1", "w2")
-    results = group.finish("w0", "w1", "w2")
+    group.until(lambda: group.of(WorkerDiverged))
 
     (event,) = group.of(WorkerDiverged)
     assert (event.worker, event.quantity, event.attribution) == ("w2", "weights", "majority")
-    compared = results["w0"]["compared"]
-    assert event.step == min(step for step in compared if step > flipped_after) < AUDIT_INTERVAL
-    assert event.good_step == max(step for step in compared if step <= flipped_after) + 1
-    assert len({result["final"] for result in results.values()}) == 1
+    assert event.good_step <= flipped_after + 1 <= event.step < AUDIT_INTERVAL
+    if event.unverified_steps:  # Otherwise a snapshot has revealed the flip before its first use.
+        group.until(lambda: sum(each.restarts for each in group.of(WorkerLeaving)) == 2)
 
 
 @pytest.mark.slow
@@ -116,7 +118,7 @@ def test_flipped_bit_keeps_its_steps_when_its_layer_is_unfrozen(group: WorkerGro
     group.start("w0", "w1")
     group.start("w2", flips_at=17)
     group.world("w0", "w1", "w2")
-    group.finish("w0", "w1", "w2")
+    group.until(lambda: group.of(WorkerDiverged))
     (event,) = group.of(WorkerDiverged)
     assert event.worker == "w2"
     assert event.good_step <= 18

@@ -132,11 +132,19 @@ class Replica:
         self._weights = b""
         self.base = {"base": None} if worker.base else {}
         self.has_trained_base = False
+        self.flipped: list[str] = []
+        self._accepted_base = worker.base
 
-    def shrink_base(self, *, was_compared: bool, is_alone: bool) -> None:
+    def shrink_base(self, *, was_compared: bool) -> None:
         pass
 
+    def accept_flip(self) -> None:
+        if self.flipped:
+            self._accepted_base = self._worker.base
+        self.flipped = []
+
     def base_digest(self) -> int:
+        self.flipped = ["base"] if self._worker.base != self._accepted_base else []
         return self._worker.base
 
     def held_tensors(self) -> dict[int, Array]:
@@ -178,7 +186,8 @@ class Replica:
         self._worker.on_state_replaced()
         self._worker.state[:] = rows
         self._worker.counter = counter
-        self._worker.base = base
+        self._worker.base = self._accepted_base = base
+        self.flipped = []
         # Decisions act on the Trainer's state and callbacks, which a transfer replaces too.
         self._worker.followed.clear()
         self._worker.transfers += 1
@@ -235,6 +244,14 @@ class Saving:
 
     def discard(self) -> None:
         self._previous = None
+
+    def delete_snapshots(self) -> None:
+        pass
+
+    def abandon_after(self, good_step: int, generation: int) -> None:
+        self.discard()
+        for step in [step for step in self._checkpoints if step > good_step]:
+            del self._checkpoints[step]
 
     def request_leave(self, step: int) -> None:
         self._awaited = step

@@ -24,6 +24,7 @@ def verdict_of(text: str, *, is_exact: bool = True, samples: Sequence[int] = (1,
             activity="step",
             position=Position(total=9, step=7, audits_since=7, unverified_since=5),
             is_proven="+" not in own,
+            latest_contribution=-1 if "+" in own else 6,
             is_exact=is_exact,
             attempts=[
                 Attempt(2, ord(each[0]), int(each[1]) or None, "OOM" if "-" in each else None)
