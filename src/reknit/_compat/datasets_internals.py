@@ -29,6 +29,11 @@ def is_shuffled(value: Any) -> bool:
     )
 
 
+def is_shuffle_buffer(value: Any) -> bool:
+    """Return whether a value is a stage of a stream whose state omits the samples that it holds."""
+    return _is_stage(value, "BufferShuffledExamplesIterable")
+
+
 @contextmanager
 def sharded_stages() -> Iterator[list[Any]]:
     """Collect the stages that may count samples, and that are divided among loader processes."""

@@ -272,7 +272,8 @@ class JobSettings:
         False,
         "Let reknit.State resume although the length of the dataset has changed. Training "
         "continues at the saved batch number, so the interrupted epoch may repeat some samples "
-        "and omit others.",
+        "and omit others. A shuffled Hugging Face stream then loads its position instead of "
+        "being read again, and loses the samples in its buffer.",
         modes=RESTART,
     )
     verify_weights: bool = _setting(

@@ -27,8 +27,11 @@ def expected(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     return {name: result_line((out / f"{name}.stdout").read_text().splitlines()) for name in jobs}
 
 
-def launch(sandbox: Sandbox, framework: str, pattern: str, faults: str, ranks: int = 1) -> Command:
-    flags = [] if pattern == "late" else ["--attach"]
+def launch(
+    sandbox: Sandbox, framework: str, pattern: str, faults: str, *flags: str, ranks: int = 1
+) -> Command:
+    if pattern != "late":
+        flags += ("--attach",)
     launcher = reknit_run(ranks, "--job=tool", "--snapshot-every=6", f"--grace={TIMEOUT}", *flags)
     preload = preloading(MODULES[framework])
     return start(sandbox, launcher, SCRIPT, "out", framework, pattern, FAULTS=faults, **preload)
@@ -63,20 +66,29 @@ def test_best_model_is_kept_when_the_directory_contains_the_time(
 
 
 @pytest.mark.parametrize("framework", MODULES)
-def test_deleted_best_checkpoint_is_reported(sandbox: Sandbox, framework: str) -> None:
-    job = launch(sandbox, framework, "reset", "kill-14 kill-19")
-    assert re.search(MISSING, summary(job)), job.shown
-    assert resumed_steps(job) == [12, 18], job.shown
-    assert re.search(MISSING, job.shown.partition("resuming after step 18")[0]), job.shown
+@pytest.mark.parametrize(("pattern", "faults"), [("reset", "kill-14"), ("inexact", "kill-8")])
+def test_lost_best_checkpoint_fails_the_job_after_its_final_save(
+    sandbox: Sandbox, framework: str, pattern: str, faults: str
+) -> None:
+    """With `inexact`, a lost step has replaced the best checkpoint, and no repeated step does."""
+    job = launch(sandbox, framework, pattern, faults, "--on-resume-mismatch=stop")
+    assert job.wait(TIMEOUT) != 0, job.shown
+    assert re.search(MISSING + ", so the best model is lost", job.shown), job.shown
+    assert "RESULT" not in job.out
+
+    accepted = launch(sandbox, framework, pattern, "", "--on-resume-mismatch=alert")
+    assert re.search(MISSING, summary(accepted)), accepted.shown
+    assert resumed_steps(accepted) == [24], accepted.shown
 
 
 @pytest.mark.parametrize("framework", MODULES)
-def test_replaced_best_checkpoint_is_reported_when_no_step_replaces_it_again(
-    sandbox: Sandbox, framework: str
+def test_deleted_best_checkpoint_is_harmless_when_a_better_one_follows(
+    sandbox: Sandbox, expected: dict[str, str], framework: str
 ) -> None:
-    job = launch(sandbox, framework, "inexact", "kill-8")
-    assert re.search(MISSING, summary(job)), job.shown
+    job = launch(sandbox, framework, "reset", "kill-7", "--on-resume-mismatch=stop")
+    assert "differs" not in summary(job)
     assert resumed_steps(job) == [6], job.shown
+    assert result_line(job.out) == expected[framework]
 
 
 @pytest.mark.parametrize(("pattern", "warnings"), [("object", 2), ("late", 0)])

@@ -38,6 +38,9 @@ KILLED = [
     ("fsdp lora", "step:4 epoch:12 end:18", [3, 9, 18]),
     ("stream mlm", "step:10 step:13", [9, 12]),
     ("stream mlm stateful", "step:10 step:13", [9, 12]),
+    ("stream stateful shuffled", "step:4 step:10", [3, 9]),
+    ("mlm workers seeded", "step:4 step:10", [3, 9]),
+    ("eval mlm workers persistent", "step:5 step:8", [3, 6]),
 ]
 
 
@@ -117,10 +120,10 @@ def test_killed_trainer_has_the_same_weights_logs_and_checkpoints(
     job = attached(sandbox, features, KILLS=kills)
     assert result(sandbox.directory / "actual") == expected, job.shown
     assert first_steps(sandbox) == [0, *resumed]
-    # A stream's random collator, or its shuffle buffer if it has one, could prevent an exact
-    # resume.
-    assert ("reknit: warning" in job.shown) == ("stream" in features), job.shown
-    assert ("loading and discarding" in job.shown) == (features == "stream mlm")
+    # The random collator of a stream that is read again could prevent an exact resume.
+    assert ("reknit: warning" in job.shown) == (features == "stream mlm"), job.shown
+    is_replayed = features == "stream mlm" or "shuffled" in features or "seeded" in features
+    assert ("loading and discarding" in job.shown) == is_replayed
     assert "resume differs" not in job.shown
 
 

@@ -144,9 +144,8 @@ def test_loaders_with_workers_resume_exactly_without_loading_consumed_batches(
     assert len((sandbox.directory / "loaded-persistent-1").read_text().split()) <= 12 + 2 - 8
 
 
-def test_undeclared_counter_and_inexact_loader_are_reported(sandbox: Sandbox) -> None:
+def test_undeclared_counter_is_reported(sandbox: Sandbox) -> None:
     shown = run(sandbox, [*REKNIT, "run"], "state_undeclared", "", **WITH_TORCH).shown
-    assert "in_order=False" in shown
     assert "differs" in shown
     assert "verified" not in shown
 

@@ -97,7 +97,7 @@ def interrupt_second_fold(sandbox: Sandbox, shape: str, code: int = 0) -> tuple[
 
 def test_script_that_omits_a_finished_fold_fails_before_it_writes_a_file(sandbox: Sandbox) -> None:
     shown, weights = interrupt_second_fold(sandbox, "omitting", code=1)
-    assert "starts training 1 with the value of fold that training 2 had" in shown, shown
+    assert "starts training 1 with another value of fold than before" in shown, shown
     assert weights == ["4"]
 
 

@@ -1,4 +1,4 @@
-"""Cannot resume exactly, because a counter is not declared and the loader may reorder its batches. It dies once, in step 5."""
+"""Cannot resume exactly, because a counter is not declared. It dies once, in step 5."""
 import os, signal
 import torch
 from torch.utils.data import DataLoader

@@ -40,7 +40,7 @@ class Rows(torch.utils.data.Dataset):
 data, evaluation = Rows(), datasets.Dataset.from_dict({"input_ids": rows[65:]})
 if "stream" in FEATURES:
     data = datasets.Dataset.from_dict({"input_ids": rows[:65]}).to_iterable_dataset(num_shards=3)
-    data = data if "stateful" in FEATURES else data.shuffle(seed=0, buffer_size=8)
+    data = data if "stateful" in FEATURES and "shuffled" not in FEATURES else data.shuffle(seed=0, buffer_size=8)
 
 size = dict(vocab_size=64, hidden_size=32, num_hidden_layers=2, num_attention_heads=2, bos_token_id=2, eos_token_id=2)
 if "mlm" in FEATURES:
@@ -162,7 +162,7 @@ class Faults(hf.TrainerCallback):
     def on_train_end(self, *args, **kwargs):
         reach("end")
 
-collator = hf.DataCollatorForLanguageModeling(tokenizer, mlm="mlm" in FEATURES, mlm_probability=0.3)
+collator = hf.DataCollatorForLanguageModeling(tokenizer, mlm="mlm" in FEATURES, mlm_probability=0.3, seed=7 if "seeded" in FEATURES else None)
 # No evaluation reaches this threshold, so the run stops early, at step 15.
 callbacks = [Faults(), *([hf.EarlyStoppingCallback(4, 10.0)] if "eval" in FEATURES else [])]
 if "sft" in FEATURES:

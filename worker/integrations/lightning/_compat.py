@@ -11,7 +11,7 @@ import dataclasses
 import functools
 import importlib
 import numbers
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from operator import attrgetter
 from typing import Any
@@ -328,22 +328,21 @@ def read_metric(metric: Any) -> dict[str, Any]:
     return {**metric.metric_state, "_update_count": metric._update_count, "_computed": None}
 
 
-def read_results(
-    trainer: Any, metrics: Mapping[str, Any], warn: Callable[[str], None]
-) -> dict[str, Any]:
-    """Return the values of ``self.log`` in training, which refer to ``metrics`` by name."""
+def read_results(trainer: Any, metrics: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
+    """Return the values of ``self.log`` in training, and the names of those that a resume loses.
+
+    The values refer to ``metrics`` by name.
+    """
     metric_names = {id(metric): name for name, metric in metrics.items()}
     saved = {}
+    lost = []
     for key, result in _results(trainer).items():
         metric_name = metric_names.get(id(result.value))
         if (result.is_tensor or metric_name) and result.meta.sync.group is None:
             saved[key] = _read_result(result, metric_name)
-        elif result.meta.on_epoch:  # Other values do not accumulate across steps.
-            warn(
-                f"{result.meta.name} is logged with sync_dist_group, or is not a submodule, so its "
-                "epoch value is not saved"
-            )
-    return saved
+        elif result.meta.on_epoch and not result.has_reset:  # Other values do not accumulate.
+            lost.append(result.meta.name)
+    return saved, lost
 
 
 def load_results(trainer: Any, saved: Mapping[str, Any]) -> None:

@@ -138,17 +138,18 @@ class CheckpointFiles:
             if "dirpath" in state:
                 state["dirpath"] = callback.dirpath
 
-    def check_best(self, loops: TrainerLoops, *, has_ended: bool) -> None:
-        """Report a missing best checkpoint, unless a repeated step is going to replace it."""
+    def missing_best(self, *, has_ended: bool) -> str | None:
+        """On rank 0, return a missing best checkpoint, unless a repeated step will replace it."""
         if not self._trainer.is_global_zero or not self._writes_plain_files:
-            return
+            return None
         for callback in self._callbacks:
             best = callback.best_model_path
             with suppress(OSError):
                 if callback.monitor and best and not _exists(best):
                     directory = best.rsplit("/", _depth(callback))[0]
                     if has_ended or _find_files(callback, directory) <= self._paths:
-                        loops.report_missing_best(best)
+                        return str(best)
+        return None
 
     def is_latest(self, path: str) -> bool:
         """Return whether a file is ``last.ckpt`` or the latest in a directory of the Trainer."""

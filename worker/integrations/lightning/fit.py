@@ -377,7 +377,12 @@ class Fit:
                     state.initial_path, is_latest=is_latest, report=loops.report
                 )
             state.rewind_counters()
-            self._files.check_best(loops, has_ended=state.saved["has_ended"])
+            loops.note_missing_best(self._files.missing_best(has_ended=state.saved["has_ended"]))
+            for name in state.saved.get("lost_results", ()):
+                loops.report_difference(
+                    f"the value of {name} in this epoch lacks the steps before the restart; log it "
+                    "without sync_dist_group, and make its metric a submodule"
+                )
         else:
             self._requested.check_new_run()
         self._settings.start_training()
@@ -531,13 +536,13 @@ class Fit:
         self._state.fetcher = None
         self._report_metrics()
         self._files.end_training()
-        if self._has_saved_state:
-            self._files.check_best(self._loops, has_ended=True)
         if self._trainer.should_stop and self._has_run_batch:
             # A callback may have stopped for a time limit, and expect to continue later.
             self._loops.stop_early(has_uncounted_step=True)
         else:
             self._loops.finish(has_uncounted_step=self._has_run_batch)
+        if self._has_saved_state:
+            self._loops.require_best(self._files.missing_best(has_ended=True))
         original()
 
     def _report_metrics(self) -> None:

@@ -49,6 +49,7 @@ class TrainerState:
         """Return the current state, which refers to live tensors."""
         trainer = self._trainer
         metrics = self._refresh_metrics()
+        results, lost_results = _compat.read_results(trainer, metrics)
         prefetched = _compat.prefetched_batches(self.fetcher)
         state = {
             "has_ended": self.fetcher is None,  # Also a fit without batches resumes no loader.
@@ -60,7 +61,8 @@ class TrainerState:
             "counters": _compat.read_counters(trainer),
             "attributes": _compat.read_attributes(trainer, _compat.TRAINER_ATTRIBUTES),
             "should_stop": bool(trainer.should_stop),
-            "results": _compat.read_results(trainer, metrics, self._warn),
+            "results": results,
+            "lost_results": [] if self.fetcher is None else lost_results,
             "metrics": {name: _compat.read_metric(metric) for name, metric in metrics.items()},
             "files": self._files.state_dict(),
             "csv_logs": [np.frombuffer(log.copy(), np.uint8) for log in self._csv_logs],

@@ -48,6 +48,7 @@ _SIGNATURES: dict[str, set[str]] = {
     "transformers:Trainer.get_batch_samples": {"epoch_iterator", "num_batches", "device"},
     "transformers:Trainer.training_step": set(),
     "transformers:Trainer.evaluate": set(),
+    "transformers:Trainer.evaluation_loop": set(),
     "transformers:Trainer.get_total_train_batch_size": {"args"},
     "transformers:Trainer.get_tp_size": set(),
     "transformers:Trainer.get_cp_size": set(),
@@ -251,6 +252,11 @@ def wrapped_rotation(wrapper: Callable[..., None]) -> AbstractContextManager[Non
 def own_attributes() -> set[str]:
     """Return the attributes of a Trainer that its base class changes during a training."""
     return {*_OWN_ATTRIBUTES, *_SUMS, *_RECENT_SUMS}
+
+
+def kept_evaluation_loaders(trainer: Any) -> dict[str, Any]:
+    """Return the evaluation loaders that a Trainer reuses because of their persistent workers."""
+    return dict(getattr(trainer, "_eval_dataloaders", {}))
 
 
 def running_sums(trainer: Any) -> dict[str, Any]:

@@ -17,7 +17,6 @@ from transformers.trainer import TRAINER_STATE_NAME
 
 from reknit._utils.errors import UsageError
 from reknit.worker.integrations.trainers import RequestedCheckpoint, report_later_checkpoint
-from reknit.worker.state.loops.trainer_loops import TrainerLoops
 
 RESUME_ARGUMENT = "resume_from_checkpoint"
 # The Trainer starts in mid-epoch only if it has a checkpoint path. It finds no files in this one.
@@ -179,12 +178,8 @@ class CheckpointFiles:
             )
         return digest
 
-    def check_best(self, loops: TrainerLoops, *, has_ended: bool) -> bool:
-        """Report a missing best checkpoint, unless a repeated step is going to replace it.
-
-        Returns:
-            Whether this rank had nothing to report.
-        """
+    def missing_best(self, *, has_ended: bool) -> str | None:
+        """On rank 0, return a missing best checkpoint, unless a repeated step will replace it."""
         state = self._trainer.state
         best = state.best_model_checkpoint
         with suppress(OSError):
@@ -192,9 +187,8 @@ class CheckpointFiles:
                 # The directory is not the current `output_dir` if its name contains the time.
                 steps = _steps(Path(best).parent).values()
                 if has_ended or max(steps, default=0) <= state.global_step:
-                    loops.report_missing_best(best)
-                    return False
-        return True
+                    return str(best)
+        return None
 
 
 def _steps(directory: Path) -> dict[Path, int]:

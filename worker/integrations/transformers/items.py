@@ -257,6 +257,10 @@ class BufferedGenerations:
         self._restored = None
         if names is None or self._loops.is_true_on_all(bool(names)):
             return
+        if self._initial and self._is_between_generations():
+            self._loops.report_difference(
+                "the buffered completions could not be saved, so the updated model generates others"
+            )
         if names:
             self._loops.warn(
                 "all ranks generate the buffered completions again, because a rank failed to "
@@ -266,6 +270,12 @@ class BufferedGenerations:
             for name in names:
                 delattr(self._trainer, name)
             vars(self._trainer).update(self._initial)
+
+    def _is_between_generations(self) -> bool:
+        args = self._trainer.args
+        period = getattr(args, "steps_per_generation", None) or 1
+        period *= getattr(args, "num_iterations", 1)
+        return bool(self._trainer.state.global_step * args.gradient_accumulation_steps % period)
 
     def _layout(self) -> list[int | None]:
         args = self._trainer.args

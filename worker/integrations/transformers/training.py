@@ -11,10 +11,9 @@ from typing import Any
 
 import torch
 from accelerate import skip_first_batches
-from transformers import Trainer, TrainerCallback
+from transformers import DataCollatorForLanguageModeling, Trainer, TrainerCallback
 
 from reknit._utils.errors import UsageError
-from reknit._utils.imports import class_if_imported
 from reknit.worker.integrations.trainers import RequestedCheckpoint, announce, wrap, wrapped
 from reknit.worker.process.current_session import is_ring_worker
 from reknit.worker.process.metrics import log_scalars
@@ -27,6 +26,7 @@ from reknit.worker.state.items.held_modules import HeldModules
 from reknit.worker.state.loops.loaders import (
     Resizable,
     WithIterator,
+    has_workers,
     is_indexed,
     is_prepared,
     samples_per_step,
@@ -180,6 +180,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         trainer.get_resumed_dataloader = lambda loader, _: loader
         wrap(trainer, "set_initial_training_values", self._adapt_accumulation)
         wrap(trainer, "get_batch_samples", self._get_batch_samples)
+        wrap(trainer, "evaluation_loop", self._evaluate)
         _compat.wrap_loop(trainer, self._run_epoch, self._finalize)
         # It is first, so that the other callbacks see the restored step, as they do when the
         # Trainer itself resumes.
@@ -231,8 +232,6 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             lambda: {**self.handle.declared_items, "model": trainer.model}, [trainer.lr_scheduler]
         )
         loops.check_settings(_settings(trainer), is_trial=trainer.hp_search_backend is not None)
-        for setting in inexact_settings(trainer):
-            loops.warn(setting)
         self._prevents_skips = _setting_that_prevents_skips(trainer)
         self._files = files = CheckpointFiles(trainer, loops.report)
 
@@ -250,7 +249,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
 
         if resumes and args.should_save:
             files.remove_temporary_files()
-            files.check_best(loops, has_ended=False)
+            loops.note_missing_best(files.missing_best(has_ended=False))
         # After the loss of all state, a restart at step 0 cannot be distinguished from a new run.
         may_repeat_steps = (resumes or loops.is_first) and not loops.is_skipped
         if args.should_save and may_repeat_steps and not loops.follows_rollback:
@@ -366,7 +365,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         if starts_epoch:
             self._batches = self._loops.open_batches(
                 self._loader,
-                replay=self.replay,
+                replay=self._must_replay(),
                 has_other_batch_size=self._progress.has_other_batch_size,
             )
             # Opening the loader completes a resume, which may load the completions again.
@@ -386,6 +385,32 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         if self._loops.start_step(self._prevents_skips):
             self._skip_step()
         return original(self._batches, *args, **kwargs)
+
+    def _must_replay(self) -> bool:
+        """Return whether only loading the consumed batches again restores the loader's workers."""
+        if not _seeds_workers(self._trainer):
+            return self.replay
+        loops = self._loops
+        is_persistent = self._trainer.args.dataloader_persistent_workers
+        follows_epoch = is_persistent and self._progress.position.epoch > 0
+        if follows_epoch and loops.has_saved_state() and not loops.is_resized:
+            loops.report_difference(
+                "the generators that the collator's seed creates in persistent workers cannot be "
+                "restored; in a new run, remove that seed or dataloader_persistent_workers"
+            )
+        return True
+
+    def _evaluate(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Run an evaluation, and save the state of the persistent workers that it leaves behind."""
+        if not hasattr(self, "_loops"):  # A restart repeats an evaluation before the training.
+            return original(*args, **kwargs)
+        with ExitStack() as stack:
+            for name, loader in _compat.kept_evaluation_loaders(self._trainer).items():
+                if is_prepared(loader) and has_workers(base := loader.base_dataloader):
+                    open_base = functools.partial(self._loops.open_evaluation, base, name)
+                    stack.callback(setattr, loader, "base_dataloader", base)
+                    loader.base_dataloader = WithIterator(base, open_base)
+            return original(*args, **kwargs)
 
     def _skip_step(self) -> None:
         trainer, stack = self._trainer, self._until_step_ends
@@ -425,11 +450,6 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             # After a skipped training, the script must continue with the same weights as before.
             expected = position.best_checkpoint if self._loops.is_skipped else None
             position.best_checkpoint = self._files.identify_best(expected)
-        if self._resumes:
-            is_intact = self._files.check_best(self._loops, has_ended=True)
-            if not self._loops.is_true_on_all(is_intact):
-                # The Trainer's own resume does the same. Its final cleanup would otherwise fail.
-                state.best_model_checkpoint = None
         if has_trained:
             position.seconds = time.time() - self._start_time
 
@@ -440,6 +460,9 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             # A callback may have stopped for a time limit, and expect to continue later. This state
             # is therefore saved only if another training follows.
             self._loops.stop_early()
+        if self._resumes and self._loops.require_best(self._files.missing_best(has_ended=True)):
+            # The Trainer's own resume does the same. Its final cleanup would otherwise fail.
+            state.best_model_checkpoint = None
         return original(**vars(call))
 
 
@@ -503,28 +526,11 @@ def _setting_that_prevents_skips(trainer: Any) -> str | None:
     return None
 
 
-def inexact_settings(trainer: Any) -> Iterator[str]:
-    """Describe each setting that prevents an exact resume. ``State`` checks the training loader."""
-    has_seed = getattr(trainer.data_collator, "seed", None) is not None
-    if has_seed and trainer.args.dataloader_num_workers:
-        yield (
-            "the data collator has its own seed, and its generators in the loader's workers are "
-            "not saved; remove that seed"
-        )
-
-    is_streaming = isinstance(
-        trainer.train_dataset, class_if_imported("datasets", "IterableDataset")
-    )
-    if is_streaming and trainer.accelerator.use_stateful_dataloader:
-        yield (
-            "if the streaming dataset is shuffled, a resume skips the samples that were in its "
-            "shuffle buffer"
-        )
-    if trainer.args.dataloader_persistent_workers and trainer.args.eval_strategy != "no":
-        yield (
-            "with dataloader_persistent_workers=True, only the first evaluation of a process "
-            "draws a seed from the global generator; remove that option"
-        )
+def _seeds_workers(trainer: Any) -> bool:
+    """Return whether the collator creates a generator of its own in each worker of the loader."""
+    collator = trainer.data_collator
+    has_seed = isinstance(collator, DataCollatorForLanguageModeling) and collator.seed is not None
+    return bool(has_seed and collator.mlm and trainer.args.dataloader_num_workers)
 
 
 def _keep_global_batch(trainer: Any, loader: Any, handle: TrainerHandle) -> Any:

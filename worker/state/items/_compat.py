@@ -215,3 +215,12 @@ def load_optimizer(optimizer: Any, saved: dict[str, Any]) -> None:
 
 def _kind(optimizer: object) -> _Optimizer:
     return _OPTIMIZERS[type(optimizer).__name__]
+
+
+def is_inside_stream(state: Any) -> bool:
+    """Return whether the state of a ``StatefulDataLoader`` is between two batches of an epoch."""
+    if not isinstance(state, dict) or state.get("_iterator_finished", True):
+        return False
+    if "_snapshot" in state:  # The loader has workers.
+        return bool(state["_snapshot"]["_snapshot_step"] or state["_steps_since_snapshot"])
+    return bool(state["_num_yielded"])

@@ -13,6 +13,7 @@ are saved:
 from __future__ import annotations
 
 import collections
+import weakref
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from typing import Any
 
@@ -37,6 +38,7 @@ _MAX_CONTAINER_LENGTH = 256
 _MAX_CONTAINER_DEPTH = 2
 
 _Tensors = dict[str, torch.Tensor]
+_Checksums = dict[str, int]
 
 
 class HeldModules:
@@ -63,6 +65,8 @@ class HeldModules:
         # The checksums of the tensors that a restart recreates, by module path and tensor name. A
         # module without an entry was created during training, and is not saved.
         self._unchanged = {path: self._reproducible(tensors) for path, _, tensors in self.tensors()}
+        # The first checksums of each such module. One that keeps them may be a cache.
+        self._late: weakref.WeakKeyDictionary[nn.Module, _Checksums] = weakref.WeakKeyDictionary()
 
     def modules(self) -> dict[str, Any]:
         """Return each held module that is not part of a declared one.
@@ -98,8 +102,12 @@ class HeldModules:
     def state_dict(self) -> dict[str, Any]:
         """Return the tensors that have ever changed, and a digest of the remaining parameters."""
         modules = {}
+        lost = []
         for path, module, tensors in self.tensors():
             if path not in self._unchanged:
+                current = _checksums(tensors, tensors)
+                if self._late.setdefault(module, current) != current:
+                    lost.append(path)
                 if tensors:
                     self._warn(
                         f"{path} is created during training, so it is not saved; create it before "
@@ -128,7 +136,7 @@ class HeldModules:
         for path, parameter in undeclared_parameters(self._declared).items():
             is_dense = parameter.grad is not None and not parameter.grad.is_sparse
             parameters[path] = parameter.detach(), parameter.grad if is_dense else None
-        return {"modules": modules, "parameters": parameters}
+        return {"modules": modules, "parameters": parameters, "lost": lost}
 
     def restore_targets(self) -> _Tensors:
         """Return the modules' tensors by the paths that they would have in :meth:`state_dict`."""
@@ -148,6 +156,11 @@ class HeldModules:
         for path, module, tensors in self.tensors():
             if path in saved["modules"]:
                 self._load_module(path, module, tensors, saved["modules"][path])
+        for path in saved.get("lost", ()):
+            self._report_difference(
+                f"{path} was created and changed during training, so it was not saved; create it "
+                "before training"
+            )
         parameters = undeclared_parameters(self._declared)
         for path, (values, gradient) in saved["parameters"].items():
             parameter = parameters[path]
@@ -171,7 +184,7 @@ class HeldModules:
             elif name in saved["transient"] and prefix in layers:  # A forward pass has created it.
                 set_buffer(layers[prefix], attribute, values, persistent=False)
             else:
-                self._warn(
+                self._report_difference(
                     f"{path} has no tensor {name} yet; " + advise("pass the module to State")
                 )
         # An expanded tensor is restored through its base. A replacement would no longer follow it.

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import numbers
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -236,3 +237,20 @@ def _format(value: object) -> str | None:
         elements = ", ".join(str(_format(element)) for element in value)
         return f"({elements})"
     return None
+
+
+def stateful_optimizers_of(parameters: Iterable[torch.Tensor]) -> list[torch.optim.Optimizer]:
+    """Search the process for the optimizers of these parameters, except SGD without momentum."""
+    trained = set(map(id, parameters))
+    return [
+        value
+        for value in gc.get_objects()
+        # A subclass from another library may have no state, and `isinstance` runs a proxy's code.
+        if issubclass(type(value), torch.optim.Optimizer)
+        and type(value).__module__.startswith("torch.optim.")
+        and any(
+            group.get("momentum") or type(value) is not torch.optim.SGD
+            for group in getattr(value, "param_groups", ())
+            if not trained.isdisjoint(map(id, group["params"]))
+        )
+    ]

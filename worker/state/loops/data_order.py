@@ -37,7 +37,7 @@ from reknit.worker.state.items import random_state
 from reknit.worker.state.items.items import Items
 
 from .iterators import WorkerLoaders
-from .loaders import END, is_prepared, is_replayed_stream, saves_position
+from .loaders import END, has_exact_position, is_prepared, is_replayed_stream
 from .pipeline import DatasetLengths, Histories, History, Pipeline, SavedVariable, Variable
 
 if TYPE_CHECKING:
@@ -386,7 +386,7 @@ class DataOrder:
 
         # An iterable that loads its position skips nothing, so its length is the only check.
         site = self._site
-        site.has_loaded_position = saves_position(self._iterable)
+        site.has_loaded_position = has_exact_position(self._iterable)
         if site.is_length_exact or (site.is_length_exact is None and site.has_loaded_position):
             self._on_short_epoch = "report"
 

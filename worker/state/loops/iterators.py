@@ -29,7 +29,15 @@ from reknit.worker.state.checks.step_digests import of_value
 from reknit.worker.state.items import random_state
 from reknit.worker.state.items.random_state import RandomState
 
-from .loaders import END, WithIterator, index_sampler, is_dispatched, length, with_sampler
+from .loaders import (
+    END,
+    WithIterator,
+    index_sampler,
+    is_dispatched,
+    is_plain_indexed_loader,
+    length,
+    with_sampler,
+)
 
 _PROGRESS_SECONDS = 10.0
 _AMBIGUOUS = (
@@ -125,6 +133,7 @@ class LoaderIterator(Iterator[Any]):
             collate_fn=partial(_collate_with_generators, loader.collate_fn),
             worker_init_fn=partial(_initialize_worker, loader.worker_init_fn, saved["workers"]),
             persistent_workers=loader.persistent_workers,
+            in_order=True,  # Otherwise, a position would not identify the consumed batches.
         )
         if saved["seed_source"]:
             # The sampler is still closed, so the workers get their original seed and load nothing.
@@ -291,8 +300,8 @@ class WorkerLoaders:
     """Creates a :class:`LoaderIterator` for each epoch, or reuses one with persistent workers.
 
     Persistent workers keep their generators while other loops run, so every snapshot includes them.
-    A loader has no name, so it is recognized after a restart by a *key*: its dataset's type and
-    length, its batch size and its worker count.
+    A loader is recognized after a restart by a *key*: its dataset's type and length, its batch
+    size, its worker count, and its name if a Trainer has one for it.
     """
 
     def __init__(self, idle: dict[str, LoaderState], warn: Callable[[object, str], None]) -> None:
@@ -309,6 +318,7 @@ class WorkerLoaders:
         loader: DataLoader[Any],
         saved: LoaderState | None = None,
         observe: Observe | None = None,
+        name: str = "",
     ) -> LoaderIterator | None:
         """Start or resume an epoch, or return ``None`` if the workers cannot be tracked."""
         if not loader.persistent_workers:
@@ -318,7 +328,7 @@ class WorkerLoaders:
             return None
         iterator = persistent_iterator(loader)
         if iterator is None or saved:
-            return self._start_persistent_workers(loader, saved, observe)
+            return self._start_persistent_workers(loader, saved, observe, name)
         if not isinstance(iterator, LoaderIterator) or iterator not in self._running:
             self._warn(loader, _UNTRACKED)
             return None
@@ -329,11 +339,31 @@ class WorkerLoaders:
         iterator.next_epoch(observe)
         return iterator
 
+    def start_evaluation(self, loader: DataLoader[Any], name: str) -> Iterator[Any]:
+        """Start an epoch of a loader with persistent workers that no loop iterates over.
+
+        Only its first epoch draws a seed from the global generator, so a restart must not draw one.
+        """
+        if LOADER_ITERATOR.problem():
+            return iter(loader)
+        running = persistent_iterator(loader)
+        is_ours = isinstance(running, LoaderIterator) and running in self._running
+        if is_plain_indexed_loader(loader) and (running is None or is_ours):
+            tracked = self.start_epoch(loader, name=name)
+            assert tracked is not None
+            return tracked
+        if running is None and name in self._unclaimed:
+            with random_state.preserved(None):
+                return iter(loader)
+        self._unclaimed[name] = fresh_state(loader, 0)  # It records only that the workers have run.
+        return iter(loader)
+
     def _start_persistent_workers(
-        self, loader: DataLoader[Any], saved: LoaderState | None, observe: Observe | None
+        self, loader: DataLoader[Any], saved: LoaderState | None, observe: Observe | None, name: str
     ) -> LoaderIterator:
         data = loader.dataset
         key = f"{type(data).__qualname__} {length(data)} {loader.batch_size} {loader.num_workers}"
+        key += name
         if self._num_loaders[key] and key in self._saved_keys:
             self._warn(loader, _AMBIGUOUS)  # A resume could give it the earlier loader's state.
         self._num_loaders[key] += 1

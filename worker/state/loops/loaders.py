@@ -21,10 +21,11 @@ from torch.utils.data import (
     SequentialSampler,
 )
 
-from reknit._compat import torch_internals
+from reknit._compat import datasets_internals, torch_internals
 from reknit._compat.torch_features import ITERATOR_SAMPLER
 from reknit._utils.errors import UsageError
 from reknit._utils.imports import class_if_imported
+from reknit.worker.process.object_walker import walk
 from reknit.worker.state.items.items import has_state_dict
 
 END = object()
@@ -34,6 +35,7 @@ Resizable = bool | Literal["approximate"]
 """How a stream continues after a resize. See :meth:`reknit.State.loop`."""
 
 _MAX_WRAPPERS = 6  # This also ends the search if the attributes of wrappers form a cycle.
+_MAX_STREAM_DEPTH = 64
 
 
 class GlobalPosition:
@@ -89,6 +91,11 @@ def has_workers(iterable: object) -> bool:
     return _is_loader(iterable) and bool(iterable.num_workers)
 
 
+def is_out_of_order(iterable: object) -> bool:
+    """Return whether the order of a loader's batches depends on the timing of its workers."""
+    return _is_loader(iterable) and iterable.num_workers > 1 and not iterable.in_order
+
+
 def is_indexed(iterable: object) -> bool:
     """Return whether an iterable is a sequence or a loader over a map-style dataset."""
     if _is_loader(iterable):
@@ -115,10 +122,24 @@ def is_stateful_stream(iterable: object) -> bool:
     return saves_position(iterable) and not is_indexed(iterable)
 
 
+def loses_shuffle_buffer(iterable: object) -> bool:
+    """Return whether an iterable saves a position, but reads a shuffled Hugging Face stream."""
+    if "datasets" not in sys.modules or not is_stateful_stream(iterable):
+        return False
+    stream = getattr(iterable, "dataset", iterable)
+    stages = walk({"": stream}, _MAX_STREAM_DEPTH, datasets_internals.may_hold_stream)
+    return any(datasets_internals.is_shuffle_buffer(stage) for _, _, stage in stages)
+
+
+def has_exact_position(iterable: object) -> bool:
+    """Return whether a resume can load an iterable's position instead of skipping its items."""
+    return saves_position(iterable) and not loses_shuffle_buffer(iterable)
+
+
 def is_replayed_stream(iterable: object) -> bool:
     """Return whether an iterable is a stream that must produce all consumed items to resume."""
     source = iterable.dataset if _is_loader(iterable) else iterable
-    return isinstance(source, IterableDataset | GeneratorType) and not saves_position(iterable)
+    return isinstance(source, IterableDataset | GeneratorType) and not has_exact_position(iterable)
 
 
 def is_enumeration(iterable: Any) -> bool:
@@ -143,14 +164,12 @@ def resume_warning(iterable: Any, *, replay: bool) -> str | None:
         )
     if not has_workers(iterable):
         return None
-    if not iterable.in_order:
-        return "with in_order=False, the order of the batches depends on timing"
     if iterable.persistent_workers and (replay or not is_plain_indexed_loader(iterable)):
         return (
             "with persistent_workers=True, loading an epoch again does not restore the state of "
             "the workers"
         )
-    if saves_position(iterable):
+    if has_exact_position(iterable):
         return "its state does not include the random generators of its worker processes"
     return None
 

@@ -31,6 +31,7 @@ from .loaders import (
     Resizable,
     WrappedLoader,
     check_accelerate_position,
+    has_exact_position,
     has_workers,
     index_sampler,
     is_dispatched,
@@ -203,7 +204,7 @@ class OpenLoop:
             return iter(source)
         if isinstance(source, range):  # Its fingerprint already determines its order.
             return iter(source[count:])
-        if not count and saves_position(self.iterable):
+        if not count and has_exact_position(self.iterable):
             return iter(source)  # A resume skips nothing, so a digest would never be compared.
 
         digest = self.order.digest
@@ -283,7 +284,7 @@ class OpenLoop:
             not is_checked
             or has_workers(iterable)
             or is_indexed(iterable)
-            or saves_position(iterable)
+            or has_exact_position(iterable)
         ):
             with self.order.protecting_workers():
                 return next(self.iterator, END)

@@ -15,8 +15,11 @@ from reknit._compat.torch_internals import create_rng_tracker
 from reknit._utils.errors import StateError, UsageError
 from reknit.checkpoint.description import LOOP_STATE_KEY
 from reknit.worker.state.checks.restore_check import check_restored
-from reknit.worker.state.items import random_state
+from reknit.worker.state.checks.verdict import Condition
+from reknit.worker.state.items import _compat, random_state
+from reknit.worker.state.items.capture import capture, describe_unsaved
 from reknit.worker.state.items.items import Options
+from reknit.worker.state.items.optimizers import stateful_optimizers_of, undeclared_parameters
 from reknit.worker.state.items.random_state import RandomState
 from reknit.worker.state.items.restore import Restorer
 from reknit.worker.state.resizing import require_size, resize_schedulers
@@ -31,8 +34,10 @@ from .loaders import (
     has_workers,
     is_enumeration,
     is_indexed,
+    is_out_of_order,
     is_stateful_stream,
     length,
+    loses_shuffle_buffer,
     rest_of_epoch,
     saves_position,
     source_of,
@@ -196,7 +201,32 @@ class LoopResume:
         with loop.order.comparing(values["order"], old.started) if compares else nullcontext():
             loop.open(source, position, workers, prefetching)
         loop.order.watch()
+        if checks_data and old.consumed and not loop.loader_iterator:
+            self._check_timing(loop)
         return source
+
+    def _check_timing(self, loop: OpenLoop) -> None:
+        loaders = source_of(loop.iterable), *loop.order.wrapped_loaders.values()
+        if any(map(is_out_of_order, loaders)):
+            self._session.resume_check.report_difference(
+                "with in_order=False, the skipped batches need not be the consumed ones; set "
+                "in_order=True",
+                "This epoch may repeat some samples and omit others.",
+            )
+
+    def _replays(self, iterable: object) -> bool:
+        """Return whether to read a stream again, because its position would omit samples."""
+        return not self._session.attached.allow_dataset_change and loses_shuffle_buffer(iterable)
+
+    def _report_lost_buffer(self, name: str, advice: str) -> None:
+        problem = f"{name} has skipped the samples that were in its shuffle buffer"
+        if self._session.attached.allow_dataset_change:
+            self._session.resume_check.note_change(Condition.DATASET)
+            self._session.resume_check.note_caveat(problem)
+        else:
+            self._session.resume_check.report_difference(
+                f"{problem}; {advice}, or accept the loss with --allow-dataset-change"
+            )
 
     def _convert_position(self, loop: OpenLoop, old: Frame) -> Any:
         """Adapt the frame to the current world size and batch size, and return the source."""
@@ -271,6 +301,8 @@ class LoopResume:
         name = type(loop.iterable).__name__
         position = None
         if not self.saved.resized:
+            if self._replays(loop.iterable):
+                return None
             position = self.values["position"]
         elif old.is_inside_epoch and loop.transfer_method(old) is TransferMethod.STATE_DICT:
             position = self.values["before_fetch" if old.fetches_ahead else "position"]
@@ -282,6 +314,8 @@ class LoopResume:
                 )
             # The script may have added `resizable=True` after the save, which then had no check.
             loop.check_global_position(position)
+        if position is not None and old.is_inside_epoch and loses_shuffle_buffer(loop.iterable):
+            self._report_lost_buffer(f"the {name}", "resume at the previous world size")
         if position is None and not old.is_inside_epoch and is_stateful_stream(loop.iterable):
             self._group.report(
                 f"the {name} starts a new epoch without load_state_dict(), so only its integer "
@@ -295,9 +329,11 @@ class LoopResume:
         # The buckets precede the items, whose gradients may be views of them.
         self._session.bucket_orders.restore(self.values["buckets"], early=True)
         names = self._names
-        if self.saved.resized or self.values["position"] is None:
-            # The innermost iterable may be an item, whose position `_position_to_load` may reject.
-            names = names.difference(self.values["iterable_names"])
+        # The innermost iterable may be an item, whose position `_position_to_load` may reject.
+        iterated = self.values["iterable_names"]
+        is_replayed = any(self._replays(self._items.values.get(name)) for name in iterated)
+        if self.saved.resized or self.values["position"] is None or is_replayed:
+            names = names.difference(iterated)
         # The script may still add objects or parameter groups before it reaches the inner loop.
         self._restorer.restore(names, ignore_errors=True)
         self._return_to(self._loops[depth]["iteration_start"])
@@ -318,6 +354,8 @@ class LoopResume:
         check_restored(
             items, saved, not_iterated - items.expand(self.options.skip_restore_check), group
         )
+        if not old.ended:
+            self._report_losses(not_iterated)
         self._restorer.restore_generators(names)  # Reading an item back may have drawn from them.
         self._restore_random(self._position.random)
         session.optimizer_steps.restored(
@@ -345,6 +383,24 @@ class LoopResume:
                     "omitted"
                 )
                 session.resume_check.note_caveat(f"{name} may repeat or omit samples")
+
+    def _report_losses(self, not_iterated: Collection[str]) -> None:
+        """Report state that is known to be missing, even if no repeated step can show that."""
+        items = self._items
+        report = self._session.resume_check.report_difference
+        values = {name: items.values.get(name) for name in sorted(not_iterated)}
+        for name, value in values.items():
+            if loses_shuffle_buffer(value) and _compat.is_inside_stream(
+                self._restorer.decode_item(name)
+            ):
+                self._report_lost_buffer(name, "in a new run, pass that loader to state.loop()")
+        if self.options.skip_restore_check:
+            return  # An item that is not read back, as a Trainer's are, may hold the following.
+        if items.lacks_optimizer() and self.frames[-1].consumed:
+            for optimizer in stateful_optimizers_of(items.parameters()):
+                report(f"the {type(optimizer).__name__} has lost its state; pass it to State")
+        if undeclared_parameters(items.values) and describe_unsaved(items, capture(items, values)):
+            report("a trained parameter was reset; pass that parameter or its module to State")
 
     def _check_fingerprint(self, loop: OpenLoop, old: Frame) -> None:
         # A resize may change this rank's share of the iterable.

@@ -7,9 +7,9 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from typing import Any
 
-from torch.utils.data import IterableDataset
+from torch.utils.data import DataLoader, IterableDataset
 
-from reknit._utils.errors import UsageError
+from reknit._utils.errors import StateError, UsageError
 from reknit.worker.state.attributes.moments import ResumedAttributes
 from reknit.worker.state.attributes.owners import Root
 from reknit.worker.state.items import random_state
@@ -18,6 +18,8 @@ from reknit.worker.state.items.parameter_groups import ParameterGroups, repeatin
 from .loaders import END, Resizable, check_declaration, is_prepared, samples_per_step
 from .nested_loops import Loops
 from .open_loop import OpenLoop
+
+_KEEP_BEST = "keep the script from clearing that directory when it starts, and use shared storage"
 
 
 class TrainerLoops:
@@ -58,7 +60,7 @@ class TrainerLoops:
         self._while_hooks_repeat = ExitStack()
         self._is_closed = False
 
-        number = session.trainings.number
+        self._number = number = session.trainings.number
         self.is_first = number == 1
         self.training_name = f"{session.context.job}-{number}"
         self.is_resized = loops.resume is not None and loops.resume.saved.resized
@@ -77,13 +79,40 @@ class TrainerLoops:
         """Print a reason why a resume may not be exact, once and on rank 0."""
         self._session.group.report_once(f"warning: the Trainer may not resume exactly: {reason}")
 
-    def report_missing_best(self, path: str) -> None:
-        """Add to the verdict of the resume that the best model is lost. One rank may call this."""
-        if not self.is_skipped:  # A later training may have deleted the file on purpose.
-            self.report_difference(
-                f"the best checkpoint {path} is missing, so the best model may be lost; keep the "
-                "script from clearing that directory when it starts, and use shared storage"
+    def note_missing_best(self, path: str | None) -> None:
+        """Record that a resume lacks the best checkpoint, which a better model may yet replace."""
+        if path and not self.is_skipped:
+            self.note_caveat(
+                f"the best checkpoint {path} is missing, so the training must find a better model",
+                f"To prevent that, {_KEEP_BEST}.",
             )
+
+    def require_best(self, missing: str | None) -> bool:
+        """After the final save, stop if any rank lacks the best checkpoint, or return whether so.
+
+        Raises:
+            StateError: Unless the user accepts a resume that differs.
+        """
+        group = self._session.group
+        missing = group.first(missing, str)
+        # A later training may have deleted the file on purpose.
+        if missing and not self.is_skipped:
+            problem = f"the best checkpoint {missing} is missing, so the best model is lost"
+            if self._session.attached.on_resume_mismatch == "stop":
+                raise StateError(
+                    f"{problem}; the saved training state is intact",
+                    hint="restore that checkpoint, or add --on-resume-mismatch alert to continue "
+                    f"with the last weights; in a new run, {_KEEP_BEST}",
+                )
+            if group.rank == 0:
+                self.report_difference(f"{problem}; {_KEEP_BEST}")
+                self._session.resume_check.flush()
+        return bool(missing)
+
+    def open_evaluation(self, loader: DataLoader[Any], name: str) -> Iterator[Any]:
+        """Return ``iter(loader)`` for an evaluation loader whose persistent workers are reused."""
+        key = f" evaluation {self._number} {name}"
+        return self._loops.context.workers.start_evaluation(loader, key)
 
     def track_attributes(
         self, roots: Mapping[str, Root], excluded: Iterable[object]

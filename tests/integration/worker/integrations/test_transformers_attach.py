@@ -96,18 +96,6 @@ def test_settings_that_prevent_a_resume_are_errors(tmp_path: Path, option: str) 
         training.reject_unsupported(create_trainer(tmp_path, **{option: True}))
 
 
-def test_collator_with_a_seed_is_named_when_workers_use_it(tmp_path: Path) -> None:
-    import transformers
-
-    from reknit.worker.integrations.transformers import training
-
-    trainer = create_trainer(tmp_path)
-    trainer.data_collator = transformers.DataCollatorForLanguageModeling(None, mlm=False, seed=1)
-    assert list(training.inexact_settings(trainer)) == []
-    trainer.args.dataloader_num_workers = 1
-    assert "the data collator has its own seed" in next(training.inexact_settings(trainer))
-
-
 def test_arguments_that_change_the_meaning_of_saved_steps_are_errors(tmp_path: Path) -> None:
     from reknit.worker.integrations.transformers.items import Progress
 

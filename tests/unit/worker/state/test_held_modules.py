@@ -98,6 +98,17 @@ def test_module_that_is_created_during_training_is_reported() -> None:
     assert warning.startswith("trainer.average is created during training")
 
 
+@pytest.mark.parametrize("is_changed", [True, False])
+def test_late_module_makes_a_resume_differ_only_if_it_has_changed(is_changed: bool) -> None:
+    trainer, held, _ = start()
+    trainer.average = copy.deepcopy(trainer.model)
+    held.state_dict()
+    trainer.average[0].bias.data.add_(int(is_changed))
+    _, restarted, warnings = start()
+    restarted.load_state_dict(held.state_dict())
+    assert [text.startswith("differs: trainer.average") for text in warnings] == [True] * is_changed
+
+
 @pytest.mark.parametrize("declaration", ["none", "parameter", "object", "copy"])
 def test_optimized_parameter_is_named_unless_an_item_saves_it(declaration: str) -> None:
     model = nn.Linear(2, 2)
