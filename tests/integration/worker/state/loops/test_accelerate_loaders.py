@@ -43,7 +43,7 @@ def test_stateful_loader_reproduces_prefetched_batch(consumed: int) -> None:
     new_source = new_loader.base_dataloader
     new_source.load_state_dict(position)
     resumed = AccelerateIterator(new_loader, lambda _: iter(new_source), saved)
-    resumed.skip(consumed)
+    resumed.skip(consumed, lambda: None)
 
     assert torch.equal(next(resumed), expected)
 
