@@ -191,7 +191,7 @@ class OutputPipe:
     @property
     def tail(self) -> str:
         """The last lines, for error reports."""
-        return b"\n".join(self._tail).decode(errors=BYTES)
+        return b"\n".join(self._tail).decode(errors="surrogateescape")
 
     def _listen_after(self, seconds: float) -> None:
         loop = self._loop

@@ -59,8 +59,8 @@ _MAX_DESCRIPTORS = 3
 class Start(msgspec.Struct, frozen=True, tag=True):
     """From the agent: the idle rank process must run the training script."""
 
-    # Added to the environment of the process.
-    environment: dict[str, str]
+    # Added to the environment of the process. The values are bytes, because they can be paths.
+    variables: dict[str, bytes]
     local_rank: int
     # The standard streams (0, 1, 2) to replace with the descriptors sent with this message.
     streams: tuple[int, ...]
@@ -76,6 +76,11 @@ class Start(msgspec.Struct, frozen=True, tag=True):
     printed_tracebacks: str = ""
     # The attempt's setup seed, combined with the rank.
     seed: str = ""
+
+    @property
+    def environment(self) -> dict[str, str]:
+        """The variables as `os.environ` represents them."""
+        return {name: os.fsdecode(value) for name, value in self.variables.items()}
 
 
 class Connecting(msgspec.Struct, frozen=True, tag=True):

@@ -26,7 +26,6 @@ import msgspec
 
 from reknit._compat import flight_recorder, torch_internals
 from reknit._utils import printed_tracebacks
-from reknit._utils.non_utf8_text import for_os
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.process import agent_channel, script_runner
 from reknit.worker.process.failure import rank_error
@@ -90,8 +89,6 @@ def _wait_for_start(agent: socket.socket, bound_cpus: tuple[int, ...] = ()) -> a
         # No script has started, so a traceback would show only reknit's frames.
         os._exit(128 + signal.SIGINT)
     assert isinstance(start, agent_channel.Start)
-    for name, value in start.environment.items():
-        start.environment[name] = for_os(value)
 
     for number, descriptor in zip(start.streams, descriptors, strict=True):
         os.dup2(descriptor, number)

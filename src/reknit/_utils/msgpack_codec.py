@@ -3,6 +3,9 @@
 Use `encode` and `decode` for typed structs such as events, and `pack` and `unpack` for plain
 values. Decoding never executes code or trusts declared sizes. Invalid input raises `WireError` with
 the path of the offending field.
+
+msgspec codes structs ten times faster than msgpack, which matters for heartbeats and for each step
+of a ring. It supports only UTF-8, so msgpack codes a struct with other bytes in a name or argument.
 """
 
 from __future__ import annotations
@@ -28,11 +31,7 @@ _DEFLATED = b"\x78"
 
 def pack(value: Any) -> bytes:
     """Serialize plain values (None, bool, int, float, str, bytes, list, tuple, dict) as msgpack."""
-    try:
-        return bytes(msgpack.packb(value, use_bin_type=True))
-    except UnicodeEncodeError:
-        # The value contains a file name or argument that is not valid UTF-8.
-        return bytes(msgpack.packb(value, use_bin_type=True, unicode_errors=BYTES))
+    return bytes(msgpack.packb(value, unicode_errors=BYTES))
 
 
 def unpack(data: bytes | memoryview) -> Any:
@@ -41,17 +40,17 @@ def unpack(data: bytes | memoryview) -> Any:
     Raise `WireError` if the data is invalid.
     """
     try:
-        try:
-            return msgpack.unpackb(data, raw=False, strict_map_key=False)
-        except UnicodeDecodeError:
-            return msgpack.unpackb(data, raw=False, strict_map_key=False, unicode_errors=BYTES)
+        return msgpack.unpackb(data, strict_map_key=False, unicode_errors="surrogateescape")
     except Exception as error:  # msgpack raises several unrelated exception types for invalid data.
         raise WireError(f"not a msgpack message ({type(error).__name__}: {error})") from error
 
 
 def encode(value: Any) -> bytes:
     """Serialize a dataclass or a msgspec struct, such as an event, as msgpack."""
-    return pack(plain(value))
+    try:
+        return msgspec.msgpack.encode(value)
+    except UnicodeEncodeError:
+        return pack(plain(value))
 
 
 @overload
@@ -64,10 +63,8 @@ def decode(data: bytes | memoryview, kind: Any) -> Any:
     Raise `WireError` if the data does not match it.
     """
     try:
-        # The fast path matters, because services decode thousands of heartbeats per second.
         return _decoder(kind).decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        # The slow path handles non-UTF-8 text or raises `WireError`.
         return typed(unpack(data), kind)
 
 
@@ -78,7 +75,7 @@ def _decoder(kind: Any) -> msgspec.msgpack.Decoder[Any]:
 
 def plain(value: Any) -> Any:
     """Convert a msgspec struct or dataclass to built-in types that msgpack can serialize."""
-    return msgspec.to_builtins(value, builtin_types=(bytes,))
+    return msgspec.to_builtins(value, builtin_types=(bytes, bytearray, memoryview))
 
 
 def typed(value: Any, kind: type[T] | Any) -> T:

@@ -12,7 +12,6 @@ import itertools
 import json
 import math
 import os
-import re
 import stat
 import sys
 import threading
@@ -23,13 +22,13 @@ import msgspec
 from rich.cells import cell_len, set_cell_size
 
 from .errors import ReknitError
+from .non_utf8_text import SURROGATE
 
 Color = Literal["", "red", "green", "yellow", "cyan", "dim", "bold"]
 _CODES = {"red": "31", "green": "32", "yellow": "33", "cyan": "36", "dim": "2", "bold": "1"}
 _MAX_QUEUED_LINES = 100_000
 _MAX_BATCH_LINES = 1000
 _ERASE_LINE = "\r\x1b[2K"
-_SURROGATE = re.compile("[\ud800-\udfff]")
 _STATES_BY_COLOR: dict[Color, tuple[str, ...]] = {
     "green": ("ok", "completed", "running", "cleared"),
     "yellow": (
@@ -104,7 +103,7 @@ def _json(value: Any, indent: int | None = None) -> str:
     text = json.dumps(plain(value), indent=indent, ensure_ascii=False, allow_nan=False)
     # Lone surrogates stand for non-UTF-8 bytes in names. Escaping them keeps the JSON valid and the
     # name recoverable.
-    return _SURROGATE.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
+    return SURROGATE.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
 def plain(value: Any) -> Any:

@@ -26,6 +26,7 @@ import torch
 from reknit._compat import torch_internals
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import RESTART_MODE_HINT, ReknitError, StateError, WireError
+from reknit._utils.non_utf8_text import SURROGATE
 
 from .description import ITEM_BYTES
 
@@ -149,7 +150,9 @@ class Encoder:
         if kind is int:
             return value if _MIN_INT <= value <= _MAX_INT else ["i", str(value)]
         if kind is str:
-            return value if _is_utf8(value) else ["u", value.encode("utf-8", "surrogatepass")]
+            # msgpack's strings would not restore every surrogate exactly.
+            is_utf8 = value.isascii() or not SURROGATE.search(value)
+            return value if is_utf8 else ["u", value.encode("utf-8", "surrogatepass")]
         if isinstance(value, torch.Tensor):
             return self._tensor(value, path)
         if isinstance(value, np.ndarray):
@@ -238,7 +241,7 @@ def _encode_atom(value: Any, path: str) -> list[Any]:  # noqa: PLR0911 - one ret
         return ["datetime", value.isoformat(), value.fold]
     if kind is timedelta:
         return ["timedelta", value.days, value.seconds, value.microseconds]
-    if isinstance(value, Path) and _is_utf8(str(value)):
+    if isinstance(value, Path) and not SURROGATE.search(str(value)):
         return ["path", str(value)]
     if isinstance(value, enum.Enum):
         names = (kind.__module__, kind.__qualname__, value.name)
@@ -379,16 +382,6 @@ def _find_wrapper(name: str) -> Any:
         hint="use the same optimizer as the run that saved the state, or import its library before "
         "loading the state",
     )
-
-
-def _is_utf8(text: str) -> bool:
-    if text.isascii():
-        return True
-    try:
-        text.encode()
-    except UnicodeEncodeError:  # Lone surrogates, as in file names that are not valid UTF-8.
-        return False
-    return True
 
 
 def _type_name(kind: Any) -> str:

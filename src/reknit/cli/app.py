@@ -7,6 +7,7 @@ import contextlib
 import functools
 import importlib
 import inspect
+import io
 import os
 import signal
 import sys
@@ -21,7 +22,7 @@ from typer.core import TyperGroup
 
 from reknit._utils import output
 from reknit._utils.errors import ReknitError, UsageError
-from reknit._utils.non_utf8_text import pass_through_bytes
+from reknit._utils.non_utf8_text import BYTES
 from reknit._utils.version import VERSION
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
@@ -262,7 +263,9 @@ def application(requested: str = "") -> typer.Typer:
 def main() -> None:
     """Parse the command line and run the selected command."""
     cli = application(*sys.argv[1:2])
-    pass_through_bytes(sys.stdout, sys.stderr)
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):  # The ranks' output passes through in any locale.
+            stream.reconfigure(encoding="utf-8", errors=BYTES)
     # The imports are done, so replace the handler of `reknit.cli.main`, which exits immediately,
     # with the one that raises `KeyboardInterrupt`.
     if signal.getsignal(signal.SIGINT) not in (signal.SIG_IGN, signal.SIG_DFL):

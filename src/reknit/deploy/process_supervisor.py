@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from reknit._utils.background_tasks import wait_for_event
-from reknit._utils.non_utf8_text import BYTES
 from reknit._utils.processes import adopt_orphans, with_parent_death_signal
 from reknit._utils.state_files import LogFile
 from reknit.config.home import ProcessId
@@ -148,7 +147,7 @@ class _Child(asyncio.SubprocessProtocol):
         if len(lines[-1]) <= _MAX_LINE_BYTES:
             self._partial_lines[fd] = lines.pop()
         if lines and self._on_output:
-            decoded = [line.decode(errors=BYTES) for line in lines]
+            decoded = [line.decode(errors="surrogateescape") for line in lines]
             self._on_output(self._program.name, fd == _STDERR, decoded)
 
     def pipe_connection_lost(self, fd: int, exc: Exception | None) -> None:  # noqa: ARG002

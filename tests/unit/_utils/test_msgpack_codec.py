@@ -112,6 +112,21 @@ def test_large_integers_and_control_characters_round_trip() -> None:
     assert msgpack_codec.decode(msgpack_codec.encode(event), AREAS["worker"]) == event
 
 
+@pytest.mark.parametrize(
+    ("text", "stored", "decoded"),
+    [
+        ("caf\udce9 ü", b"caf\xe9 \xc3\xbc", "caf\udce9 ü"),
+        ("\udcff\ud83d", b"\xff\\ud83d", "\udcff\\ud83d"),  # Half of an emoji is not a byte.
+    ],
+)
+def test_text_that_is_not_utf8_is_stored_as_its_bytes(text, stored, decoded) -> None:
+    """Releases since 0.4.0 have stored these bytes in their event logs."""
+    event = WorkerFailed(worker="w", incarnation=1, error=text, traceback="")
+    data = msgpack_codec.encode(event)
+    assert bytes([0xA0 + len(stored)]) + stored in data
+    assert msgpack_codec.decode(data, AREAS["worker"]).error == decoded
+
+
 def test_only_large_messages_are_compressed() -> None:
     members = tuple(
         msgspec.structs.replace(WORLD.members[0], worker=f"n{i}-0", pid=i) for i in range(1000)

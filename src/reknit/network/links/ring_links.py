@@ -23,7 +23,6 @@ import zlib
 from collections.abc import Callable
 from typing import TypeVar
 
-import msgspec
 import xxhash
 
 from reknit._utils import msgpack_codec
@@ -201,7 +200,7 @@ class RingLinks:
         """Pass a value through each rank's `update`, starting with None, and return the last."""
         value = update(_decode(self.receive(), kind) if self.rank else None)
         if self.size > 1:
-            self.send(_encode(value))
+            self.send(msgpack_codec.encode(value))
         if self.rank < self.size - 1:
             data = self.receive()
             if self.rank < self.size - 2:
@@ -213,7 +212,7 @@ class RingLinks:
     def all_gather(self, kind: type[T], item: T) -> list[T]:
         """Return the item of each rank."""
         items = [item] * self.size
-        data = _encode(item)
+        data = msgpack_codec.encode(item)
         for distance in range(1, self.size):
             self.send(data)
             data = self.receive()
@@ -347,13 +346,6 @@ class RingLinks:
         if isinstance(cause, OSError):
             cause = f"{errno.errorcode.get(cause.errno or 0, cause.strerror)} (errno {cause.errno})"
         return LinkBroken(side, str(cause), unmade=unmade)
-
-
-def _encode(value: object) -> bytes:
-    try:
-        return msgspec.msgpack.encode(value)
-    except UnicodeEncodeError:  # The slower codec supports file names that are not valid UTF-8.
-        return msgpack_codec.encode(value)
 
 
 def _decode(data: bytes, kind: type[T]) -> T:

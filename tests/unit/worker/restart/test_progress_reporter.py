@@ -24,7 +24,9 @@ def test_long_setup_ends_only_if_the_rank_may_be_training_alone(
     monkeypatch.setattr(progress_reporter, "_is_initializing", lambda _: activity == "connect")
     agent, rank = socket.socketpair(type=socket.SOCK_SEQPACKET)
     with agent, rank:
-        reporter = progress_reporter.ProgressReporter(rank, Start({"WORLD_SIZE": ranks}, 0, (), 30))
+        reporter = progress_reporter.ProgressReporter(
+            rank, Start({"WORLD_SIZE": ranks.encode()}, 0, (), 30)
+        )
         for seconds in range(0, 200, 40):
             if activity == "import":
                 monkeypatch.setitem(sys.modules, f"module_{seconds}", sys)
