@@ -86,6 +86,14 @@ def test_restarted_ranks_of_two_nodes_have_the_fsdp_settings(sandbox: Sandbox) -
     assert environments(sandbox, "restarted") == expected
 
 
+def test_json_file_may_start_with_a_byte_order_mark(sandbox: Sandbox) -> None:
+    configure(sandbox, "")
+    config = '{"distributed_type": "NO", "use_cpu": true, "mixed_precision": "bf16"}'
+    (sandbox.directory / "config.json").write_text(config, encoding="utf-8-sig")
+    sandbox.call("run", "--accelerate-config=config.json", "train.py", "actual")
+    assert environments(sandbox, "actual")[0]["ACCELERATE_MIXED_PRECISION"] == "bf16"
+
+
 def test_default_file_is_ignored_with_a_notice(sandbox: Sandbox) -> None:
     configure(sandbox, CONFIGS["fsdp"])
     assert "--accelerate-config default" in sandbox.call("run", "train.py", "actual").shown
@@ -103,6 +111,7 @@ def test_default_file_is_ignored_with_a_notice(sandbox: Sandbox) -> None:
         ("num_machines: 2", "--nnodes is not set"),
         ("", "does not set num_processes"),
         ("typo: 1", "unknown keys"),
+        ("num_processes: 100000", "nproc_per_node must be an integer from 1 to 1024"),
     ],
 )
 def test_unusable_file_is_rejected(sandbox: Sandbox, line: str, cause: str) -> None:
