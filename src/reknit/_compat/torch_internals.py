@@ -82,8 +82,9 @@ own_parameters: Callable[[torch.nn.Module], dict[str, torch.nn.Parameter | None]
 own_buffers: Callable[[torch.nn.Module], dict[str, torch.Tensor | None]] = operator.attrgetter(
     "_buffers"
 )
+CHILDREN = "_modules"  # The name of the attribute that `own_modules` returns.
 own_modules: Callable[[torch.nn.Module], dict[str, torch.nn.Module | None]] = operator.attrgetter(
-    "_modules"
+    CHILDREN
 )
 
 

@@ -398,6 +398,7 @@ class Fit:
             loops.warn,
             loops.report_difference,
             ignored_attributes=[_compat.INITIAL_ARGUMENTS],
+            is_saved_elsewhere=attributes.saves,
         )
         items = {"held_modules": held_modules, ATTRIBUTES_ITEM: attributes}
         self._groups.end_setup()

@@ -68,7 +68,13 @@ class Additions:
         self._items = {
             "attributes": self.attributes,
             "callbacks": CallbackStates(self._trainer),
-            "held_modules": HeldModules(module_owners(self._trainer), declared, warn, warn),
+            "held_modules": HeldModules(
+                module_owners(self._trainer),
+                declared,
+                warn,
+                warn,
+                is_saved_elsewhere=self.attributes.saves,
+            ),
             "effects": self.effects,
             "sharing": self.sharing,
         }

@@ -264,6 +264,8 @@ class _RingTraining:
 
         self._until_resumed.close()
         check_not_replaced(trainer, self._declared)
+        if reason := self._additions.attributes.missing_closures():
+            self._ring.loop.refuse(reason, hint="the saved state is intact")
         count = len(self._batches)
         _compat.set_step_length(trainer, count)
         tokens = _compat.token_count(trainer)

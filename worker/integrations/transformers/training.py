@@ -284,7 +284,13 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         declared = self.handle.declared_items
         owners = module_owners(trainer, self)
         items = stateful_attributes(trainer, declared.values(), loops.warn)
-        items["held_modules"] = HeldModules(owners, declared, loops.warn, loops.report_difference)
+        items["held_modules"] = HeldModules(
+            owners,
+            declared,
+            loops.warn,
+            loops.report_difference,
+            is_saved_elsewhere=self._attributes.saves,
+        )
         items["parameter_groups"] = self._groups
         self._groups.end_setup()
         items[ATTRIBUTES_ITEM] = self._attributes

@@ -24,13 +24,14 @@ is its first log or the end of its first step, a callback may connect to a track
 a ring have the same changes from *loading* and from the *slots*.
 """
 
-Kind = Literal["state", "setup", "clock", "flag", "resource", "cache"]
+Kind = Literal["state", "setup", "clock", "flag", "resource", "closure", "cache"]
 """What the latest change of a place has made of it.
 
 * ``setup``: state, unless it is 0 or 1 in both processes, as the index of a process is.
 * ``clock``: the time of the change. It is restored only if the new process has none.
 * ``flag``: a description of the process, which its setup would write again.
 * ``resource``: an object such as a file, or a value that has changed together with one.
+* ``closure``: a function without a name that has replaced another one. It cannot be restored.
 * ``cache``: samples that a dataset has kept, or what a replay repeats. It is no longer watched.
 """
 
@@ -43,12 +44,14 @@ class Circumstances(NamedTuple):
     """What is known about the code that has changed the places of a root.
 
     Attributes:
+        may_swap: Whether the functions and modules that the code has assigned may be state.
         has_new_hooks: Returns whether the code has left a hook on a module or a parameter.
         clocks: The first and the last reading of each clock while the code ran.
     """
 
     section: Section
     is_data: bool
+    may_swap: bool
     has_new_hooks: Callable[[], bool]
     clocks: Sequence[tuple[float, float]]
 
@@ -81,11 +84,13 @@ def _classify_owner(
         for change in changes
         if "resource" in map(opaque_kind, describer.opaque_parts(change.new))
     }
+    # A process repeats its setup and its slots, but not the callback that has swapped a function.
+    parts = (part for change in changes for part in describer.opaque_parts(change.new))
+    is_swap = bool(resources) and circumstances.may_swap and all(map(describer.can_recreate, parts))
+    if is_swap:
+        resources = set()
     caches = {change.place for change in changes if is_loading and _stores_sample(change)}
-    has_new_data = any(
-        describer.has_contents(value) or describer.members(value) is not None
-        for value in assigned.values()
-    )
+    has_new_data = is_swap or any(_is_new_data(each, circumstances, describer) for each in changes)
 
     def kind_of(place: Place) -> Kind:
         value = assigned.get(place, ABSENT)
@@ -106,6 +111,16 @@ def _classify_owner(
         return "flag" if is_flag and section == "first report" and not has_new_data else "state"
 
     return {change.place: kind_of(change.place) for change in changes}
+
+
+def _is_new_data(change: Change, circumstances: Circumstances, describer: Describer) -> bool:
+    """Return whether a change initializes a value, such as a moving average or a baseline."""
+    if len(change.address) != 2 or change.kind != "assigned":
+        return False
+    if type(change.new) is float:
+        is_missing = change.old is ABSENT or change.old is None
+        return is_missing and not _is_reading(change.new, circumstances.clocks)
+    return describer.has_contents(change.new) or describer.members(change.new) is not None
 
 
 def _stores_sample(change: Change) -> bool:

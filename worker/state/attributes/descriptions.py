@@ -8,7 +8,11 @@ is a tuple that starts with its kind::
     ("tensor", in_place, is_on_host, tensor)
     ("array", in_place, array)
     ("generator", state)
-    ("reference", name)                                      An owner or a parameter.
+    ("function", name)
+    ("method", owner, name)
+    ("partial", function, arguments, keywords)
+    ("module", class, original, attributes, tensors, children)
+    ("reference", name)                                      An object that each process has.
     ("id", name)                                             The `id` of one, as a key.
     ("opaque", kind)                                         See `opaque_kind`.
     ("absent",)
@@ -27,7 +31,7 @@ import functools
 import itertools
 import pathlib
 import random
-import sys
+import types
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -36,6 +40,7 @@ import numpy as np
 import torch
 from torch import nn
 
+from reknit._compat.torch_internals import own_buffers, own_modules, own_parameters
 from reknit._utils import msgpack_codec
 from reknit.checkpoint.codec import Encoder, decode, dtype_name, has_plain_data, parse_dtype
 from reknit.worker.state.items.capture import serialization_problem
@@ -43,7 +48,9 @@ from reknit.worker.state.items.items import accessors
 from reknit.worker.state.items.modules import is_writable
 from reknit.worker.state.tensors.tensor_bytes import raw
 
-from .owners import has_attributes, is_helper, is_record_class
+from . import modules
+from .functions import find_function, look_up, name_function
+from .owners import has_attributes, is_helper, is_record_class, is_transform
 
 Place = tuple[str, str]
 Address = tuple[Any, ...]
@@ -72,6 +79,9 @@ _MIN_PACKED_LENGTH = 256  # The codec takes about a microsecond for each member.
 # A larger tensor with a graph is an activation that the forward pass has left behind.
 _MAX_ATTACHED_BYTES = 2**16
 _INSPECTED_MEMBERS = 64
+# A new module may have this many parameters more than the initial ones together. A larger one is
+# no copy of the model, but a model that the script can load again.
+_MAX_EXTRA_PARAMETERS = 2**24
 
 
 class Unavailable(Exception):
@@ -111,27 +121,28 @@ class Describer:
 
     Attributes:
         initial: The `id` of the object that each address had when the training began.
+        foreign: The `id` of each module that another item saves.
     """
 
     def __init__(self) -> None:
+        self.foreign: set[int] = set()
         self.initial: dict[Address, int] = {}
         self._objects: dict[str, Any] = {}
         self._names: dict[int, str] = {}
         self._modules: list[nn.Module] = []
         self._remaining_bytes: float = 0
         self._is_effect = False
+        self._is_in_module = False
 
     def name(self, objects: Mapping[str, Any]) -> None:
         """Describe these objects and their parameters by name, because each process has them."""
-        modules = {
-            name: each for name, each in objects.items() if issubclass(type(each), nn.Module)
-        }
+        named = {name: each for name, each in objects.items() if modules.is_module(each)}
         parameters = {
             f"{path}/{name}": parameter
-            for path, module in modules.items()
+            for path, module in named.items()
             for name, parameter in module.named_parameters(recurse=False)
         }
-        self._modules += modules.values()
+        self._modules += named.values()
         vars(self).pop("_weight_storages", None)
         for name, value in {**objects, **parameters}.items():
             self._objects[name] = value
@@ -179,6 +190,48 @@ class Describer:
                 if type(member) not in SCALARS:
                     yield from self.opaque_parts(member, depth - 1)
 
+    def can_recreate(self, value: Any) -> bool:
+        """Return whether one of the `opaque_parts` is a function or a module that can be saved."""
+        if not modules.is_module(value):
+            return self._can_recreate_function(value)
+        if id(value) in self.foreign:
+            return False
+        parts = [each for each in value.modules() if id(each) not in self._names]
+        if not all(modules.is_local(each) and id(each) not in self.foreign for each in parts):
+            return False
+        excess = _count_parameters(parts) - _MAX_EXTRA_PARAMETERS
+        return (excess <= 0 or excess <= _count_parameters(self._modules)) and self._has_parts(
+            value
+        )
+
+    def _can_recreate_function(self, value: Any) -> bool:
+        if type(value) is functools.partial:
+            arguments = (value.func, *value.args, *value.keywords.values())
+            parts = itertools.chain.from_iterable(map(self.opaque_parts, arguments))
+            return all(map(self._can_recreate_function, parts))
+        if type(value) is types.MethodType:
+            return id(value.__self__) in self._names and name_function(value.__func__) is not None
+        return name_function(value) is not None
+
+    def _has_parts(self, module: nn.Module | None) -> bool:
+        """Return whether each process can copy a module's hooks and functions, or needs none."""
+        if module is None or id(module) in self._names or self._original_of(module):
+            return True
+        parts = map(self.opaque_parts, modules.plain_attributes(module).values())
+        return (
+            modules.can_create(module)
+            and all(map(self._can_recreate_function, itertools.chain.from_iterable(parts)))
+            and all(map(self._has_parts, own_modules(module).values()))
+        )
+
+    def _original_of(self, module: nn.Module) -> str | None:
+        """Return the name of the initial module of which a module seems to be a copy."""
+        if not own_modules(module):
+            return None
+        layout = modules.layout(module)
+        similar = (each for each in self._modules if type(each) is type(module))
+        return next((self._names[id(e)] for e in similar if modules.layout(e) == layout), None)
+
     # ---------------------------------------------------------------------------------- Describing
 
     def describe(
@@ -216,7 +269,7 @@ class Describer:
             return self._describe_contents(value, in_place=in_place)
         members = self.members(value)
         if members is None or not depth:
-            return "opaque", opaque_kind(value)
+            return self._describe_object(value, depth)
 
         self._spend(len(members))
         is_long = len(members) >= _MIN_PACKED_LENGTH and not self._is_effect
@@ -246,6 +299,53 @@ class Describer:
             tensor.is_cpu,
             tensor.to("cpu", copy=True) if self._is_effect else tensor,
         )
+
+    def _describe_object(self, value: Any, depth: int) -> Description:
+        is_nested = self._is_in_module and modules.is_module(value)  # It may be the parent.
+        if not depth or self._is_effect or is_nested or not self.can_recreate(value):
+            return "opaque", opaque_kind(value)
+        if not modules.is_module(value):
+            return self._describe_function(value, depth - 1)
+        with self._in_module():
+            return self._describe_module(value, is_copy=False)
+
+    def _describe_function(self, value: Any, depth: int) -> Description:
+        if type(value) is functools.partial:
+            parts = value.func, value.args, value.keywords
+            return "partial", *(self._describe(each, None, depth) for each in parts)
+        if type(value) is types.MethodType:
+            return "method", self._names[id(value.__self__)], name_function(value.__func__)
+        return "function", name_function(value)
+
+    @contextlib.contextmanager
+    def _in_module(self) -> Iterator[None]:
+        self._is_in_module = True
+        try:
+            yield
+        finally:
+            self._is_in_module = False
+
+    def _describe_module(self, module: nn.Module | None, *, is_copy: bool) -> Description:
+        if module is None or id(module) in self._names:
+            return self._describe(module, None, 0)
+        original = None if is_copy else self._original_of(module)
+        attributes = {
+            name: self._describe(value, None, _MAX_DEPTH)
+            for name, value in modules.plain_attributes(module).items()
+        }
+        tensors = {}
+        for name, tensor in modules.own_tensors(module).items():
+            if tensor is None or id(tensor) in self._names:
+                values = self._describe(tensor, None, 0)
+            else:
+                values = self._describe_contents(tensor, in_place=False)
+            is_trained = tensor is not None and tensor.requires_grad
+            tensors[name] = name in own_parameters(module), is_trained, values
+        children = {
+            name: self._describe_module(child, is_copy=is_copy or original is not None)
+            for name, child in own_modules(module).items()
+        }
+        return "module", modules.class_name(module), original, attributes, tensors, children
 
     def _describe_key(self, key: Any) -> Description:
         if type(key) is int and key in self._names:
@@ -281,9 +381,56 @@ class Describer:
             case ("packed", in_place, data):
                 value = msgspec.msgpack.decode(data.data)
                 return _refill(live, value) if in_place and type(live) is type(value) else value
+        return self._restore_object(description, live)
+
+    def _restore_object(self, description: Description, live: Any) -> Any:
+        match description:
             case ("container", *_):
                 return self._restore_container(description, live)
+            case ("module", *_):
+                return self._restore_module(description, live)
+            case ("function", name) if function := find_function(name):
+                return function
+            case ("method", owner, name):
+                function = self.restore(("function", name))
+                return types.MethodType(function, self.restore(("reference", owner)))
+            case ("partial", function, args, keywords):
+                function, args, keywords = map(self.restore, (function, args, keywords))
+                return functools.partial(function, *args, **keywords)
         raise Unavailable
+
+    def _restore_module(self, description: Description, live: Any) -> nn.Module:
+        _, kind, original, attributes, tensors, children = description
+        # The script may still use an initial module elsewhere.
+        is_initial = id(live) in self._names or id(live) in self.foreign
+        module: nn.Module | None = live
+        if is_initial or modules.class_name(live) != kind:
+            module = modules.create(kind, original and self.restore(("reference", original)))
+        if module is None:
+            raise Unavailable
+        for name, saved in attributes.items():
+            with self._in_module():  # An equal value, such as a configuration, may be shared.
+                is_equal = pack(self.describe(get(module, name))) == pack(saved)
+            if not is_equal:
+                with contextlib.suppress(Unavailable):  # The copy has the original's value.
+                    put(module, name, self.restore(saved, get(module, name)))
+        for name, (is_parameter, is_trained, saved) in tensors.items():
+            table: Any = own_parameters(module) if is_parameter else own_buffers(module)
+            is_owned = saved is not None and saved[0] == "tensor"
+            tensor = table.get(name)
+            if (
+                not is_owned
+                or id(tensor) in self._names
+                or not modules.overwrite(tensor, saved[-1])
+            ):
+                table[name] = self.restore(saved)
+                if is_owned and is_parameter:
+                    table[name] = nn.Parameter(table[name], requires_grad=False)
+            if is_owned and is_parameter:
+                table[name].requires_grad_(is_trained)
+        old = own_modules(module)
+        _refill(old, {name: self.restore(each, old.get(name)) for name, each in children.items()})
+        return module
 
     def _restore_contents(self, description: Description, live: Any) -> Any:
         kind, saved = description[0], description[-1]
@@ -347,7 +494,7 @@ def opaque_kind(value: Any) -> str:
     if issubclass(kind, torch.Tensor):
         return "activation" if value.grad_fn else "data"
     if issubclass(kind, nn.Module):
-        return "resource"  # `HeldModules` saves it.
+        return "resource"  # `HeldModules` saves it, or names it in a warning.
     fields = vars(value).values() if has_attributes(value) else ()
     has_data = any(issubclass(type(each), torch.Tensor | np.ndarray) for each in (value, *fields))
     return "data" if has_data else "resource"
@@ -416,6 +563,10 @@ def _storage(tensor: torch.Tensor) -> int:
     return tensor.untyped_storage().data_ptr()
 
 
+def _count_parameters(parts: list[nn.Module]) -> int:
+    return sum(each.numel() for part in parts for each in part.parameters(recurse=False))
+
+
 def _accelerator() -> torch.device:
     accelerator = torch.accelerator.current_accelerator(check_available=True)
     return accelerator or torch.device("cpu")
@@ -439,7 +590,8 @@ def _can_create(kind: Any) -> bool:
     """Return whether a saved state may create an instance, which must not run any code."""
     if not isinstance(kind, type) or hasattr(kind, "__del__"):
         return False
-    return kind in _CONTAINERS or is_record_class(kind) or hasattr(kind, "_fields")
+    is_record = is_record_class(kind) or is_transform(kind) or hasattr(kind, "_fields")
+    return kind in _CONTAINERS or is_record
 
 
 def _class_name(kind: type) -> tuple[str, str] | None:
@@ -448,12 +600,8 @@ def _class_name(kind: type) -> tuple[str, str] | None:
 
 
 def _find_class(name: tuple[str, str] | None) -> Any:
-    if name is None:
-        return None
-    scope: Any = sys.modules.get(name[0])  # Never import, so that loading a state cannot run code.
-    for part in name[1].split("."):
-        scope = getattr(scope, "__dict__", {}).get(part)
-    return scope if _can_create(scope) else None
+    kind = name and look_up(name)
+    return kind if _can_create(kind) else None
 
 
 def _option(container: Any) -> Any:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import math
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from torch import nn
@@ -16,10 +16,14 @@ from reknit._utils.formatting import format_names
 
 from .classification import OF_PROCESS, Circumstances, Kind, Section, classify
 from .descriptions import ABSENT, Address, Describer, Place, Unavailable, get, kinds_in, put
+from .functions import is_script_function
+from .modules import is_module
 from .owners import Root, find_owners
 from .watch import Change, Watch
 
 _CLOCKS = (time.time, time.monotonic, time.perf_counter)
+_MAX_TABLE_LENGTH = 64
+_SWAPPING_SECTIONS = ("first report", "training")
 
 
 class Entry(NamedTuple):
@@ -71,12 +75,17 @@ class ChangedAttributes:
         self._roots = roots
         self._report_loss = report_loss
         self._can_undo = can_undo
+        excluded = list(excluded)
         owners = find_owners(roots, excluded)
         self._owners = {
             path: each.value for found in owners.values() for path, each in found.items()
         }
         self._root_of = {path: root for root, found in owners.items() for path in found}
         self.describer.name(self._owners)
+        self.describer.name(dict(_initial_functions(self._owners)))
+        self.describer.foreign = {
+            id(part) for module in filter(is_module, excluded) for part in module.modules()
+        }
         self.watches = {
             root: Watch(found, self.describer, can_undo=can_undo) for root, found in owners.items()
         }
@@ -104,11 +113,13 @@ class ChangedAttributes:
     ) -> set[Place]:
         """Accept and return what has changed in some or all roots. See `Watch` for ``thorough``."""
         changed: set[Place] = set()
-        for changes, kinds in self._compare(section, thorough=thorough, roots=roots):
+        for changes, kinds in self._compare(
+            section, thorough=thorough, roots=roots, may_swap=section in _SWAPPING_SECTIONS
+        ):
             self._accept(changes, kinds)
             changed.update(kinds)
             if section not in ("loading", "slots"):
-                self.recent.update(place for place in kinds if kinds[place] not in OF_PROCESS)
+                self.recent.update(p for p in kinds if kinds[p] not in (*OF_PROCESS, "closure"))
         if section == "setup":
             self._record_identities()
         return changed
@@ -116,7 +127,7 @@ class ChangedAttributes:
     def changes(self, *, thorough: bool) -> list[Change]:
         """Accept only the changes of the process, and return the others for `undo` or `poll`."""
         others = []
-        for changes, kinds in self._compare("training", thorough=thorough):
+        for changes, kinds in self._compare("training", thorough=thorough, may_swap=False):
             own = {place: kind for place, kind in kinds.items() if kind != "state"}
             self._accept(changes, own)
             others += [change for change in changes if change.place not in own]
@@ -131,7 +142,12 @@ class ChangedAttributes:
         return irreversible
 
     def _compare(
-        self, section: Section, *, thorough: bool, roots: Iterable[str] | None = None
+        self,
+        section: Section,
+        *,
+        thorough: bool,
+        may_swap: bool,
+        roots: Iterable[str] | None = None,
     ) -> list[tuple[list[Change], dict[Place, Kind]]]:
         now = _Instant.now()
         found = []
@@ -142,6 +158,7 @@ class ChangedAttributes:
                 circumstances = Circumstances(
                     "loading" if root.is_only_loaded else section,
                     root.is_data,
+                    may_swap and not root.is_only_loaded,
                     functools.cache(functools.partial(self._has_hook_since, started)),
                     list(zip(started.clocks, now.clocks, strict=True)),
                 )
@@ -149,8 +166,18 @@ class ChangedAttributes:
                 if root.is_replayed and section == "loading":
                     kinds = dict.fromkeys(kinds, "cache")
                 self._apply_history(kinds, changes)
+                if circumstances.may_swap:
+                    kinds |= dict.fromkeys(filter(None, map(self._closure_in, changes)), "closure")
                 found.append((changes, kinds))
         return found
+
+    def _closure_in(self, change: Change) -> Place | None:
+        """Return the place in which a lambda or a closure has replaced an initial function."""
+        if len(change.address) != 2 or not is_script_function(change.new):
+            return None
+        is_lost = not all(map(self.describer.can_recreate, self.describer.opaque_parts(change.new)))
+        had_function = callable(self._initial.get(change.place, change.old))
+        return change.place if is_lost and had_function else None
 
     def _has_hook_since(self, instant: _Instant) -> bool:
         # The next ID is no proof, because FSDP2 and each snapshot register temporary hooks.
@@ -218,6 +245,29 @@ class ChangedAttributes:
         changed = {place for place, kind in self._kinds.items() if kind not in OF_PROCESS}
         return sorted(p for p in changed.union(self._held) if self._root_of[p[0]] in roots)
 
+    def saves(self, module: nn.Module) -> bool:
+        """Return whether an `entry` has a module that the training has created."""
+        for place, kind in self._kinds.items():
+            if kind in ("state", "setup") and self._roots[self._root_of[place[0]]].is_saved:
+                parts = self.describer.opaque_parts(self.value(place))
+                if any(part is module for part in parts):
+                    return self.describer.can_recreate(module)
+        return False
+
+    def missing_closures(self) -> str | None:
+        """Describe the loaded closures that the callbacks of this process have not created."""
+        held = [place for place, entry in self._held.items() if entry.kind == "closure"]
+        if held:
+            self.poll()
+        names = [".".join(place) for place in held if place not in self._kinds]
+        if not names:
+            return None
+        return (
+            f"the training had replaced {format_names(names, 3)} with a lambda or a nested "
+            "function, which cannot be saved; also assign it in on_train_begin, according to the "
+            "step, or use a function of the script's top level"
+        )
+
     def entry(self, place: Place, max_bytes: float = math.inf) -> Entry | None:
         """Return a changed place's entry, or None for one of the process. See `describe`."""
         if place in self._held:
@@ -238,7 +288,7 @@ class ChangedAttributes:
         live = self.value(place)
         is_index = kind == "setup" and _is_bit(live) and _is_bit(description)
         has_clock = kind == "clock" and not _is_missing(live) and live
-        if is_index or has_clock or (is_from_setup and _is_missing(live)):
+        if kind == "closure" or is_index or has_clock or (is_from_setup and _is_missing(live)):
             self._held[place] = entry
             return True
         try:
@@ -292,6 +342,18 @@ class ChangedAttributes:
                 f"the values that training had collected in {format_names(lost, 3)} were not "
                 "restored, because they are neither plain data nor objects of the script"
             )
+
+
+def _initial_functions(owners: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Yield the functions in attributes and in their tables, among which a callback may choose."""
+    for path, owner in owners.items():
+        for name, value in list(vars(owner).items()):
+            members: Iterable[tuple[Any, Any]] = [("", value)]
+            if type(value) in (dict, list, tuple) and len(value) <= _MAX_TABLE_LENGTH:
+                members = value.items() if type(value) is dict else enumerate(value)
+            for key, member in members:
+                if type(key) in (str, int) and is_script_function(member):
+                    yield f"{path}.{name}/{key}", member
 
 
 def _is_missing(value: Any) -> bool:

@@ -92,6 +92,12 @@ class ResumedAttributes:
         is_complete = self._steps <= _COMPARED_STEPS or self._section != "training"
         self._poll(self._roots if is_complete else self._small)
         self._section = "training"
+        if self._steps == 1 and (reason := self._attributes.missing_closures()):
+            self._report_loss(reason)
+
+    def saves(self, module: nn.Module) -> bool:
+        """Return whether this item saves a module that the training has created."""
+        return self._attributes.saves(module)
 
     def reach(self, moment: Moment) -> None:
         """Record the values of a moment. During a resume, return to the saved ones first."""

@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 from torch import nn
 from torch.utils.data import Dataset, Sampler
 
-from reknit._compat.torch_internals import DYNAMO_MODULE, own_modules
-from reknit.worker.process.script_snapshot import is_user_file
+from reknit._compat.torch_internals import CHILDREN, DYNAMO_MODULE, own_modules
+from reknit.worker.state.items.held_modules import is_from_script
 from reknit.worker.state.items.items import has_state_dict
 
 _MAX_DEPTH = 6  # Below a root or a module.
@@ -42,9 +42,11 @@ _FRAMEWORKS = frozenset(
         "transformers",
     )
 )
-_MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
+MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
+# The dictionary of children is watched, because a callback may replace a loss or an activation.
+_IGNORED_IN_MODULES = MODULE_ATTRIBUTES - {CHILDREN}
 # These wrappers keep their own bookkeeping, which must not be restored.
-_WRAPPERS = ("torch.nn.parallel.", f"{DYNAMO_MODULE}.", "deepspeed.")
+WRAPPERS = ("torch.nn.parallel.", f"{DYNAMO_MODULE}.", "deepspeed.")
 _NAMESPACES = (types.SimpleNamespace, argparse.Namespace)
 _CODE = (type, types.ModuleType, types.FunctionType, types.MethodType, functools.partial)
 
@@ -92,12 +94,12 @@ def _search(name: str, root: Root, seen: set[int]) -> Iterator[tuple[str, Owner]
         path, owner, depth = queue.popleft()
         kind = type(owner.value)
         if issubclass(kind, nn.Module):
-            owner = Owner(owner.value, _MODULE_ATTRIBUTES.union(owner.ignored))
+            owner = Owner(owner.value, _IGNORED_IN_MODULES.union(owner.ignored))
             for key, child in own_modules(owner.value).items():
                 if child is not None and id(child) not in seen:
                     seen.add(id(child))
                     queue.append((f"{path}.{key}", Owner(child), 0))
-            if kind.__module__.startswith(_WRAPPERS):
+            if kind.__module__.startswith(WRAPPERS):
                 continue
         yield path, owner
         for base in kind.__mro__:
@@ -108,7 +110,7 @@ def _search(name: str, root: Root, seen: set[int]) -> Iterator[tuple[str, Owner]
         members = [
             (f"{path}.{key}", member, depth + 1)
             for key, member in list(vars(owner.value).items())
-            if is_watched(owner, key)
+            if is_watched(owner, key) and key != CHILDREN
         ]
         for member_path, member, member_depth in members:  # The list grows by nested members.
             if member_depth > _MAX_DEPTH or id(member) in seen or remaining <= 0:
@@ -152,17 +154,18 @@ def is_helper(value: object, holder: type = object) -> bool:
         return package == "torch" and issubclass(kind, Dataset)
     # For example, an AdaLoRA model of peft holds peft's allocator of ranks.
     is_related = package in map(_package, holder.__mro__) and package not in sys.stdlib_module_names
-    return is_related or issubclass(kind, Dataset) or has_state_dict(kind) or _is_transform(kind)
+    return is_related or issubclass(kind, Dataset) or has_state_dict(kind) or is_transform(kind)
 
 
 def is_record_class(kind: type) -> bool:
     """Return whether the instances of a class are expected to consist of their attributes."""
     if _package(kind) in _FRAMEWORKS - {"transformers"}:  # Its configurations are dataclasses.
         return False
-    return kind in _NAMESPACES or dataclasses.is_dataclass(kind) or _is_from_script(kind.__module__)
+    return kind in _NAMESPACES or dataclasses.is_dataclass(kind) or is_from_script(kind.__module__)
 
 
-def _is_transform(kind: type) -> bool:
+def is_transform(kind: type) -> bool:
+    """Return whether a class is an augmentation, such as those of torchvision."""
     return "transforms" in kind.__module__.split(".")
 
 
@@ -175,12 +178,6 @@ def _may_have_class_state(kind: type) -> bool:
 
 def _package(kind: type) -> str:
     return str(kind.__module__).partition(".")[0]
-
-
-@functools.cache
-def _is_from_script(module: str) -> bool:
-    file = getattr(sys.modules.get(module), "__file__", None)
-    return module == "__main__" or bool(file and is_user_file(file))
 
 
 def spread(members: Collection[Any], count: int) -> list[Any]:

@@ -13,6 +13,8 @@ are saved:
 from __future__ import annotations
 
 import collections
+import functools
+import sys
 import weakref
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from typing import Any
@@ -25,6 +27,7 @@ from torch import nn
 from reknit._utils.imports import class_if_imported
 from reknit.checkpoint.codec import has_plain_data
 from reknit.worker.process.script_misuse import advise
+from reknit.worker.process.script_snapshot import is_user_file
 from reknit.worker.state.tensors.dtensors import is_dtensor, local
 from reknit.worker.state.tensors.tensor_bytes import checksums
 
@@ -47,6 +50,7 @@ class HeldModules:
     It must be created before the first step or restore, because it records the checksums of the
     tensors as the script creates them. ``warn`` receives each reason why a resume may not be exact,
     and ``report_difference`` the reason why the current resume differs on this rank.
+    ``is_saved_elsewhere`` returns whether another item saves a module that training has created.
     """
 
     def __init__(
@@ -55,8 +59,11 @@ class HeldModules:
         declared: Mapping[str, Any],
         warn: Callable[[str], None],
         report_difference: Callable[[str], None],
+        *,
         ignored_attributes: Container[str] = (),
+        is_saved_elsewhere: Callable[[nn.Module], bool] = lambda _: False,
     ) -> None:
+        self._is_saved_elsewhere = is_saved_elsewhere
         self._owners = owners
         self._ignored_attributes = ignored_attributes
         self._declared = declared
@@ -104,6 +111,8 @@ class HeldModules:
         modules = {}
         lost = []
         for path, module, tensors in self.tensors():
+            if self._is_saved_elsewhere(module):
+                continue
             if path not in self._unchanged:
                 current = _checksums(tensors, tensors)
                 if self._late.setdefault(module, current) != current:
@@ -253,6 +262,13 @@ def name_by_class(objects: Iterable[Any]) -> dict[str, Any]:
     return named
 
 
+@functools.cache
+def is_from_script(module: str) -> bool:
+    """Return whether the Python module of this name belongs to the user's code."""
+    file = getattr(sys.modules.get(module), "__file__", None)
+    return module == "__main__" or bool(file and is_user_file(file))
+
+
 def _find_modules(
     path: str, value: Any, depth: int = _MAX_CONTAINER_DEPTH
 ) -> Iterator[tuple[str, nn.Module]]:
@@ -264,6 +280,8 @@ def _find_modules(
         for key, element in list(members):
             if isinstance(key, str | int):
                 yield from _find_modules(f"{path}.{key}", element, depth - 1)
+    elif depth and is_from_script(kind.__module__):  # For example, the keeper of a moving average.
+        yield from _find_modules(path, getattr(value, "__dict__", None), depth)
 
 
 def _reshard(module: nn.Module) -> None:
