@@ -32,6 +32,7 @@ _FROM_ARGUMENTS = {
 }
 # These also come from the arguments, unless the run started from a Trainer's checkpoint.
 _INTERVALS = {"logging_steps", "eval_steps", "save_steps"}
+_REMOVED = "removed"  # Unlike the name of a callback, it ends without a number.
 _MANAGED_ARGUMENTS = ("eval_on_start", "gradient_accumulation_steps", "local_rank", "output_dir")
 _STANDARD_ATTRIBUTES = (
     "optimizer",
@@ -186,10 +187,14 @@ class CallbackStates:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
+        self._initial = script_callbacks(trainer)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state of each callback that declares one."""
-        states = {}
+        """Return the state of each callback that declares one, and the names of removed ones."""
+        states: dict[str, Any] = {}
+        present = set(map(id, self._trainer.callback_handler.callbacks))
+        if removed := [name for name, each in self._initial.items() if id(each) not in present]:
+            states[_REMOVED] = removed
         for name, callback in self._callbacks().items():
             if has_state_dict(callback):
                 states[name] = callback.state_dict()
@@ -199,6 +204,9 @@ class CallbackStates:
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         """Restore the callbacks. The restore check reports one that has been added or removed."""
+        removed = {id(self._initial.get(name)) for name in saved.get(_REMOVED, ())}
+        callbacks = self._trainer.callback_handler.callbacks
+        callbacks[:] = [each for each in callbacks if id(each) not in removed]
         for name, callback in self._callbacks().items():
             if name not in saved:
                 continue

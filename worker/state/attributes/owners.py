@@ -43,8 +43,6 @@ _FRAMEWORKS = frozenset(
     )
 )
 MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
-# The dictionary of children is watched, because a callback may replace a loss or an activation.
-_IGNORED_IN_MODULES = MODULE_ATTRIBUTES - {CHILDREN}
 # These wrappers keep their own bookkeeping, which must not be restored.
 WRAPPERS = ("torch.nn.parallel.", f"{DYNAMO_MODULE}.", "deepspeed.")
 _NAMESPACES = (types.SimpleNamespace, argparse.Namespace)
@@ -94,7 +92,9 @@ def _search(name: str, root: Root, seen: set[int]) -> Iterator[tuple[str, Owner]
         path, owner, depth = queue.popleft()
         kind = type(owner.value)
         if issubclass(kind, nn.Module):
-            owner = Owner(owner.value, _IGNORED_IN_MODULES.union(owner.ignored))
+            # A callback may replace a child, such as a loss or an activation.
+            watched = {CHILDREN} if own_modules(owner.value) else set()
+            owner = Owner(owner.value, (MODULE_ATTRIBUTES - watched).union(owner.ignored))
             for key, child in own_modules(owner.value).items():
                 if child is not None and id(child) not in seen:
                     seen.add(id(child))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import os
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -22,6 +23,7 @@ pytestmark = pytest.mark.slow  # Importing transformers takes several seconds.
 CONTEXT = WorkerContext(
     endpoint=Endpoint(url=""), job="j", run="r", node="n", worker="w", incarnation=1
 )
+ONLY_WORKER = SimpleNamespace(is_main=True, is_local_main=True, wait=lambda *_, **__: None)
 STEPS = 12
 # The most micro-batches that each case may compute again in an ordinary step.
 EXTRA_SLOTS = {
@@ -47,6 +49,7 @@ EXTRA_SLOTS = {
 
 @pytest.fixture
 def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    from reknit.worker.integrations import ring_role
     from reknit.worker.integrations.transformers import ring_training
     from support import slot_effects
 
@@ -62,6 +65,7 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
                 patch.setattr(current_session, "history", type(current_session.history)())
                 patch.setattr(trainer_ring, "open_session", lambda state: Session(None, state))
                 patch.setattr(trainer_ring, "is_state_available", lambda _: False)
+                patch.setattr(ring_role, "_setup", lambda: ONLY_WORKER)
                 ring_training.train(trainer, None, trainer.train)
             current_session.at_script_end.pop_all()
         else:
