@@ -21,7 +21,7 @@ from reknit._compat import stdlib_internals, torch_features
 from reknit._utils.atomic_file import DurableFile
 from reknit._utils.errors import NotFinite, StateError, UnsupportedInRingMode, UsageError
 from reknit.bus.bus_thread import BusThread
-from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT
+from reknit.checkpoint.storage import CHECKPOINT_FAULT_HINT
 from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, from_env
 from reknit.worker.process import current_session, sigterm
 from reknit.worker.process.current_session import LeaseLoops
@@ -581,7 +581,7 @@ class Session:
     def __init__(self, context: WorkerContext | None, state: State | None = None) -> None:
         self.context = context or _standalone_context()
         if state is not None and self.context.checkpoint_fault:
-            raise UsageError(self.context.checkpoint_fault, hint=CHECKPOINT_DIR_HINT)
+            raise UsageError(self.context.checkpoint_fault, hint=CHECKPOINT_FAULT_HINT)
         self.state = state
         self.tracked = Tracked() if state is None else Tracked(enter_ring_mode(state))
         self.loop: StepLoop | None = None

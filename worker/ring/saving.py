@@ -39,7 +39,7 @@ from reknit.job.run.stopping import pending_checkpoint_timeout
 from reknit.worker.process.devices import current_stream
 from reknit.worker.process.failure import Left
 from reknit.worker.process.script_misuse import print_notice
-from reknit.worker.state.checkpoints.committer import OUTAGE_TIMEOUT, STALL_TIMEOUT, Committer
+from reknit.worker.state.checkpoints.committer import OUTAGE_TIMEOUT, Committer
 from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share, Stage
 from reknit.worker.state.snapshots import memory
 from reknit.worker.state.snapshots.contents import (
@@ -125,7 +125,7 @@ class Saving:
         self._checkpoint_seconds: float | None = None
         self._snapshot_due_at = 0.0
         self._stable_since = math.inf  # Unknown until a restore or a commit.
-        self._is_unshared = False
+        self._writes_checkpoints = context.checkpoints and bool(context.checkpoint_dir)
         self._leaving_since = math.inf
         self._awaited_steps: int | None = None  # What a leaving worker needs to have saved.
 
@@ -141,7 +141,6 @@ class Saving:
             case CheckpointRestored() if event.run == run and event.checkpoint:
                 self._committer.lineage.resumed_from = event.checkpoint
             case CheckpointFailed() if run_of(event.checkpoint) == run:
-                self._is_unshared |= event.unshared
                 pending = self._periodic
                 if pending and pending.checkpoint == event.checkpoint and not pending.last_error:
                     self._committer.discard(pending, peer_error=event.reason)
@@ -186,7 +185,7 @@ class Saving:
         now = time.monotonic()
         # A copy delays the whole ring, so all nodes take their snapshots before the same step.
         delays_snapshot = now < self._snapshot_due_at
-        if not self._context.checkpoint_dir:
+        if not self._writes_checkpoints:
             return SaveStatus(delays_snapshot=delays_snapshot, uptime=self._uptime())
 
         if max(self.saved_steps, self._taken_steps) > step:  # A peer has restored an earlier state.
@@ -246,7 +245,7 @@ class Saving:
 
     def request_leave(self, step: int) -> None:
         """Start the grace period, on any thread."""
-        if self._context.checkpoint_dir and self._leaving_since == math.inf:
+        if self._writes_checkpoints and self._leaving_since == math.inf:
             self._leaving_since = time.monotonic()
             self._awaited_steps = step
 
@@ -303,8 +302,8 @@ class Saving:
     def _start_final(
         self, step: int, chain: int, generation: int, writers: Sequence[str], suffix: str
     ) -> PendingCheckpoint | None:
-        context = self._context
-        if not context.checkpoint_dir or self.saved_steps == step or context.worker not in writers:
+        is_writer = self._writes_checkpoints and self._context.worker in writers
+        if not is_writer or self.saved_steps == step:
             return None
         writers = self._order_writers(writers)
         self.good_step = None
@@ -573,27 +572,8 @@ class Saving:
             deadlines[earlier] = math.inf if timeout is None else now + timeout
         committer.reset_outage_timer()
 
-        lacks_mark = None  # A future, whose result is true if the directory seems to be unshared.
-        while self.saved_steps != pending.step and not self._is_unshared:
-            stage = pending.stage  # The committer runs concurrently, so this is read only once.
-            if stage >= Stage.REPORTED and len(pending.writers) > 1 and not self.saved_steps:
-                lacks_mark = lacks_mark or committer.check_unshared()
-            is_checking = lacks_mark and not lacks_mark.done()
-            if lacks_mark and not is_checking and lacks_mark.result():
-                if time.monotonic() - committer.progress_at >= STALL_TIMEOUT:
-                    reason = (
-                        f"the nodes do not share {directory}; all nodes must see the same "
-                        "checkpoint directory"
-                    )
-                    event = CheckpointFailed(
-                        checkpoint=pending.checkpoint,
-                        reason=reason,
-                        step=pending.step,
-                        unshared=True,
-                    )
-                    self._job.post(event)  # It also ends the wait of the first writer.
-                    return None
-            elif stage is Stage.ENDED and not is_checking:
+        while self.saved_steps != pending.step:
+            if pending.has_ended:
                 if pending.is_committed or committer.name != pending.writers[0]:
                     return None
                 return pending.last_error or "it was not committed"

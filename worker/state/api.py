@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from reknit._utils.errors import UsageError
-from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT
+from reknit.checkpoint.storage import CHECKPOINT_FAULT_HINT
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.process import agent_channel
 from reknit.worker.process.current_session import is_ring_worker, restart_mode_hint
@@ -227,7 +227,7 @@ class _Runner:
         if self._context is None or self.in_ring_mode:
             return
         if self._context.checkpoint_fault:
-            raise UsageError(self._context.checkpoint_fault, hint=CHECKPOINT_DIR_HINT)
+            raise UsageError(self._context.checkpoint_fault, hint=CHECKPOINT_FAULT_HINT)
         if not self.saves:
             raise UsageError(
                 "State cannot save in this process, because `reknit run` did not start it directly",

@@ -578,7 +578,10 @@ class Session:
         schedule.in_memory = self._memory.fits
         if schedule.in_memory:
             self._steps.counter.store_snapshot_step(step)
-        if not measured.is_stopping and not is_result:
+        if checkpoint and not self.context.checkpoints:
+            schedule.record_checkpoint(step, start_time)  # It would otherwise stay due.
+            checkpoint = False
+        if self.context.checkpoints and not measured.is_stopping and not is_result:
             checkpoint |= self._base.is_due(self._checkpoints, can_wait=schedule.in_memory)
         if checkpoint and written is None:
             # The snapshot exceeds the memory budget, but a checkpoint needs a temporary copy. The
@@ -799,10 +802,12 @@ class Session:
             # No later checkpoint can replace this one, so it is queued even if the storage is busy.
             self._checkpoints.wait(Wait.UNTIL_STALLED)
             self._take_snapshot(read, measured, checkpoint=True, planned=resumable, is_result=True)
-            self.trainings.final_checkpoints[-1] = self._checkpoints.newest_directory
             self.set_unfinished(False)
             self._memory.wait_for_replication()
-            is_finished = self._checkpoints.finish_result()
+            is_finished = False
+            if self.context.checkpoints:
+                self.trainings.final_checkpoints[-1] = self._checkpoints.newest_directory
+                is_finished = self._checkpoints.finish_result()
             self._end_final_save(is_saved=is_finished)
             self.group.exit_barrier()  # The script may exit next.
 

@@ -160,7 +160,7 @@ def _overdue_checkpoint(view: View) -> Findings:
     # A script without `State` has no steps, and one that has saved its last step may do other work
     # for hours.
     unsaved = (status.completed_steps or 0) - max(saving.resumable_step or 0, restored_step)
-    if not spec or not status.is_running or status.stop_reason or unsaved <= 0:
+    if not (spec and spec.checkpoints and status.is_running) or status.stop_reason or unsaved <= 0:
         return
     elapsed = view.now - max(
         saving.at or 0.0,

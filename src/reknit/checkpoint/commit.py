@@ -255,6 +255,14 @@ class RunRecords:
                         found.add(record.run)
         return found.intersection(among)
 
+    def latest_continuing(self, run: str) -> RunRecord | None:
+        """Return the latest readable record of a run, or of a run that has resumed it."""
+        for term in self._claimed_terms():
+            with contextlib.suppress(CheckpointError):
+                if (record := self._read(term)) and run in record.runs:
+                    return record
+        return None
+
     def latest_of(self, spec: JobSubmitted) -> RunRecord | None:
         """Return the latest record of `spec.run` in `spec.term` or a later term, if any."""
         if spec.term is None:
@@ -269,6 +277,12 @@ class RunRecords:
         that claims no term, because it was submitted without a job name while another run was live.
         """
         _overwrite(self._mark_path(run, has_term=has_term), b"")
+
+    def refresh_marks(self) -> None:
+        """Open the directories above the marks, so that NFS forgets which names were missing."""
+        if isinstance(self._job, Path):
+            for directory in (self._job.parent, self._job, self._directory):
+                children(directory)
 
     def is_marked(self, run: str, *, has_term: bool = True) -> bool:
         """Return whether the file that `mark` has created for a run is visible to this process."""

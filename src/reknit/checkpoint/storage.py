@@ -37,6 +37,10 @@ _FIRST_PAUSE = 0.2  # The pauses between requests to an object store double up t
 _MAX_PAUSE = 10.0
 _WARN_AFTER = 5.0
 
+CHECKPOINT_FAULT_HINT = (
+    "set --checkpoint-dir to an object store, or to a lasting directory that all nodes can write; "
+    "to train without checkpoints, add --no-checkpoints"
+)
 CHECKPOINT_DIR_HINT = (
     "set --checkpoint-dir to a writable directory that supports renaming, or to an object store "
     "URL such as s3://bucket/path"

@@ -131,6 +131,8 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     checkpoint_dir: str = ""
     # Why the run cannot save checkpoints, which makes `State` an error. Empty if it can.
     checkpoint_fault: str = ""
+    # Whether the run writes checkpoints. It reads existing ones in either case.
+    checkpoints: bool = True
     checkpoint_every_steps: int = 0
     checkpoint_every_seconds: float = 0.0
     # Number of object store checkpoints to keep in the node's local cache.

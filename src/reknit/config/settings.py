@@ -492,6 +492,11 @@ class CheckpointSettings:
         "s3://bucket/runs. Default: a subdirectory of the job's state directory.",
         metavar="DIR",
     )
+    checkpoints: bool = _setting(
+        True,
+        "Write checkpoints. Without them, the state is only in memory, so a stop or the loss of "
+        "all nodes discards it, and the nodes need no shared or lasting directory.",
+    )
     snapshot_every: NonNegativeInt = _setting(
         0,
         "Take a snapshot in memory every N steps, unless the script sets its own interval. With 0, "
@@ -506,11 +511,14 @@ class CheckpointSettings:
         "Save a checkpoint at this interval, in seconds. 0 disables this schedule. If no "
         "schedule is set, reknit saves every 300 seconds.",
     )
-    keep: PositiveInt = _setting(3, "Number of recent checkpoints to keep.")
+    keep: PositiveInt = _setting(
+        3, "Number of recent checkpoints to keep. A resumed run inherits this value."
+    )
     keep_every: Duration = _setting(
         0.0,
         "Also keep the first checkpoint of each interval of this length, such as 6h or 1d, for "
-        "rollbacks. The unit is required. 0 keeps no such checkpoints.",
+        "rollbacks. The unit is required. 0 keeps no such checkpoints. A resumed run inherits "
+        "this value.",
         metavar="DURATION",
     )
     resume: RunToResume = _setting(

@@ -71,6 +71,8 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     checkpoint_dir: str = ""
     # Why the run cannot save checkpoints, which makes `State` an error. Empty if it can.
     checkpoint_fault: str = ""
+    # Whether the run writes checkpoints. It reads existing ones in either case.
+    checkpoints: bool = True
     # Steps between periodic checkpoints. 0 disables this schedule.
     checkpoint_every_steps: int = 0
     # Seconds between periodic checkpoints. 0 disables this schedule.

@@ -47,7 +47,7 @@ class CheckpointFailed(Event, frozen=True, tag="checkpoint.failed"):
     reason: str
     step: int = -1
     worker: str = ""
-    # Ring mode: the nodes do not share the directory, and the run has no earlier checkpoint.
+    # Set only before 0.7.0: the nodes of a ring did not share the directory.
     unshared: bool = False
 
 

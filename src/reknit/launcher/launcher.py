@@ -83,7 +83,7 @@ from .run_spec import (
     take_secret,
 )
 from .slurm import Allocation, AlreadyCompleted
-from .storage_checks import usable_home, volatile_directory_warning
+from .storage_checks import describe_volatility, usable_home
 from .submission import JoinedRun, Submission
 from .term_lease import TermLease, broker_key
 
@@ -175,8 +175,10 @@ def _launch(
             resumes=resumes,
             has_slurm_claim=bool(namer.slurm_claim),
         )
-        if not settings.checkpoint.checkpoint_dir:
-            console.checkpoint_warning = volatile_directory_warning(directory.checkpoints)
+        is_default = settings.checkpoint.checkpoints and not settings.checkpoint.checkpoint_dir
+        volatility = describe_volatility(directory.checkpoints) if is_default else ""
+        if volatility and not launch.spec.checkpoint_fault:
+            console.checkpoint_warning = f"warning: {volatility}, because REKNIT_HOME is temporary"
         if slurm:
             launch.spec = slurm.describe_run(launch.spec)
             slurm.announce(launch.spec.checkpoint_dir, job)
@@ -278,7 +280,8 @@ class Launcher:
             if joined.finished:
                 await summary.report_finished_run(run, joined.finished, console)
                 return joined.finished.outcome
-            was_displaced = await self._train(run, joined.spec)
+            fault = joined.spec.checkpoint_fault or joined.checkpoint_fault
+            was_displaced = await self._train(run, replace(joined.spec, checkpoint_fault=fault))
             if not was_displaced or self._stop.requested.is_set():
                 break
             await run.tasks.stop()

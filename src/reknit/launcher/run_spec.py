@@ -44,7 +44,13 @@ from reknit.security.key_file import Key, key_path, read_key
 from .job_name import is_at_terminal
 from .preflight import Script, count_workers
 from .starting_point import create_request
-from .storage_checks import check_checkpoint_dir, check_data_dir, default_checkpoint_fault
+from .storage_checks import (
+    check_checkpoint_dir,
+    check_data_dir,
+    default_checkpoint_fault,
+    describe_volatility,
+    is_temporary,
+)
 
 AGENT = "agent"
 
@@ -199,6 +205,9 @@ def _describe_run(
             raise UsageError(fault, hint=CHECKPOINT_DIR_HINT)
         # A script without `State` saves nothing, but its run still needs a place for its records.
         checkpoint_dir = str(directory.records)
+    elif not (settings.given("home") and is_temporary(directory.checkpoints)):
+        # A user who puts the state directory into /tmp, as for a test, does not expect it to last.
+        fault = describe_volatility(directory.checkpoints)
 
     converted = ("checkpoint_dir", "gossip", "last_call", "nproc_per_node", "resume")
     return JobSubmitted(
@@ -213,7 +222,7 @@ def _describe_run(
         nproc_per_node=count_workers(job.nproc_per_node),
         secret_check=secret_check(secret, directory.name),
         checkpoint_dir=checkpoint_dir,
-        checkpoint_fault=fault,
+        checkpoint_fault=fault if saving.checkpoints else "",
         checkpoint_keep=saving.keep,
         mode=settings.mode,
         # An explicit `--max-restarts` replaces the rule that a persistent failure ends the run.

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from reknit._utils.errors import CheckpointError, StoreUnreachable, UsageError
 from reknit._utils.formatting import format_count, format_names
+from reknit.checkpoint.commit import RunRecords
 from reknit.checkpoint.directory import read_changes
 from reknit.checkpoint.lineage import (
     Lineage,
@@ -38,6 +39,7 @@ from reknit.checkpoint.lineage import (
 )
 from reknit.checkpoint.local_cache import list_checkpoints, list_within
 from reknit.checkpoint.storage import call_with_retries, storage_path
+from reknit.config.settings import Settings
 from reknit.events import History, HistoryRequest, JobSubmitted, StepRanges
 from reknit.job.run.history import (
     RecordedChange,
@@ -178,6 +180,31 @@ def _with_lineage(spec: JobSubmitted, lineage: Lineage, last: RunRecord | None) 
         first_run=first_run,
         setup_seed=lineage.latest.setup_seed,
     )
+
+
+def inherit_retention(
+    spec: JobSubmitted, job: str, last: RunRecord | None, settings: Settings
+) -> tuple[JobSubmitted, str]:
+    """Take `--keep` and `--keep-every` from the resumed run, unless the user has set them.
+
+    The defaults would delete what that run has kept. The returned text extends the run's notice.
+    """
+    resumed, records = last, RunRecords.of(spec, job)
+    if not resumed or spec.resume_run not in resumed.runs:
+        resumed = call_with_retries(
+            lambda: records.latest_continuing(spec.resume_run), spec.checkpoint_dir
+        )
+    if not resumed:
+        return spec, ""
+    notice = ""
+    keep, interval = resumed.checkpoint_keep, resumed.keep_every
+    if keep and keep != spec.checkpoint_keep and not settings.given("keep"):
+        spec = replace(spec, checkpoint_keep=keep)
+        notice += f"; inheriting --keep {keep}"
+    if interval and not settings.given("keep_every"):
+        spec = replace(spec, keep_every=interval)
+        notice += f"; inheriting --keep-every {interval:.0f}s"
+    return spec, notice
 
 
 def _with_history(

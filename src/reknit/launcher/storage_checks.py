@@ -12,6 +12,7 @@ import os
 import secrets
 import shutil
 import stat
+import tempfile
 from pathlib import Path
 
 import psutil
@@ -67,17 +68,26 @@ def default_checkpoint_fault(directory: JobDirectory) -> str:
     return ""
 
 
-def volatile_directory_warning(directory: Path) -> str:
-    """Return a warning if a directory is in memory or belongs to a container, or else nothing."""
-    path = directory.resolve()
-    mounts = {Path(mount.mountpoint): mount.fstype for mount in psutil.disk_partitions(all=True)}
-    file_system = next((mounts[each] for each in (path, *path.parents) if each in mounts), None)
+def describe_volatility(directory: Path) -> str:
+    """Return why checkpoints would vanish from a directory, or an empty string if it lasts."""
+    _, file_system = _mount_of(directory)
     if file_system not in _VOLATILE_FILE_SYSTEMS:
         return ""
-    return (
-        f"warning: the checkpoints in {directory} will not outlive this container or a reboot; "
-        "set --checkpoint-dir to a mounted volume or an object store"
-    )
+    return f"the checkpoints in {directory} will not outlive this container or a reboot"
+
+
+def is_temporary(directory: Path) -> bool:
+    """Return whether a path is in the system's temporary directory, and not on a mount below it."""
+    root = Path(tempfile.gettempdir()).resolve()
+    return directory.resolve().is_relative_to(root) and _mount_of(directory) == _mount_of(root)
+
+
+def _mount_of(directory: Path) -> tuple[Path, str] | tuple[None, None]:
+    """Return the mount point and the type of a directory's file system, if they are known."""
+    path = directory.resolve()
+    mounts = {Path(mount.mountpoint): mount.fstype for mount in psutil.disk_partitions(all=True)}
+    above = ((each, mounts[each]) for each in (path, *path.parents) if each in mounts)
+    return next(above, (None, None))
 
 
 def wait_for_checkpoint_dir(location: str, job: str) -> None:

@@ -36,7 +36,15 @@ from reknit.deploy.service_health import (
     responding_nodes,
     run_service,
 )
-from reknit.events import JobFinished, JobScaled, JobSubmitted, RunRequested, subscriptions
+from reknit.events import (
+    JobFinished,
+    JobScaled,
+    JobSubmitted,
+    MilestoneReached,
+    RunRequested,
+    WorkerRegistered,
+    subscriptions,
+)
 from reknit.job.run.history import format_flags, has_same_options
 from reknit.job.run.join_policy import (
     ExitDecision,
@@ -59,6 +67,7 @@ from .starting_point import (
     check_previous_directory,
     choose_starting_point,
     describe_size,
+    inherit_retention,
 )
 from .storage_checks import probe_lasting_fault, wait_for_checkpoint_dir
 from .term_lease import wait_for_next_term
@@ -67,6 +76,11 @@ _RETRY_INTERVAL = 0.2
 _RECONSIDER_INTERVAL = 2.0  # Seconds after which a waiting launcher decides again.
 _LIVENESS_TIMEOUT = 3.0  # Seconds that a run's launchers have to reply before it is replaced.
 _NOTICE_DELAY = 3.0
+_JOIN_HINT = (
+    "mount the job's directory at that path on this node, or stop the job, and start it with a "
+    "--checkpoint-dir that all nodes share or with --no-checkpoints; if the directory was deleted, "
+    "add --resume never"
+)
 
 _T = TypeVar("_T")
 
@@ -78,6 +92,7 @@ class JoinedRun(NamedTuple):
     node: str
     event_log: str  # The ID of the event log that has opened the run.
     finished: JobFinished | None = None  # Set if the run finished before this node could join.
+    checkpoint_fault: str = ""  # Why this node cannot save, which makes `State` an error on it.
 
 
 @dataclasses.dataclass
@@ -128,8 +143,8 @@ class Submission:
                         if decision.interrupted and not await self._poll(self._next_term):
                             continue
                         if await self._lock_name(decision.node):
-                            await self._join(run, decision)
-                            return JoinedRun(decision.spec, decision.node, event_log)
+                            fault = await self._join(run, decision)
+                            return JoinedRun(decision.spec, decision.node, event_log, None, fault)
                     case ExitDecision():
                         assert run.spec
                         return JoinedRun(run.spec, launch.node, event_log, decision.end)
@@ -249,6 +264,9 @@ class Submission:
         spec, notice = await in_thread(
             choose_starting_point, decision.spec, job, last, automatic=automatic
         )
+        if spec.resume_run:
+            spec, inherited = await in_thread(inherit_retention, spec, job, last, launch.settings)
+            notice += inherited
         logged = previous_run(run, None)
         if run.spec and logged and not logged.completed:
             moved = await in_thread(
@@ -263,18 +281,23 @@ class Submission:
             await in_thread(call_with_retries, mark, spec.checkpoint_dir)
         return replace(spec, term=term), notice
 
-    async def _join(self, run: RunState, decision: JoinDecision) -> None:
-        """Check that this node can join the run, and print what that means for its command."""
+    async def _join(self, run: RunState, decision: JoinDecision) -> str:
+        """Check that this node can join the run, and print what that means for its command.
+
+        Return why this node cannot save checkpoints, or an empty string if it can.
+        """
         launch, job, spec, notify = self.launch, self.launch.job, decision.spec, self.notify
         if spec.run == launch.spec.run:
             notify(f"job {job}: {describe_size(spec)}")
             if self._starting_point_notice:
                 notify(self._starting_point_notice, warning=True)
-            return
+            return ""
 
         if launch.secured:
             check_torch_connections(launch.settings.node, spec)
-        warning = await in_thread(check_shared_checkpoint_dir, spec, job)
+        fault = await in_thread(joining_checkpoint_fault, spec, job)
+        if fault and await self._holds_state(spec):  # This node's workers would disrupt the others.
+            raise UsageError(fault, hint=_JOIN_HINT)
         if decision.interrupted:
             notice = await in_thread(_describe_rejoin, spec, job)
             if workers := decision.scale:
@@ -293,8 +316,18 @@ class Submission:
                 f"{job} {flags}`",
                 warning=True,
             )
-        if warning:
-            notify(warning, warning=True)
+        return fault
+
+    async def _holds_state(self, spec: JobSubmitted) -> bool:
+        """Return whether the run's script has already given its state to reknit."""
+        reports: list[Received] = []
+        kinds = ("job.milestone", "worker.registered")
+        await self.bus.read(reports.append, job=self.launch.job, areas=kinds, abridged=True)
+        events = (received.event for received in reports)
+        return spec.resume or any(
+            isinstance(event, MilestoneReached | WorkerRegistered) and event.run == spec.run
+            for event in events
+        )
 
 
 async def has_live_launcher(bus: Bus, job: str, node: str, run: RunState) -> bool:
@@ -339,32 +372,31 @@ def _describe_rejoin(spec: JobSubmitted, job: str) -> str:
     return f"{message} from step 0, because it has no checkpoint"
 
 
-def check_shared_checkpoint_dir(spec: JobSubmitted, job: str) -> str | None:
-    """Return a warning, or raise `UsageError`, if a joining node cannot write checkpoints."""
+def joining_checkpoint_fault(spec: JobSubmitted, job: str) -> str:
+    """Return why a joining node cannot write its share of the checkpoints, or an empty string."""
     directory = spec.checkpoint_dir
-    if not directory:
-        return None
+    if not directory or not spec.checkpoints:
+        return ""
 
     def is_shared() -> bool:
-        return RunRecords.of(spec, job).is_marked(spec.run, has_term=spec.term is not None)
+        records = RunRecords.of(spec, job)
+        records.refresh_marks()
+        return records.is_marked(spec.run, has_term=spec.term is not None)
 
     try:
         if fault := probe_lasting_fault(directory, job):
-            message = (
+            return (
                 f"this node cannot write to {directory}, the checkpoint directory of job {job}: "
                 f"{fault}"
             )
-            if spec.checkpoint_every_steps or spec.checkpoint_every_seconds:
-                raise UsageError(message, hint="mount the same directory at that path on all nodes")
-            return f"{message}; a graceful stop will not save a final checkpoint"
-        if not call_within(is_shared, directory):
+        has_peers = max(spec.max_nodes, spec.allocated_nodes) > 1
+        if has_peers and not call_within(is_shared, directory):
             return (
                 f"this node does not share the checkpoint directory {directory} with the node "
-                "that submitted the job, so reknit.State cannot save checkpoints; set "
-                "--checkpoint-dir to a directory that all nodes mount, or to an object store"
+                "that submitted the job, so no checkpoint could be saved"
             )
     except (StoreUnreachable, OSError) as error:
         log.get("launcher").warning(
             "the checkpoint directory is unavailable; joining without checking it", error=str(error)
         )
-    return None
+    return ""

@@ -9,6 +9,7 @@ import threading
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from reknit._utils.errors import UsageError
 from reknit.checkpoint.commit import RunRecords
@@ -16,10 +17,10 @@ from reknit.events import JobSubmitted
 from reknit.job.run.terms import LauncherLease
 from reknit.launcher.storage_checks import (
     check_checkpoint_dir,
+    describe_volatility,
     probe_directory,
-    volatile_directory_warning,
 )
-from reknit.launcher.submission import check_shared_checkpoint_dir
+from reknit.launcher.submission import joining_checkpoint_fault
 from support.faulty_file_system import mount_or_skip
 
 
@@ -116,23 +117,17 @@ def test_check_fails_when_file_system_is_read_only_or_full(tmp_path: Path) -> No
         assert cause in line, done.stdout + done.stderr
 
 
-def test_joining_node_needs_write_access_only_for_periodic_checkpoints(tmp_path: Path) -> None:
-    spec = JobSubmitted(run="r", script="t.py", checkpoint_dir="/proc/x")
-    assert "/proc/x" in check_shared_checkpoint_dir(spec, "j")
-    for interval in ({"checkpoint_every_steps": 5}, {"checkpoint_every_seconds": 5.0}):
-        with pytest.raises(UsageError, match="/proc/x"):
-            check_shared_checkpoint_dir(
-                JobSubmitted(run="r", script="t.py", checkpoint_dir="/proc/x", **interval), "j"
-            )  # type: ignore[arg-type]
-    fine = JobSubmitted(
-        run="r", script="t.py", checkpoint_dir=str(tmp_path), checkpoint_every_steps=5
-    )
-    assert "does not share" in check_shared_checkpoint_dir(fine, "j")
-    records = RunRecords.of(fine, "j")
-    records.mark(fine.run, has_term=False)
-    assert records.held_term(fine.run, "log") is None
-    assert check_shared_checkpoint_dir(fine, "j") is None
-    assert check_shared_checkpoint_dir(JobSubmitted(run="r", script="t.py"), "j") is None
+def test_joining_node_must_write_to_the_marked_directory(tmp_path: Path) -> None:
+    spec = JobSubmitted(run="r", script="t.py", checkpoint_dir="/proc/x", max_nodes=2)
+    assert "cannot write to /proc/x" in joining_checkpoint_fault(spec, "j")
+    assert not joining_checkpoint_fault(replace(spec, checkpoints=False), "j")
+    spec = replace(spec, checkpoint_dir=str(tmp_path))
+    assert "does not share" in joining_checkpoint_fault(spec, "j")
+    assert not joining_checkpoint_fault(replace(spec, max_nodes=1), "j")
+    records = RunRecords.of(spec, "j")
+    records.mark(spec.run, has_term=False)
+    assert records.held_term(spec.run, "log") is None
+    assert not joining_checkpoint_fault(spec, "j")
 
 
 def test_check_fails_without_rename_but_passes_during_outage(tmp_path: Path) -> None:
@@ -158,6 +153,6 @@ def test_lease_can_shrink_when_file_system_cannot_truncate(tmp_path: Path) -> No
             assert list(records.leases(1).values()) == [lease]
 
 
-def test_directory_in_memory_causes_a_warning_also_through_a_link(tmp_path: Path) -> None:
+def test_directory_in_memory_is_volatile_also_through_a_link(tmp_path: Path) -> None:
     (tmp_path / "home").symlink_to("/dev/shm")
-    assert "--checkpoint-dir" in volatile_directory_warning(tmp_path / "home" / "missing")
+    assert "will not outlive" in describe_volatility(tmp_path / "home" / "missing")

@@ -55,6 +55,8 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     first_run: str = ""
     requeue_key: str = ""
     history_request: HistoryRequest | None = None
+    checkpoint_keep: int | None = None  # None before 0.7.0, like `keep_every`.
+    keep_every: float | None = None
     completed: bool = False  # Whether the run has completed, and has left nothing to resume.
     left_loop_early: bool = False  # Set instead of `completed`. See `JobFinished`.
     term: int = 0  # A fencing token. Only the highest term may write the job's checkpoints.

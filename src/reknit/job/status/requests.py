@@ -136,6 +136,8 @@ def checkpoint(status: Status, reason: str) -> CheckpointRequested:
             f"job {status.job!r} has no checkpoint directory",
             hint="start the run with --checkpoint-dir",
         )
+    if not status.spec.checkpoints:
+        raise UsageError(f"job {status.job!r} was started with --no-checkpoints")
     step = status.completed_steps
     if step is None:
         raise UsageError(

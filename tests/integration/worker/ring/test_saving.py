@@ -411,14 +411,11 @@ def test_writer_without_memory_for_the_final_checkpoint_lets_no_peer_wait(ring: 
             b.saving.save_final(1, CHAIN, 1, "ab", bool)
 
 
-def test_final_checkpoint_is_aborted_if_the_directory_is_not_shared(ring: Ring) -> None:
-    ring.start("a")
-    a, b = ring.start("b", checkpoint_dir=str(ring.root / "elsewhere"))
-    ring.run(1)
-    b.job.post = mock.Mock(side_effect=a.saving.on_event)
-    ring.now += 3600
+def test_ring_without_checkpoints_finishes_without_writing(ring: Ring) -> None:
+    ring.start("ab", checkpoints=False, checkpoint_every_steps=1)
+    ring.run(3)
     assert ring.finish() == [None, None]
-    assert b.job.post.call_args.args[0].unshared
+    assert not ring.manifests()
 
 
 def test_resume_skips_damaged_checkpoints_but_never_starts_from_scratch(ring: Ring) -> None:
