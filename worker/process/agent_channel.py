@@ -42,6 +42,7 @@ from reknit.events import (
     RankError,
     ResumeChecked,
     Stall,
+    TrainerOutput,
     UsableSizes,
     Waits,
 )
@@ -278,6 +279,12 @@ class CheckpointEnded(msgspec.Struct, frozen=True, tag=True):
     event: CheckpointCommitted | CheckpointFailed
 
 
+class OutputChanged(msgspec.Struct, frozen=True, tag=True):
+    """To the agent: publish where a Trainer writes its result."""
+
+    event: TrainerOutput
+
+
 class ResultChanged(msgspec.Struct, frozen=True, tag=True):
     """To the agent: whether the job would lack its final checkpoint if the rank exited now."""
 
@@ -427,6 +434,7 @@ ToAgent = (
     | ResumeCompared
     | ResumeTestProgress
     | MilestonePassed
+    | OutputChanged
     | ResultChanged
     | TrainingChanged
     | ReplicationChanged

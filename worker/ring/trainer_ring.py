@@ -11,6 +11,7 @@ from typing import Any
 from torch.utils.data import BatchSampler
 
 from reknit._utils.errors import UsageError
+from reknit.events import TrainerOutput
 from reknit.worker.process import current_session
 from reknit.worker.process.failure import Left
 from reknit.worker.state.api import State
@@ -62,6 +63,11 @@ class TrainerRing(Ring):
     def is_main_process(self) -> bool:
         """Whether this worker is the main process, as of its latest wait for the peers."""
         return self.loop.is_main_process
+
+    def report_output(self, output: TrainerOutput) -> None:
+        """Publish where the Trainer writes its result, if this worker is the main process."""
+        if self.is_main_process:
+            self._session.job.post(output)
 
     @property
     def is_leaving(self) -> bool:

@@ -29,12 +29,16 @@ _LENGTH = struct.Struct("<I")
 # This is gloo's default. A shorter timeout of the script must not apply to the whole group, because
 # the ranks also wait for checkpoints in it.
 _MIN_TIMEOUT = datetime.timedelta(minutes=30)
+# The two waits of `Group.meet`. A rank that has not announced itself may be waiting for this one in
+# a collective of the script. One that has may still evaluate or upload a model.
+_ANNOUNCEMENT_TIMEOUT = datetime.timedelta(seconds=60)
+_MEETING_TIMEOUT = datetime.timedelta(days=7)
 
 
 class Group:
     """A separate gloo process group, so that reknit's collectives never mix with the script's.
 
-    The constructor and all public methods except :meth:`report` and :meth:`report_once` are
+    The constructor and all public methods except the reports and :meth:`announce` are
     collective: all ranks must call them in the same order, from one thread at a time. They block,
     and raise ``RuntimeError`` if a rank fails or times out. A single rank needs no process group.
 
@@ -114,7 +118,7 @@ class Group:
             return value
         sent = value if self.rank == source else None
         (message,) = self._pad_on_all_ranks([sent])
-        self._wait(dist.broadcast(message, source, group=self._group, async_op=True))
+        self._wait(self._group.broadcast(message, source))  # It works after `meet`.
         return msgpack_codec.decode(_unpadded(message), kind)
 
     def first(self, value: object | None, kind: Any) -> Any:
@@ -176,6 +180,23 @@ class Group:
         """
         with suppress(RuntimeError):
             self.barrier()
+
+    def announce(self, meeting: str) -> None:
+        """Promise to call :meth:`meet` or to exit. This neither waits nor raises an error."""
+        if self.size > 1:
+            with suppress(RuntimeError):
+                self._group.get_group_store().set(f"reknit/{meeting}/{self.rank}", "")
+
+    def meet(self, meeting: str) -> None:
+        """Wait for all ranks, or raise ``RuntimeError``. Only some ranks may have announced this.
+
+        The script may have destroyed its process groups. That unregisters this group, but keeps its
+        connections, so all collectives except :meth:`gather` and :meth:`scatter` still work.
+        """
+        if self.size > 1:
+            keys = [f"reknit/{meeting}/{rank}" for rank in range(self.size)]
+            self._group.get_group_store().wait(keys, _ANNOUNCEMENT_TIMEOUT)
+            self._reduce(torch.zeros(1, device="cpu"), dist.ReduceOp.MAX, _MEETING_TIMEOUT)
 
     def all_gather(self, value: object, kind: Any) -> list[Any]:
         """Return each rank's ``value``.

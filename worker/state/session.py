@@ -22,7 +22,7 @@ from reknit._utils.formatting import format_count
 from reknit.checkpoint.description import LOOP_STATE_KEY
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
-from reknit.events import Milestone, MilestoneReached
+from reknit.events import Milestone, MilestoneReached, TrainerOutput
 from reknit.worker.process import agent_channel, script_runner, step_counter
 
 from . import resizing
@@ -86,6 +86,7 @@ class Session:
         self.step_work: float | None = None  # The loops set this before the first step.
         self._restored_step: int | None = None
         self._is_unfinished: bool | None = None
+        self._left_step: int | None = None  # Set if the script has left the training early.
 
         self.attached = agent_channel.attach(agent, self._steps.counter.descriptor)
         self._report_milestone("setup", step=0)
@@ -175,6 +176,7 @@ class Session:
             self.group.renew()
             self._save_held_state()
             self._losses.start_training(self.step)
+        self._left_step = None
         self.trainings.start_next(items, options.max_trainings)
         self.guard.start_training(items)
         self._schedule.start_training(options.snapshot_every or self.attached.snapshot_steps)
@@ -283,6 +285,11 @@ class Session:
             self._is_unfinished = is_unfinished
             # The agent is notified now, because `os._exit` would skip an exit handler.
             agent_channel.send(self._socket, agent_channel.TrainingChanged(is_unfinished))
+
+    def report_output(self, output: TrainerOutput) -> None:
+        """Publish where the Trainer of rank 0 writes its result."""
+        if self.group.rank == 0:
+            agent_channel.send(self._socket, agent_channel.OutputChanged(output))
 
     def protecting_workers(self, loader: object) -> AbstractContextManager[None]:
         """Make the ``DataLoader`` workers that start in this context ignore a deferred signal."""
@@ -733,8 +740,8 @@ class Session:
         self.resume_check.training_stops()
         self._wait_for_saves()
 
-    def hold_final_state(self, locate: Locate, *, on_all_ranks: bool) -> None:
-        """Copy the state of a loop that exits early. It is saved if another training follows.
+    def hold_final_state(self, locate: Locate, started_step: int, *, on_all_ranks: bool) -> None:
+        """Copy the state of a loop that exits early. The next training or the exit saves it.
 
         The ranks cannot save here, because a ``break`` looks like an exception on a single rank.
         This method is collective only if all ranks are known to call it.
@@ -742,6 +749,8 @@ class Session:
         is_exiting = self._agent.is_terminating or sys.is_finalizing()
         if is_exiting or self.trainings.is_skipped or self._agent.has_stopped:
             return
+        self._left_step = max(self.step, started_step)
+        self.group.announce(self._exit_meeting)
         # The loop may have exited within a step that has already changed the weights.
         unfinished_step = self.step + 1
         try:
@@ -784,6 +793,44 @@ class Session:
                 hint=f"check that {self.context.checkpoint_dir} is available and has free space",
             )
 
+    @property
+    def _exit_meeting(self) -> str:
+        return f"exit/{self.attached.generation}/{self.trainings.number}"
+
+    def _save_for_export(self) -> str | None:
+        """Save the held state of a script that has succeeded, or return why that is impossible.
+
+        The state may be from within a step, so the same command resumes an earlier one.
+        """
+        group, held, step = self.group, self.trainings.held, self._left_step
+        if step is None:
+            return "the script has kept the loop's iterator"
+        try:
+            group.meet(self._exit_meeting)
+            if cause := group.first(self.trainings.hold_error, str):
+                return str(cause)
+            if not group.are_equal_on_all([step]):
+                return "the ranks have left it in different steps"
+            assert held is not None
+            captured, position = held
+            description = self.guard.annotate(captured.description)
+            captured = self._base.mark(dataclasses.replace(captured, description=description))
+            header = Part(step=step, rank=group.rank, world_size=group.size)
+            contents = self._memory.divide(captured, position, header)
+            if not group.is_true_on_all(fits_in_memory(contents.part.size)):
+                return "there is not enough host memory"
+            written, _ = contents.write(SnapshotMemory().reserve(contents.part.size))
+            self._checkpoints.start([written], for_export=True)
+            is_committed = self._checkpoints.commit_and_wait()
+        except RuntimeError:
+            return "not all ranks have left it and reached the end of the script"
+        if not is_committed:
+            directory = self.context.checkpoint_dir
+            error = f"the final weights (step {step}) were not saved to {directory}"
+            agent_channel.send(self._socket, agent_channel.ResultChanged(error))
+        group.exit_barrier()
+        return None
+
     def _measure_at_end(self) -> Measurements:
         self._steps.wait_for_current_stream()
         self._checkpoints.continue_training()
@@ -823,17 +870,18 @@ class Session:
             self.guard.roll_back_if_skip_may_help(self.step + 1, error)
 
     def _before_exit(self, exit_code: int) -> None:
-        """Report what a successful script has not finished, and wait for unfinished commits."""
+        """Save what a successful script has left unsaved, and wait for unfinished commits."""
         self.resume_check.flush()
         if exit_code != 0:
             self._checkpoints.wait_before_exit(exit_code)
             return
         if not self._agent.has_stopped:
             self.guard.end_replay()
-            if self._is_unfinished:
+            was_left = self._is_unfinished and not self.trainings.is_skipped
+            if was_left and self.context.checkpoints and (cause := self._save_for_export()):
                 self.group.report(
-                    "the training loop was left early, so reknit's latest checkpoint may be older "
-                    "than the final weights"
+                    "warning: the training loop was left early, and its final weights are not "
+                    f"saved: {cause}"
                 )
         if self.trainings.is_skipped:
             error = (

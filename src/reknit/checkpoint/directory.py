@@ -48,6 +48,7 @@ from .manifest import (
     encode_manifest,
     is_base_file,
     is_checkpoint_file,
+    is_export_checkpoint,
     parse_directory,
 )
 from .storage import (
@@ -207,6 +208,8 @@ def _mark_exclusions(
                     problem = f"the run was rolled back to step {change.event.request.rollback_to}"
                     status = CheckpointStatus.ABANDONED
                     break
+        if status is CheckpointStatus.INCLUDED and is_export_checkpoint(item.name.checkpoint):
+            status = CheckpointStatus.FOR_EXPORT
         yield dataclasses.replace(item, problem=problem, status=status)
 
 

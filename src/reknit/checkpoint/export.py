@@ -197,6 +197,7 @@ class Exported:
     what: str  # The name of the exported model, or `all`.
     finite: bool
     left_out: tuple[str, ...]  # The other items, with the reason if they cannot be stored.
+    best_checkpoint: str = ""  # The directory of a Trainer's best model, if that is another step's.
 
 
 def infer_format(destination: Path, form: str | None, what: str) -> Form:
@@ -261,7 +262,20 @@ def export(loaded: LoadedCheckpoint, destination: Path, form: Form, what: str = 
         what,
         manifest.finite,
         tuple(left_out),
+        _find_better_checkpoint(description),
     )
+
+
+def _find_better_checkpoint(description: Description) -> str:
+    """Return the best checkpoint of a transformers Trainer, unless it has the saved step."""
+    saved = None
+    if item := description.items.get("trainer"):
+        with contextlib.suppress(StateError):
+            saved = decode(item[1], lambda _: torch.empty(0))
+    match saved:
+        case {"state": {"best_model_checkpoint": str(path), "global_step": step}}:
+            return "" if Path(path).name == f"checkpoint-{step}" else path
+    return ""
 
 
 def _find_model(state: Mapping[str, Any], what: str) -> str:

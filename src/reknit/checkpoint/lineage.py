@@ -28,6 +28,7 @@ class CheckpointStatus(enum.Enum):
     FOREIGN = enum.auto()  # It belongs to a different job.
     LATE = enum.auto()  # It was committed after its term.
     ABANDONED = enum.auto()  # A rollback has returned to an earlier checkpoint.
+    FOR_EXPORT = enum.auto()  # The script has left its loop with this state, maybe within a step.
 
 
 @dataclasses.dataclass(frozen=True)
@@ -60,9 +61,14 @@ class Listed:
         return self.status is CheckpointStatus.ABANDONED
 
     @property
+    def is_for_export(self) -> bool:
+        """Whether the checkpoint has the final weights of a script that has left its loop early."""
+        return self.status is CheckpointStatus.FOR_EXPORT
+
+    @property
     def is_visible(self) -> bool:
         """Whether users can list and name the checkpoint, even if no run resumes from it."""
-        return self.is_abandoned or not self.is_excluded
+        return self.is_abandoned or self.is_for_export or not self.is_excluded
 
 
 def run_of_listed(listed: Listed) -> str:
@@ -78,6 +84,19 @@ def readable_manifests(listed: Iterable[Listed]) -> list[Manifest]:
 def usable_manifests(listed: Iterable[Listed]) -> list[Manifest]:
     """Return the manifests of the checkpoints from which a run could resume."""
     return readable_manifests(item for item in listed if not item.problem and not item.is_excluded)
+
+
+def final_weights(listed: Sequence[Listed]) -> Listed | None:
+    """Return the latest checkpoint for export, unless the job has trained since then."""
+    item = next((item for item in listed if item.is_for_export and item.manifest), None)
+    if item is None or (final := item.manifest) is None:
+        return None
+    for other in usable_manifests(listed):
+        # The agents save the attempt's latest snapshot after its ranks have exited.
+        is_same_attempt = other.run == final.run and other.generation <= final.generation
+        if other.number > final.number and not is_same_attempt:
+            return None
+    return item
 
 
 def highest_number(listed: Iterable[Listed]) -> int:

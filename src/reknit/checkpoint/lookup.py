@@ -25,7 +25,9 @@ from .lineage import (
     Listed,
     RunSelection,
     candidates,
+    final_weights,
     latest_lineages,
+    run_of_listed,
     usable_manifests,
 )
 from .local_cache import list_checkpoints
@@ -160,15 +162,20 @@ def find(
     if name != LATEST:
         return read(fetch(_find_by_name(*target).path)), ()
 
-    if latest := _unambiguous_latest(root, job_name):
-        with contextlib.suppress(CheckpointError):  # A damaged record must not block the weights.
-            record = RunRecords.at(root, job_name).latest()
-            if record and record.left_loop_early and latest.run in record.runs:
-                raise UsageError(
-                    f"job {job_name!r} left its training loop early, so its latest checkpoint, at "
-                    f"step {latest.step}, may be older than the final weights",
-                    hint=f"to use that checkpoint, pass {root}/{job_name}/{latest.directory}",
-                )
+    latest = _unambiguous_latest(root, job_name)
+    record = None
+    with contextlib.suppress(CheckpointError):  # A damaged record must not block the weights.
+        record = RunRecords.at(root, job_name).latest()
+    early = record if record and record.left_loop_early else None
+    final = final_weights(_list_with_retries(root, job_name))
+    if final and (not early or early.run == run_of_listed(final)):
+        return read(fetch(final.path)), ()
+    if latest and early and latest.run in early.runs:
+        raise UsageError(
+            f"job {job_name!r} left its training loop early without saving the final weights, so "
+            f"its latest checkpoint, at step {latest.step}, may be older",
+            hint=f"to use that checkpoint, pass {root}/{job_name}/{latest.directory}",
+        )
     result, skipped = read_latest(root, job_name, read)
     if result is None:
         raise UsageError(f"no checkpoint of job {job_name} in {root}", hint=_HINT)
@@ -188,7 +195,10 @@ def find_listed(reference: str, job: Callable[[], JobLocation]) -> Listed:
         return _find_by_name(*target)
 
     _unambiguous_latest(root, job_name)
-    for item in candidates(list_checkpoints(root, job_name)):
+    listed = list_checkpoints(root, job_name)
+    if final := final_weights(listed):
+        return final
+    for item in candidates(listed):
         if item.manifest and item.manifest.finite:
             return item
     raise UsageError(f"no checkpoint of job {job_name} in {root}", hint=_HINT)
@@ -211,7 +221,7 @@ def _find_by_name(root: str, job: str, name: str) -> Listed:
     listed = [item for item in list_checkpoints(root, job) if item.is_visible]
     matches = [item for item in listed if name in (item.name.checkpoint, item.path.name)]
     matches = matches or [item for item in listed if name == str(item.name.step)]
-    matches = [item for item in matches if not item.is_abandoned] or matches
+    matches = [item for item in matches if not item.is_excluded] or matches
     if len(matches) == 1:
         return matches[0]
     choices = [f"{item.name.checkpoint} (step {item.name.step})" for item in matches or listed]

@@ -5,6 +5,7 @@ The ID of checkpoint 7 in generation 3 of a run has one of these forms:
     <run>-g3n7              The workers have written it during training.
     <run>-g3n7s5            A saver has written it, in the attempt that 5 identifies.
     <run>-g3n7end           It is the final state of a ring.
+    <run>-g3n7export        It is the state with which a script has left its loop early.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from reknit.job.sampling.sample_order import known_schedule
 FORMAT = 4  # It also covers the other files in a checkpoint's directory, and those in `BASE`.
 MANIFEST = "manifest.json"
 PIN = "pinned"
+EXPORT_SUFFIX = "export"
 BASE = "base"  # The directory of a job's frozen weights.
 INDEX_NUMBER = -1  # File number of a checkpoint's index. Chunks are numbered from 0.
 
@@ -71,6 +73,11 @@ def is_saver_checkpoint(checkpoint: str) -> bool:
 def is_final_checkpoint(checkpoint: str) -> bool:
     """Return whether a checkpoint ID identifies the final state of a ring."""
     return re.search(r"\bg\d+n\d+end\w*$", checkpoint) is not None
+
+
+def is_export_checkpoint(checkpoint: str) -> bool:
+    """Return whether a checkpoint ID identifies a state that no run may resume."""
+    return checkpoint.endswith(EXPORT_SUFFIX)
 
 
 class DirectoryName(NamedTuple):

@@ -140,6 +140,8 @@ def find_deletable(
             reason = "it was committed after its term"
         elif item.is_abandoned and _count_successors(manifest, listed, run) >= keep:
             reason = "a rollback has abandoned it"
+        elif item.is_for_export and _count_successors(manifest, listed, run) >= keep:
+            reason = "the training has continued"
         elif item.is_excluded or manifest.checkpoint not in expired:
             continue
         elif not manifest.finite:
@@ -197,14 +199,14 @@ def _is_late_obsolete(late: Manifest, related: Sequence[Manifest], run: str) -> 
     return late.run in ancestry(related, run)
 
 
-def _count_successors(abandoned: Manifest, listed: Sequence[Listed], run: str) -> int:
+def _count_successors(excluded: Manifest, listed: Sequence[Listed], run: str) -> int:
     """Count the finite checkpoints with which the lineage of `run` has replaced this one."""
     manifests = readable_manifests(listed)
     runs = ancestry(manifests, run)
-    if runs.isdisjoint(ancestry(manifests, abandoned.run)):
+    if runs.isdisjoint(ancestry(manifests, excluded.run)):
         return 0
     return sum(
-        manifest.run in runs and manifest.finite and manifest.number > abandoned.number
+        manifest.run in runs and manifest.finite and manifest.number > excluded.number
         for manifest in usable_manifests(listed)
     )
 

@@ -137,6 +137,7 @@ def ls(
         row.update(
             pinned=listed.pinned,
             final=manifest is not None and manifest.ends_training,
+            for_export=listed.is_for_export,
             before_spike=row["id"] in before_spikes,
             path=str(listed.path),
             state=state,
@@ -177,7 +178,8 @@ def _listing_cells(row: dict[str, Any]) -> dict[str, Any]:
     cells = {column: "?" if row[column] is None else row[column] for column in columns}
     if row["id"] is not None:
         cells.update(time=format_time(row["time"]), size=format_bytes(row["size"]))
-    if notes := [key.replace("_", " ") for key in ("final", "before_spike", "pinned") if row[key]]:
+    marks = ("final", "for_export", "before_spike", "pinned")
+    if notes := [key.replace("_", " ") for key in marks if row[key]]:
         cells["state"] += f" ({', '.join(notes)})"
     return cells
 
@@ -347,6 +349,11 @@ def export(
         f"exported {written.what} at step {written.step} to {written.path} (checkpoint "
         f"{written.checkpoint})"
     )
+    if written.best_checkpoint:
+        output.warn(
+            "these weights are not the Trainer's best model, which load_best_model_at_end selects; "
+            f"that model is in {written.best_checkpoint}"
+        )
     if not written.finite:
         output.warn("the exported weights contain NaN or Inf; try an earlier checkpoint")
     if written.left_out:

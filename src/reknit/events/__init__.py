@@ -123,6 +123,7 @@ from .state import (
     ResumeVerdict,
     RollbackPoint,
     StepRanges,
+    TrainerOutput,
 )
 from .worker import (
     LeaseLoopChanged,

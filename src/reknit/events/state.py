@@ -1,6 +1,6 @@
 """Events about the training state: its checkpoints, resumes, rollbacks and numerical checks.
 
-All but those of checkpoints belong to restart mode. See docs/design/state.md.
+All but those in the first section belong to restart mode. See docs/design/state.md.
 """
 
 from __future__ import annotations
@@ -90,6 +90,16 @@ class CleanupFailed(Event, frozen=True, tag="checkpoint.cleanup_failed"):
     """The checkpoint service failed to delete old checkpoints. It retries after the next save."""
 
     reason: str
+
+
+class TrainerOutput(Event, frozen=True, tag="job.output"):
+    """Reports where the main process of a Trainer writes its files, in either mode."""
+
+    run: str
+    node: str
+    directory: str  # The absolute path of `output_dir`.
+    # The checkpoint whose weights `load_best_model_at_end` has loaded, or empty if there is none.
+    best_checkpoint: str = ""
 
 
 # --- The start and the end of an attempt ---

@@ -16,6 +16,7 @@ import msgspec
 from reknit._utils import output
 from reknit._utils.errors import ReknitError, RunFailed
 from reknit._utils.formats import check_format
+from reknit.checkpoint.lineage import usable_manifests
 from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.checkpoint.storage import (
     StoragePath,
@@ -181,7 +182,7 @@ class JobNamer:
             if job.name == own_name or job.claimed():
                 continue
             listed = list_checkpoints(job.checkpoint_dir(), job.name, timeout=0.0)
-            if manifests := [each.manifest for each in listed if each.manifest]:
+            if manifests := usable_manifests(listed):
                 output.note(
                     "starting at step 0, but an unfinished run of this command has a checkpoint "
                     f"at step {manifests[0].step}; to resume that run, add --job {job.name}"

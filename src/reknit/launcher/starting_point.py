@@ -68,6 +68,7 @@ def choose_starting_point(
     """
     directory = spec.checkpoint_dir
     listed = call_with_retries(lambda: list_checkpoints(directory, job), directory)
+    listed = [each for each in listed if not each.is_for_export]
     # Checkpoints that a rollback has abandoned are visible, so their run can still be selected.
     saved_runs = {run_of_listed(each) for each in listed if each.is_visible}
     spec = _select_rollback_run(spec, job, last, saved_runs)

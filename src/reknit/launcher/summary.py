@@ -16,7 +16,13 @@ from typing import TYPE_CHECKING
 from reknit._utils.errors import ReknitError
 from reknit._utils.formatting import format_bytes, format_count, format_duration, format_names
 from reknit._utils.output import Color
-from reknit.checkpoint.lineage import Listed, RunSelection, candidates, readable_manifests
+from reknit.checkpoint.lineage import (
+    Listed,
+    RunSelection,
+    candidates,
+    final_weights,
+    readable_manifests,
+)
 from reknit.checkpoint.local_cache import list_within
 from reknit.checkpoint.manifest import base_bytes, run_of
 from reknit.checkpoint.storage import in_thread
@@ -112,6 +118,8 @@ async def update_status_from_storage(run: Participation, console: Console) -> No
     except ReknitError as error:
         console.warn(f"failed to list the checkpoints, so the summary may be out of date: {error}")
         return
+    if (final := final_weights(listed)) and run_of(final.name.checkpoint) == spec.run:
+        status.final_weights_step = final.name.step
     usable = candidates(listed, RunSelection(spec.run) if is_ring else RunSelection.of(spec))
     if spec.max_nodes > 1 and (step := status.saving.step) is not None:
         is_visible = any(manifest.step >= step for manifest in readable_manifests(usable))
@@ -186,6 +194,10 @@ class RunSummary:
             yield problem, "yellow"
         elif status.spec and has_checkpoint and self.outcome == "stopped":
             yield f"  the checkpoints are in {status.spec.checkpoint_dir}/{status.job}", ""
+        if output := status.output:
+            yield f"  the Trainer's output_dir is {output.directory} on node {output.node}", ""
+            if output.best_checkpoint:
+                yield f"  the Trainer has loaded its best model from {output.best_checkpoint}", ""
         if self.outcome != "failed":
             for line in status.numerical_faults.summarize():
                 yield f"  {line}", "yellow"
@@ -279,6 +291,8 @@ class RunSummary:
     def _describe_saved_steps(self) -> str | None:
         status = self.status
         saved = status.saving.restored if status.saving.step is None else status.saving.step
+        if self.outcome == "completed" and (step := status.final_weights_step) is not None:
+            return f"the weights of step {step}, in which the loop was left, are saved for export"
         unsaved = status.unsaved_steps(self.outcome)
         # The step in which a script leaves its loop is not counted, but it may have been completed.
         bound = "at least " if status.finished and status.finished.left_loop_early else ""
@@ -304,8 +318,11 @@ class RunSummary:
         is_final = self.outcome == "completed" and not status.unsaved_steps(self.outcome)
         saving = status.saving
         has_weights = saving.step is not None and saving.finite and not saving.is_elsewhere
-        left_loop_early = finished and finished.left_loop_early
-        if has_weights and (is_final or self.outcome == "stopped") and not left_loop_early:
+        is_current = has_weights and (is_final or self.outcome == "stopped")
+        if finished and finished.left_loop_early:
+            is_current = status.final_weights_step is not None
+        # After `load_best_model_at_end`, the latest weights are not the script's result.
+        if is_current and not (status.output and status.output.best_checkpoint):
             commands.append(f"`reknit checkpoints export --job {job} --to model.safetensors`")
         if commands:
             yield f"  next: {' or '.join(commands)}", ""

@@ -26,7 +26,7 @@ _SERVICES = ("membership", "shards", "checkpoint", "monitor")
 _WORKER_EVENTS = {
     "checkpoint": ("committed", "failed", "restored"),
     "evaluation": ("finished",),
-    "job": ("inexact", "unverified"),
+    "job": ("inexact", "output", "unverified"),
     "reduction": ("selected",),
     "results": ("given",),
     "ring": ("broken", "linked", "recovered"),
@@ -60,6 +60,7 @@ _AGENT_EVENTS = {
         "stop",
         "chaos",
         "milestone",
+        "output",
         "resume_checked",
         "last_step",
         "loss_spikes",

@@ -50,10 +50,19 @@ def test_model_loads_when_only_buffers_and_optimizer_states_differ(sandbox: Sand
     assert_weights_of(sandbox, 1, state["model"])
 
 
-def test_earlier_step_must_be_named_after_a_break_in_the_last_step(sandbox: Sandbox) -> None:
-    shown = train(sandbox, 1, "state_early_exit")
-    assert "may be older than the final weights" in shown
-    assert "not saved" not in shown, "reknit cannot know whether the last step was completed"
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_final_weights_are_exported_after_a_break(sandbox: Sandbox, ranks: int) -> None:
+    shown = train(sandbox, ranks, "state_early_exit")
+    assert "the weights of step 20, in which the loop was left, are saved" in shown
+    assert "reknit checkpoints export" in shown
+    export = sandbox.call("checkpoints", "export", "saved", "--to=model.safetensors", "--rank=0")
+    assert "at step 20" in export.shown
+    weights = load_file(sandbox.directory / "model.safetensors")
+    assert f"RESULT {weights['weight'].tolist()}" in shown
+
+
+def test_earlier_step_must_be_named_if_the_final_weights_are_not_saved(sandbox: Sandbox) -> None:
+    train(sandbox, 1, "state_early_exit", LEAVE="os._exit", LEAVE_AT="20")
     with pytest.raises(UsageError, match="left its training loop early") as refusal:
         reknit.load(sandbox.directory / "saved")
     assert reknit.load(refusal.value.hint.split()[-1])["step"] == 19

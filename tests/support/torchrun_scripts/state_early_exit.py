@@ -37,4 +37,5 @@ train()
 if os.environ.get("LATER_LOOP"):
     for _ in state.loop(range(2)):
         pass
+torch.distributed.destroy_process_group()
 print("RESULT", model.weight.tolist(), flush=True)

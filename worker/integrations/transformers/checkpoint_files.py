@@ -16,6 +16,8 @@ from transformers import trainer_utils
 from transformers.trainer import TRAINER_STATE_NAME
 
 from reknit._utils.errors import UsageError
+from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.events import TrainerOutput
 from reknit.worker.integrations.trainers import RequestedCheckpoint, report_later_checkpoint
 
 RESUME_ARGUMENT = "resume_from_checkpoint"
@@ -121,6 +123,15 @@ class CheckpointFiles:
             yield
         finally:
             self._confirm_role = previous
+
+    def describe_output(self, *, has_ended: bool) -> TrainerOutput:
+        """Return what the run's summary says about the Trainer's result."""
+        context, trainer = from_env(WORKER, WorkerContext), self._trainer
+        loads_best = has_ended and trainer.args.load_best_model_at_end
+        best = trainer.state.best_model_checkpoint if loads_best else None
+        paths = (os.fsencode(path) for path in (self._directory, best or ""))
+        directory, best = (path.decode(errors="backslashreplace") for path in paths)
+        return TrainerOutput(context.run, context.node, directory, best)
 
     def rotate(self, original: Callable[..., None], output_dir: str, **options: Any) -> None:
         """Replace ``rotate_checkpoints``, which the Trainer calls after each save."""

@@ -235,6 +235,8 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._prevents_skips = _setting_that_prevents_skips(trainer)
         self._files = files = CheckpointFiles(trainer, loops.report)
 
+        loops.report_output(files.describe_output(has_ended=False))
+
         self._resumes = resumes = loops.restore_counters(["trainer"])
         self._counted_step = trainer.state.global_step  # The latest one that `State` has counted.
         self._has_evaluated = False  # Since that step.
@@ -458,13 +460,14 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             position.best_checkpoint = self._files.identify_best(expected)
         if has_trained:
             position.seconds = time.time() - self._start_time
+        self._loops.report_output(self._files.describe_output(has_ended=True))
 
         if has_trained and state.global_step >= state.max_steps:
             self._files.finish()
             self._loops.finish(has_uncounted_step=self._counted_step != state.global_step)
         else:
-            # A callback may have stopped for a time limit, and expect to continue later. This state
-            # is therefore saved only if another training follows.
+            # A callback may have stopped for a time limit, and expect to continue later. Unless
+            # another training follows, this state is therefore saved only for export.
             self._loops.stop_early()
         if self._resumes and self._loops.require_best(self._files.missing_best(has_ended=True)):
             # The Trainer's own resume does the same. Its final cleanup would otherwise fail.

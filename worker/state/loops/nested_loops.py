@@ -74,6 +74,7 @@ class Loops:
         self._settings: dict[str, str] = {}  # With which the script has started the training.
         # Enclosing loops receive only `GeneratorExit` when an inner loop itself raises an error.
         self._has_loop_error = False
+        self._started_step = 0  # The latest step whose body has started.
         # The stateful streams that a loop has left early, by ID. The next loop may continue there,
         # so its start does not permit a resize. Deleting a loader must still stop its workers.
         self._unfinished_streams: WeakValueDictionary[int, Any] = WeakValueDictionary()
@@ -436,6 +437,7 @@ class Loops:
                 "--resume never",
             )
         self.session.set_unfinished(True)
+        self._started_step = self.session.step + 1
         if not self.resume:
             self.session.guard.step_starts()
 
@@ -470,7 +472,9 @@ class Loops:
             del self._stack[1:]
             loop.frame.ended = loop.frame.was_left = True
             self.session.hold_final_state(
-                lambda: self._locate(collective=False), on_all_ranks=on_all_ranks
+                lambda: self._locate(collective=False),
+                self._started_step,
+                on_all_ranks=on_all_ranks,
             )
 
     def leave(self, loop: OpenLoop) -> None:

@@ -72,6 +72,7 @@ class TrainerLoops:
         self.note_caveat = session.resume_check.note_caveat
         self.is_true_on_all = session.group.is_true_on_all
         self.check_settings = loops.check_settings
+        self.report_output = session.report_output
         self.mark_save = session.mark_trainer_save
         self._skipped_steps = session.attached.history.skipped_steps
 
@@ -279,7 +280,7 @@ class TrainerLoops:
         self.close()
 
     def stop_early(self, *, has_uncounted_step: bool = False) -> None:
-        """Leave the loops. The current state becomes final only if another training starts."""
+        """Leave the loops. Unless another training starts, the state is saved only for export."""
         if self._is_closed:
             return
         if not self._epochs:

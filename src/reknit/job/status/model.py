@@ -62,6 +62,7 @@ from reknit.events import (
     SizeLimits,
     StepNotFinite,
     StepsCommitted,
+    TrainerOutput,
     WorkerFailed,
     WorkerHeartbeat,
     WorkerRegistered,
@@ -251,6 +252,9 @@ class Status(Cluster):
     timeline: Timeline = field(default_factory=Timeline, compare=False)
     failures: Failures = field(default_factory=Failures, compare=False)
     saving: SavingStatus = field(default_factory=SavingStatus)
+    # The step of the run's checkpoint for export. A launcher sets it, because no event does.
+    final_weights_step: int | None = None
+    output: TrainerOutput | None = None
     cleanup_error: str = ""  # Why the checkpoint service has last failed to delete checkpoints.
     saves_since_cleanup_error: int = 0
     hosts: tuple[ListedHost, ...] = ()  # From a discovery script or a host file.
@@ -407,6 +411,8 @@ class Status(Cluster):
                 self._on_agent_left(event, wall)
             case NodeQuarantined():
                 self._node(event.node).quarantines[event.cause] = event
+            case TrainerOutput():
+                self.output = event
             case HostsListed():
                 self.hosts = event.hosts
             case JobScaled():

@@ -412,7 +412,7 @@ def test_writer_without_memory_for_the_final_checkpoint_lets_no_peer_wait(ring: 
 
 
 def test_ring_without_checkpoints_finishes_without_writing(ring: Ring) -> None:
-    ring.start("ab", checkpoints=False, checkpoint_every_steps=1)
+    ring.start("ab", checkpoints=False, every=1)
     ring.run(3)
     assert ring.finish() == [None, None]
     assert not ring.manifests()

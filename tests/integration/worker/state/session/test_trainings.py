@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import shutil
+import sys
+from datetime import timedelta
 
 import pytest
+import torch.distributed as dist
 
 import reknit
 from reknit.worker.process import agent_channel as channel
+from reknit.worker.process import script_runner
 from reknit.worker.state.api import TrainerHandle
 from reknit.worker.state.batch_plan import BatchPlan, Constraints
 from support.forked_job import ForkedJob, Rank
@@ -57,12 +62,52 @@ def test_training_that_is_left_early_is_saved_when_the_next_one_starts(job: Fork
     assert steps_of(attempt)[0] > 11
 
 
-def test_last_training_that_is_left_early_is_reported(job: ForkedJob) -> None:
-    attempt = job.run(train({8: leave_loops}))
+def test_last_training_that_is_left_early_is_saved_only_for_export(job: ForkedJob) -> None:
+    def script(rank: Rank) -> None:
+        train({8: leave_loops})(rank)
+        rank.note(rank.state.model.weight.tolist())
+        dist.destroy_process_group()
 
-    assert (attempt.exit_codes, job.checkpoint_steps) == ([0], [])
+    attempt = job.run(script, "ab")
+
+    assert attempt.exit_codes == [0, 0]
     assert attempt.sent(channel.TrainingChanged)[-1].is_unfinished
-    assert "the training loop was left early" in attempt.output
+    (final,) = job.checkpoints
+    assert (
+        reknit.load(job.path_of(final).parent)["model"]["weight"].tolist() == attempt.notes[0][-1]
+    )
+    job.save()
+    assert job.checkpoint_steps == [8, 6]
+    assert reknit.load(job.path_of(final).parent)["step"] == 7
+
+    job.requeue()
+    assert steps_of(job.run(train(), "ab")) == [7, 8, 9, 10]
+    assert reknit.load(job.path_of(final).parent)["step"] == 10
+
+
+@pytest.mark.slow
+def test_rank_that_leaves_alone_does_not_wait_for_the_others(job: ForkedJob) -> None:
+    def leave_on_rank_0(rank: Rank) -> None:
+        rank.patch.setattr("reknit.worker.state.group._ANNOUNCEMENT_TIMEOUT", timedelta(seconds=1))
+        if rank.number == 0:
+            leave_loops(rank)
+
+    def script(rank: Rank) -> None:
+        train({8: leave_on_rank_0})(rank)
+        script_runner.exit_handlers.pop()(0)
+        sys.stderr.flush()
+        os._exit(0)  # `ForkedJob` would wait for the other rank.
+
+    attempt = job.run(script, "ab")
+
+    assert (attempt.exit_codes[0], job.checkpoint_steps) == (0, [])
+    assert "its final weights are not saved: not all ranks" in attempt.output
+
+
+def test_job_fails_if_the_final_weights_cannot_be_written(job: ForkedJob) -> None:
+    attempt = job.run(train({7: fill_disk, 8: leave_loops}))
+
+    assert "the final weights (step 8)" in attempt.sent(channel.ResultChanged)[-1].error
 
 
 def test_final_state_is_not_copied_when_it_exceeds_the_free_memory(job: ForkedJob) -> None:
@@ -73,6 +118,7 @@ def test_final_state_is_not_copied_when_it_exceeds_the_free_memory(job: ForkedJo
     attempt = job.run(train({2: leave_without_memory, 11: leave_loops}, folds=[0, 1]))
 
     assert (attempt.exit_codes, job.checkpoint_steps) == ([0], [])
+    assert "its final weights are not saved" in attempt.output
     assert "the final state of training 1 was not saved" in attempt.output
     assert "rank 0 failed to copy it: MemoryError" in attempt.output
 
