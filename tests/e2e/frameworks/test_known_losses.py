@@ -37,7 +37,7 @@ class OnlineTrainer(transformers.Trainer):
 
 is_online = os.environ["CASE"] == "completions"
 workers = {} if is_online else dict(dataloader_num_workers=1, dataloader_persistent_workers=True)
-args = transformers.TrainingArguments("out", max_steps=8, use_cpu=True, save_strategy="no", **workers)
+args = transformers.TrainingArguments("out", max_steps=8, use_cpu=True, **workers)
 torch.manual_seed(0)
 kind = OnlineTrainer if is_online else transformers.Trainer
 trainer = kind(Model(2, 1), args, Collator(), [{"x": torch.ones(2)}] * 32)
@@ -63,7 +63,7 @@ class Model(lightning.LightningModule):
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters())
 
-trainer = lightning.Trainer(accelerator="cpu", max_epochs=2, logger=False, enable_checkpointing=False)
+trainer = lightning.Trainer(accelerator="cpu", max_epochs=2, logger=False)
 trainer.fit(Model(), torch.utils.data.DataLoader(torch.ones(4, 2)))
 """
 
