@@ -157,11 +157,11 @@ def test_successor_with_a_guard_in_a_plain_bool_restarts_as_the_main_process(
     sandbox: Sandbox, reference: Training
 ) -> None:
     setup = """
-is_main = arguments.local_rank in (-1, 0)
-if is_main:
+if arguments.local_rank in (-1, 0):
     shutil.rmtree(OUT, ignore_errors=True)
 """
-    source = script(setup, after_train="if is_main:\n    note('finished')")
+    store = "trainer.is_main = arguments.local_rank in (-1, 0)"
+    source = script(setup, store, "if trainer.is_main:\n    note('finished')")
     training = Training(sandbox, "ring", source=source, FAULTS="main:forward:9")
     assert "is_main was true only on the former main process" in training.run(2)
     training.assert_equals(reference)

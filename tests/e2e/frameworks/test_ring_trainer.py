@@ -232,6 +232,21 @@ def test_ring_returns_to_the_state_with_a_large_value_of_the_main_process(sandbo
     training.assert_equals(expected)
 
 
+def test_resume_without_a_callback_that_the_training_has_added_is_refused(sandbox: Sandbox) -> None:
+    adding = """
+class Adding(TrainerCallback):
+    def on_step_end(self, args, state, control, **_):
+        if state.global_step == 2:
+            trainer.add_callback(Hooks())
+trainer.add_callback(Adding())
+"""
+    source = SOURCE.replace("# ATTACH", adding)
+    training = Training(sandbox, "ring", source=source, FAULTS="all:on_step_end:9")
+    shown = training.run(1, "--checkpoint-every-steps=4", code=1)
+    assert "the training has added the callback Hooks-0" in shown
+    assert not training.events("saved")
+
+
 def test_callback_does_not_keep_two_copies_of_its_hook(sandbox: Sandbox) -> None:
     expected = Training(sandbox, "python", "hooks").run_with_python()
     training = Training(sandbox, "ring", "hooks", FAULTS="main:forward:5")

@@ -47,6 +47,8 @@ class Additions:
         self._trainer = trainer
         self._items: dict[str, Any] = {}
         self._received: dict[str, Any] = {}
+        self._received_callbacks: list[str] = []
+        self._initial_callbacks = script_callbacks(trainer).keys()
 
         roots = attribute_roots(trainer)
         seeded = [name for name, root in roots.items() if not root.is_data and name != "model"]
@@ -78,6 +80,11 @@ class Additions:
             "effects": self.effects,
             "sharing": self.sharing,
         }
+        if lost := set(self._received_callbacks).difference(script_callbacks(self._trainer)):
+            raise UsageError(
+                f"the training has added the callback {min(lost)}, which this process lacks",
+                hint="add that callback before train(), and enable it with an attribute",
+            )
         if "attributes" in self._received:  # The next micro-batches may depend on them.
             self.attributes.load_state_dict(self._received["attributes"])
         self._received = {}
@@ -85,10 +92,12 @@ class Additions:
     def state_dict(self) -> dict[str, Any]:
         """Return the state, without copying tensors."""
         items = self._received | {name: item.state_dict() for name, item in self._items.items()}
+        added = script_callbacks(self._trainer).keys() - self._initial_callbacks
         return {
             "stage": self.stage,
             "finished_with": self.finished_with,
             "output_dir": os.fspath(self._trainer.args.output_dir),
+            "added_callbacks": sorted(added if self._items else self._received_callbacks),
             "items": items,
         }
 
@@ -99,6 +108,7 @@ class Additions:
         self._trainer.args.output_dir = saved["output_dir"]
         if not self._items:
             self._received = saved["items"]
+            self._received_callbacks = saved.get("added_callbacks", [])
         for name, item in self._items.items():
             if name in saved["items"]:
                 item.load_state_dict(saved["items"][name])

@@ -68,7 +68,7 @@ class RingCallbacks:
         self._deciding_events = _deciding_events(trainer)
         self._slow_runs = collections.Counter[str]()  # In a row, for each kind of decision.
         self._is_in_slot = False
-        self._guards = StoredGuards(script_callbacks(trainer))
+        self._guards = StoredGuards({"trainer": trainer, **script_callbacks(trainer)})
 
     def run(
         self, event: str, call: Callable[[], Any], control: Any, details: Mapping[str, Any]

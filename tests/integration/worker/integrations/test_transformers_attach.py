@@ -144,6 +144,7 @@ def test_eval_on_start_is_restored_if_a_resume_fails_before_its_first_epoch(
 
     # Only a job can provide a saved state.
     handle = mock.Mock()
+    handle.declared_items = {}
     handle.batch_planner.apply.return_value = 1
     handle.start.return_value.restore_counters.return_value = True
     monkeypatch.setattr(training, "TrainerHandle", lambda *_, **__: handle)
