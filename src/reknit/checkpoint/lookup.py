@@ -172,8 +172,8 @@ def find(
         return read(fetch(final.path)), ()
     if latest and early and latest.run in early.runs:
         raise UsageError(
-            f"job {job_name!r} left its training loop early without saving the final weights, so "
-            f"its latest checkpoint, at step {latest.step}, may be older",
+            f"job {job_name!r} left its training loop early, so its latest checkpoint, at step "
+            f"{latest.step}, may be older than the final weights",
             hint=f"to use that checkpoint, pass {root}/{job_name}/{latest.directory}",
         )
     result, skipped = read_latest(root, job_name, read)
