@@ -54,8 +54,10 @@ def _grants(name: str, lease: LeaseState) -> Iterator[Grant]:
     workers = len(holding.union(lease.requests))
     # Serve idle workers first. Workers that hold shards are only prefetching.
     for holder in sorted(lease.requests, key=lambda holder: holder in holding):
-        if holder in lease.refusal_reasons:
-            yield Grant(name, *holder, refused=lease.refusal_reasons[holder])
+        if refusal := lease.refusals.get(holder):
+            yield Grant(
+                name, *holder, refused=refusal.reason, has_other_code=refusal.has_other_code
+            )
         elif lease.is_finished:
             listed = itertools.islice(ranges.numbers(lease.failed_shards), _MAX_NAMES)
             failed = tuple(FailedShard(number, lease.failures[number][-1]) for number in listed)

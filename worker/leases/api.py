@@ -123,7 +123,7 @@ class Lease:
         Raises:
             ShardsFailed: At the end, if any shard has failed too often.
             UsageError: If ``reknit run`` has no ``--ring`` flag, or if another worker opened a
-                lease with this name and a different source.
+                lease with this name and a different source or different code.
             StateError: If a result is not serializable or is too large.
         """
         current_session.require_ring_mode("reknit.lease()")
@@ -207,8 +207,9 @@ def lease(
 
     Each worker requests shards as it finishes them. If a worker dies, its unfinished shards are
     reassigned and its results are kept. A shard can therefore be processed twice, but only one
-    result is kept. A resumed run processes only the unfinished shards. Without a launcher, this
-    process handles all shards.
+    result is kept. A resumed run processes only the unfinished shards, and needs
+    ``--resume latest`` if the code has changed. Without a launcher, this process handles all
+    shards.
 
     Args:
         name: Identifies this work in the job. Each name is processed once per run.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import signal
+import sys
 import threading
 import time
 from collections.abc import Sequence
@@ -26,6 +27,7 @@ from reknit.events import (
     ResultsPublished,
     ShardResult,
     ShardsReported,
+    WorkerRefused,
 )
 from reknit.job.leases.state import RESULT_AREAS, results_of
 from reknit.worker.process import current_session, script_snapshot, sigterm
@@ -47,6 +49,8 @@ _MAX_LISTED_SHARDS = 5
 
 # The job, run and name of each lease that this process has finished.
 _finished_leases: set[tuple[str, str, str]] = set()
+# The first digest of each imported file. A later edit does not change what this process runs.
+_code: dict[str, str] = {}
 
 
 class LeaseClient:
@@ -67,8 +71,9 @@ class LeaseClient:
         self._key = (context.job, context.run, opened.lease)
         if self._key in _finished_leases:
             raise _repeated_pass_error(opened.lease)
-        if context.sources:  # Workers that start later must run the same sources.
-            script_snapshot.save_loaded(Path(context.sources))
+        self._snapshot = Path(context.sources) if context.sources else None
+        self._module_count = len(sys.modules)
+        opened = msgspec.structs.replace(opened, code=self._read_code())
         # The script has finished its imports, so the agent can now prepare standby processes.
         recorder.finish()
 
@@ -92,6 +97,26 @@ class LeaseClient:
             raise
         self._bus.post(self._job, opened)
         self._stop_timer = self._bus.every(REPORT_INTERVAL, self._tick)
+
+    def _read_code(self) -> dict[str, str]:
+        """Return the digests of the user's files that this process runs."""
+        if self._snapshot:
+            sources = script_snapshot.read_loaded_sources()
+            script_snapshot.save(self._snapshot, sources)  # Later workers must run the same code.
+            # The snapshot may predate an edit that was made after this process had started.
+            sources |= script_snapshot.load(self._snapshot)
+            for name, digest in script_snapshot.digests(sources).items():
+                _code.setdefault(name.encode(errors="backslashreplace").decode(), digest)
+        return dict(_code)
+
+    def _report_imports(self) -> None:
+        """Have the service check the modules that the loop's body has imported."""
+        if len(sys.modules) == self._module_count:
+            return
+        self._module_count = len(sys.modules)
+        if (code := self._read_code()) != self._opened.code:
+            self._opened = msgspec.structs.replace(self._opened, code=code)
+            self._bus.post(self._job, self._opened)
 
     def _subscribe(self) -> LogSubscription:
         """Subscribe to the grants of shards, retrying while the broker is unavailable."""
@@ -117,7 +142,7 @@ class LeaseClient:
                 if number is not None:
                     return number
                 if self._final_grant is not None:
-                    _check_final_grant(self._final_grant)
+                    self._check_final_grant(self._final_grant)
                     _finished_leases.add(self._key)
                     return None
                 self._publish(self._queue.report(time.monotonic(), idle=True))
@@ -128,8 +153,24 @@ class LeaseClient:
                     self._bus.post(self._job, self._opened)
         raise Left(self._session.leave_reason)
 
+    def _check_final_grant(self, grant: Grant) -> None:
+        """Raise an error if this worker is rejected, or if a shard has exceeded the retry limit."""
+        if grant.refused:
+            error = _refusal_error(grant)
+            # The agent does not restart a rejected worker, which would only be rejected again.
+            reason = f"{error}; {error.hint}"
+            self._bus.post(self._job, WorkerRefused(grant.worker, grant.incarnation, reason))
+            raise error
+        if grant.failed_count:
+            hint = (
+                "run the same command with the same --job to retry only the failed shards, with "
+                "--resume latest if you edit the script; `reknit shards show` lists them"
+            )
+            raise _failed_error(grant.lease, grant.failed, grant.failed_count, hint)
+
     def finish(self, value: bytes | None, error: str) -> None:
         """Finish the current shard with its serialized result, if any, or with an error."""
+        self._report_imports()
         with self._condition:
             token, number = self._queue.finish(time.monotonic(), error)
             if value is not None:
@@ -147,7 +188,8 @@ class LeaseClient:
             self._closed_at = time.monotonic()
             # After the final grant, a failure of the script concerns no shard. Before it, the loop
             # may be closing because of an exception, which must count against the current shard.
-            if self._final_grant is not None:
+            # The error of a rejected worker counts as one inside the loop, which ends no run.
+            if self._final_grant is not None and not self._final_grant.refused:
                 self._bus.post(self._job, msgspec.structs.replace(self._opened, has_ended=True))
             self._publish(self._queue.report(time.monotonic(), flush=True))
 
@@ -201,22 +243,20 @@ class LeaseClient:
                     self._condition.notify()
 
 
-def _check_final_grant(grant: Grant) -> None:
-    """Raise an error if the lease was rejected or if any of its shards exceeded the retry limit."""
-    if grant.refused:
-        raise UsageError(
-            f"lease {grant.lease!r} was opened with a different source: {grant.refused}",
-            hint=(
-                "use a different lease name for each source, and sort sources whose order can "
-                "vary, such as directory listings"
-            ),
+def _refusal_error(grant: Grant) -> UsageError:
+    if grant.has_other_code:
+        return UsageError(
+            f"lease {grant.lease!r} would mix the results of different code: {grant.refused}",
+            hint="add --resume latest to keep those results, or --resume never to process all "
+            "shards again",
         )
-    if grant.failed_count:
-        hint = (
-            "run the same command with the same --job to retry only the failed shards; `reknit "
-            "shards show` lists them"
-        )
-        raise _failed_error(grant.lease, grant.failed, grant.failed_count, hint)
+    return UsageError(
+        f"lease {grant.lease!r} was opened with a different source: {grant.refused}",
+        hint=(
+            "use a different lease name for each source, and sort sources whose order can "
+            "vary, such as directory listings"
+        ),
+    )
 
 
 def _failed_error(name: str, failed: Sequence[FailedShard], count: int, hint: str) -> ShardsFailed:

@@ -103,19 +103,21 @@ def save_loaded(file: Path) -> dict[str, str]:
     return digests(sources)
 
 
+def load(file: Path) -> dict[str, bytes]:
+    """Return the source of each file in the snapshot; empty if there is no complete snapshot."""
+    try:
+        saved = msgpack_codec.unpack(file.read_bytes())
+    except (OSError, WireError):
+        return {}
+    return {os.fsdecode(name): text for name, text in saved.items()}
+
+
 def activate(file: Path) -> tuple[str, ...]:
     """Make this process load the script and the user's modules from the snapshot.
 
     Returns the files that have changed.
     """
-    try:
-        sources = {
-            os.fsdecode(name): text
-            for name, text in msgpack_codec.unpack(file.read_bytes()).items()
-        }
-    except (OSError, WireError):
-        return ()
-    changed = {name: text for name, text in sources.items() if _current_source(name) != text}
+    changed = {name: text for name, text in load(file).items() if _current_source(name) != text}
     if changed:
         _from_snapshot.update(changed)
         sys.meta_path.insert(0, _Finder(changed))

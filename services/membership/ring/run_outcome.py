@@ -170,7 +170,9 @@ def _has_succeeded_without_ring(log_state: LogState) -> bool:
     ):
         return False
     has_script_ended = False
-    for ending in map(log_state.termination_of, processes):
+    # The other workers process the shards of a worker that a lease has rejected.
+    accepted = (each for each in processes if key_of(each) not in log_state.announced_refusals)
+    for ending in map(log_state.termination_of, accepted):
         if ending and ending.asked_to_leave and ending.code in (0, 128 + signal.SIGTERM):
             continue
         if not ending or ending.code != 0:

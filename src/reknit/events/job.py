@@ -152,6 +152,10 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     fresh: bool = False
     # The scheduler's ID and the value of `--resume`, both of which a requeued command repeats.
     requeue_key: str = ""
+    # How often the Slurm allocation had already finished the same command.
+    repetition: int = 0
+    # Whether the command has `--resume latest` or `--resume RUN`, and so accepts an edited script.
+    explicit_resume: bool = False
 
     # Whether all workers compare their weights before each step is committed.
     verify_weights: bool = False

@@ -274,6 +274,8 @@ class Grant(Record, frozen=True):
     shards: Spans = ()
     # The reason if the worker is rejected.
     refused: str = ""
+    # Whether the worker is rejected because of its code, and not because of its items.
+    has_other_code: bool = False
     # In the final grant, the first few shards that were marked failed.
     failed: tuple[FailedShard, ...] = ()
     # In the final grant, the total number of shards that were marked failed.

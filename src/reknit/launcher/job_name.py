@@ -29,7 +29,7 @@ from reknit.config.home import Home, JobDirectory, ProcessId
 from reknit.config.settings import Settings
 from reknit.config.torchrun_flags import Rendezvous, TorchrunConfig, name_from
 from reknit.deploy.local_addresses import is_loopback, node_name
-from reknit.job.run.lifecycle import hash_command
+from reknit.job.run.lifecycle import hash_command, scheduler_run_id
 
 from .preflight import Script
 from .requeue import Claim, Invocation, choose_claim, describe_uncertainty, fingerprint
@@ -193,6 +193,12 @@ class JobNamer:
 def is_at_terminal() -> bool:
     """Return whether a user has typed the command, so that no scheduler repeats it."""
     return sys.stdin is not None and sys.stdin.isatty()
+
+
+def requeue_key(settings: Settings) -> str:
+    """Return the value of `JobSubmitted.requeue_key` for this command."""
+    run_id = scheduler_run_id(settings.job.run_id, os.environ, at_terminal=is_at_terminal())
+    return run_id and f"{run_id}/{settings.checkpoint.resume}"
 
 
 def random_name(stem: str) -> str:

@@ -72,6 +72,7 @@ from .outcome import (
 from .participation import Participation, StopCauses
 from .preemption import PreemptionWatcher
 from .preflight import apply_accelerate_config, check_transport, find, oversubscription_warning
+from .repetitions import Repetitions
 from .run_spec import (
     AGENT,
     AgentCommand,
@@ -82,7 +83,7 @@ from .run_spec import (
     new_run_id,
     take_secret,
 )
-from .slurm import Allocation, AlreadyCompleted
+from .slurm import Allocation, AlreadyCompleted, RepeatedSubmission
 from .storage_checks import describe_volatility, usable_home
 from .submission import JoinedRun, Submission
 from .term_lease import TermLease, broker_key
@@ -103,22 +104,30 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
     home = usable_home(Home.at(settings.control.home))
     if home.is_fallback:
         os.environ["REKNIT_HOME"] = str(home.root)  # Child processes must use it too.
-    slurm = Allocation(settings, (script_name, *args), home) if settings.job.slurm else None
+    command = (script_name, *args)
+    repetitions = Repetitions(settings, command, home)
+    slurm = Allocation(settings, command, home, repetitions.count) if settings.job.slurm else None
     if not slurm or slurm.is_first:
         for warning in warnings:
             output.warn(warning)
     if not slurm:
-        code, _ = _launch(settings, script_name, args, home)
+        code, _ = _launch(settings, command, home, repetitions)
         return code
 
     try:
         slurm.skip_if_completed()
-        code, run = _launch(slurm.configure(), script_name, args, home, slurm)
+        code, run = _launch(slurm.configure(), command, home, repetitions, slurm)
     except AlreadyCompleted as notice:
         if slurm.is_first:
             output.warn(str(notice))
             slurm.record_final("completed")
+        repetitions.record_success()
         return 0
+    except RepeatedSubmission as error:
+        if slurm.is_first:
+            output.fail(error)
+            slurm.record_final("ended")
+        return error.exit_code
     except ReknitError as error:
         is_temporary = error.exit_code == ControlPlaneUnreachable.exit_code
         if slurm.is_first and not is_temporary:
@@ -132,9 +141,9 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
 
 def _launch(
     settings: Settings,
-    script_name: str,
-    args: tuple[str, ...],
+    command: tuple[str, ...],
     home: Home,
+    repetitions: Repetitions,
     slurm: Allocation | None = None,
 ) -> tuple[int, Participation | None]:
     is_quiet = bool(slurm and not slurm.is_first)  # Slurm writes all nodes' output to one file.
@@ -142,7 +151,7 @@ def _launch(
     flags = interpret(settings, unique_id=str(uuid.uuid4()))
     for note in () if is_quiet else flags.notes:
         output.note(note)
-    script = find(script_name, args, module=flags.module, no_python=flags.ranks.no_python)
+    script = find(command[0], command[1:], module=flags.module, no_python=flags.ranks.no_python)
     check_socket_directory()
     secret = take_secret(settings)
 
@@ -174,6 +183,7 @@ def _launch(
             secret=secret,
             resumes=resumes,
             has_slurm_claim=bool(namer.slurm_claim),
+            repetition=repetitions.count,
         )
         is_default = settings.checkpoint.checkpoints and not settings.checkpoint.checkpoint_dir
         volatility = describe_volatility(directory.checkpoints) if is_default else ""
@@ -185,9 +195,10 @@ def _launch(
         launcher = Launcher(launch, console, slurm)
         namer.record_start(directory)
         code = asyncio.run(launcher.main())
-        namer.record_exit(
-            directory, code, left_loop_early=bool(launcher.run and launcher.run.left_loop_early)
-        )
+        left_loop_early = bool(launcher.run and launcher.run.left_loop_early)
+        namer.record_exit(directory, code, left_loop_early=left_loop_early)
+        if code == 0:
+            repetitions.record_success(left_loop_early=left_loop_early)
         return code, launcher.run
     finally:
         console.close()
@@ -258,6 +269,7 @@ class Launcher:
                 has_timed_out,
                 is_dismissed,
                 has_bad_nodes,
+                was_refused=bool(run and run.refusal),
             )
         )
 
@@ -307,6 +319,8 @@ class Launcher:
         result.seconds = time.monotonic() - self._started_at
         if not console.is_quiet or self._stop.fatal_error:
             await summary.print_summary(run, result, launch.script, console)
+        if outcome == "completed" and run.refusal:
+            console.note(f"the job has rejected all workers of this node: {run.refusal}", "red")
         return outcome
 
     async def _spawn_agent(self) -> AgentCommand:

@@ -30,6 +30,8 @@ from reknit.events import (
     RunEndRequested,
     RunRefused,
     RunRemembered,
+    WorkerRefused,
+    WorkerStarted,
     subscriptions,
 )
 from reknit.events.job import JOIN_TIMEOUT
@@ -115,6 +117,7 @@ class Participation:
         self._log_has_run = asyncio.Event()
         self._is_live = False  # The stored events have been replayed.
         self._has_successor = False
+        self._refusals: dict[str, str] = {}  # For each worker of this node; empty if it has none.
         self._renewal_due = asyncio.Event()
         self._renewals: asyncio.Task[None] | None = None
 
@@ -127,6 +130,12 @@ class Participation:
     def is_leaving(self) -> bool:
         """Whether the launcher must stop, or the run has finished."""
         return self.stop.requested.is_set() or self.finished.is_set()
+
+    @property
+    def refusal(self) -> str:
+        """One of the reasons if the job has rejected all workers of this node; otherwise empty."""
+        reasons = list(self._refusals.values())
+        return reasons[0] if reasons and all(reasons) else ""
 
     @property
     def was_replaced_before_start(self) -> bool:
@@ -197,6 +206,10 @@ class Participation:
                 self.has_agent_joined = True
             case AgentLeft(node=self.node, is_third_party_report=False):
                 self.agent_left = event
+            case WorkerStarted(node=self.node):
+                self._refusals[event.worker] = ""
+            case WorkerRefused(final=True) if event.worker in self._refusals:
+                self._refusals[event.worker] = event.reason
             case DrainRequested(target=target):
                 # A worker's ID consists of its node's name and a number.
                 node = target if target in self.status.nodes else target.rpartition("-")[0]

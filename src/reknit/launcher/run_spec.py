@@ -41,7 +41,7 @@ from reknit.events import JobSubmitted
 from reknit.job.run.lifecycle import scheduler_run_id
 from reknit.security.key_file import Key, key_path, read_key
 
-from .job_name import is_at_terminal
+from .job_name import is_at_terminal, requeue_key
 from .preflight import Script, count_workers
 from .starting_point import create_request
 from .storage_checks import (
@@ -86,6 +86,7 @@ def build_launch_spec(
     secret: str = "",
     resumes: bool = False,
     has_slurm_claim: bool = False,
+    repetition: int = 0,
 ) -> LaunchSpec:
     """Validate a command, and create its job's directory. `secret` is from `take_secret`."""
     job, node, home = directory.name, settings.node, Home(directory.home)
@@ -110,12 +111,11 @@ def build_launch_spec(
         check_torch_connections(node, spec)
 
     identity = settings.job.run_id
-    if scheduler_id := scheduler_run_id(identity, os.environ, at_terminal=is_at_terminal()):
-        spec = replace(spec, requeue_key=f"{scheduler_id}/{settings.checkpoint.resume}")
-    # Slurm's ID would skip this command if an identical one has completed in the same step. A claim
-    # already identifies the job, and as with torchrun, a rendezvous command starts a new run.
+    # A claim gives each repetition its own job. As with torchrun, a rendezvous starts a new run.
+    if not has_slurm_claim:
+        spec = replace(spec, repetition=repetition)
     if not rendezvous and not has_slurm_claim:
-        identity = scheduler_id
+        identity = scheduler_run_id(identity, os.environ, at_terminal=is_at_terminal())
     return LaunchSpec(
         job,
         directory,
@@ -234,6 +234,8 @@ def _describe_run(
         join_timeout=flags.join_timeout,
         fresh=resume == "never",
         resume=resumes,
+        explicit_resume=resumes,
+        requeue_key=requeue_key(settings),
         resume_run=resume if resumes and resume != "latest" else "",
         history_request=create_request(saving.rollback_to, saving.skip_steps, resume=resume),
         chaos=job.allow_chaos,

@@ -59,9 +59,10 @@ from reknit.events import JobSubmitted, NodeFault
 from reknit.events.job import JOIN_TIMEOUT as USUAL_JOIN_TIMEOUT
 from reknit.job.run.lifecycle import hash_command
 from reknit.job.run.retries import as_resumable, explain_no_restart
-from reknit.job.run.terms import EXPIRY_SECONDS, RENEW_SECONDS, LauncherLease
+from reknit.job.run.terms import EXPIRY_SECONDS, RENEW_SECONDS, LauncherLease, RunRecord
 from reknit.job.status.model import Status
 
+from .job_name import requeue_key
 from .participation import Participation
 from .preflight import count_workers
 from .term_lease import has_live_term, read_leases
@@ -100,7 +101,11 @@ Cause = Literal[
 
 
 class AlreadyCompleted(Exception):
-    """The command repeats a completed training, so that this node has nothing to do."""
+    """This node is requeued or late, and its own submission has completed the training."""
+
+
+class RepeatedSubmission(UsageError):
+    """Another submission has completed the training, so this one would train nothing."""
 
 
 class Record(msgspec.Struct, frozen=True):
@@ -160,7 +165,9 @@ def reason_against_requeue(record: Record, status: Status) -> str | None:
 class Allocation:
     """One node's view of the Slurm job, from the start of its step until a requeue."""
 
-    def __init__(self, settings: Settings, command: Sequence[str], home: Home) -> None:
+    def __init__(
+        self, settings: Settings, command: Sequence[str], home: Home, repetition: int = 0
+    ) -> None:
         env = os.environ
         size = env.get("SLURM_STEP_NUM_NODES")
         if not size or env.get("SLURM_STEP_NUM_TASKS") != size:
@@ -184,6 +191,7 @@ class Allocation:
         self._settings = settings
         self._command = command
         self._home = home
+        self._repetition = repetition  # See `Repetitions`.
         self._started_at = time.monotonic()
         self._deadline = math.inf  # On the first node, the end of a signal's grace period.
         # How often each lease was read during outages. A renewed lease is a different key, so a
@@ -240,22 +248,30 @@ class Allocation:
         return facts
 
     def skip_if_completed(self) -> None:
-        """Raise `AlreadyCompleted` if a requeue or a new submission repeats a named training."""
+        """Raise `AlreadyCompleted` or `RepeatedSubmission` if a named training needs no work."""
         job, saving = self._settings.job.job, self._settings.checkpoint
-        if job and self._previous.cause == "completed":
+        has_completed = self._previous.cause == "completed"
+        if job and has_completed and not self._repetition:
             raise AlreadyCompleted(f"job {job} completed before the requeue, so it is skipped")
         if not job or saving.resume != "auto" or saving.rollback_to is not None:
             return
-        # If the storage fails, the start of the run reports that later.
-        with contextlib.suppress(ReknitError, OSError):
-            if run := call_within(self._find_completed_run, self._directory):
-                raise AlreadyCompleted(
-                    f"warning: job {job} has already completed this command in run {run}, so "
-                    "nothing is trained, and any edits to the script or its inputs were not used; "
-                    "add --resume never to train again from step 0"
-                )
+        try:
+            last = call_within(self._find_completed_run, self._directory)
+        except (ReknitError, OSError):
+            return  # The start of the run reports the failure of the storage.
+        if not last or self._repetition > last.repetition:
+            return
+        if has_completed or (last.requeue_key and last.requeue_key == requeue_key(self._settings)):
+            raise AlreadyCompleted(f"run {last.run} of job {job} completed before this node joined")
+        if not self._repetition:
+            raise RepeatedSubmission(
+                f"job {job} has already completed this command in run {last.run}, so this "
+                "submission would train nothing",
+                hint="add --resume never to train again from step 0, or --resume latest to extend "
+                "that run",
+            )
 
-    def _find_completed_run(self) -> str | None:
+    def _find_completed_run(self) -> RunRecord | None:
         job, saving = self._settings.job, self._settings.checkpoint
         root = saving.checkpoint_dir or str(self._home.job(job.job).checkpoints)
         script, *args = self._command
@@ -266,7 +282,7 @@ class Allocation:
         # A script that writes its own checkpoints may exit with code 0 and expect the next job to
         # continue. A run therefore counts as completed only if reknit has saved a checkpoint of it.
         saved_runs = map(run_of_listed, list_checkpoints(root, job.job))
-        return last.run if set(saved_runs).intersection(last.runs) else None
+        return last if set(saved_runs).intersection(last.runs) else None
 
     def configure(self) -> Settings:
         """Return the user's settings with Slurm's defaults, and warn about what will not work."""

@@ -59,12 +59,18 @@ FRESH_START_HINT = "add --resume never to start at step 0"
 
 
 def choose_starting_point(
-    spec: JobSubmitted, job: str, last: RunRecord | None = None, *, automatic: bool = False
+    spec: JobSubmitted,
+    job: str,
+    last: RunRecord | None = None,
+    *,
+    automatic: bool = False,
+    has_leases: bool = False,
 ) -> tuple[JobSubmitted, str]:
     """Return `spec` with its starting point, and a message for the user, which may be empty.
 
     With `automatic`, the run resumes the job's `last` run if that is unfinished. This overrides
-    `spec.fresh`, for a repeated command whose `--resume never` has already been applied.
+    `spec.fresh`, for a repeated command whose `--resume never` has already been applied. With
+    `has_leases`, the event log holds progress of `reknit.lease`, which needs no checkpoint.
     """
     directory = spec.checkpoint_dir
     listed = call_with_retries(lambda: list_checkpoints(directory, job), directory)
@@ -101,13 +107,7 @@ def choose_starting_point(
         if lineage:
             notice = _describe_requested_resume(spec, lineage, last, problems)
         elif not problems:  # With only unreadable checkpoints, the workers report the cause.
-            request = spec.history_request
-            flag = "--rollback-to" if request and request.rollback_to is not None else "--resume"
-            raise UsageError(
-                f"there is nothing to resume: job {job!r} has no checkpoint in {directory}",
-                hint=f"remove {flag}; with --job, the same command resumes an unfinished run if "
-                "there is one",
-            )
+            spec = _without_checkpoint(spec, job, has_leases=has_leases)
     elif automatic and (run := run_to_resume(job, spec, last, saved_runs)):
         run = _run_after_rollback(listed, run)
         if all(manifest.run != run for manifest in manifests):
@@ -130,6 +130,19 @@ def choose_starting_point(
     if lineage:
         spec = _with_lineage(spec, lineage, last)
     return _with_history(spec, job, listed, notice)
+
+
+def _without_checkpoint(spec: JobSubmitted, job: str, *, has_leases: bool) -> JobSubmitted:
+    """Return a run that resumes only its leases, or raise `UsageError` if there are none."""
+    if has_leases:
+        return replace(spec, resume=False)
+    request = spec.history_request
+    flag = "--rollback-to" if request and request.rollback_to is not None else "--resume"
+    raise UsageError(
+        f"there is nothing to resume: job {job!r} has no checkpoint in {spec.checkpoint_dir}",
+        hint=f"remove {flag}; with --job, the same command resumes an unfinished run if there is "
+        "one",
+    )
 
 
 def _select_rollback_run(

@@ -45,6 +45,8 @@ from reknit.events import (
     WorkerRegistered,
     subscriptions,
 )
+from reknit.job.leases.progress import progress_of, summary_lines
+from reknit.job.leases.state import LEASE_AREAS, Leases
 from reknit.job.run.history import format_flags, has_same_options
 from reknit.job.run.join_policy import (
     ExitDecision,
@@ -76,6 +78,7 @@ _RETRY_INTERVAL = 0.2
 _RECONSIDER_INTERVAL = 2.0  # Seconds after which a waiting launcher decides again.
 _LIVENESS_TIMEOUT = 3.0  # Seconds that a run's launchers have to reply before it is replaced.
 _NOTICE_DELAY = 3.0
+_REPLAY_TIMEOUT = 600.0  # A lease can have millions of shards.
 _JOIN_HINT = (
     "mount the job's directory at that path on this node, or stop the job, and start it with a "
     "--checkpoint-dir that all nodes share or with --no-checkpoints; if the directory was deleted, "
@@ -261,8 +264,14 @@ class Submission:
         # `--resume never` applies only to a command's first start, and not after a requeue.
         is_requeued = decision.is_fresh_already_applied or is_requeue_of(last, decision.spec)
         automatic = launch.auto_resume and (is_requeued or not decision.spec.fresh)
+        may_resume_leases = decision.spec.mode == "ring" and decision.spec.explicit_resume
         spec, notice = await in_thread(
-            choose_starting_point, decision.spec, job, last, automatic=automatic
+            choose_starting_point,
+            decision.spec,
+            job,
+            last,
+            automatic=automatic,
+            has_leases=may_resume_leases and bool((await self._read_leases()).leases),
         )
         if spec.resume_run:
             spec, inherited = await in_thread(inherit_retention, spec, job, last, launch.settings)
@@ -280,6 +289,16 @@ class Submission:
         with contextlib.suppress(OSError):  # The renewal of the lease retries, and reports it.
             await in_thread(call_with_retries, mark, spec.checkpoint_dir)
         return replace(spec, term=term), notice
+
+    async def _read_leases(self) -> Leases:
+        leases = Leases()
+        await self.bus.read(
+            lambda received: leases.apply(received.event),
+            job=self.launch.job,
+            areas=LEASE_AREAS,
+            timeout=_REPLAY_TIMEOUT,
+        )
+        return leases
 
     async def _join(self, run: RunState, decision: JoinDecision) -> str:
         """Check that this node can join the run, and print what that means for its command.
@@ -299,7 +318,7 @@ class Submission:
         if fault and await self._holds_state(spec):  # This node's workers would disrupt the others.
             raise UsageError(fault, hint=_JOIN_HINT)
         if decision.interrupted:
-            notice = await in_thread(_describe_rejoin, spec, job)
+            notice = await self._describe_rejoin(spec)
             if workers := decision.scale:
                 await self.bus.publish(job, JobScaled(workers=workers))
                 notice += f"; using {format_worker_counts(workers)}, as this command requests"
@@ -328,6 +347,20 @@ class Submission:
             isinstance(event, MilestoneReached | WorkerRegistered) and event.run == spec.run
             for event in events
         )
+
+    async def _describe_rejoin(self, spec: JobSubmitted) -> str:
+        job, directory = self.launch.job, spec.checkpoint_dir
+        message = f"job {job} was interrupted; resuming run {spec.run}"
+        try:
+            listed = await in_thread(list_within, directory, job) if directory else []
+        except StoreUnreachable:
+            return message  # The worker that restores the checkpoint reports the error.
+        usable = readable_manifests(candidates(listed, RunSelection.of(spec)))
+        if usable and usable[0].step:
+            return f"{message} from step {usable[0].step}; {FRESH_START_HINT}"
+        if shards := summary_lines(progress_of(await self._read_leases())):
+            return f"{message} ({'; '.join(shards)})"
+        return f"{message} from step 0, because it has no checkpoint"
 
 
 async def has_live_launcher(bus: Bus, job: str, node: str, run: RunState) -> bool:
@@ -358,18 +391,6 @@ def _read_latest_record(launch: LaunchSpec) -> RunRecord | None:
         if launch.auto_resume and not (spec.fresh or spec.resume):
             raise  # The damaged record is needed to decide whether to resume.
         return None
-
-
-def _describe_rejoin(spec: JobSubmitted, job: str) -> str:
-    message = f"job {job} was interrupted; resuming run {spec.run}"
-    try:
-        listed = list_within(spec.checkpoint_dir, job) if spec.checkpoint_dir else []
-    except StoreUnreachable:
-        return message  # The worker that restores the checkpoint reports the error.
-    usable = readable_manifests(candidates(listed, RunSelection.of(spec)))
-    if usable and usable[0].step:
-        return f"{message} from step {usable[0].step}; {FRESH_START_HINT}"
-    return f"{message} from step 0, because it has no checkpoint"
 
 
 def joining_checkpoint_fault(spec: JobSubmitted, job: str) -> str:

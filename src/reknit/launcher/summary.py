@@ -98,7 +98,7 @@ async def report_finished_run(run: Participation, end: JobFinished, console: Con
     verb = "completed" if end.outcome == "completed" else "finished"
     console.note(
         f"run {end.run} of job {run.job} {verb} before this node joined, so there is nothing to "
-        "do; add --resume never to train again from step 0"
+        "do; to train again from step 0, pass another --run-id, or add --resume never"
     )
     for line in RunSummary(run.status, end.outcome, end.reason).lines():
         console.note(*line)

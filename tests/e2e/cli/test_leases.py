@@ -99,3 +99,54 @@ def test_run_ends_when_a_lease_holder_stays_suspended(sandbox: Sandbox) -> None:
     sandbox.call("run", "--ring", "--job", "j", "--nproc-per-node", "2", "s.py")
     assert attempts(sandbox)["f4"] == 2
     sandbox.assert_no_processes()
+
+
+VERSIONED = """
+import os, pathlib, time
+import reknit
+
+work = reknit.lease("work", range(6))
+for shard in work:
+    import model  # The edit is visible only inside the loop.
+
+    if shard.number == 3 and not pathlib.Path("gate").exists():
+        print("halfway", flush=True)
+        while not pathlib.Path("gate").exists():
+            time.sleep(0.05)
+    shard.result = model.VERSION
+print(*work.results())
+"""
+
+
+def test_edited_code_continues_a_lease_only_with_resume_latest(sandbox: Sandbox) -> None:
+    sandbox.script("s.py", VERSIONED)
+    sandbox.script("model.py", "VERSION = 'old'")
+    command = "run", "--ring", "--job=j"
+    first = sandbox.start(*command, "s.py")
+    first.until("halfway")
+    poll(lambda: sandbox.json("status")["leases"][0]["done"] == 3, "three completed shards")
+    first.signal(signal.SIGKILL)
+    first.wait()
+    sandbox.assert_no_processes()
+    sandbox.open("gate")
+
+    sandbox.script("model.py", "VERSION = 'edited'")
+    refused = sandbox.call(*command, "s.py", code=1).shown
+    assert "model.py changed after 3 of 6 shards" in refused
+    assert "--resume latest" in refused
+    resumed = sandbox.call(*command, "--resume=latest", "s.py")
+    assert "old old old edited edited edited" in resumed.shown
+
+
+def test_node_with_other_code_fails_although_the_job_completes(sandbox: Sandbox) -> None:
+    (sandbox.directory / "other").mkdir()
+    other = sandbox.script("other/s.py", f"{SCRIPT}# An edit.")
+    command = "run", "--ring", "--job=j", "--nnodes=1:2"
+    first = sandbox.start(*command, "--node=a", "s.py")
+    until(lambda: attempts(sandbox), "the first shard", TIMEOUT)
+    second = sandbox.start(*command, "--node=b", str(other))
+    second.until("would mix the results")
+    sandbox.open("gate")
+    assert (first.wait(), second.wait()) == (0, 1), second.shown
+    assert "--resume latest" in second.shown
+    assert set(attempts(sandbox).values()) == {1}

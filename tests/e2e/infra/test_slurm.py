@@ -202,7 +202,7 @@ def test_batch_script_of_the_readme_survives_a_fault(name: str) -> None:
     assert not any(result["problems"] for result in results.values()), results
 
 
-def test_second_submission_of_a_completed_job_trains_nothing(slurm: Slurm) -> None:
+def test_second_submission_of_a_completed_job_fails(slurm: Slurm) -> None:
     def submit(name: str, *options: str) -> str:
         path = job.directory / "job.sbatch"
         command = "sbatch", "--parsable", f"-o{name}.out", "-t60", "-N2", *options, path
@@ -217,8 +217,8 @@ def test_second_submission_of_a_completed_job_trains_nothing(slurm: Slurm) -> No
     until(slurm.outcome, "the end of the jobs", every=1.0)
     for number, name in (duplicate, "duplicate"), (chained, "chained"):
         fields = slurm.show(number)
-        assert (fields["JobState"], fields["Restarts"]) == ("COMPLETED", "0")
-        assert (slurm.directory / f"{name}.out").read_text().count("were not used") == 1
+        assert (fields["JobState"], fields["Restarts"]) == ("FAILED", "0")
+        assert (slurm.directory / f"{name}.out").read_text().count("would train nothing") == 1
     assert len(job.notes("start")) == 2  # Once for each rank.
 
 

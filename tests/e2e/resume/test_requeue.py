@@ -36,3 +36,19 @@ def test_only_a_new_slurm_job_applies_the_resume_option_again(sandbox: Sandbox) 
     assert first_step("2", first_run) == 5
     assert first_step("2", first_run) == 10
     assert first_step("3", "never") == 0
+
+
+def test_repeated_command_of_a_batch_script_runs_unless_a_requeue_repeats_it(
+    sandbox: Sandbox,
+) -> None:
+    script = sandbox.script("train.py", "print('trained')")
+
+    def trains(requeues: int, *flags: str) -> bool:
+        slurm = {"SLURM_JOB_ID": "1", "SLURM_RESTART_COUNT": str(requeues)}
+        node = sandbox.call("run", "--job=j", *flags, str(script), env=sandbox.env | slurm)
+        return "trained" in node.out
+
+    assert [trains(0), trains(0)] == [True, True]
+    assert [trains(1), trains(1), trains(1)] == [False, False, True]
+    # A restarted pod has the ID of its Kubernetes Job.
+    assert [trains(1, "--run-id=uid"), trains(1, "--run-id=uid")] == [True, False]

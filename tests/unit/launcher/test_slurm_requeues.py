@@ -140,9 +140,9 @@ def container(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
 
     monkeypatch.setattr(slurm, "time", Clock())
 
-    def allocation(**flags: Any) -> slurm.Allocation:
+    def allocation(repetition: int = 0, **flags: Any) -> slurm.Allocation:
         settings = resolve({"slurm": True, "job": "j", **flags}, {}, tmp_path)
-        return slurm.Allocation(settings, ["train.py"], Home(tmp_path))
+        return slurm.Allocation(settings, ["train.py"], Home(tmp_path), repetition)
 
     return allocation
 
@@ -193,6 +193,7 @@ def test_requeue_skips_only_the_training_that_has_completed(
     with pytest.raises(slurm.AlreadyCompleted, match="before the requeue"):
         container().skip_if_completed()
     container(job="next").skip_if_completed()
+    container(repetition=1).skip_if_completed()
 
 
 @pytest.mark.parametrize(
@@ -207,18 +208,31 @@ def test_each_task_of_an_array_is_a_job_of_its_own(
     assert container(job=given).configure().job.job == job
 
 
-def test_completed_job_is_skipped_only_with_the_same_seed(container: Any, tmp_path: Path) -> None:
+def test_completed_job_is_skipped_by_its_own_step_and_refuses_another_submission(
+    container: Any, tmp_path: Path, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr("sys.stdin", None)
     records = RunRecords(tmp_path, "j")
-    records.claim(JobSubmitted("r", "train.py", seed=1, term=1), "log")
+    records.claim(
+        JobSubmitted("r", "train.py", seed=1, term=1, requeue_key="slurm-7.0/auto"), "log"
+    )
     records.record_completion("r", "log")
     index = StoredFile(number=INDEX_NUMBER, bytes=0, hash="", worker="w")
     saved = Manifest(checkpoint="r-1", number=1, job="j", run="r", step=1, index=index, chunks=())
     (tmp_path / "j" / saved.directory).mkdir()
     write_manifest(tmp_path / "j" / saved.directory, saved)
 
-    with pytest.raises(slurm.AlreadyCompleted, match="--resume never"):
-        container(checkpoint_dir=str(tmp_path), seed=1).skip_if_completed()
-    container(checkpoint_dir=str(tmp_path), seed=2).skip_if_completed()
+    flags = {"checkpoint_dir": str(tmp_path), "seed": 1}
+    with pytest.raises(slurm.AlreadyCompleted, match="before this node joined"):
+        container(**flags).skip_if_completed()
+    container(**flags, repetition=1).skip_if_completed()
+
+    monkeypatch.setenv("SLURM_JOB_ID", "8")
+    with pytest.raises(slurm.RepeatedSubmission) as raised:
+        container(**flags).skip_if_completed()
+    assert "--resume never" in raised.value.hint
+    container(**flags, resume="never").skip_if_completed()
+    container(**flags | {"seed": 2}).skip_if_completed()
 
 
 def test_long_names_of_array_tasks_stay_different(container: Any, monkeypatch: Any) -> None:

@@ -35,6 +35,7 @@ def describe_resumed(before: Leases, now: Leases) -> str:
         f"{entry['shards']:,} shards"
         for entry in progress_of(now)
         if entry["done"] and entry["lease"] not in before.current_leases
+        if not now.leases[entry["lease"]].refusals
     ]
     if opened:
         return f"{'; '.join(opened)}; to process all shards again, add --resume never"

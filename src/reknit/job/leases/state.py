@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
 
 from reknit._utils.errors import EXTERNAL_EXIT_CODES, StateError
+from reknit._utils.formatting import format_names
 from reknit.events import (
     AgentJoined,
     AgentLeft,
@@ -47,6 +48,7 @@ from .ranges import contains, from_numbers, intersection, numbers, size, subtrac
 
 LEASE_AREAS = ("job", "node", "worker", "world", "lease", "work")
 RESULT_AREAS = (*LEASE_AREAS, "results")
+_MAX_NAMED_FILES = 5
 _CRASH_SIGNALS = {4, 6, 7, 8, 11}  # SIGILL, SIGABRT, SIGBUS, SIGFPE and SIGSEGV.
 
 Holder = tuple[str, int]
@@ -64,6 +66,13 @@ class Assignment(NamedTuple):
     is_reassignable: bool = False
 
 
+class Refusal(NamedTuple):
+    """Why a worker may not process a lease's shards."""
+
+    reason: str
+    has_other_code: bool = False
+
+
 @dataclass
 class LeaseState:
     """One lease. Each shard is either in an assignment or in one of the five sets of shards."""
@@ -79,7 +88,10 @@ class LeaseState:
     requests: dict[Holder, int] = field(default_factory=dict)
     # These workers accept returned shards without a request.
     prefetching_workers: set[Holder] = field(default_factory=set)
-    refusal_reasons: dict[Holder, str] = field(default_factory=dict)
+    refusals: dict[Holder, Refusal] = field(default_factory=dict)
+    # What computes the results: the digest of each file, and the command line.
+    code: dict[str, str] = field(default_factory=dict)
+    accepted_workers: set[Holder] = field(default_factory=set)  # The live ones with that code.
     failures: dict[int, tuple[str, ...]] = field(default_factory=dict)  # Of unfinished shards.
     ignored_completions: int = 0  # They were late or duplicate.
     # Until a shard has succeeded, repeated failures suggest a broken script and fail the run.
@@ -100,6 +112,26 @@ class LeaseState:
     def is_finished(self) -> bool:
         """Whether every shard has been completed or has failed permanently."""
         return size(self.completed_shards + self.failed_shards) == self.total_shards
+
+    def check_code(self, holder: Holder, code: dict[str, str]) -> None:
+        """Refuse a worker whose results would be mixed with those of other code.
+
+        Workers can import different modules, so only the files that both sides know are compared.
+        """
+        if not self.completed_shards and self.accepted_workers <= {holder}:
+            self.code = {}  # There is nothing to mix with.
+        changed = [name for name, digest in code.items() if self.code.get(name, digest) != digest]
+        if not changed:
+            self.code |= code
+            self.accepted_workers.add(holder)
+        else:
+            # A worker that has imported a changed module inside its loop already holds shards.
+            self.release(lambda *other: other == holder)
+            reason = (
+                f"{format_names(changed, _MAX_NAMED_FILES)} changed after "
+                f"{size(self.completed_shards):,} of {self.total_shards:,} shards were completed"
+            )
+            self.refusals[holder] = Refusal(reason, has_other_code=True)
 
     def grant(self, holder: Holder, token: int, shards: Spans) -> None:
         """Assign those shards that are still grantable, if the worker is waiting or prefetching."""
@@ -161,6 +193,7 @@ class LeaseState:
             for held in self.assignments
         )
         if to:  # A worker repeats its request after reconnecting.
+            self.accepted_workers = {each for each in self.accepted_workers if not selects(*each)}
             for holder in self.prefetching_workers.union(self.requests):
                 if selects(*holder):
                     self.requests.pop(holder, None)
@@ -169,8 +202,8 @@ class LeaseState:
     def release(self, selects: _Selector) -> list[Spans]:
         """Forget workers, and requeue their shards. Return those in the order of their grants."""
         self.set_reassignable(selects, to=True)
-        self.refusal_reasons = {
-            holder: text for holder, text in self.refusal_reasons.items() if not selects(*holder)
+        self.refusals = {
+            holder: refusal for holder, refusal in self.refusals.items() if not selects(*holder)
         }
         released = [held.shards for held in self.assignments if selects(*held.holder)]
         self.assignments = tuple(held for held in self.assignments if not selects(*held.holder))
@@ -209,6 +242,7 @@ class Leases:
     """All leases of a job's latest run, including those carried over from earlier runs."""
 
     run: str = ""
+    command: str = ""  # The run's script and arguments.
     outcome: str = ""  # Empty until the run ends.
     latest_token: int = 0
     leases: dict[str, LeaseState] = field(default_factory=dict)
@@ -281,9 +315,11 @@ class Leases:
 
     def _start_run(self, event: JobSubmitted) -> None:
         """A resumed run keeps the completed shards, and retries the failed ones."""
-        if event.fresh or (self.outcome == "completed" and not event.resume):
+        resumes = event.resume or event.explicit_resume
+        if event.fresh or (self.outcome == "completed" and not resumes):
             self.leases = {}
         self.run = event.run
+        self.command = repr((lifecycle.script_name(event), event.args))
         self.outcome = ""
         self.nodes = {}
         self.dead_incarnations = {}
@@ -295,6 +331,8 @@ class Leases:
             lease.release(lambda *_: True)
             lease.retry_failed()
             lease.failures = {}
+            if event.explicit_resume:
+                lease.code = {}
 
     def _open(self, event: LeaseLoopChanged) -> None:
         """Different items reset the lease of an earlier run, but are refused within a run."""
@@ -303,13 +341,18 @@ class Leases:
         self.interrupted_shards.pop(event.worker, None)  # It runs a loop again.
         fresh = LeaseState(event, union(((0, event.shards * event.epochs),)))
         opened = self.leases.setdefault(event.lease, fresh).opened
+        holder = event.worker, event.incarnation
         mismatch = _describe_mismatch(opened, event)
         if mismatch and opened.run == event.run:
-            self._edit(event.lease).refusal_reasons[event.worker, event.incarnation] = mismatch
-        elif mismatch:
+            self._edit(event.lease).refusals[holder] = Refusal(mismatch)
+            return
+        if mismatch:
             self.leases[event.lease] = fresh
         elif opened.run != event.run:
             self._edit(event.lease).opened = event
+        if event.code:
+            command = {"the command line": self.command} if self.command else {}
+            self._edit(event.lease).check_code(holder, event.code | command)
 
     def _mark_dead(self, worker: str, incarnation: int) -> None:
         if worker in self.nodes and incarnation > self.dead_incarnations.get(worker, 0):

@@ -89,6 +89,7 @@ def decide_join(  # noqa: PLR0911 - There is one return for each rule.
     is_requeued = (
         is_same_command
         and joining.identity in run_state.scheduler_run_ids
+        and command.repetition <= spec.repetition
         and command.fresh == spec.fresh
         and has_same_options(command.history_request, spec.history_request)
     )
@@ -106,8 +107,10 @@ def decide_join(  # noqa: PLR0911 - There is one return for each rule.
             return ExitDecision(end)
         if end.outcome != "completed" or end.left_loop_early:
             return StartDecision(command, run_state.seq, is_fresh_applied)
+        if command.resume and not (spec.resume or spec.explicit_resume):
+            return StartDecision(command, run_state.seq)  # The user has added the option since.
         would_rejoin = spec.mode == "ring" and is_same_command and not has_new_resume_option
-        if is_requeued or (would_rejoin and _may_have_missed_end(run_state, joining.node)):
+        if is_requeued or (would_rejoin and _may_have_missed_end(run_state, joining)):
             return ExitDecision(end)  # It would otherwise repeat the whole training.
         return StartDecision(command, run_state.seq)
 
@@ -134,6 +137,8 @@ def decide_join(  # noqa: PLR0911 - There is one return for each rule.
 
     node = _admit(job, spec, joining, live_nodes)
     is_interrupted = run_state.can_be_rejoined and not (run_state.nodes and live_nodes)
+    if is_interrupted:
+        _check_repetition(job, spec.repetition, command)
     # In a multi-node job, a command specifies only its own node's workers, so it cannot rescale.
     may_scale = is_interrupted and spec.max_nodes == 1 and not is_requeued
     size = run_state.requested_workers or spec.nproc_per_node
@@ -148,14 +153,35 @@ def check_version(job: str, spec: JobSubmitted, command: JobSubmitted) -> None:
         raise UsageError(problem, hint=MISMATCH_HINT)
 
 
-def _may_have_missed_end(run_state: RunState, node: str) -> bool:
+def _may_have_missed_end(run_state: RunState, joining: JoiningNode) -> bool:
     """Return whether the node may have left the ring before the end, or replaces such a node.
 
     For example, node B fails, and node A completes the run. When B or its replacement starts, it
     must exit. The same command on A, which has seen the end, requests a new run.
     """
+    spec, command = run_state.spec, joining.spec
+    assert spec
+    is_other_submission = spec.requeue_key and command.requeue_key not in ("", spec.requeue_key)
+    if is_other_submission or command.repetition > spec.repetition:
+        return False
     done = {name for name, participant in run_state.participants.items() if participant.done}
-    return node not in done and len(done) < len(run_state.participants)
+    if done and spec.max_nodes == 1:
+        return False  # The node that has seen the end had replaced all the others.
+    return joining.node not in done and len(done) < len(run_state.participants)
+
+
+def _check_repetition(job: str, unfinished: int, command: JobSubmitted) -> None:
+    """Raise `UsageError` if a scheduler's command may continue the run of a later, identical one.
+
+    A batch script that starts again may repeat its finished commands or skip them, so their order
+    does not show which one the unfinished run belongs to.
+    """
+    if command.requeue_key and command.repetition < unfinished:
+        raise UsageError(
+            f"a batch script has run this command {unfinished + 1} times as job {job!r}, and the "
+            "last run is unfinished; this command may be meant for another of those runs",
+            hint="continue the last run with --resume latest, and give each training its own --job",
+        )
 
 
 def _admit(job: str, spec: JobSubmitted, joining: JoiningNode, live_nodes: Collection[str]) -> str:
@@ -242,6 +268,7 @@ def is_requeue_of(previous: RunRecord | None, command: JobSubmitted) -> bool:
         return False
     return (
         command.requeue_key == previous.requeue_key
+        and command.repetition <= previous.repetition
         and has_same_options(command.history_request, previous.history_request)
         and not previous.difference_from(command)
     )
@@ -268,4 +295,5 @@ def run_to_resume(
             f"job {job!r} has {kind} in {command.checkpoint_dir} with a different {difference}",
             hint=_RESUME_HINT,
         )
+    _check_repetition(job, previous.repetition, command)
     return run

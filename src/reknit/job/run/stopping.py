@@ -123,13 +123,15 @@ class NodeEnd(Struct, frozen=True):
     has_timed_out: bool = False  # The wait for nodes or for the broker has expired.
     is_dismissed: bool = False  # An operator has removed the node, or its scripts have finished.
     has_bad_nodes: bool = False  # The run has ended so that a scheduler can replace them.
+    was_refused: bool = False  # The job has rejected all workers of the node.
 
 
 def exit_code(end: NodeEnd) -> int:  # noqa: PLR0911 - One per rule.
     """Return the launcher's exit code. After 0, a scheduler neither requeues nor replaces it."""
     if end.outcome == "completed":
         # The script can still fail after training, for example in a final save or evaluation.
-        return RunFailed.exit_code if end.agent_code == RunFailed.exit_code else 0
+        has_failed = end.agent_code == RunFailed.exit_code or end.was_refused
+        return RunFailed.exit_code if has_failed else 0
     if end.stop_signal is not None:
         return _SIGNAL_OFFSET + end.stop_signal
     if end.has_bad_nodes:

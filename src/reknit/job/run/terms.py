@@ -54,6 +54,7 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     resume_run: str = ""
     first_run: str = ""
     requeue_key: str = ""
+    repetition: int = 0
     history_request: HistoryRequest | None = None
     checkpoint_keep: int | None = None  # None before 0.7.0, like `keep_every`.
     keep_every: float | None = None

@@ -17,8 +17,10 @@ from reknit.job.run.join_policy import (
     JoiningNode,
     StartDecision,
     decide_join,
+    run_to_resume,
 )
 from reknit.job.run.lifecycle import first_difference, scheduler_run_id
+from reknit.job.run.terms import RunRecord
 from support.run_state import run_state_of
 
 
@@ -82,6 +84,7 @@ ONE_DRAINED = (*STARTED, left("b"), finished("completed"), left("a", done=True))
 WITH_RUN_ID = (spec(), joined("a", "uid-1"), finished("completed"), left("a", done=True))
 FRESH = spec("r9", fresh=True)
 RESUMES = spec("r9", resume=True)
+SECOND = spec("r9", repetition=1)
 
 
 @pytest.mark.parametrize(
@@ -150,8 +153,16 @@ def test_run_stays_open_until_it_finishes(
         (
             WITH_RUN_ID,
             {"node": "a", "identity": "uid-1", "mine": RESUMES},
+            StartDecision(RESUMES, 1),
+        ),
+        (
+            (spec(resume=True), *WITH_RUN_ID[1:]),
+            {"node": "a", "identity": "uid-1", "mine": RESUMES},
             ExitDecision(finished("completed")),
         ),
+        # A batch script that repeats its command trains again.
+        (WITH_RUN_ID, {"node": "a", "identity": "uid-1", "mine": SECOND}, StartDecision(SECOND, 1)),
+        (ONE_LOST, {"node": "b", "mine": SECOND}, StartDecision(SECOND, 1)),
         (WITH_RUN_ID, {"node": "a", "identity": "uid-1", "mine": FRESH}, StartDecision(FRESH, 1)),
         # A node that was started for a specific run never starts another, regardless of the
         # outcome.
@@ -214,6 +225,32 @@ def test_resume_never_applies_once_per_run_id() -> None:
     assert decision(*run, finished("failed"), mine=FRESH, identity="uid-1") == StartDecision(
         FRESH, 1, is_fresh_already_applied=True
     )
+
+
+@pytest.mark.parametrize(
+    ("max_nodes", "key", "exits"),
+    [(2, "", True), (2, "slurm-1/auto", True), (2, "slurm-2/auto", False), (1, "", False)],
+)
+def test_only_a_node_of_the_same_submission_can_have_missed_the_end(
+    max_nodes: int, key: str, exits: bool
+) -> None:
+    run = spec(max_nodes=max_nodes, requeue_key="slurm-1/auto")
+    found = decision(run, *ONE_LOST[1:], mine=spec("r9", requeue_key=key))
+    assert isinstance(found, ExitDecision if exits else StartDecision)
+
+
+def test_first_command_of_a_batch_script_does_not_continue_the_second() -> None:
+    first = spec("r9", requeue_key="slurm-1/auto")
+    second = spec(requeue_key="slurm-1/auto", repetition=1)
+    interrupted = second, joined("a", "slurm-1"), left("a")
+    with pytest.raises(UsageError, match="2 times"):
+        decision(*interrupted, mine=first, identity="slurm-1")
+    with pytest.raises(UsageError, match="2 times"):
+        run_to_resume("j", first, RunRecord.of(second), {"r1"})
+
+    for command in second, spec("r9"):
+        assert isinstance(decision(*interrupted, mine=command), JoinDecision)
+        assert run_to_resume("j", command, RunRecord.of(second), {"r1"}) == "r1"
 
 
 def test_interrupted_run_with_different_command_gives_hint() -> None:

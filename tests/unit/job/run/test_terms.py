@@ -57,6 +57,7 @@ def test_lease_expires_only_while_the_storage_responds() -> None:
     [
         (NodeEnd("completed", stop_signal=15), 0),
         (NodeEnd("completed", agent_code=1), 1),
+        (NodeEnd("completed", was_refused=True), 1),
         (NodeEnd("drained", is_dismissed=True), 0),
         (NodeEnd("drained", is_dismissed=True, stop_signal=2), 130),
         (NodeEnd("drained"), 75),

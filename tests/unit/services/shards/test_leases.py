@@ -307,6 +307,42 @@ def test_new_run_continues_unfinished_lease(outcome: str, how: dict[str, bool], 
     assert grants(log, "b")[-1].refused
 
 
+OLD, NEW = {"t.py": "old"}, {"t.py": "new"}
+
+
+@pytest.mark.parametrize(
+    ("completed", "code", "how", "is_refused"),
+    [
+        ((0,), NEW, {}, True),
+        ((0,), NEW, {"resume": True}, True),
+        ((0,), OLD, {"args": ("--model=other",)}, True),
+        ((0,), OLD, {}, False),
+        ((0,), OLD | {"another.py": "new"}, {}, False),
+        ((0,), NEW, {"explicit_resume": True, "args": ("--model=other",)}, False),
+        ((0,), NEW, {"fresh": True}, False),
+        ((), NEW, {}, False),
+    ],
+)
+def test_results_of_other_code_are_kept_only_on_request(
+    completed: tuple[int, ...], code: dict[str, str], how: dict, is_refused: bool
+) -> None:
+    log = make_harness()
+    log.publish(opens("a", code=OLD), report("a", want=1))
+    log.publish(report("a", done=done(1, *completed)), JobFinished(run="r1", outcome="stopped"))
+    log.publish(JobSubmitted(run="r2", script="/elsewhere/t.py", **how))
+    log.publish(opens("b", run="r2", code=code), report("b", run="r2", want=1))
+    (grant,) = grants(log, "b")
+    assert (grant.has_other_code, bool(grant.shards)) == (is_refused, not is_refused)
+
+
+def test_worker_with_other_code_is_refused_before_the_first_result() -> None:
+    log = make_harness()
+    log.publish(opens("a", code=OLD), opens("b", code=NEW))
+    log.publish(report("a", want=1), report("b", want=1))
+    assert grants(log, "a")[-1].shards
+    assert grants(log, "b")[-1].has_other_code
+
+
 def test_new_run_with_different_source_restarts_lease() -> None:
     log = two_busy_workers()
     log.publish(report("a", done=done(1, 0)), JobFinished(run="r1", outcome="failed"))
