@@ -156,7 +156,7 @@ class Attach(msgspec.Struct, frozen=True, tag=True):
 
 
 class ResumeTest(msgspec.Struct, frozen=True):
-    """One rank's records of a resume test."""
+    """One rank's records of a resume test, or of a resume whose steps have differed."""
 
     # The step of the snapshot that the test resumes from.
     step: int
@@ -164,6 +164,10 @@ class ResumeTest(msgspec.Struct, frozen=True):
     is_later_epoch: bool
     # The digests by step: first the original ones, then a replay's.
     traces: list[dict[int, tuple[int, ...]]] = []
+    # The digests of some samples in that replay's process, if its batches have differed.
+    samples: dict[str, int] = {}
+    # Whether the steps are repeated to confirm a difference, instead of for a planned test.
+    confirms: bool = False
 
 
 class ResumeTestProgress(msgspec.Struct, frozen=True, tag=True):
@@ -185,7 +189,7 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     # The intervals between periodic checkpoints.
     checkpoint_steps: int
     checkpoint_seconds: float
-    on_resume_mismatch: Literal["alert", "stop"] = "alert"
+    on_resume_mismatch: Literal["alert", "stop"] = "stop"
     # Whether to restart on purpose, early in the job and in its second epoch (`--test-resume`).
     test_resume: bool = False
     resume_tests: ResumeTestProgress = ResumeTestProgress()

@@ -139,7 +139,12 @@ class StepLoop:
         batches.expected_slots = lambda step: self.core.position.slots_of(
             job.worker, schedule.used_slots(step)
         )
-        self.checks = ScriptChecks(tracked, self._gradients, self._notify)
+        self.checks = ScriptChecks(
+            tracked,
+            self._gradients,
+            self._notify,
+            stops_at_mismatch=context.on_resume_mismatch == "stop",
+        )
         self.timeline = StepTimeline(context.run, tracked.optimizers().values())
         self._faults = FaultInjector(context, tracked)
 

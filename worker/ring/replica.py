@@ -269,6 +269,8 @@ class Replica:
             "initially_trained": tracked.initially_trained,
             "initial_groups": tracked.initial_groups,
             "schedule_functions": tracked.schedule_functions.describe(),
+            "settings": tracked.settings,
+            "is_restored": tracked.edit_watch is not None,
             "caches": sorted(tracked.caches),
             "base": self.base,
         }
@@ -312,6 +314,10 @@ class Replica:
         restorer.restore(names, is_true_on_all=bool)
         for parameter, requires_grad in edited:
             parameter.requires_grad_(requires_grad)
+        tracked.settings = metadata.get("settings", tracked.settings)  # Since version 0.7.0.
+        # All workers that start from a restore must stop for an edit, or the rest would continue.
+        if metadata.get("is_restored"):
+            tracked.watch_edits()
         tracked.caches = set(metadata["caches"])
         self.base = dict(metadata.get("base", self.base))  # Version 0.5.0 did not save it.
         self.flipped = []

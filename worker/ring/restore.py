@@ -126,6 +126,8 @@ class SavedStates:
                 skipped=tuple(skipped),
                 **fields,
             )
+            if checkpoint or event.memory:
+                self._replica.tracked.watch_edits()
             # A restart from step 0 is published too, because it voids the committed steps.
             if step or world.generation > world.first_generation:
                 self._job.post(event)

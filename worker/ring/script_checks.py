@@ -19,6 +19,7 @@ from reknit._compat.torch_internals import tensor_version
 from reknit._utils.errors import UsageError
 from reknit.worker.process.object_walker import walk
 from reknit.worker.process.script_misuse import EARLY, refuse, warn_once
+from reknit.worker.state.checks.settings import describe_ignored, undeclared_scheduler
 from reknit.worker.state.items.optimizers import parameters_of
 from reknit.worker.state.tensors.tensor_bytes import raw
 
@@ -36,11 +37,17 @@ class ScriptChecks:
     """The checks of a step, in the order of their calls. ``notify`` prints on the main process."""
 
     def __init__(
-        self, tracked: Tracked, gradients: StepGradients, notify: Callable[[str], None]
+        self,
+        tracked: Tracked,
+        gradients: StepGradients,
+        notify: Callable[[str], None],
+        *,
+        stops_at_mismatch: bool,
     ) -> None:
         self._tracked = tracked
         self._gradients = gradients
         self._notify = notify
+        self._stops_at_mismatch = stops_at_mismatch
         self._optimizers = tracked.optimizers()
         self._step = 0
 
@@ -66,21 +73,17 @@ class ScriptChecks:
         self._has_ever_stepped = False
         self._lost = _LostGradients(self._optimizers) if len(self._optimizers) > 1 else None
 
+        if error := undeclared_scheduler(tracked.items):
+            self._stop_or_warn(error)
         self._hooks = [register_optimizer_step_post_hook(self._inspect_optimizer)]
         for name, optimizer in self._optimizers.items():
             # The name is bound, because the hooks of a wrapper may receive the optimizer inside it.
             self._hooks.append(optimizer.register_step_post_hook(partial(self._on_update, name)))
-            # A wrapper also shares its groups with that optimizer.
-            if _has_scheduler(optimizer) and not any(
-                scheduler.optimizer.param_groups is optimizer.param_groups
-                for scheduler in self._find_tracked(LRScheduler)
-            ):
-                warn_once(
-                    f"scheduler of {name}",
-                    f"warning: the parameter groups of {name} have an initial_lr, but no scheduler "
-                    f"of {name} is tracked. If the script has one, track it, because joining "
-                    "workers and resumed runs would restart its schedule",
-                )
+
+    def _stop_or_warn(self, error: UsageError) -> None:
+        if self._stops_at_mismatch:
+            raise error
+        self._notify(f"warning: {error}")
 
     def _find_tracked(self, kind: type, *opaque: type) -> list[Any]:
         """Return the objects of a kind that are tracked, or held by one that should save them."""
@@ -249,8 +252,18 @@ class ScriptChecks:
                 hint="track the optimizer and its scheduler together with the model",
             )
 
+    def _check_edits(self) -> None:
+        tracked = self._tracked
+        if tracked.edit_watch:
+            if ignored := tracked.edit_watch.ignored():
+                message, hint = describe_ignored(ignored[0])
+                self._stop_or_warn(UsageError(f"{message}; no state was lost", hint=hint))
+            tracked.edit_watch = None
+            tracked.settings = tracked.initial_settings
+
     def after_step(self, step: int) -> None:
-        """Reject an update without a gradient, and a gradient without an update."""
+        """Reject an ignored edit, an update without a gradient, and a gradient without one."""
+        self._check_edits()
         parameters = self._gradients.parameters
         before = self._versions_before_update
         if before and before != list(map(tensor_version, parameters)):

@@ -14,6 +14,7 @@ from torch import nn
 from reknit._compat.torch_internals import is_persistent, own_buffers, own_modules, own_parameters
 from reknit._utils.errors import StateError, UsageError
 from reknit.checkpoint.codec import Encoder, check_tensor, dtype_name, leaves
+from reknit.worker.state.checks.settings import EditWatch, find_edits, read_settings
 from reknit.worker.state.items import optimizers
 from reknit.worker.state.items.items import Items, has_state_dict, is_rng, needs_object
 from reknit.worker.state.items.parameter_groups import ScheduleFunctions
@@ -50,6 +51,9 @@ class Tracked:
         self.initially_trained: dict[str, bool] = {}
         self.initial_groups: dict[str, list[list[str]]] = {}
         self.schedule_functions = ScheduleFunctions(())
+        self.initial_settings: dict[str, str] = {}  # Of this worker's script.
+        self.settings: dict[str, str] = {}  # Of the run. A load replaces them.
+        self.edit_watch: EditWatch | None = None  # From a restore until the next step has ended.
         # An optimizer may keep a parameter after its layer was replaced.
         self._ever_tracked: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self._version = 0
@@ -97,7 +101,12 @@ class Tracked:
         """Record what the script trains, so that a load can distinguish edits from progress."""
         self.initially_trained = {name: weight.requires_grad for name, weight in self.parameters()}
         self.initial_groups = self.groups()
+        self.settings = self.initial_settings = read_settings(self.items, {})
         self.schedule_functions = ScheduleFunctions(self.non_modules.values())
+
+    def watch_edits(self) -> None:
+        """Compare the script's settings with those of a restored state after the next step."""
+        self.edit_watch = EditWatch(find_edits(self.settings, self.initial_settings), self.items)
 
     def end_training(self) -> None:
         """Return the ``State`` to the script."""

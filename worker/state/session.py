@@ -57,6 +57,9 @@ _COLLECTIVE_AFTER_BREAK = (
     "itertools.takewhile"
 )
 
+# A stop waits for its further step for this time plus two usual steps.
+_FURTHER_STEP_SECONDS = 5.0
+
 _log = log.get("state")
 
 
@@ -271,6 +274,7 @@ class Session:
 
     def set_looping(self, *, looping: bool) -> None:
         """Hold back stop signals while the script is in its outermost loop, where it can save."""
+        self.complete_stop()
         if looping and not self._agent.has_stopped:
             self._agent.enter_loop()
             return
@@ -303,7 +307,7 @@ class Session:
         self.optimizer_steps.observe(self._items, step)
         is_first = self.optimizer_steps.is_first_accumulation(self._items, step)
         self._steps.counter.store_first_accumulation(is_first)
-        if not self._agent.has_stopped:
+        if not self._agent.has_stopped or self._agent.is_postponed:
             self._recorder.record_batch(step + 1, item)
 
     def step_completed(
@@ -317,6 +321,10 @@ class Session:
             resumable: Whether a restarted script could return to this position.
             is_later_epoch: Whether the step's loop has run before.
         """
+        if self._agent.is_postponed:
+            with suppress(RuntimeError):  # The loss of a rank must not turn a stop into a failure.
+                self._recorder.record_step_after_stop(self.step + 1, self.group)
+            self.complete_stop()
         if self._agent.has_stopped:
             return
         if irregular:
@@ -426,7 +434,7 @@ class Session:
             since_checkpoint=now - schedule.checkpoint_time,
             uptime=now - schedule.stable_since,
             must_postpone_save=postpone or has_unreduced_gradients,
-            is_snapshot_pinned=self.resume_check.test is not None or self.guard.is_replaying(step),
+            is_snapshot_pinned=self.resume_check.pins_snapshot or self.guard.is_replaying(step),
             incomplete_update=self.batches.meter.is_unconfirmed,
             stop_requested=agent.stop is not None,
             signaled=agent.signals.pending is not None,
@@ -605,7 +613,7 @@ class Session:
         self._recorder.snapshot_step = step
         if written is None:
             return
-        self.guard.good_step = step
+        self.guard.good_step = self.resume_check.saved_step = step
         if checkpoint:
             self._checkpoints.start([written], is_stopping=measured.is_stopping)
             schedule.record_checkpoint(step, now)
@@ -662,6 +670,9 @@ class Session:
                 if self.group.is_true_on_all(has_no_handler):
                     self._recorder.record_next_batch(self.step, self.next_batch_digest())
                 self.group.barrier()
+                if seconds := self._time_for_further_step(measured):
+                    self._agent.postpone_signal(seconds)
+                    return
         # Stop recording digests. If the script handles the signal and continues, its further steps
         # may differ from those after a resume.
         self._recorder.record = None
@@ -669,6 +680,32 @@ class Session:
             self._agent.wait_for_signal()
         else:
             self._agent.signals.deliver()  # The signal was sent directly to some of the ranks.
+
+    def _time_for_further_step(self, measured: Measurements) -> float:
+        """Return the seconds for a step that the resume can compare, or 0 to omit that step.
+
+        After a resize or `reknit restart`, other sizes or code would prevent the comparison.
+        """
+        agent = self._agent
+        agent.poll()
+        needed = 2 * measured.step_seconds
+        # Only an agent's signal can end a step that takes too long.
+        has_request = measured.stop_requested or agent.stop is not None
+        timeout = self.group.minimum(
+            agent.accumulation_timeout(time.monotonic()) if has_request else 0
+        )
+        if self.context.min_nodes < self.context.max_nodes:
+            keeps_size = self.group.is_true_on_all(agent.is_leaving)
+        else:
+            keeps_size = not self.group.is_true_on_all(not agent.is_leaving)
+        return (
+            min(timeout, _FURTHER_STEP_SECONDS + needed) if keeps_size and needed < timeout else 0
+        )
+
+    def complete_stop(self) -> None:
+        """Let the signal of a stop that is running its further step arrive. Not collective."""
+        if self._agent.is_postponed:
+            self._agent.wait_for_signal()
 
     def _start_final_save(self, measured: Measurements) -> None:
         """Keep the agent from saving an older snapshot, and cancel a checkpoint that is too slow.
@@ -871,7 +908,7 @@ class Session:
 
     def _before_exit(self, exit_code: int) -> None:
         """Save what a successful script has left unsaved, and wait for unfinished commits."""
-        self.resume_check.flush()
+        mismatch = self.resume_check.flush()
         if exit_code != 0:
             self._checkpoints.wait_before_exit(exit_code)
             return
@@ -893,4 +930,8 @@ class Session:
             with suppress(OSError):  # The agent may already have exited.
                 agent_channel.send(self._socket, agent_channel.ResultChanged(error))
         self._checkpoints.wait_before_exit(exit_code)
+        if mismatch:
+            with suppress(OSError):
+                message = agent_channel.ResultChanged(f"{mismatch}; {mismatch.hint}")
+                agent_channel.send(self._socket, message)
         self._losses.flush()

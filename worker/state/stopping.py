@@ -4,6 +4,7 @@ While a rank is in its loop, an agent does not pass on a signal of ``--signals-t
 
 1. The agent sends ``StopRequested``. The next coordination point shares that with all ranks.
 2. The ranks save (``Session._stop``), and reply with ``ReadyToStop``.
+   If the job will probably resume at the same size, they first run and record one further step.
 3. The agent sends the signal, followed by ``SignalSent``.
 
 If no step ends in time, the agents save the previous snapshot themselves (``saver.py``).
@@ -69,12 +70,18 @@ class AgentLink:
         self.is_terminating = False
         self.is_resize_deferred = False
         self.has_stopped = False
+        self._postponement: threading.Timer | None = None
         self.signals = DeferredSignals(sigterm.stop_signals(), self._is_signal_urgent)
 
     @property
     def is_leaving(self) -> bool:
         """Whether the stop is requested because this node leaves the job."""
         return self.stop is not None and self.stop.leaving
+
+    @property
+    def is_postponed(self) -> bool:
+        """Whether the ranks have saved for a stop, and are running one further step."""
+        return self._postponement is not None
 
     def poll(self) -> None:
         """Receive the pending messages. Raises ``EOFError`` if the agent has exited."""
@@ -157,9 +164,26 @@ class AgentLink:
             self.poll()
         return self.stop is not None
 
+    def postpone_signal(self, seconds: float) -> None:
+        """Stop saving, and let the script run until :meth:`wait_for_signal` or a timeout."""
+        self.has_stopped = True
+        self._postponement = threading.Timer(seconds, self._allow_signal)
+        self._postponement.daemon = True
+        self._postponement.start()
+
+    def _allow_signal(self) -> None:
+        script_runner.stop_signal_expected.set()
+        with suppress(OSError):
+            agent_channel.send(self._socket, agent_channel.ReadyToStop())
+
     def wait_for_signal(self) -> None:
         """Let the agent send its stop signal. This returns only if the script handles it."""
+        postponement, self._postponement = self._postponement, None
+        if postponement:
+            postponement.cancel()
         self.signals.stop()
+        if postponement and self.is_terminating:
+            return  # The script has already handled the signal.
         self.has_stopped = True
         script_runner.stop_signal_expected.set()
         agent_channel.send(self._socket, agent_channel.ReadyToStop())

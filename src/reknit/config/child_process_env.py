@@ -117,6 +117,7 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     verify_weights: bool = False
     # With `relaxed`, different gradients do not evict a worker.
     numerics: Literal["strict", "relaxed"] = "strict"
+    on_resume_mismatch: Literal["alert", "stop"] = "stop"
 
     # --- Communication ---
     # Whether workers on the same host communicate through shared memory.

@@ -247,10 +247,10 @@ class JobSettings:
         modes=RESTART,
     )
     on_resume_mismatch: Literal["alert", "stop"] = _setting(
-        "alert",
-        "Response if the steps that reknit.State repeats after a restart give different results. "
-        "`alert` raises an alert and continues, and `stop` also fails the job.",
-        modes=RESTART,
+        "stop",
+        "Response if a resume would change the result, as after an edit of a hyperparameter or "
+        "with state that the script has not declared. `stop` fails the job and keeps its "
+        "checkpoints, and `alert` reports the difference and continues.",
         metavar="alert|stop",
     )
     on_numerical_fault: Literal["rollback", "alert"] = _setting(

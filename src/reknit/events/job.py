@@ -112,7 +112,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     # Restart mode: the step of a further resume test. 0 disables it.
     test_resume_at: int = 0
     # Restart mode: the response to a resume that differs.
-    on_resume_mismatch: Literal["alert", "stop"] = "alert"
+    on_resume_mismatch: Literal["alert", "stop"] = "stop"
     # Restart mode: the response to a suspect state.
     on_numerical_fault: Literal["rollback", "alert"] = "rollback"
     # Restart mode: how many optimizer steps the run may skip because their fault has recurred.

@@ -25,7 +25,7 @@ MODULES = {"transformers": "transformers.trainer", "lightning": "lightning"}
 
 
 @pytest.mark.parametrize("framework", HEADINGS)
-def test_resume_applies_the_rate_and_warns_about_the_weight_decay(
+def test_resume_applies_the_rate_and_refuses_the_weight_decay(
     sandbox: Sandbox, framework: str
 ) -> None:
     require(framework)
@@ -39,12 +39,12 @@ def test_resume_applies_the_rate_and_warns_about_the_weight_decay(
     assert "injected failure" in failed.shown, failed.shown
 
     launcher.append("--resume=latest")
-    shown = run_source(
-        sandbox, launcher, f"{source}# Edited.", "train", framework, "0.3", "0.02", RECIPE=code
-    ).shown
+    edited = sandbox, launcher, f"{source}# Edited.", "train", framework, "0.3"
+    refused = run_source(*edited, "0.02", code=1, RECIPE=code).shown
+    assert "weight_decay = 0.01, but the script now starts it with 0.02" in refused, refused
+    shown = run_source(*edited, "0.01", RECIPE=code).shown
     assert "that run had a different" in shown, shown
     assert "the code in train.py has changed" in shown, shown
-    assert "from 0.1 to 0.3, and training continues with 0.3" in shown, shown
-    assert "from 0.01 to 0.02, but the resume has restored 0.01" in shown, shown
+    assert "starts it with 0.3, and continues with that value" in shown, shown
     rates = {int(step): float(rate) for step, rate in re.findall(r"RATE (\d+) (\S+) 0.01", shown)}
     assert rates == pytest.approx({step: 0.3 / (1 + step) for step in range(6, 12)})

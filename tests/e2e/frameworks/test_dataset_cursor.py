@@ -55,7 +55,7 @@ def test_lost_position_is_reported_with_advice_that_needs_no_edit(sandbox: Sandb
     assert first.wait() == 128 + signal.SIGTERM, first.shown
 
     second = sandbox.start(*command, env=env)
-    assert second.wait(3 * TIMEOUT) == 0, second.shown
+    assert second.wait(3 * TIMEOUT) == 1, second.shown
     assert "resuming after step 13" in second.shown
     report = " ".join(sandbox.call("report", "--job=tool").shown.split())
     assert "--max-restarts N instead of --attach" in report

@@ -198,4 +198,5 @@ def test_finished_run_is_extended_and_resized_but_not_rolled_back(
     for step in range(1, 13):  # The kill repeats some of these steps.
         assert set(actual[step]) == set(expected[step]), step
     for step in range(13, 18):  # Accelerate pads step 18 to a multiple of the new world size.
-        assert actual[step] == expected[step], step
+        repeated = [sorted(2 * expected[step])] if step == 16 else []  # It follows the stop.
+        assert actual[step] in (expected[step], *repeated), step

@@ -10,7 +10,7 @@ from support.launcher_comparison import run
 
 def test_all_ranks_generate_again_and_a_different_teacher_is_reported(sandbox: Sandbox) -> None:
     require("transformers")
-    launcher = reknit_run(2, "--max-restarts=1")
+    launcher = reknit_run(2, "--max-restarts=1", "--on-resume-mismatch=alert")
     job = run(
         sandbox,
         launcher,

@@ -39,10 +39,10 @@ def signal_in_step_7(
     return job
 
 
-def assert_no_step_was_repeated(sandbox: Sandbox) -> None:
-    assert (sandbox.directory / "steps-0").read_text().split() == [
-        str(step) for step in range(1, 41)
-    ]
+def assert_no_saved_step_was_repeated(sandbox: Sandbox) -> None:
+    """A stop may run step 11 after its save, so that the resume can compare that step."""
+    steps = list(map(int, (sandbox.directory / "steps-0").read_text().split()))
+    assert steps in (list(range(1, 41)), [*range(1, 12), *range(11, 41)])
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ def test_job_resumes_at_the_same_step_when_every_process_is_signaled(
     assert f"the checkpoints are in {sandbox.home}" in job.shown
     sandbox.assert_no_processes()
     assert result_line(run(sandbox, LAUNCHER, "state_signaled", "", **WITH_TORCH).out) == expected
-    assert_no_step_was_repeated(sandbox)
+    assert_no_saved_step_was_repeated(sandbox)
 
 
 def test_handler_of_one_rank_runs_after_all_ranks_have_saved(
@@ -71,7 +71,7 @@ def test_handler_of_one_rank_runs_after_all_ranks_have_saved(
     assert "saved step 10" in job.shown
     assert job.shown.count("HANDLED") == 1
     assert "resuming" not in job.shown
-    assert_no_step_was_repeated(sandbox)
+    assert_no_saved_step_was_repeated(sandbox)
 
 
 def test_rank_that_is_blocked_in_a_collective_is_stopped_without_the_grace_period(

@@ -73,8 +73,9 @@ def test_elastic_mnist_example_trains_and_is_reported_as_differing_when_rank_is_
     sandbox: Sandbox,
 ) -> None:
     """The example resumes an epoch at its first batch, so the warning is correct."""
+    launcher = reknit_run(2, "--on-resume-mismatch=alert")
     shown = run(
-        sandbox, reknit_run(2), "horovod_mnist_elastic", "actual", KILL_AT="18", **WITH_TORCH
+        sandbox, launcher, "horovod_mnist_elastic", "actual", KILL_AT="18", **WITH_TORCH
     ).shown
     assert_trained(sandbox.directory / "actual", shown)
     assert "differs" in shown, shown

@@ -145,7 +145,7 @@ def test_loaders_with_workers_resume_exactly_without_loading_consumed_batches(
 
 
 def test_undeclared_counter_is_reported(sandbox: Sandbox) -> None:
-    shown = run(sandbox, [*REKNIT, "run"], "state_undeclared", "", **WITH_TORCH).shown
+    shown = run(sandbox, [*REKNIT, "run"], "state_undeclared", "", code=1, **WITH_TORCH).shown
     assert "differs" in shown
     assert "verified" not in shown
 
@@ -247,4 +247,6 @@ def test_same_command_resumes_after_ctrl_c_and_after_stop_without_broker(
 
     node = start(sandbox, *flags, REKNIT_HOME=str(sandbox.home / "new machine"), **FSDP)
     assert result(node) == fsdp_under_torchrun.result
-    assert [record["step"] for record in steps(sandbox)] == list(range(1, 97))
+    numbers = [record["step"] for record in steps(sandbox)]
+    assert sorted(set(numbers)) == list(range(1, 97))
+    assert len(numbers) <= 96 + 2, "each stop may repeat only the step after its checkpoint"

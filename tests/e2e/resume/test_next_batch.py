@@ -1,4 +1,4 @@
-"""A planned stop records the next batch, and the resume compares it."""
+"""A planned stop records the next batch and step, and the resume compares them."""
 
 from __future__ import annotations
 
@@ -60,9 +60,9 @@ torch.distributed.destroy_process_group()
     ("kind", "verdict"),
     [
         ("cursor", "resume differs: the next batch of rank 0 differs"),
-        ("random", "the next batch is identical"),
-        ("workers", "the next batch is identical"),
-        ("handler", "batch contents and step results were not compared"),
+        ("random", "resume verified"),
+        ("workers", "resume verified"),
+        ("handler", "resume verified"),
         ("failing", "batch contents and step results were not compared"),
         ("hanging", "batch contents and step results were not compared"),
     ],
@@ -79,9 +79,9 @@ def test_next_batch_is_compared_and_cannot_endanger_the_save(
     assert first.wait() == 128 + signal.SIGTERM, first.shown
     assert "saved step 7 before stopping" in first.shown
     assert "Traceback" not in first.shown
-    assert kind != "handler" or "handled at position 7" in first.shown
+    assert kind != "handler" or "handled at position 8" in first.shown
 
     second = sandbox.start(*command, env=env)
-    assert second.wait() == 0, second.shown
+    assert second.wait() == (kind == "cursor"), second.shown
     assert "resuming after step 7" in second.shown
     assert verdict in second.shown

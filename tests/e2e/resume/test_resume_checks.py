@@ -52,14 +52,16 @@ def test_resume_test_runs_once_and_does_not_change_the_result(sandbox: Sandbox) 
 def test_resume_test_distinguishes_lost_state_from_nondeterminism(
     sandbox: Sandbox, mistake: str, verdict: str, code: int, message: str
 ) -> None:
-    job = run_script(sandbox, "--test-resume", code=code, MISTAKE=mistake)
+    flags = "--test-resume", "--on-resume-mismatch=alert"  # Otherwise, no step would run.
+    job = run_script(sandbox, *flags, code=code, MISTAKE=mistake)
     assert verdicts(sandbox) == [(verdict, True)]
     assert message in job.shown
 
 
-def test_resume_that_differs_can_stop_the_job_without_a_checkpoint(sandbox: Sandbox) -> None:
-    flags = "--on-resume-mismatch=stop", "--checkpoint-dir=checkpoints"
-    job = run_script(sandbox, *flags, code=1, MISTAKE="noise", KILL_AT="25")
+def test_resume_that_differs_stops_the_job_without_a_checkpoint(sandbox: Sandbox) -> None:
+    flags = ["--checkpoint-dir=checkpoints"]
+    job = run_script(sandbox, *flags, code=1, MISTAKE="counter", KILL_AT="25")
+    assert "--on-resume-mismatch alert" in job.shown
     assert verdicts(sandbox) == [("differs", False)]
     assert "RESULT" not in job.shown
     assert job.shown.count("not the same as before") == 1, job.shown
@@ -68,6 +70,12 @@ def test_resume_that_differs_can_stop_the_job_without_a_checkpoint(sandbox: Sand
     assert "resume-differs" in sandbox.call("alerts", "--all", "--job=checked", code=None).shown
     assert "differs" in sandbox.call("status", "--job=checked", code=None).shown
     assert saved_checkpoints(sandbox.directory / "checkpoints", "checked") == []
+
+
+def test_nondeterministic_job_continues_after_a_second_replay(sandbox: Sandbox) -> None:
+    job = run_script(sandbox, "--max-restarts=1", MISTAKE="noise", KILL_AT="25")
+    assert verdicts(sandbox) == [("nondeterministic", False)]
+    assert "RESULT" in job.shown
 
 
 def test_item_that_ignores_its_state_fails_the_job_without_another_restart(
@@ -90,8 +98,15 @@ def start_epochs(sandbox: Sandbox, *flags: str, ranks: int = 1, **variables: str
 def test_omitted_item_is_found_from_memory_and_from_a_periodic_checkpoint(
     sandbox: Sandbox, omitted: str, ranks: int, expected: str
 ) -> None:
+    flags = ["--on-resume-mismatch=alert"] if omitted == "optimizer" else []
     first = start_epochs(
-        sandbox, "--checkpoint-every-steps=32", ranks=ranks, OMIT=omitted, KILL="1", HANG="1"
+        sandbox,
+        "--checkpoint-every-steps=32",
+        *flags,
+        ranks=ranks,
+        OMIT=omitted,
+        KILL="1",
+        HANG="1",
     )
     until_or_exit(
         [first],
@@ -104,7 +119,7 @@ def test_omitted_item_is_found_from_memory_and_from_a_periodic_checkpoint(
     first.wait()
 
     second = start_epochs(sandbox, ranks=ranks, OMIT=omitted)
-    assert second.wait() == 0, second.shown
+    assert second.wait() == (omitted == "optimizer"), second.shown
     assert "resuming after step 32 from checkpoint" in second.shown
     assert second.shown.count(expected) == 1, second.shown
     assert "compared step" in sandbox.call("report", "--job=checked").shown
@@ -113,7 +128,7 @@ def test_omitted_item_is_found_from_memory_and_from_a_periodic_checkpoint(
 def test_deliberate_change_does_not_stop_a_resume_from_the_checkpoint_of_a_saver(
     sandbox: Sandbox,
 ) -> None:
-    command = ("run", "--standalone", "--job=checked", "--grace=12", "--on-resume-mismatch=stop")
+    command = ("run", "--standalone", "--job=checked", "--grace=12")
     source = (SCRIPTS / "omitted_item.py").read_text()
     sandbox.env |= WITH_TORCH
     sandbox.script("train.py", source)

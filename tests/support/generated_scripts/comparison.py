@@ -76,8 +76,10 @@ def assert_resumes_exactly(sandbox: Sandbox, case: Case, reference: Outcome) -> 
     # A restart from memory repeats the last step, because the code after the loop may use its
     # variables.
     if case.is_graceful and case.moment != "last_step":
-        assert steps == list(range(1, case.last_step + 1)), (
-            f"a graceful stop must not repeat steps\n{shown}"
+        assert sorted(set(steps)) == list(range(1, case.last_step + 1)), shown
+        # A stop of the job runs one step after its save, which the resume compares.
+        assert len(steps) <= case.last_step + (case.interruption == "stop"), (
+            f"a graceful stop must not repeat saved steps\n{shown}"
         )
     if not case.is_graceful and case.moment == "first_step":
         assert steps == [1, *range(1, case.last_step + 1)], shown

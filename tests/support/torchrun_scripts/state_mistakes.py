@@ -22,8 +22,9 @@ scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda epoch: 0.5**epoc
 items = {} if MISTAKE == "scheduler" else {"scheduler": scheduler}
 skipped = ["counter"] if MISTAKE == "forgets on purpose" else []
 state = reknit.State(model=model, optimizer=optimizer, counter=counter, snapshot_every=15, skip_restore_check=skipped, **items)
-for step in state.loop(range(1, 61)):
+for count, step in enumerate(state.loop(range(1, 61))):
     noise = int.from_bytes(os.urandom(2)) / 2**16 if MISTAKE == "noise" else 0.0
+    noise += count / 100 if MISTAKE == "counter" else 0.0
     optimizer.zero_grad()
     (model(torch.randn(4)) - 1 - noise).square().backward()
     optimizer.step()

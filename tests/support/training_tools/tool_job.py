@@ -86,7 +86,7 @@ class ToolJob:
             # The kill may interrupt the latest snapshot.
             assert killed - 2 * _SNAPSHOT_EVERY <= resumed < killed, output
 
-        last_step = max(self.samples())
+        (last_step,) = re.findall(r"saved step (\d+) before stopping", output)
         output += self.run(command).shown
         assert f"resuming after step {last_step} from checkpoint" in output, output
         assert "resume differs" not in output, output

@@ -181,6 +181,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         wrap(trainer, "set_initial_training_values", self._adapt_accumulation)
         wrap(trainer, "get_batch_samples", self._get_batch_samples)
         wrap(trainer, "evaluation_loop", self._evaluate)
+        wrap(trainer, "save_model", self._save_model)  # Each checkpoint starts with this call.
         _compat.wrap_loop(trainer, self._run_epoch, self._finalize)
         # It is first, so that the other callbacks see the restored step, as they do when the
         # Trainer itself resumes.
@@ -442,6 +443,11 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
 
     def on_evaluate(self, *_: Any, **__: Any) -> None:
         self._has_evaluated = True  # Unlike a save, an evaluation always involves all ranks.
+
+    def _save_model(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if hasattr(self, "_loops"):
+            self._loops.before_save()
+        return original(*args, **kwargs)
 
     def on_save(self, *_: Any, **__: Any) -> None:
         if hasattr(self, "_loops"):  # The script may save before its first training.

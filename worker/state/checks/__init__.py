@@ -4,7 +4,7 @@
   ``LossWatcher`` reports loss spikes.
 * ``restore_check``: ``check_restored`` reads the restored items back, and ``ScriptChanges`` reports
   edits of the script.
-* ``settings``: ``check_settings`` keeps a training from receiving the state of other settings.
+* ``settings``: finds edited hyperparameters and undeclared schedulers.
 * ``resume_check``: ``StepRecorder`` records some steps, and ``ResumeCheck`` compares them with
   their repetition. ``step_digests`` computes and stores the digests, and ``verdict`` judges them.
 

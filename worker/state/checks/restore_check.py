@@ -18,7 +18,6 @@ from reknit.worker.process.script_misuse import advise
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.capture import EncodedItem, capture
 from reknit.worker.state.items.items import Items, is_data_source, root_name
-from reknit.worker.state.items.optimizers import Hyperparameters, changed_hyperparameters
 from reknit.worker.state.items.restore import with_saved_names
 from reknit.worker.state.snapshots.contents import CapturedState
 from reknit.worker.state.snapshots.saved import SavedState
@@ -135,25 +134,16 @@ class _Script(msgspec.Struct):
     """The properties of the script that are saved with its state."""
 
     sources: dict[bytes, str]  # The digest of each file, by its path, which need not be UTF-8.
-    optimizers: dict[str, Hyperparameters]
     settings: dict[str, str] = {}  # See `read_settings`.
 
 
 class ScriptChanges:
-    """Reports edited files and hyperparameters on rank 0. See docs/design/state.md.
-
-    For example, a user edits ``Adam(lr=0.1)`` to ``Adam(lr=0.01)`` and resumes the run. Loading the
-    optimizer restores 0.1, so this class warns that the edit has no effect. It changes only
-    ``Items.hyperparameters``, which is a description for later comparisons.
+    """Saves the digests of the script's files and its settings, and reports edits, on rank 0.
 
     Args:
         rank: The rank of this process.
         report: Prints a message for the user.
         note_change: Receives each change that takes effect, and may thus explain other results.
-
-    Attributes:
-        pending: The saved and the declared values of each optimizer that awaits
-            :meth:`step_completed`, because the script may apply its new values in the first step.
     """
 
     def __init__(
@@ -162,16 +152,15 @@ class ScriptChanges:
         self._is_enabled = rank == 0
         self._report = report
         self._note_change = note_change
-        self.pending: dict[str, tuple[Hyperparameters, Hyperparameters]] = {}
         if self._is_enabled:
             digests = script_snapshot.digests(script_snapshot.read_loaded_sources())
             self._sources = {os.fsencode(path): digest for path, digest in digests.items()}
 
-    def record(self, items: Items, settings: dict[str, str]) -> bytes | None:
+    def record(self, settings: dict[str, str]) -> bytes | None:
         """Return the value to save, which the other methods receive after a restart."""
         if not self._is_enabled:
             return None
-        return msgpack_codec.encode(_Script(self._sources, items.hyperparameters, settings))
+        return msgpack_codec.encode(_Script(self._sources, settings))
 
     def saved_settings(self, record: bytes | None) -> dict[str, str]:
         """Return the settings that :meth:`record` has received."""
@@ -195,25 +184,3 @@ class ScriptChanges:
                 "the state was saved; training continues with the new code"
             )
             self._note_change(Condition.CODE)
-
-    def optimizers_restored(self, items: Items, record: bytes | None) -> None:
-        """Make later snapshots record the saved hyperparameters, which the optimizers now use."""
-        if record is None or not self._is_enabled:
-            return
-        for name, saved in msgpack_codec.decode(record, _Script).optimizers.items():
-            if name in items.hyperparameters:
-                self.pending[name] = saved, items.hyperparameters[name]
-                items.hyperparameters[name] = saved
-
-    def step_completed(self, items: Items) -> None:
-        """Report each changed hyperparameter, and whether the script has applied it."""
-        while self.pending:
-            name, (saved, declared) = self.pending.popitem()
-            if items.hyperparameters.get(name) is not saved:
-                continue  # The restored training had ended, and the script has another optimizer.
-            item = items.values.get(name)
-            for option, is_applied, message in changed_hyperparameters(name, item, saved, declared):
-                self._report(message)
-                if is_applied:  # The next resume must not report the value again.
-                    saved[option] = declared[option]
-                    self._note_change(Condition.HYPERPARAMETERS)

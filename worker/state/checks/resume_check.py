@@ -44,6 +44,8 @@ from reknit.worker.state.steps import Steps
 
 from .step_digests import CheckpointRecord, of_step, of_value
 from .verdict import (
+    BATCH_FIELDS,
+    CONTINUE_HINT,
     STATE_ADVICE,
     Comparison,
     Condition,
@@ -75,12 +77,16 @@ class ResumeCheck:
     replay differs, it restarts them once more, to find out whether the script is deterministic at
     all. The agents keep the traces and the plan of the tests between the attempts.
 
+    A difference after a real restart stops the job, so it is confirmed by such a second replay too.
+
     Other components can report a finding on any rank at any time. One that follows the verdict
     replaces it if it is more serious.
 
     Attributes:
         items: The items of the current training.
-        test: The running resume test, whose snapshot must remain the latest.
+        test: The running resume test.
+        saved_step: The step of the state from which a restart would resume.
+        read_samples: Returns digests of the data that are equal in two processes of a healthy job.
     """
 
     def __init__(
@@ -100,17 +106,20 @@ class ResumeCheck:
         self._command = _command_condition(context.job) if group.rank == 0 else {}
         self.items = Items({})
         self.test: ResumeTest | None = None
+        self.saved_step = 0
+        self.read_samples: Callable[[], dict[str, int]] = dict
+        self.stops_job = attached.on_resume_mismatch == "stop"
 
         # The state from which this attempt has started.
         self._resumed_step = 0
         self._is_resized = False
         self._saved_conditions: dict[str, str] = {}
         self._last_recorded_step = 0  # On any rank.
-        self._next_batch_digest = 0  # From a planned stop, until it has been compared.
+        self._awaits_first_batch = False
 
         self._last_step: int | None = None  # The end of the open comparison or test, if any.
-        self._earlier: list[Trace] = []  # The original steps, and then a test's first replay.
-        self._current: dict[int, tuple[int, ...]] = {}  # The steps of the running test.
+        self._earlier: list[Trace] = []  # The original steps, and then any earlier replay.
+        self._current: dict[int, tuple[int, ...]] = {}  # The steps of this replay or test.
         self._comparison = Comparison()
         self._unpublished = Severity.NONE  # The most serious report since the latest verdict.
         self._published: list[Finding] = []
@@ -119,23 +128,29 @@ class ResumeCheck:
         self._is_later_epoch = False
         # The test that has caused this attempt. A difference after its verdict also fails it.
         self._restarted_for: ResumeTest | None = None
+        self._confirmation: ResumeTest | None = None  # The difference that this attempt repeats.
+        self._can_confirm = True
 
     def start(self, saved: SavedState | None, original: Trace) -> None:
         """Open the comparison with the steps that followed ``saved``. This is collective."""
         if saved is not None:
-            self._resumed_step = saved.step
+            self._resumed_step = self.saved_step = saved.step
             self._is_resized = saved.resized
             self._saved_conditions = saved.description.conditions
-            self._earlier = [original]
-            if saved.step in original:
-                self._next_batch_digest = original[saved.step].batch
-            (last_recorded,) = self._group.maximum([max(original, default=0)])
+            self._earlier = self._continue_confirmation() or [original]
+            self._awaits_first_batch = True
+            (last_recorded,) = self._group.maximum([max(self._earlier[0], default=0)])
             self._last_recorded_step = int(last_recorded)
             # Without a trace, the verdict follows the first step. By then, the loops have skipped
             # to their saved positions, and have reported any difference in the data order.
             self._last_step = max(self._last_recorded_step, saved.step + 1)
         if self._attached.test_resume or self._attached.test_resume_at is not None:
             self._continue_tests()
+
+    @property
+    def pins_snapshot(self) -> bool:
+        """Whether the latest snapshot must remain the latest, because replays start from it."""
+        return self.test is not None or self._confirmation is not None
 
     def conditions(self) -> dict[str, str]:
         """Return the conditions to save with the state. A new format would appear as a change."""
@@ -156,8 +171,7 @@ class ResumeCheck:
 
     def add_digests(self, step: int, digests: StepDigests) -> None:
         """Compare the step that has just ended with its earlier executions."""
-        if self.test:
-            self._current[step] = digests
+        self._current[step] = digests
         executions = [trace[step] for trace in self._earlier if step in trace]
         if executions:
             executions.append(digests)
@@ -165,15 +179,31 @@ class ResumeCheck:
 
     def compare_next_batch(self, batch: object) -> None:
         """Compare the first batch after the resume with the one that followed a planned stop."""
-        if self._next_batch_digest:
+        if not self._awaits_first_batch:
+            return
+        self._awaits_first_batch = False
+        step = self._resumed_step
+        recorded = [trace[step].batch for trace in self._earlier if step in trace]
+        if recorded and recorded[0]:
+            digest = of_value(batch)
+            self._current[step] = StepDigests(digest)
             self._comparison.is_next_batch_checked = True
-            if of_value(batch) != self._next_batch_digest:
-                self._comparison.differing["next_batch"] = self._resumed_step + 1
-            self._next_batch_digest = 0
+            if digest != recorded[0]:
+                self._comparison.differing["next_batch"] = step + 1
+            if any(digest != replayed for replayed in recorded[1:]):
+                self._comparison.unstable.add("next_batch")
 
     def note_change(self, condition: Condition) -> None:
         """Record a condition that the user has changed since the state was saved."""
         self._comparison.changed.add(condition)
+
+    def has_changed(self, *conditions: Condition) -> bool:
+        """Return whether this rank has observed a change of one of the conditions."""
+        return not self._local().changed.isdisjoint(conditions)
+
+    def note_unordered_batches(self) -> None:
+        """Record that the order of the batches depends on timing, also without a restart."""
+        self._comparison.unstable |= {*BATCH_FIELDS, "weights"}
 
     def note_data_order_checked(self) -> None:
         """Record that the samples that this rank has skipped are those that it had consumed."""
@@ -233,14 +263,15 @@ class ResumeCheck:
     def conclude(self) -> None:
         """End the comparison, and publish the verdict. This is collective.
 
-        If a resume test needs a replay first, this calls ``before_restart`` and does not return.
+        If the verdict needs a replay first, this calls ``before_restart`` and does not return.
 
         Raises:
-            StateError: If the resume differs in a test or with ``--on-resume-mismatch stop``.
+            StateError: If the resume differs in a test, or without ``--on-resume-mismatch alert``.
         """
+        self._compare_samples()
         comparisons = self._group.all_gather(self._local(), Comparison)
-        test = self.test
-        self.test = self._last_step = None
+        test, earlier = self.test, self._earlier
+        self.test = self._confirmation = self._last_step = None
         self._earlier = []
 
         # A reported difference needs no replay to confirm it. The test then remains in the plan.
@@ -250,27 +281,44 @@ class ResumeCheck:
             differs = any(comparison.differing for comparison in comparisons)
             needed_replays = 2 if differs else 1
             if len(test.traces) < needed_replays:
-                self._restart(replace(test, traces=[*test.traces, self._current]))
+                self._restart(
+                    replace(test, traces=[*test.traces, self._current]),
+                    f"resume test: restarting the ranks to repeat the steps after step {test.step}",
+                )
             self._store_plan(self._plan.after_test(test.step))
 
         findings = self._judge(comparisons)
+        # Unlike a reported difference, one in the digests may also occur without a restart.
+        is_unconfirmed = Severity.GENERATOR <= findings[0].severity <= Severity.INPUT
+        if is_unconfirmed and self.stops_job and self._can_confirm and len(earlier) == 1:
+            self._confirm(earlier[0])
         compared = max(comparison.compared for comparison in comparisons)
         self._publish(findings, compared, sends=self._group.rank == 0)
-        is_fatal = self._restarted_for or self._attached.on_resume_mismatch == "stop"
-        if findings[0].outcome == "differs" and is_fatal:
+        if error := self._error():
             self._group.exit_barrier()  # Rank 0 must have sent the event before another rank exits.
-            cause = "a resume test" if self._restarted_for else "--on-resume-mismatch stop"
-            raise StateError(
-                f"the resume after step {self._resumed_step} differs, and {cause} stops the job "
-                "in that case",
-                hint=advise("declare the missing state, and check the result with --test-resume"),
-            )
+            raise error
 
-    def flush(self) -> None:
-        """Publish a report that no coordination point has followed, as after a ``break``."""
-        if self._unpublished > Severity.NONE:
-            findings = by_severity(self._published + self._comparison.reported)
-            self._publish(findings, self._comparison.compared, sends=True)
+    def flush(self) -> StateError | None:
+        """Publish a report that no coordination point has followed, as after a ``break``.
+
+        Returns:
+            The error with which the job must fail because of that report, if any.
+        """
+        if self._unpublished is Severity.NONE:
+            return None
+        findings = by_severity(self._published + self._comparison.reported)
+        self._publish(findings, self._comparison.compared, sends=True)
+        return self._error()
+
+    def _error(self) -> StateError | None:
+        if self._published[0].outcome != "differs" or not (self._restarted_for or self.stops_job):
+            return None
+        hint = advise("declare the missing state, and check the result with --test-resume")
+        return StateError(
+            f"the resume after step {self._resumed_step} differs, so the job would end with "
+            "another result than without the restart; its checkpoints are kept",
+            hint=hint if self._restarted_for else f"{hint}; {CONTINUE_HINT}",
+        )
 
     def _local(self) -> Comparison:
         """Return this rank's comparison, with the conditions that the script has set by now."""
@@ -321,6 +369,43 @@ class ResumeCheck:
             with suppress(OSError):  # A lost agent must not prevent the stop for a mismatch.
                 send(self._agent, ResumeCompared(event))
 
+    # The confirmation of a difference. All ranks make the same calls.
+
+    def _confirm(self, original: Trace) -> NoReturn:
+        """Restart the ranks to replay the differing steps again."""
+        is_same_start = self.saved_step == self._resumed_step
+        # Lost state depends on where a replay starts, so both replays must start at the same step.
+        steps = [step for step in self._current if is_same_start or step > self.saved_step]
+        traces: list[dict[int, tuple[int, ...]]] = [{step: original[step] for step in steps}]
+        if is_same_start:
+            traces.append(self._current)
+        self._restart(
+            ResumeTest(self.saved_step, self._is_later_epoch, traces, confirms=True),
+            f"the steps after step {self.saved_step} differ from those before the restart; "
+            "restarting the ranks to check whether they differ each time",
+        )
+
+    def _continue_confirmation(self) -> list[Trace]:
+        """Return the traces of the difference that has caused this restart, if any."""
+        self._confirmation = self._replayed(confirms=True)
+        running = self._attached.resume_tests.running
+        is_requested = running is not None and running.confirms
+        # If the restart has returned to another state, further restarts might never end.
+        has_missed = is_requested and running is not None and running.step != self._resumed_step
+        self._can_confirm = self._group.is_true_on_all(not has_missed)
+        if is_requested:
+            self._store_plan(self._attached.resume_tests.plan or self._plan)
+        return _decode(self._confirmation.traces) if self._confirmation else []
+
+    def _compare_samples(self) -> None:
+        """Distinguish an unseeded split from an unseeded augmentation, which both vary by run."""
+        replayed = self._confirmation or self.test
+        if replayed and replayed.samples and self._comparison.unstable & BATCH_FIELDS:
+            self._comparison.has_other_samples = any(
+                replayed.samples.get(field, digest) != digest
+                for field, digest in self.read_samples().items()
+            )
+
     # Resume tests. All ranks make the same calls, so that their plans remain equal.
 
     def is_test_due(self, step: int) -> bool:
@@ -344,18 +429,22 @@ class ResumeCheck:
             step, has_default_tests=attached.test_resume, chosen_step=attached.test_resume_at
         )
 
-        test = attached.resume_tests.running
-        traces = test.traces if test and test.step == step and not self._is_resized else []
-        if self._group.are_equal_on_all([len(traces)]) and traces:
+        if test := self._replayed(confirms=False):
+            traces = test.traces
             self.test = self._restarted_for = test
             self._last_step = max(traces[0])
-            self._earlier = [
-                {number: StepDigests(*digests) for number, digests in trace.items()}
-                for trace in traces
-            ]
+            self._earlier = _decode(traces)
         else:
             # If a real failure has interrupted a test, the plan still contains that test.
             self._store_plan(self._plan)
+
+    def _replayed(self, *, confirms: bool) -> ResumeTest | None:
+        """Return the records for which the ranks have restarted, if all ranks can use theirs."""
+        test = self._attached.resume_tests.running
+        if test and (test.step, test.confirms) != (self._resumed_step, confirms):
+            test = None
+        count = len(test.traces) if test and not self._is_resized else 0
+        return test if self._group.are_equal_on_all([count]) and count else None
 
     def _store_plan(self, plan: ResumeTestPlan) -> None:
         """Adopt a plan. This also erases the agent's copy of a running test."""
@@ -363,11 +452,11 @@ class ResumeCheck:
         with suppress(OSError):  # An agent that has exited starts no further attempt.
             send(self._agent, ResumeTestProgress(plan))
 
-    def _restart(self, test: ResumeTest) -> NoReturn:
+    def _restart(self, test: ResumeTest, message: str) -> NoReturn:
+        if self._comparison.differing.keys() & BATCH_FIELDS:
+            test = replace(test, samples=self.read_samples())
         self._before_restart()
-        self._group.report(
-            f"resume test: restarting the ranks to repeat the steps after step {test.step}"
-        )
+        self._group.report(message)
         self._group.exit_barrier()  # All ranks must be here before any agent kills its ranks.
         send(self._agent, ResumeTestProgress(self._plan, test))
         # Exiting would run the script's cleanup code, unlike a real failure. Messages are therefore
@@ -472,8 +561,23 @@ class StepRecorder:
         if self.record:
             self.record.add_and_wait(saved_step, StepDigests(digest))
 
+    def record_step_after_stop(self, step: int, group: Group) -> None:
+        """Store the digests of the step that has followed a planned stop. This is collective."""
+        digests = of_step(self._check.items, self._batch_digest)
+        self._steps.check_collectives()
+        group.barrier()  # The step is valid only if all ranks have completed it.
+        if self._memory.fits:
+            self._memory.journal.record(step, digests)
+        if self.record:
+            self.record.add_and_wait(step, digests)
+        group.barrier()
+
     def _is_due(self, step: int) -> bool:
         return (step - self.snapshot_step - 1) % self.interval == 0
+
+
+def _decode(traces: Sequence[dict[int, tuple[int, ...]]]) -> list[Trace]:
+    return [{step: StepDigests(*digests) for step, digests in trace.items()} for trace in traces]
 
 
 def _command_condition(job: str) -> dict[str, str]:

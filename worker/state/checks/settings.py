@@ -1,29 +1,35 @@
 """Checks that a restarted script gives each training the settings with which it was saved.
 
-A hyperparameter search may draw other values after a restart, and would attribute the restored
-weights to them. See "Several trainings" in docs/design/state.md.
+A restore would silently undo an edited learning rate. A hyperparameter search may draw other values
+after a restart, and would attribute the restored weights to them. See docs/design/state.md.
 """
 
 from __future__ import annotations
 
 import argparse
 import dataclasses
+import gc
+import math
 import numbers
 import re
 import weakref
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
-from torch import nn
+from torch import Tensor, nn
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from reknit._utils.errors import StateError
+from reknit._utils.errors import StateError, UsageError
+from reknit.worker.process.object_walker import walk
 from reknit.worker.state.group import Group
+from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.items.optimizers import read_hyperparameters
 
 from .resume_check import ResumeCheck
+from .verdict import CONTINUE_HINT, Condition
 
 LIMIT = "limit"
 """The name for the steps or epochs of a training, which a user may raise to extend it."""
@@ -32,8 +38,11 @@ LIMIT = "limit"
 # start, or a secret.
 _MAX_NUMBER = 10**6
 _WORD = re.compile("[A-Za-z_]{1,24}")
+# These options select a kernel, so a script may derive them from its hardware.
+_KERNEL_OPTIONS = "foreach", "fused", "capturable"
 _MAX_DEPTH = 5
 _MAX_ELEMENTS = 256
+_RATE_GUIDE = 'see "Change the learning rate" in docs/how-to/change-a-run.md'
 _GUIDE = 'see "Run a hyperparameter search" in docs/how-to/state-recipes.md'
 
 # A training may change a rate, which a restart that skips that training would not repeat.
@@ -42,16 +51,8 @@ _initial_dropout: weakref.WeakKeyDictionary[nn.Dropout, float] = weakref.WeakKey
 
 def read_settings(items: Items, further: Mapping[str, Any]) -> dict[str, str]:
     """Return formatted values by name, as in ``{"optimizer.lr": "0.1"}``."""
-    settings = {}
+    settings = _read_options(items, in_training=False)
     for name, item in items.values.items():
-        for option, (default, *by_group) in read_hyperparameters(item).items():
-            settings[f"{name}.{option}"] = str(default)
-            for number, value in enumerate(by_group):
-                settings[f"{name}.param_groups[{number}].{option}"] = str(value)
-        if isinstance(item, LRScheduler) and getattr(item, "last_epoch", None) == 0:
-            # The lists hold the rates, which the optimizer's options already cover.
-            options = {key: value for key, value in vars(item).items() if type(value) is not list}
-            settings.update(_flatten(name, options))
         if isinstance(item, nn.Module):
             layers = [layer for layer in item.modules() if isinstance(layer, nn.Dropout)]
             rates = {_initial_dropout.setdefault(layer, layer.p) for layer in layers}
@@ -60,6 +61,25 @@ def read_settings(items: Items, further: Mapping[str, Any]) -> dict[str, str]:
         if limit is not None:  # Unlike other settings, a limit may be large.
             settings[f"{LIMIT}.{name}"] = f"{limit:.15g}"
     return settings | dict(_flatten("", further))
+
+
+def _read_options(items: Items, *, in_training: bool) -> dict[str, str]:
+    """Return the settings of the optimizers and schedulers, which a restore overwrites."""
+    settings = {}
+    for name, item in items.values.items():
+        hyperparameters = read_hyperparameters(item, in_training=in_training)
+        for option, (default, *by_group) in hyperparameters.items():
+            if option in _KERNEL_OPTIONS:
+                continue
+            # An optimizer uses only the values of its groups, and a restore keeps its defaults.
+            settings[f"{name}.{option}"] = str(by_group[0] if in_training and by_group else default)
+            for number, value in enumerate(by_group):
+                settings[f"{name}.param_groups[{number}].{option}"] = str(value)
+        if isinstance(item, LRScheduler) and (in_training or getattr(item, "last_epoch", 1) == 0):
+            # The lists hold the rates, which the optimizer's options already cover.
+            options = {key: value for key, value in vars(item).items() if type(value) is not list}
+            settings.update(_flatten(name, options))
+    return settings
 
 
 def raised_limits(saved: Mapping[str, str], current: Mapping[str, str]) -> set[str]:
@@ -72,40 +92,153 @@ def raised_limits(saved: Mapping[str, str], current: Mapping[str, str]) -> set[s
     }
 
 
-def check_settings(
-    saved: Mapping[str, str],
-    current: Mapping[str, str],
-    group: Group,
-    resume_check: ResumeCheck,
-    *,
-    training: int,
-    must_match: bool,
-) -> None:
-    """Stop the job or warn if a setting differs. This is collective.
+class Edit(NamedTuple):
+    """A setting that differs from its saved value."""
 
-    Raises:
-        StateError: On all ranks, if the settings ``must_match`` on rank 0 and do not.
-    """
-    differences = (
-        f"training {training} was saved with {name} = {saved[name]}, but the "
-        f"script now starts it with {value}"
+    name: str
+    saved: str
+    value: str
+
+    def describe(self, training: int) -> str:
+        """Return the difference as a clause."""
+        return (
+            f"training {training} was saved with {self.name} = {self.saved}, but the script now "
+            f"starts it with {self.value}"
+        )
+
+    def is_applied(self, restored: str, current: str) -> bool:
+        """Return whether a step that has left the value ``current`` has used the new value."""
+        if current == self.value:
+            return True
+        # A schedule such as `group["lr"] = rate * decay(step)` jumps by about the edit's factor.
+        with suppress(ValueError, ZeroDivisionError):
+            jump = math.log(float(current) / float(restored))
+            return abs(jump - math.log(float(self.value) / float(self.saved))) < abs(jump)
+        return False
+
+
+def find_edits(saved: Mapping[str, str], current: Mapping[str, str]) -> list[Edit]:
+    """Return the differences between two results of :func:`read_settings`."""
+    return [
+        Edit(name, saved[name], value)
         for name, value in current.items()
         if saved.get(name, value) != value
-    )
-    difference = next(differences, None)
-    if error := group.first(difference if must_match else None, str):
+    ]
+
+
+def refuse_edits(edits: list[Edit], group: Group, training: int) -> None:
+    """Raise ``StateError`` on all ranks if rank 0 has an edit. This is collective."""
+    if error := group.first(edits[0].describe(training) if edits else None, str):
         raise StateError(
             f"{error}, so its result would be attributed to the wrong settings; no state was lost",
             hint="if you have edited the value, restore it; a search must draw the same values at "
             "each start, so seed its sampler, as in optuna.samplers.TPESampler(seed=0), keep its "
             f"study only in memory, and start it again with --resume never; {_GUIDE}",
         )
-    if difference:
-        group.report_once(
-            f"warning: {difference}; if a search has drawn that value, it will attribute the "
-            f"result to the wrong settings; {_GUIDE}"
-        )
-        resume_check.note_caveat("a setting of the restored training has changed")
+
+
+class EditWatch:
+    """Finds the edits that a resumed training does not follow. Create it after the restore.
+
+    The script may apply a new value in its loop, so only the first step reveals the outcome.
+    """
+
+    def __init__(self, edits: list[Edit], items: Items) -> None:
+        self._edits = edits
+        self._items = items
+        self._restored = _read_options(items, in_training=True) if edits else {}
+
+    def ignored(self) -> list[Edit]:
+        """Return the edits that the restore has undone, and that the script has not applied."""
+        return [edit for edit in self._unapplied() if edit.name in self._restored]
+
+    def _unapplied(self) -> list[Edit]:
+        current = _read_options(self._items, in_training=True) if self._edits else {}
+        applied = [
+            edit
+            for edit in self._edits
+            if edit.name in self._restored.keys() & current
+            if edit.is_applied(self._restored[edit.name], current[edit.name])
+        ]
+        # One edit has several names, such as `args.learning_rate` and the `lr` of each group.
+        options = {edit.name.rpartition(".")[2] for edit in applied}
+        values = {(edit.saved, edit.value) for edit in applied}
+        return [
+            edit
+            for edit in self._edits
+            if edit.name.rpartition(".")[2] not in options
+            if edit.name in self._restored or (edit.saved, edit.value) not in values
+        ]
+
+    def check(self, group: Group, check: ResumeCheck, training: int, *, may_differ: bool) -> None:
+        """Stop the job or warn about the edits of rank 0 after the first step. This is collective.
+
+        Raises:
+            StateError: On all ranks, unless the settings ``may_differ`` or the user has opted out.
+        """
+        problem = None
+        # New code or arguments are deliberate, whereas a file may be meant for the next experiment.
+        is_deliberate = may_differ or check.has_changed(Condition.CODE, Condition.ARGUMENTS)
+        others = [edit for edit in self._unapplied() if not _is_size(edit.name)]
+        if ignored := self.ignored():
+            problem = describe_ignored(ignored[0], training)
+        elif others and not is_deliberate:
+            edit = others[0]
+            hint = (
+                f"to keep {edit.saved}, restore it, or seed the search that has drawn it; to use "
+                f"{edit.value} from here on, add `--on-resume-mismatch alert` to `reknit run`"
+            )
+            problem = f"{edit.describe(training)}, so its result would mix both values", hint
+        if problem := group.first(problem, tuple[str, str]):
+            message, hint = problem
+            if check.stops_job and not may_differ:
+                raise StateError(f"{message}; no state was lost", hint=hint)
+            group.report(f"warning: {message}; {_RATE_GUIDE}")
+            check.note_caveat("a setting of the restored training has changed")
+        elif self._edits:
+            group.report(f"{self._edits[0].describe(training)}, and continues with that value")
+        if self._edits:
+            check.note_change(Condition.HYPERPARAMETERS)
+
+
+def describe_ignored(edit: Edit, training: int = 1) -> tuple[str, str]:
+    """Return the message and the hint for an edit that the restore has undone."""
+    hint = (
+        f"to keep {edit.saved}, restore it, or add `--on-resume-mismatch alert` to `reknit run`; "
+        f"to use {edit.value}, set it inside the loop ({_RATE_GUIDE}), or start a new run with "
+        "--resume never"
+    )
+    return f"{edit.describe(training)}, which the restored state has overwritten", hint
+
+
+def _is_size(name: str) -> bool:
+    """Return whether a setting is a length or a batch size, to which the loops adapt a resume."""
+    return name.startswith(f"{LIMIT}.") or name.endswith("batch_size")
+
+
+def undeclared_scheduler(items: Items) -> UsageError | None:
+    """Return the error for an optimizer that has schedulers, none of which is declared."""
+    values = items.values
+    # An item that holds a scheduler, such as a custom trainer, is expected to save it.
+    held = walk(values, _MAX_DEPTH, lambda value: not isinstance(value, Tensor | nn.Module))
+    declared = [value for _, _, value in held if issubclass(type(value), LRScheduler)]
+    scheduled = [unwrap_optimizer(getattr(one, "optimizer", None)) for one in declared]
+    for name, item in values.items():
+        if not isinstance(item, Optimizer) or unwrap_optimizer(item) in scheduled:
+            continue
+        # Only the references reveal a scheduler. `ReduceLROnPlateau` adds no `initial_lr` to the
+        # groups, and a schedule that the script computes from its step may add one.
+        referrers = gc.get_referrers(item, unwrap_optimizer(item))
+        if attributes := [one for one in referrers if type(one) is dict and "last_epoch" in one]:
+            referrers += gc.get_referrers(*attributes)
+        for referrer in referrers:
+            if issubclass(type(referrer), LRScheduler):
+                return UsageError(
+                    f"the {type(referrer).__name__} of {name} is not declared in the State, so its "
+                    "schedule would start again after a restart",
+                    hint=f"declare it, as in State(..., scheduler=scheduler); {CONTINUE_HINT}",
+                )
+    return None
 
 
 def _flatten(name: str, value: Any, depth: int = _MAX_DEPTH) -> Iterator[tuple[str, str]]:

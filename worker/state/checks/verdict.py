@@ -53,6 +53,7 @@ _FIELDS = {
     "declared_generators": (Severity.GENERATOR, "a declared random number generator"),
     "weights": (Severity.WEIGHTS, "a weight or a gradient"),
 }
+BATCH_FIELDS = frozenset({"next_batch", "batch"})
 _UNDECLARED = (
     "state that is not saved, such as an optimizer, a scheduler, a counter or a random generator; "
     "or a data position that is not restored, as with next(iterator) on a further loader"
@@ -61,7 +62,7 @@ _OTHER_DATA = (
     "a split with its own unseeded generator, which lets validation data into the training; a "
     "data position, an option or a random generator inside the dataset; a missing "
     "sampler.set_epoch(); a stream that depends on the training, which needs state_dict(); or an "
-    "unseeded augmentation, which is harmless"
+    "edited dataset"
 )
 STATE_ADVICE = (
     "declare the missing state in State, or pass replay=True to state.loop() or attach() for a "
@@ -75,6 +76,7 @@ _CAUSES = {
         '(see "Limits" in docs/how-to/resume-with-state.md)'
     ),
 }
+CONTINUE_HINT = "to continue nevertheless, add `--on-resume-mismatch alert` to `reknit run`"
 _UNPROVEN = "This comparison cannot show whether the saved state is complete."
 
 
@@ -95,6 +97,8 @@ class Comparison(msgspec.Struct, array_like=True):
     last_step: int = 0
     differing: dict[str, int] = {}  # The first step with a difference, by field.
     unstable: set[str] = set()  # The fields in which two replays differ from each other.
+    # Whether the processes of two replays have different samples, as after an unseeded split.
+    has_other_samples: bool = False
     faulty_steps: set[int] = set()  # The steps that produced NaN only before the restart.
     changed: set[Condition] = set()
     # Whether the samples that the resume has skipped are known to be the consumed ones.
@@ -174,6 +178,8 @@ def _judge_differences(
     unstable = {field for comparison in comparisons for field in comparison.unstable}
     changed = {condition for comparison in comparisons for condition in comparison.changed}
     explained = set(unstable)
+    if any(comparison.has_other_samples for comparison in comparisons):
+        explained -= BATCH_FIELDS  # Without a restart, the samples would have stayed the same.
     if changed - {Condition.HARDWARE, Condition.TORCH, Condition.THREADS}:
         explained.update(_FIELDS)
     elif changed:
@@ -190,7 +196,7 @@ def _judge_differences(
         if field == "next_batch":
             summary = (
                 f"the next batch of rank {rank} differs from the one before the stop, possibly "
-                "because of an unseeded split, state in the dataset, or an unseeded augmentation"
+                "because of an unseeded split or augmentation, or state in the dataset"
             )
         if field not in explained:
             explanation = (
@@ -234,5 +240,5 @@ def _describe_checks(comparisons: Sequence[Comparison], *, resized: bool) -> Fin
     event = "a change of the world size" if resized else "a planned stop or a rollback"
     summary = f"batch contents and step results were not compared, as is normal after {event}"
     if any(comparison.is_next_batch_checked for comparison in comparisons):
-        summary = "the next batch is identical; no step is repeated after a planned stop"
+        summary = "the next batch is identical; no step was recorded after the planned stop"
     return Finding(Severity.NONE, "not compared", summary, checked)

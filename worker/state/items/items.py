@@ -178,13 +178,11 @@ class Items:
         declared: The attributes of the ``State``, in which a collection is one value.
         originals: The plain values that were passed to ``State``.
         containers: The containers and arrays at the start of the training, by their keys then.
-        hyperparameters: The options that each optimizer had before its training started.
     """
 
     def __init__(self, declared: dict[str, Any]) -> None:
         self.declared = declared
         self.containers: dict[str, Any] = {}
-        self.hyperparameters: dict[str, optimizers.Hyperparameters] = {}
         self.is_frozen = False  # Whether ring mode trains, so that objects cannot be assigned.
         self._required = set(declared)
         self._can_inspect_fsdp = True
@@ -230,7 +228,7 @@ class Items:
                 yield name, value
 
     def _scan(self, names: Iterable[str]) -> None:
-        """Find the collections among some attributes, and the options of new optimizers."""
+        """Find the collections among some attributes."""
         for name in names:
             self._collections = {
                 other: found
@@ -238,9 +236,6 @@ class Items:
                 if root_name(other) != name
             } | dict(_find_collections(name, self.declared.get(name)))
         self._update_values()
-        for name in self.expand(names) - self.hyperparameters.keys():
-            if options := optimizers.read_hyperparameters(self._values[name]):
-                self.hyperparameters[name] = options
 
     def expand(self, names: Iterable[str]) -> set[str]:
         """Return the items that some attributes of the ``State`` consist of."""
@@ -295,10 +290,7 @@ class Items:
                 "start to use it at the intended step, as in `if state.step > 15:`",
             )
         self.replace(name, value)
-        # An optimizer that is assigned inside a loop is part of the running training.
         if not in_loop and not self.is_frozen:
-            for member in self.expand([name]):
-                self.hyperparameters.pop(member, None)
             self._scan([name])
         if isinstance(value, nn.Module):
             self.reject_fsdp1()

@@ -20,10 +20,6 @@ from .frameworks import is_engine, stand_in, unwrap_optimizer
 
 Hyperparameters = dict[str, list[str | None]]
 """Each option's default, followed by its value in each group, as in ``{"lr": ["0.1", "0.01"]}``.
-
-``load_state_dict()`` overwrites them, so a resume would silently undo an edit of the script. The
-restored values do not reveal the edit, because a scheduler may have changed them. Each process
-therefore saves the values that it had before it trained, and a resume compares those.
 """
 
 
@@ -170,45 +166,17 @@ def _saved_tensors(
                     yield parameter, saved, key
 
 
-def read_hyperparameters(item: object) -> Hyperparameters:
+def read_hyperparameters(item: object, *, in_training: bool = False) -> Hyperparameters:
     """Return the options of an optimizer or an engine. Other items have none."""
     optimizer = _torch_optimizer(item)
     defaults = getattr(optimizer, "defaults", None)
     if not isinstance(defaults, Mapping):
         return {}
     # The groups of an optimizer that has been loaded or stepped may be at any point of a schedule.
-    groups = _groups(optimizer) if getattr(optimizer, "state", None) == {} else []
+    groups = _groups(optimizer) if in_training or getattr(optimizer, "state", None) == {} else []
     return {
         str(option): [_value(group, option) for group in (defaults, *groups)] for option in defaults
     }
-
-
-def changed_hyperparameters(
-    name: str, item: object, saved: Hyperparameters, declared: Hyperparameters
-) -> Iterator[tuple[str, bool, str]]:
-    """Yield each edited option, whether the item now uses the new value, and a message."""
-    groups = _groups(_torch_optimizer(item))
-    for option in sorted(saved.keys() & declared.keys()):
-        # Only common groups are compared. They precede the default, which the optimizer ignores
-        # if a group has its own value.
-        default, *by_group = zip(saved[option], declared[option], strict=False)
-        for number, (before, now) in (*enumerate(by_group), (0, default)):
-            if not before or not now or before == now:
-                continue
-            current = _value(groups[number], option) if number < len(groups) else None
-            owner = f"{name} (parameter group {number})" if number else name
-            change = f"the script has changed {option} of {owner} from {before} to {now}"
-            if current == now:
-                message = f"{change}, and training continues with {now}"
-            else:
-                scheduled = f"the saved value, so {now} applies only if your schedule reads it"
-                message = (
-                    f"warning: {change}, but the resume has restored "
-                    f"{before if current == before else scheduled}; "
-                    'see "Change the learning rate" in docs/how-to/change-a-run.md'
-                )
-            yield option, current == now, message
-            break
 
 
 def _torch_optimizer(item: object) -> Optimizer | None:

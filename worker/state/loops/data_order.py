@@ -37,7 +37,7 @@ from reknit.worker.state.items import random_state
 from reknit.worker.state.items.items import Items
 
 from .iterators import WorkerLoaders
-from .loaders import END, has_exact_position, is_prepared, is_replayed_stream
+from .loaders import END, has_exact_position, is_indexed, is_prepared, is_replayed_stream
 from .pipeline import DatasetLengths, Histories, History, Pipeline, SavedVariable, Variable
 
 if TYPE_CHECKING:
@@ -51,6 +51,7 @@ _MAX_FIELDS = 16  # These two bound the cost of hashing an item.
 _MAX_NESTING = 4
 _MAX_PREFETCHED = 4096  # If a sampler is further ahead, only its first batch can be verified.
 _MAX_KEPT_BATCHES = 256
+_COMPARED_SAMPLES = 32  # Enough for a random flip to change one of them.
 # An index can be any object, and a failure to encode it must not stop training.
 _ENCODING_ERRORS = (TypeError, ValueError, OverflowError, RecursionError, DecodeError)
 
@@ -356,7 +357,13 @@ class DataOrder:
             self.digest.expected = order["marks"]
         yield
         outcome = self.digest.conclude(consumed)
-        if outcome == "different":
+        # Items that change at each load cannot show their order, whereas indices can.
+        has_items = not any("indices" in fields for fields in order["marks"].values())
+        if outcome == "different" and has_items and (self.is_unordered or self._is_augmented()):
+            self._context.warn_inexact(
+                self._iterable, "its batches change each time, so their order cannot be compared"
+            )
+        elif outcome == "different":
             advice = "derive the order from the epoch"
             if is_replayed_stream(self._iterable):
                 advice = "a stream that depends on the training needs state_dict()"
@@ -389,6 +396,45 @@ class DataOrder:
         site.has_loaded_position = has_exact_position(self._iterable)
         if site.is_length_exact or (site.is_length_exact is None and site.has_loaded_position):
             self._on_short_epoch = "report"
+
+    @property
+    def is_unordered(self) -> bool:
+        """Whether a loader yields the batches of its workers as they arrive."""
+        return any(
+            not getattr(loader, "in_order", True) and loader.num_workers > 1
+            for loader in self._pipeline.loaders.values()
+        )
+
+    def _is_augmented(self) -> bool:
+        return None in self._load_samples_twice().values()
+
+    def sample_digests(self) -> dict[str, int]:
+        """Return a digest of each field of some samples, unless it changes at each load."""
+        # A load may draw from the generators, so only equal generators permit a comparison.
+        generators = of_value(msgpack.encode(random_state.capture(None)))
+        fields = self._load_samples_twice().items()
+        return {f"{generators}{field}": digest for field, digest in fields if digest is not None}
+
+    def _load_samples_twice(self) -> dict[str, int | None]:
+        """Return the digests of the map-style datasets by field, or None if the loads differ."""
+
+        def load(dataset: Any) -> dict[str, int]:
+            indices = range(0, len(dataset), max(1, len(dataset) // _COMPARED_SAMPLES))
+            with random_state.preserved(self._context.device):
+                samples = [
+                    {field: of_value(value) for field, value in _fields(dataset[index], "", 0)}
+                    for index in indices
+                ]
+            return {field: of_value([one.get(field) for one in samples]) for field in samples[0]}
+
+        digests = {}
+        for path, loader in self._pipeline.loaders.items():
+            with suppress(Exception):  # A dataset may need other indices, or a worker process.
+                if is_indexed(loader):
+                    first, second = load(loader.dataset), load(loader.dataset)
+                    for field, digest in first.items():
+                        digests[path + field] = digest if second.get(field) == digest else None
+        return digests
 
     def watch(self) -> None:
         """Count a change of each integer that differs from the previous call."""

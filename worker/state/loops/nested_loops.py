@@ -17,7 +17,16 @@ from torch.utils.data import DataLoader
 from reknit._compat.torch_internals import has_rng_tracker, joins_uneven_inputs
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.state.checks.restore_check import ScriptChanges
-from reknit.worker.state.checks.settings import LIMIT, check_settings, raised_limits, read_settings
+from reknit.worker.state.checks.settings import (
+    LIMIT,
+    Edit,
+    EditWatch,
+    find_edits,
+    raised_limits,
+    read_settings,
+    refuse_edits,
+    undeclared_scheduler,
+)
 from reknit.worker.state.checks.verdict import Condition
 from reknit.worker.state.items import random_state
 from reknit.worker.state.items.items import Items, Options
@@ -72,6 +81,9 @@ class Loops:
         self.resume: LoopResume | None = None  # Set until the innermost saved loop is open.
         self._changes = ScriptChanges(group.rank, group.report, session.resume_check.note_change)
         self._settings: dict[str, str] = {}  # With which the script has started the training.
+        self._edits: list[Edit] = []  # Its differences from the saved settings, on rank 0.
+        self._may_differ = False
+        self._edit_watch: EditWatch | None = None  # From a restore until the next step has ended.
         # Enclosing loops receive only `GeneratorExit` when an inner loop itself raises an error.
         self._has_loop_error = False
         self._started_step = 0  # The latest step whose body has started.
@@ -80,6 +92,7 @@ class Loops:
         self._unfinished_streams: WeakValueDictionary[int, Any] = WeakValueDictionary()
         session.resize_window = self._resize_window
         session.next_batch_digest = self._next_batch_digest
+        session.resume_check.read_samples = self._sample_digests
 
     def is_looping_over(self, items: Items) -> bool:
         """Return whether a loop of the ``State`` with these items is running."""
@@ -109,6 +122,7 @@ class Loops:
         self.context.device = items.device()
         self._skips = _SkippedSteps(session)
         self._settings = {}
+        self._edits = []
         self.resume = None
         saved = session.start_training(items, options)
         if saved is None:
@@ -125,8 +139,8 @@ class Loops:
     ) -> None:
         """Add to the settings of the training, and compare them before the restore. Collective.
 
-        A finished training and a trial of a search must have their saved settings. In any other
-        training, a new random value cannot be distinguished from an edit, so it causes a warning.
+        A finished training and a trial of a search must have their saved settings. Any other
+        training may apply a new value in its loop, so it is checked after its first step.
         """
         session, resume = self.session, self.resume
         if self._group.rank == 0:
@@ -138,26 +152,21 @@ class Loops:
         raised = raised_limits(saved, self._settings)
         is_finished = session.trainings.is_skipped or (has_ended and not raised)
         # A script may scale its settings with the world size, and a tuner measures them again.
-        may_differ = resume.saved.resized or is_tuned
-        if not (is_finished or is_trial):
-            # Only rank 0 knows the settings, so it must not skip the following collective.
-            compared = set() if may_differ else saved.keys() - raised
-            saved = {name: saved[name] for name in compared}
-        check_settings(
-            saved,
-            self._settings,
-            self._group,
-            session.resume_check,
-            training=session.trainings.number,
-            must_match=is_trial or (is_finished and not may_differ),
-        )
+        self._may_differ = resume.saved.resized or is_tuned
+        self._edits = find_edits(saved, self._settings)
+        # Only rank 0 knows the settings, so it must not skip the following collective.
+        must_match = is_trial or (is_finished and not self._may_differ)
+        refuse_edits(self._edits if must_match else [], self._group, session.trainings.number)
+        if is_finished and self._edits:
+            self._group.report_once(f"warning: {self._edits[0].describe(session.trainings.number)}")
+        self._edits = [edit for edit in self._edits if edit.name not in raised]
 
     def end_training(self) -> None:
         """Release the objects of the training, so that the script can free their memory."""
         self.context.items = Items({})
         self.context.before_prefetch = lambda: None
         self.context.before_item = lambda _: None
-        self.resume = None
+        self.resume = self._edit_watch = None
         self.session.end_training()
 
     # The loop of a script
@@ -173,6 +182,10 @@ class Loops:
             is_loader = isinstance(iterable, DataLoader)
             batch_size = getattr(iterable, "batch_size", None) if is_loader else None
             self.check_settings({LIMIT: {"stop": limit}, "batch_size": batch_size})
+            if error := undeclared_scheduler(self.context.items):
+                if self.session.resume_check.stops_job:
+                    raise error
+                self._group.report_once(f"warning: {error}")
         ordinal = self._next_ordinal()
         if ordinal:
             self._group.report_once(
@@ -394,7 +407,7 @@ class Loops:
             # The callback may change the hyperparameters deliberately, so they are not compared.
             resume.options.on_resize(saved.world_size, self._group.size)
         elif not self.session.trainings.is_skipped:
-            self._changes.optimizers_restored(self.context.items, resume.values["script"])
+            self._edit_watch = EditWatch(self._edits, self.context.items)
 
     def advance(self, loop: OpenLoop) -> Any:
         """Start the next iteration and return its item, or ``END``."""
@@ -444,8 +457,10 @@ class Loops:
     def complete_step(self, *, irregular: bool, resumable: bool) -> None:
         """Count a step, and save the state if that is due. See ``Session.step_completed``."""
         session = self.session
-        if self._changes.pending:
-            self._changes.step_completed(self.context.items)
+        if watch := self._edit_watch:
+            self._edit_watch = None
+            training = session.trainings.number
+            watch.check(self._group, session.resume_check, training, may_differ=self._may_differ)
         if session.step_work is None:
             session.step_work = step_work(self._stack[-1].iterable, self._group.size)
         session.step_completed(
@@ -517,6 +532,9 @@ class Loops:
     def _next_batch_digest(self) -> int:
         return self._stack[-1].next_batch_digest()
 
+    def _sample_digests(self) -> dict[str, int]:
+        return self._stack[-1].order.sample_digests() if self._stack else {}
+
     def _resize_window(self) -> ResizeWindow:
         restricting = [loop.frame for loop in self._stack if not loop.transfer_method(loop.frame)]
         if any(frame.is_inside_epoch for frame in restricting):
@@ -538,7 +556,7 @@ class Loops:
             position=None,
             before_fetch=innermost.before_fetch,
             iterable_names=[],
-            script=self._changes.record(context.items, self._settings),
+            script=self._changes.record(self._settings),
             batches=session.batches.state_dict(),
             skips=(str(self._skips.steps), self._skips.loops),
             buckets=session.bucket_orders.read(),

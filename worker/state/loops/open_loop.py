@@ -139,6 +139,8 @@ class OpenLoop:
         """Reject an iterable with a wrong position, and warn if a resume is inexact or slow."""
         if self.context.session.group.size > 1:
             check_accelerate_position(self.iterable)
+        if self.order.is_unordered:
+            self.context.session.resume_check.note_unordered_batches()
         if not self.wrapped or self.wrapped.hides_workers:
             self.warn(resume_warning(source_of(self.iterable), replay=self.replay))
         if not self.replay and is_replayed_stream(self.iterable):

@@ -105,8 +105,8 @@ class PartCopy(msgspec.Struct, frozen=True):
 class StepDigests(NamedTuple):
     """The digests that a rank records for a step, to verify a resume that repeats this step.
 
-    No step is repeated after a planned stop. An entry for the saved step itself then has only the
-    digest of the next batch.
+    A planned stop adds an entry for the saved step itself, which has only the digest of the next
+    batch.
     """
 
     batch: int  # The item that the innermost loop yielded.

@@ -431,7 +431,7 @@ class AlertType(enum.Enum):
         ),
         action=(
             "Follow the advice in `reknit report`, and check the result with "
-            "`--test-resume`. To stop such a job automatically, set `--on-resume-mismatch stop`."
+            "`--test-resume`. The job stops, unless it has `--on-resume-mismatch alert`."
         ),
     )
     RUN_NONDETERMINISTIC = AlertDefinition(

@@ -173,9 +173,10 @@ def test_run_resumes_with_more_epochs_and_a_different_batch_size(sandbox: Sandbo
     sandbox.script("train.py", SCHEDULED)
     run = ("run", "--ring", "--job", "t")
     sandbox.call(*run, "train.py", "2", "10")
-    resumed = sandbox.call(
-        *run, "--resume", "latest", "--nproc-per-node", "2", "train.py", "4", "5"
-    )
+    run = (*run, "--resume", "latest", "--nproc-per-node", "2")
+    refused = sandbox.call(*run, "train.py", "4", "5", code=1)
+    assert "cosine.T_max = 12, but the script now starts it with 48" in refused.shown
+    resumed = sandbox.call(*run, "--on-resume-mismatch=alert", "train.py", "4", "5")
     # Two epochs are 24 steps of the new size. The scheduler keeps its saved length, and a warning
     # names it.
     assert re.findall(r"AT (\d+) (\d+)", resumed.shown) == [

@@ -115,8 +115,8 @@ def test_untracked_optimizer_or_scaler_is_rejected(forgotten: str, name: str) ->
         train_without(forgotten)
 
 
-def test_untracked_scheduler_causes_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
+def test_untracked_scheduler_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     train_without()
     assert capsys.readouterr().err == ""
-    train_without("scheduler")
-    assert "no scheduler of optimizer is tracked" in capsys.readouterr().err
+    with pytest.raises(UsageError, match="LR of optimizer is not declared"):
+        train_without("scheduler")

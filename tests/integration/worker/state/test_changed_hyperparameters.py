@@ -1,103 +1,133 @@
-"""A resume reports the hyperparameters that the script has changed, and not those that training has
-changed.
-"""
+"""A resume refuses a hyperparameter that it would ignore, and a scheduler that it would lose."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import torch
 from torch.optim import lr_scheduler
 
-from reknit.worker.state.checks.restore_check import ScriptChanges
-from reknit.worker.state.checks.verdict import Condition
-from reknit.worker.state.items.items import Items
+import reknit
+from reknit.errors import StateError, UsageError
+from reknit.worker.process import agent_channel
+from support.loops import LocalJob
 
-SCHEDULES: dict[str, Callable[[Any], Callable[[], object]]] = {
-    "constant": lambda _: lambda: None,
-    "warmup": lambda optimizer: lr_scheduler.LambdaLR(optimizer, lambda step: step / 10).step,
-    "one cycle": lambda optimizer: (
-        lr_scheduler.OneCycleLR(optimizer, 25 * optimizer.defaults["lr"], 20).step
-    ),
-    "loop": lambda optimizer: (
-        lambda: optimizer.param_groups[0].update(lr=optimizer.param_groups[0]["lr"] / 3)
-    ),
+pytestmark = pytest.mark.usefixtures("local_ranks")
+
+SCHEDULERS: dict[str, Callable[[Any], Any]] = {
+    "none": lambda _: None,
+    "decay in the loop": lambda _: None,
+    "warmup": lambda optimizer: lr_scheduler.LambdaLR(optimizer, lambda step: (step + 1) / 10),
+    "one cycle": lambda optimizer: lr_scheduler.OneCycleLR(optimizer, optimizer.defaults["lr"], 20),
 }
 
 
-class Run:
-    def __init__(self, schedule: str = "constant", head_rate: float = 0.5, **options: Any) -> None:
-        self.model = torch.nn.Linear(1, 1)
-        groups: Any = [
-            {"params": [self.model.weight]},
-            {"params": [self.model.bias], "lr": head_rate},
-        ]
-        self.optimizer = torch.optim.AdamW(groups, **options)
-        self.schedule = SCHEDULES[schedule](self.optimizer)
-        self.items = Items({"optimizer": self.optimizer})
-        self.messages: list[str] = []
-        self.conditions: set[Condition] = set()
-        self.changes = ScriptChanges(0, self.messages.append, self.conditions.add)
-
-    def resume(self, earlier: Run) -> Run:
-        self.optimizer.load_state_dict(earlier.optimizer.state_dict())
-        self.changes.optimizers_restored(self.items, earlier.changes.record(earlier.items, {}))
-        return self
-
-    def train(self) -> Run:
-        for _ in range(3):
-            self.model(torch.ones(1)).backward()
-            self.optimizer.step()
-            self.schedule()
-            self.changes.step_completed(self.items)
-        return self
+class Failure(Exception):
+    pass
 
 
-@pytest.mark.parametrize("schedule", SCHEDULES)
-def test_only_a_change_of_the_script_is_reported(schedule: str) -> None:
-    first = Run(schedule, lr=0.01).train()
-    assert not Run(schedule, lr=0.01).resume(first).train().messages
-    [message] = Run(schedule, lr=0.02).resume(first).train().messages
-    assert message.startswith("warning: the script has changed lr of optimizer from 0.01 to 0.02")
+def train(
+    job: LocalJob,
+    schedule: str = "none",
+    *,
+    fail_at: int = -1,
+    response: str = "stop",
+    period: int = 20,
+    **options: Any,
+) -> float:
+    """Run an attempt, and return its last learning rate."""
+    agent_channel.set_agent(job.connect(on_resume_mismatch=response))
+    torch.manual_seed(0)
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.AdamW(model.parameters(), **{"lr": 0.01} | options)
+    (group,) = optimizer.param_groups
+    scheduler = SCHEDULERS.get(schedule, lambda _: None)(optimizer)
+    if schedule == "cosine":
+        scheduler = lr_scheduler.CosineAnnealingLR(optimizer, period)
+    state = reknit.State(model=model, optimizer=optimizer, scheduler=scheduler, snapshot_every=1)
+    for step in state.loop(range(8)):
+        if step == fail_at:
+            raise Failure
+        if schedule == "function of the step":
+            group["lr"] = options["lr"] * 0.9**step
+        model(torch.ones(1)).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if scheduler:
+            scheduler.step()
+        elif schedule == "decay in the loop":
+            group["lr"] *= 0.9
+    return float(group["lr"])
 
 
-@pytest.mark.parametrize("schedule", SCHEDULES)
-def test_own_checkpoint_of_the_script_is_no_change(schedule: str) -> None:
-    first = Run(schedule).train()
-    second = Run(schedule)
-    second.optimizer.load_state_dict(first.optimizer.state_dict())
-    second.items = Items({"optimizer": second.optimizer})
-    assert not second.resume(first).train().messages
+def interrupted(schedule: str = "none", **options: Any) -> LocalJob:
+    job = LocalJob()
+    with pytest.raises(Failure):
+        train(job, schedule, fail_at=3, **options)
+    return job
 
 
-def test_other_options_and_groups_are_compared() -> None:
-    betas, rate = (
-        Run(head_rate=0.1, betas=(0.9, 0.95), lr=torch.tensor(0.001))
-        .resume(Run().train())
-        .train()
-        .messages
+@pytest.mark.parametrize("schedule", SCHEDULERS)
+def test_edited_rate_is_refused_until_it_is_reverted(schedule: str) -> None:
+    expected = train(LocalJob(), schedule)
+    job = interrupted(schedule)
+    for _ in range(2):
+        with pytest.raises(StateError, match=r"optimizer\.lr = 0\.01, .* with 0\.002") as error:
+            train(job, schedule, lr=0.002)
+    assert "to keep 0.01, restore it" in error.value.hint
+    assert "to use 0.002, set it inside the loop" in error.value.hint
+    assert train(job, schedule) == expected
+
+
+@pytest.mark.parametrize("edit", [{"betas": (0.9, 0.95)}, {"weight_decay": 0.0}, {"period": 30}])
+def test_other_options_are_refused(edit: dict[str, Any]) -> None:
+    with pytest.raises(StateError, match="which the restored state has overwritten"):
+        train(interrupted("cosine"), "cosine", **edit)
+
+
+def test_flag_keeps_the_saved_rate_and_is_needed_only_once() -> None:
+    job = interrupted()
+    with pytest.raises(Failure):
+        train(job, lr=0.002, fail_at=6, response="alert")
+    assert train(job, lr=0.002) == 0.01
+
+
+def test_rate_that_the_loop_computes_is_applied() -> None:
+    job = interrupted("function of the step", lr=0.01)
+    assert train(job, "function of the step", lr=0.002) == 0.002 * 0.9**7
+
+
+def test_choice_of_kernel_is_no_edit() -> None:
+    assert train(interrupted(foreach=False), foreach=True) == 0.01
+
+
+def start(response: str = "stop", **items: Any) -> list[int]:
+    agent_channel.set_agent(LocalJob().connect(on_resume_mismatch=response))
+    return list(reknit.State(**items).loop(range(2)))
+
+
+@pytest.mark.parametrize("kind", [lr_scheduler.LinearLR, lr_scheduler.ReduceLROnPlateau])
+def test_undeclared_scheduler_is_refused_before_the_first_step(kind: type) -> None:
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    scheduler = kind(optimizer)
+    with pytest.raises(UsageError, match=f"the {kind.__name__} of optimizer is not declared"):
+        start(model=model, optimizer=optimizer)
+    assert start("alert", model=model, optimizer=optimizer) == [0, 1]
+
+    holder = SimpleNamespace(
+        scheduler=scheduler,
+        state_dict=scheduler.state_dict,
+        load_state_dict=scheduler.load_state_dict,
     )
-    assert "from (0.9, 0.999) to (0.9, 0.95)" in betas
-    assert "(parameter group 1) from 0.5 to 0.1" in rate
+    for declared in scheduler, [scheduler], holder:
+        assert start(model=model, optimizer=optimizer, schedule=declared) == [0, 1]
 
 
-def test_warning_repeats_until_the_script_applies_the_value() -> None:
-    second = Run(lr=0.02).resume(Run().train()).train()
-    assert Run(lr=0.02).resume(second).train().messages == second.messages
-    third = Run(lr=0.02).resume(second)
-    third.optimizer.param_groups[0]["lr"] = 0.02
-    [message] = third.train().messages
-    assert "warning" not in message
-    assert (second.conditions, third.conditions) == (set(), {Condition.HYPERPARAMETERS})
-    assert not Run(lr=0.02).resume(third).train().messages
-
-
-def test_optimizer_of_a_later_stage_is_no_change() -> None:
-    first = Run().train()
-    first.items.assign("optimizer", Run(lr=0.02).optimizer, in_loop=True)
-    assert not Run().resume(first).train().messages
-    second = Run().resume(first)
-    second.items.assign("optimizer", Run(lr=0.02).optimizer, in_loop=False)
-    assert not second.train().messages
+def test_initial_rate_without_a_scheduler_is_accepted() -> None:
+    model = torch.nn.Linear(1, 1)
+    optimizer = torch.optim.SGD([{"params": model.parameters(), "initial_lr": 0.1}], 0.1)
+    assert start(model=model, optimizer=optimizer) == [0, 1]

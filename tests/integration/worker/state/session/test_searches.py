@@ -50,8 +50,9 @@ class Search:
         *,
         restarts: int = 0,
         fail_at: int = 0,
+        response: str = "stop",
     ) -> None:
-        agent_channel.set_agent(self.job.connect())
+        agent_channel.set_agent(self.job.connect(on_resume_mismatch=response))
         self.patch.setenv("TORCHELASTIC_RESTART_COUNT", str(restarts))
         self.results, self._remaining = 0, fail_at
         for change in changes:
@@ -192,18 +193,20 @@ def test_last_trainer_must_have_its_settings_once_it_has_finished(
         search.run(trial, [{"lr": 0.2}])
     with pytest.raises(StateError, match=r"training 1 was saved with limit\."):
         search.run(trial, [{"epochs": 1}])
-    search.run(trial, [{"lr": 0.2, "epochs": 3}])
+    search.run(trial, [{"epochs": 3}])
 
 
 @pytest.mark.parametrize("trial", TRIALS)
 @pytest.mark.parametrize("name", ["lr", "dropout"])
-def test_interrupted_training_with_other_settings_is_not_verified(
+def test_interrupted_training_with_other_settings_needs_the_flag(
     search: Search, trial: Trial, name: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     search.interrupt(trial, trials=2, step=4)
-    search.run(trial, [{name: 0.2}, {}], restarts=1)
+    with pytest.raises(StateError, match=r"training 1 was saved with .* with 0\.2,"):
+        search.run(trial, [{name: 0.2}, {}], restarts=1)
+    search.run(trial, [{name: 0.2}, {}], restarts=1, response="alert")
     output = capfd.readouterr().err
-    assert "starts it with 0.2; if a search has drawn that value" in output
+    assert "warning: training 1 was saved with" in output
     assert "resume verified" not in output
 
 
@@ -218,14 +221,14 @@ def test_deliberate_edit_survives_a_later_failure(search: Search, is_applied: bo
     search.interrupt(with_state, trials=2, step=4)
     changes = [{"lr": 0.2, "applies_rate": is_applied}, {}]
     with pytest.raises(Failure):
-        search.run(with_state, changes, fail_at=10)
+        search.run(with_state, changes, fail_at=10, response="stop" if is_applied else "alert")
     assert search.results == 1
     search.run(with_state, changes, restarts=1)
 
 
 def test_last_training_continues_with_an_edit_and_more_epochs(search: Search) -> None:
     search.interrupt(with_state, trials=2, step=12)
-    search.run(with_state, [{}, {"lr": 0.2, "epochs": 3}])
+    search.run(with_state, [{}, {"lr": 0.2, "applies_rate": True, "epochs": 3}])
 
 
 @pytest.mark.slow

@@ -241,7 +241,8 @@ def test_undeclared_state_is_reported(job: ForkedJob) -> None:
         rank.state.model.bias.data += 1
 
     job.run(train({8: Rank.crash}))
-    attempt = job.run(train({7: change_weights}), on_resume_mismatch="stop")
+    job.run(train({7: change_weights}))  # The ranks restart to confirm the difference.
+    attempt = job.run(train({7: change_weights}))
 
     assert (attempt.exit_codes, verdicts(attempt)) == ([1], ["differs"])
     assert job.nodes["a"].parts == [(4, 0), (6, 0)], "the wrong state was saved"

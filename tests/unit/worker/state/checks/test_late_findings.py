@@ -15,7 +15,7 @@ from reknit.worker.state.group import Group
 def test_later_finding_is_printed_only_when_it_is_more_serious(
     publisher: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    attached = agent_channel.Attached(1, {}, "", 0, 0.0)
+    attached = agent_channel.Attached(1, {}, "", 0, 0.0, on_resume_mismatch="alert")
     context = RunContext(endpoint=Endpoint(url=""), job="job", run="run", node="a")
     agent, rank = agent_channel.pair()
     findings: list[str] = []
