@@ -524,7 +524,8 @@ class Fit:
         return output
 
     def _save_checkpoint(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        self._loops.before_save()
+        if self._phase is not _Phase.SETTING_UP:
+            self._loops.before_save()
         original(*args, **kwargs)
         self._has_saved_in_step = True  # All ranks agree, because the call is collective.
 

@@ -171,8 +171,9 @@ class ResumeCheck:
 
     def add_digests(self, step: int, digests: StepDigests) -> None:
         """Compare the step that has just ended with its earlier executions."""
-        self._current[step] = digests
         executions = [trace[step] for trace in self._earlier if step in trace]
+        if self.test or executions:
+            self._current[step] = digests
         if executions:
             executions.append(digests)
             self._comparison.add(step, *executions)
@@ -389,11 +390,10 @@ class ResumeCheck:
         """Return the traces of the difference that has caused this restart, if any."""
         self._confirmation = self._replayed(confirms=True)
         running = self._attached.resume_tests.running
-        is_requested = running is not None and running.confirms
+        requested_step = running.step if running and running.confirms else None
         # If the restart has returned to another state, further restarts might never end.
-        has_missed = is_requested and running is not None and running.step != self._resumed_step
-        self._can_confirm = self._group.is_true_on_all(not has_missed)
-        if is_requested:
+        self._can_confirm = self._group.is_true_on_all(requested_step in (None, self._resumed_step))
+        if requested_step is not None:
             self._store_plan(self._attached.resume_tests.plan or self._plan)
         return _decode(self._confirmation.traces) if self._confirmation else []
 

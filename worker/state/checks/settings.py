@@ -195,7 +195,7 @@ class EditWatch:
                 raise StateError(f"{message}; no state was lost", hint=hint)
             group.report(f"warning: {message}; {_RATE_GUIDE}")
             check.note_caveat("a setting of the restored training has changed")
-        elif self._edits:
+        elif self._edits and not may_differ:
             group.report(f"{self._edits[0].describe(training)}, and continues with that value")
         if self._edits:
             check.note_change(Condition.HYPERPARAMETERS)

@@ -160,6 +160,8 @@ class Loops:
         if is_finished and self._edits:
             self._group.report_once(f"warning: {self._edits[0].describe(session.trainings.number)}")
         self._edits = [edit for edit in self._edits if edit.name not in raised]
+        if raised:  # A Trainer derives its schedule from the limit.
+            session.resume_check.note_change(Condition.HYPERPARAMETERS)
 
     def end_training(self) -> None:
         """Release the objects of the training, so that the script can free their memory."""

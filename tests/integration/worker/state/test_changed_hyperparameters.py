@@ -43,7 +43,6 @@ def train(
     torch.manual_seed(0)
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.AdamW(model.parameters(), **{"lr": 0.01} | options)
-    (group,) = optimizer.param_groups
     scheduler = SCHEDULERS.get(schedule, lambda _: None)(optimizer)
     if schedule == "cosine":
         scheduler = lr_scheduler.CosineAnnealingLR(optimizer, period)
@@ -51,6 +50,7 @@ def train(
     for step in state.loop(range(8)):
         if step == fail_at:
             raise Failure
+        (group,) = optimizer.param_groups
         if schedule == "function of the step":
             group["lr"] = options["lr"] * 0.9**step
         model(torch.ones(1)).backward()
