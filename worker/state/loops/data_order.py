@@ -37,7 +37,14 @@ from reknit.worker.state.items import random_state
 from reknit.worker.state.items.items import Items
 
 from .iterators import WorkerLoaders
-from .loaders import END, has_exact_position, is_indexed, is_prepared, is_replayed_stream
+from .loaders import (
+    END,
+    has_exact_position,
+    is_indexed,
+    is_out_of_order,
+    is_prepared,
+    is_replayed_stream,
+)
 from .pipeline import DatasetLengths, Histories, History, Pipeline, SavedVariable, Variable
 
 if TYPE_CHECKING:
@@ -359,7 +366,7 @@ class DataOrder:
         outcome = self.digest.conclude(consumed)
         # Items that change at each load cannot show their order, whereas indices can.
         has_items = not any("indices" in fields for fields in order["marks"].values())
-        if outcome == "different" and has_items and (self.is_unordered or self._is_augmented()):
+        if outcome == "different" and has_items and self._is_augmented():
             self._context.warn_inexact(
                 self._iterable, "its batches change each time, so their order cannot be compared"
             )
@@ -400,10 +407,7 @@ class DataOrder:
     @property
     def is_unordered(self) -> bool:
         """Whether a loader yields the batches of its workers as they arrive."""
-        return any(
-            not getattr(loader, "in_order", True) and loader.num_workers > 1
-            for loader in self._pipeline.loaders.values()
-        )
+        return any(map(is_out_of_order, self._pipeline.loaders.values()))
 
     def _is_augmented(self) -> bool:
         return None in self._load_samples_twice().values()
