@@ -13,7 +13,6 @@ from __future__ import annotations
 import _signal  # type: ignore[import-not-found]
 import atexit
 import gc
-import inspect
 import multiprocessing
 import os
 import sys
@@ -184,17 +183,3 @@ def signal_handler(number: int) -> Callable[..., object] | None:
     """
     handler = _signal.getsignal(number)
     return handler if callable(handler) else None
-
-
-def frame_variables(frame: FrameType) -> dict[str, object]:
-    """Return the variables of a running frame, without keeping their values alive afterward."""
-    values = frame.f_locals
-    variables = dict(values)
-    # Before Python 3.13, a function's frame keeps this copy. If only the frame, `values` and the
-    # argument refer to it, the script has not kept the result of `locals()`.
-    is_copy = type(values) is dict and frame.f_code.co_flags & inspect.CO_OPTIMIZED
-    if is_copy and sys.getrefcount(values) == 3:
-        code = frame.f_code
-        for name in (*code.co_varnames, *code.co_cellvars, *code.co_freevars):
-            values.pop(name, None)
-    return variables

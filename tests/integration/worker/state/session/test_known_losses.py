@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import gc
 import itertools
 import time
-import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -167,39 +165,6 @@ def test_undeclared_optimizer_state_or_parameter_differs(
     assert message in output if message else "differs" not in output, output
 
 
-def folds(numbers: Sequence[int], *, crash_in: int = -1, port: int = 0) -> Callable[[Rank], None]:
-    """Return a script that does not declare its fold, and counts the results that exist."""
-
-    def script(rank: Rank) -> None:
-        _port = port
-        for fold in numbers:
-            _existing = max(fold, port)
-            for step in reknit.State(snapshot_every=1).loop(range(4)):
-                if (fold, step) == (crash_in, 2):
-                    rank.crash()
-
-    return script
-
-
-@pytest.mark.parametrize("remaining", [[2, 3], [1, 2, 3], [3]])
-def test_omitted_fold_is_an_error_without_a_declaration(
-    job: ForkedJob, remaining: list[int]
-) -> None:
-    job.run(folds(range(4), crash_in=2))
-
-    attempt = job.run(folds(remaining))
-
-    assert attempt.exit_codes == [1]
-    assert "would receive the state of another training" in attempt.output
-
-
-def test_other_variables_may_differ_at_each_restart(job: ForkedJob) -> None:
-    job.run(folds(range(4), crash_in=2))
-    job.run(folds(range(4), crash_in=3, port=2))
-
-    assert job.run(folds(range(4), port=3)).exit_codes == [0]
-
-
 def test_omitted_stage_is_an_error(job: ForkedJob) -> None:
     def script(rank: Rank, crashes: bool) -> None:
         if crashes:
@@ -211,13 +176,11 @@ def test_omitted_stage_is_an_error(job: ForkedJob) -> None:
     assert "would receive the state of another training" in resume(job, script).output
 
 
-def test_variables_of_the_script_are_not_kept_alive(job: ForkedJob) -> None:
-    def script(rank: Rank) -> None:
-        model = torch.nn.Linear(2, 2)
-        reference = weakref.ref(model)
-        list(reknit.State().loop(range(2)))
-        del model
-        gc.collect()
-        rank.note(reference() is None)
+def test_trainings_of_one_line_are_skipped_without_a_declaration(job: ForkedJob) -> None:
+    def script(rank: Rank, crashes: bool) -> None:
+        for fold in range(3):
+            for step in reknit.State(snapshot_every=1).loop(range(4)):
+                if crashes and (fold, step) == (2, 2):
+                    rank.crash()
 
-    assert job.run(script).notes == [[True]]
+    assert resume(job, script).exit_codes == [0]
