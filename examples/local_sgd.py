@@ -65,7 +65,9 @@ counters = StepCounters(hook_state, averager)
 
 # DDP's constructor has copied rank 0's weights to all ranks. The loop then restores the weights of
 # each rank.
-state = reknit.State(model=model, optimizer=optimizer, counters=counters, snapshot_every=10)
+state = reknit.State(
+    model=model, optimizer=optimizer, counters=counters, snapshot_every=10, replicas_may_differ=True
+)
 for epoch in state.loop(range(3)):
     sampler.set_epoch(epoch)
     for inputs, targets in state.loop(loader):

@@ -424,11 +424,8 @@ class Ring:
     def save(self, value: Any, path: str | os.PathLike[str]) -> bool:
         """Write a file atomically with :func:`torch.save` on the main process.
 
-        Call it on all workers. The others do nothing, unless the ring has broken in an evaluation
-        after the last step. The main process may then be dead, so each worker writes the file.
-
-        If the process dies while it writes, the previous file remains, and no other worker repeats
-        the write. Use checkpoints for state that must survive failures.
+        Call it on all workers, between two steps or after the last one. The others wait for the
+        write, and repeat it if the main process fails. Until then, the previous file remains.
 
         Args:
             value: The object to save.
@@ -448,13 +445,19 @@ class Ring:
         loop = self._started_loop(
             "ring.save cannot be called", hint="call it in the loop over the steps, or after it"
         )
-        if not loop.is_main_process and not loop.core.membership.is_broken_permanently:
-            return False
-        # A missing directory would otherwise crash each worker in turn as the main process.
-        Path(path).parent.mkdir(parents=True, exist_ok=True)
-        with DurableFile(Path(path)) as file:
-            torch.save(value, cast(IO[bytes], _FileAdapter(file)))
-        return True
+        has_written = False
+
+        def write() -> None:
+            nonlocal has_written
+            # A missing directory would otherwise crash each worker in turn as the main process.
+            Path(path).parent.mkdir(parents=True, exist_ok=True)
+            with DurableFile(Path(path)) as file:
+                torch.save(value, cast(IO[bytes], _FileAdapter(file)))
+            has_written = True
+
+        self._session.finish_if_loop_was_left()
+        loop.write_once(repr(os.fspath(path)), write)
+        return has_written
 
     def once(self, name: str) -> AbstractContextManager[bool]:
         """Run a block on one worker per machine, for example to download a dataset.

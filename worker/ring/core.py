@@ -262,6 +262,31 @@ class RingCore:
                 if key in self._results or (has_passed and not agreement.missed_commit(reports)):
                     return self._results.get(key, {})
 
+    def ensure_written(self, key: str, write: Callable[[], None], *, has_written: bool) -> None:
+        """Wait until a member that makes this call has written a file, and else call `write`.
+
+        If the ring breaks after the last step, each survivor writes, since no other ring follows.
+        """
+        if has_written:
+            self._results[key] = {}
+        while True:
+            is_next = False
+            with self._surviving_failures():
+                if not self._connect("evaluate"):  # The state of an evicted worker may be outdated.
+                    is_next = self.membership.has_finished and key not in self._results
+                    break
+                reports = self._recover("evaluate", evaluation=key)
+                if any(key in report.results for report in reports):
+                    self._results[key] = {}
+                    break
+                first = next(report for report in reports if report.evaluation == key)
+                is_next = first.worker == self.job.worker and not agreement.missed_commit(reports)
+            if is_next:
+                write()
+                self._results[key] = {}
+        if is_next:
+            write()
+
     def finish(self, *, can_continue: bool) -> None:
         """Agree on the final state and save it, which sets `membership.has_finished`.
 

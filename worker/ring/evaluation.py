@@ -103,8 +103,8 @@ class Evaluator:
         if core.membership.is_broken_permanently and not loop.is_main_process:
             warn_once(
                 "broken after the last step",
-                "the ring broke after the last step. If the main process has died, no worker runs "
-                "the code under `if ring.is_main_process`. ring.save now writes on every worker",
+                "the ring broke after the last step. If the main process has died, its node fails, "
+                "and the same command repeats the code after the training",
             )
 
         is_publisher = job.is_among(core.membership.members[:_PUBLISHERS])

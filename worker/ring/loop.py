@@ -17,12 +17,13 @@ import functools
 import inspect
 import os
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Generator, Iterator
 from typing import Any, Literal
 
-from reknit._utils.errors import NotFinite, UsageError
+from reknit._utils.errors import NotFinite, StateError, UsageError
 from reknit.events import Event, OrderDrawn, WorkerFinished, WorldChanged
 from reknit.network.links.listener import Listener
 from reknit.network.links.ring_links import RingLinks
@@ -98,6 +99,8 @@ class StepLoop:
         self._downloads = Downloads()
         self._thread = threading.current_thread()
         self._has_entered_step = False
+        self._is_closed = False
+        self._writes: list[str] = []  # A point in the run, and the files that were saved at it.
         self._recorded_order: tuple[int, int] | None = None
         self._listener: Listener | None = None
         self.file_server: FileServer | None = None
@@ -185,6 +188,7 @@ class StepLoop:
     def close(self) -> None:
         """Stop all threads, close all sockets and remove all hooks."""
         core = self.core
+        self._is_closed = True
         core.transport.close()
         core.membership.close()
         for server in (self.file_server, self._listener):
@@ -246,6 +250,7 @@ class StepLoop:
         self._job.set_phase("user")
         sigterm.reinstall_handler()
         self.checks.before_step(index)
+        self._check_checkpoints()
         self.core.saving.begin_step(index)
         # A joining worker can start after some rounds of an accumulated step.
         step = Step(self, index - self._accumulation.rounds_done)
@@ -263,6 +268,20 @@ class StepLoop:
         self.failure_context = None, ()
         self.checks.after_step(step.index)
 
+    def _check_checkpoints(self) -> None:
+        """Fail now instead of training steps that no checkpoint could keep."""
+        # A `state_dict()` may fail before the first step.
+        if self.current is None or not self._job.context.checkpoint_dir:
+            return
+        if self.checks.has_unsavable_item or self.tracked.unresumable_reason:
+            try:
+                self.core.replica.capture()
+            except StateError as error:  # A `UsageError` is not retried.
+                hint = "correct the State, or train without checkpoints by adding --no-checkpoints"
+                raise UsageError(
+                    f"no checkpoint can be written: {error}", hint=error.hint or hint
+                ) from error
+
     def _record_sample_order(self, index: int) -> None:
         drawn = self._batches.epoch_order(index)
         if drawn is None:
@@ -279,6 +298,35 @@ class StepLoop:
                 samples=drawn.samples,
                 distinct=drawn.distinct,
             )
+
+    def write_once(self, name: str, write: Callable[[], None]) -> None:
+        """Call ``write`` on the main process, and on another worker if that one fails."""
+        core = self.core
+        membership = core.membership
+        has_written = self.is_main_process or membership.is_broken_permanently
+        if has_written:
+            write()
+        # The peers can be asked only where the script could also start an evaluation.
+        is_between_steps = (
+            self._job.phase in ("user", "finish")
+            and self.recorder is None
+            and (self.current is not None or membership.has_finished)
+            and threading.current_thread() is self._thread
+        )
+        if self._is_closed or membership.error or sys.exception() or not is_between_steps:
+            return
+        point = f"{self.evaluation_stage()}/{core.position.step}/{core.position.chain}"
+        earlier = self._writes if self._writes and self._writes[0] == point else [point]
+        self._writes = [*earlier, name]
+        key = f"save/{point}/{self._writes.count(name)}/{name}"
+        phase = self._job.phase
+
+        def write_instead() -> None:
+            self._job.set_phase(phase)
+            write()
+
+        core.ensure_written(key, write_instead, has_written=has_written)
+        self._job.set_phase(phase)
 
     def evaluation_stage(self) -> str:
         """Return whether the script is "before" or "after" a micro-batch loop, or at the "end"."""

@@ -64,6 +64,9 @@ class State:
             ignores some tensors on purpose.
         max_trainings: The highest number of trainings in the script. Each of them keeps one
             checkpoint. The default is 32.
+        replicas_may_differ: Whether the weights of a DDP model differ between ranks on purpose, as
+            in local SGD. Otherwise the job fails if they start to differ, and a rollback does not
+            help.
         **items: The state to save.
 
     Raises:
@@ -91,6 +94,7 @@ class State:
         on_resize: Callable[[int, int], object] | None = None,
         skip_restore_check: Collection[str] = (),
         max_trainings: int = DEFAULT_MAX_TRAININGS,
+        replicas_may_differ: bool = False,
         **items: Any,
     ) -> None:
         for name in items:
@@ -102,7 +106,9 @@ class State:
                 hint=f"the declared items are: {', '.join(items)}",
             )
 
-        options = Options(snapshot_every, on_resize, set(skip_restore_check), max_trainings)
+        options = Options(
+            snapshot_every, on_resize, set(skip_restore_check), max_trainings, replicas_may_differ
+        )
         runner = _Runner(Items(items), options)
         object.__setattr__(self, "_runner", runner)
 

@@ -181,7 +181,7 @@ class Session:
             self._losses.start_training(self.step)
         self._left_step = None
         self.trainings.start_next(items, options.max_trainings)
-        self.guard.start_training(items)
+        self.guard.start_training(items, replicas_may_differ=options.replicas_may_differ)
         self._schedule.start_training(options.snapshot_every or self.attached.snapshot_steps)
         self._memory.replication_seconds = 0.0
         self._steps.reset_timer(time.monotonic())

@@ -35,7 +35,6 @@ from reknit.job.run.history import (
     checks_after,
     describe_failure,
     describe_fault,
-    without_replica_comparison,
 )
 from reknit.job.run.retries import explain_no_restart
 from reknit.job.run.sizes import in_effect, without_failures
@@ -304,7 +303,7 @@ def record_fault(attempts: Attempts, attempt: Attempt, report: NumericalFaultRep
     """Record a numerical fault. Every agent reports it, possibly after the next attempt's start."""
     if attempt.generation != report.generation or attempt.fault_report:
         return
-    attempts.numerical_checks = checks = checks_after(attempts.numerical_checks, report)
+    attempts.numerical_checks = checks_after(attempts.numerical_checks, report)
     for node in filter(report.requires_health_check, attempt.by_node):
         attempts.blamed[node] = attempt.generation
     if not report.ends_attempt:
@@ -318,9 +317,6 @@ def record_fault(attempts: Attempts, attempt: Attempt, report: NumericalFaultRep
         attempts.rollbacks_without_progress = 0
     attempts.rollbacks_without_progress += 1
     attempts.rollback_step = fault.good_step
-    if fault.kind == "replicas-differ" and _is_looping(attempts):
-        # If the replicas keep differing, the run stops comparing them instead of failing.
-        attempts.reset_rollbacks(without_replica_comparison(checks))
 
 
 def skip_instead(attempts: Attempts, end: JobFinished | None) -> HistoryRequest | None:

@@ -155,14 +155,9 @@ def _non_finite_state(view: View) -> Findings:
 @rule(AlertType.REPLICAS_DIFFER, AlertType.REPLICA_OUTLIER, outlasts_run=True)
 def _different_replicas(view: View) -> Findings:
     report = view.status.numerical_faults.latest.get("replicas-differ")
-    if not report or not view.status.world:
+    if not report or report.outcome not in ("recurred", "ignored"):
         return
     reason = describe_report(report)
-    if report.outcome in ("detected", "transient"):
-        # A rollback handles these outcomes, so they matter only if the job has stopped comparing.
-        if view.status.world.numerical_checks.compare_replicas:
-            return
-        reason += "; several rollbacks made no progress, so the replicas are no longer compared"
     if node := report.fault.node:
         hint = (
             "a majority of the replicas agrees; unless the script treats that rank differently, "
@@ -170,7 +165,7 @@ def _different_replicas(view: View) -> Findings:
         )
         yield Finding(AlertType.REPLICA_OUTLIER, node, reason, hint)
     else:
-        hint = "this is harmless if the script intends it, as in local SGD"
+        hint = "if the script intends this, as in local SGD, pass replicas_may_differ=True to State"
         yield Finding(AlertType.REPLICAS_DIFFER, view.job, reason, hint)
 
 

@@ -303,7 +303,7 @@ class HistoryChangeRefused(Event, frozen=True, tag="job.history_refused"):
 # --- Numerical checks ---
 
 
-FaultKind = Literal["non-finite", "replicas-differ", "out-of-memory"]
+FaultKind = Literal["non-finite", "replicas-differ", "out-of-memory", "flipped-bit"]
 FaultOutcome = Literal["detected", "transient", "recurred", "skippable", "ignored"]
 
 
@@ -332,6 +332,7 @@ class NumericalChecks(Record, frozen=True):
 
     # If it is set, the ranks check each step up to the step of this fault.
     replay: NumericalFault | None = None
+    # False only in the events of 0.6.0 and earlier, after the replicas had differed repeatedly.
     compare_replicas: bool = True
 
 
@@ -351,7 +352,8 @@ class NumericalFaultReported(Event, frozen=True, tag="job.numerical_fault"):
         """Whether the fault has recurred, so that only a skip or another node can help."""
         if self.outcome == "skippable":
             return True
-        return self.outcome == "recurred" and self.fault.kind == "non-finite"
+        # A change of the frozen base that recurs is no flip, but an edit by the script.
+        return self.outcome == "recurred" and self.fault.kind != "flipped-bit"
 
     @property
     def ends_attempt(self) -> bool:

@@ -347,7 +347,10 @@ class RunSummary:
             yield f"  to resume from the last good state after a correction: `{command({})}`", ""
             listing = f"`reknit checkpoints ls --job {job}`"
             yield f"  to go back further, add --rollback-to with a step from {listing}", ""
-        yield "  if the script handles non-finite values itself, add --on-numerical-fault alert", ""
+        case = "handles non-finite values itself"
+        if fault.kind == "replicas-differ":
+            case = "intends the difference and has no State of its own"
+        yield f"  if the script {case}, add --on-numerical-fault alert", ""
 
 
 def _root_cause_lines(status: Status) -> Iterator[Line]:

@@ -194,6 +194,47 @@ def test_command_fails_when_script_raises_after_its_last_step(sandbox: Sandbox) 
     assert events(sandbox, "t", "checkpoint.restored")[-1]["step"] == 6
 
 
+def test_same_command_repeats_the_code_in_which_the_main_process_was_killed(
+    sandbox: Sandbox,
+) -> None:
+    script = FAILS_AFTER_TRAINING.replace("if not os", "if ring.is_main_process and not os")
+    script = script.replace('raise ValueError("the final save failed")', "os.kill(os.getpid(), 9)")
+    script = script.replace('pathlib.Path("saved")', 'pathlib.Path(f"{ring.is_main_process}")')
+    run = start(sandbox, script, 2)
+    assert run.wait(TIMEOUT) == 1, run.shown
+
+    sandbox.open("repaired")
+    run = start(sandbox, script, 2)
+    assert run.wait(TIMEOUT) == 0, run.shown
+    assert (sandbox.directory / "True").exists(), run.shown
+
+
+BECOMES_UNSAVABLE = """
+class Late:
+    def state_dict(self):
+        return {"value": self.value}  # It exists only after the first step.
+
+    def load_state_dict(self, saved):
+        self.value = saved["value"]
+
+late = Late()
+with reknit.join(reknit.State(model=model, optimizer=optimizer, late=late)) as ring:
+    for step in ring.steps(data, micro_batch=10, slots=4, seed=0):
+        train(step)
+        late.value = 1 if os.path.exists("repaired") else (each for each in "ab")
+"""
+
+
+def test_run_stops_if_its_state_cannot_be_saved_after_a_step(sandbox: Sandbox) -> None:
+    run = start(sandbox, BECOMES_UNSAVABLE, 1)
+    assert run.wait(TIMEOUT) != 0, run.shown
+    assert "no checkpoint can be written: " in run.shown
+
+    sandbox.open("repaired")
+    run = start(sandbox, BECOMES_UNSAVABLE, 1)
+    assert run.wait(TIMEOUT) == 0, run.shown
+
+
 FAILS_IN_STEP_5 = """
 state = reknit.State(model=model, optimizer=optimizer)
 with reknit.join(state) as ring:

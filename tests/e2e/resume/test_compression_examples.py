@@ -29,10 +29,7 @@ def test_example_resumes_bitwise_identically_when_killed_after_warmup(
     At the snapshot, each rank has its own PowerSGD errors or its own weights.
     """
     actual = run_with_kill(sandbox, example, under_torchrun[example], kill_at=45, **CPU_ONLY)
-    # Local SGD rolls back to step 10 when its replicas first differ, and the new process counts the
-    # steps from there.
-    step = 50 if example == "example_local_sgd" else 40
-    assert f"resuming after step {step} from memory" in actual.shown, actual.shown
+    assert "resuming after step 40 from memory" in actual.shown, actual.shown
     assert "resume verified" in actual.shown, actual.shown
 
 

@@ -104,9 +104,7 @@ def test_overflows_subgroups_and_local_sgd_keep_their_results(jobs: GpuJobs) -> 
     options = "fp16 subgroups local_sgd=27"
     job = run(jobs, f"{options} kill=37", ranks=3, restarts=1)
 
-    expected = [("replicas-differ", None)]
-    assert faults(jobs, "kind", "rank") == {"detected": expected, "recurred": expected}, job.shown
-    assert faults(jobs, "step")["recurred"] == [(27,)]
+    assert not faults(jobs, "kind"), job.shown
     assert results(job) == results(reference(jobs, options, ranks=3))
 
 

@@ -47,7 +47,7 @@ scaler = torch.amp.GradScaler(device, init_scale=2.0**20, growth_interval=2, ena
 state = types.SimpleNamespace(loop=iter, step=0, overflows=0)
 if not option("plain"):
     import reknit
-    state = reknit.State(model=model, optimizer=optimizer, scaler=scaler, step=0, overflows=0, snapshot_every=8)
+    state = reknit.State(model=model, optimizer=optimizer, scaler=scaler, step=0, overflows=0, snapshot_every=8, replicas_may_differ=bool(option("local_sgd", 0)))
 accumulation = int(option("accumulate", 1))
 last_step = int(option("leave", 99))
 for epoch in state.loop(range(2)):

@@ -28,18 +28,21 @@ from reknit.worker.process.agent_channel import Attached, FaultFound, SpikesChan
 from reknit.worker.process.metrics import recorder
 from reknit.worker.state.group import Group, report
 from reknit.worker.state.items.items import Items, nested_tensors
+from reknit.worker.state.items.modules import ddp_models
 from reknit.worker.state.items.optimizers import parameters_of
 from reknit.worker.state.loss_history import LossHistory
 from reknit.worker.state.snapshots.saved import SavedState
 from reknit.worker.state.tensors.dtensors import is_dtensor
 
+from .flips import FlipCheck
 from .numerics import FiniteCheck, Level, ReplicaCheck, readable_shard, worst_level
 
 _MAX_SAMPLES = 1024  # Limits the sample indices in the evidence, which all ranks exchange.
+_Finding = tuple[str | None, str | None, int]  # A non-finite tensor, a flipped one, and their rank.
 
 
 class NumericalGuard:
-    """Checks a state for non-finite values and diverged DDP replicas before it is saved.
+    """Checks a state for non-finite values, diverged replicas and flipped bits before it is saved.
 
     To roll back, a rank reports the fault and blocks until its agent kills it. With
     ``--on-numerical-fault alert``, the ``roll_back_*`` methods only report the fault and return.
@@ -80,25 +83,30 @@ class NumericalGuard:
         self._before_rollback = before_rollback
         self._attached = attached
         self._alerted_kinds: set[FaultKind] = set()
-        self._compares_replicas = attached.numerical_checks.compare_replicas
         self.replay = attached.numerical_checks.replay
+        # A flip that recurs before a state of this step is saved is an edit by the script.
+        is_flip = self.replay and self.replay.kind == "flipped-bit"
+        self._replayed_flip_step = self.replay.step if self.replay and is_flip else -1
         self.good_step = 0
         self._good_step_at_early_check: int | None = None
         self._tracer: _OriginTracer | None = None
         self._samples: Sequence[int] = ()  # In a replay, those of the step in progress.
         self._suspect: str | None = None  # This rank's result of the latest `scan_tensors`.
+        self._flipped: str | None = None  # The same for the frozen base.
         self._is_finite = True  # All ranks' result of the latest `roll_back_if_faulty`.
         self.start_training(Items({}))
 
-    def start_training(self, items: Items) -> None:
+    def start_training(self, items: Items, *, replicas_may_differ: bool = False) -> None:
         """Continue with the items of another training."""
         self._items = items
         self._finite = FiniteCheck()
         self._replicas = ReplicaCheck()
+        self._compares_replicas = not replicas_may_differ
+        self._flips: FlipCheck | None = None
         self._has_baseline = False
         self.update = range(0)
         self._is_resized = self._starts_inside_update = False
-        if self.replay and self.replay.kind != "replicas-differ":
+        if self.replay and self.replay.kind in ("non-finite", "out-of-memory"):
             self._tracer = _OriginTracer(items)
 
     def resume(self, saved: SavedState) -> None:
@@ -111,6 +119,7 @@ class NumericalGuard:
         """Release the items, but keep the findings of the latest :meth:`scan_tensors`."""
         self._stop_tracing()
         self._items = Items({})
+        self._flips = None
 
     # Steps
 
@@ -132,13 +141,15 @@ class NumericalGuard:
 
     def check_replayed_step(self, step: int) -> None:
         """In a replay, check a step for the replayed kind of fault. This is collective."""
+        if self.replay and self.replay.kind == "flipped-bit" and step >= self.replay.step:
+            self._compare_suspects(step, self._find_suspect(), self._find_flip({}))
         self.end_replay(step - 1)  # The code that followed that step has now been repeated too.
         if self.replay is None:
             return
         if self.replay.kind == "replicas-differ":
             self._replicas.read(self._items, {})
             self._compare_replicas(step)
-        else:
+        elif self.replay.kind != "flipped-bit":
             self._compare_suspects(step, self._find_suspect())
 
     def is_replaying(self, step: int) -> bool:
@@ -195,12 +206,13 @@ class NumericalGuard:
         This is a separate call, because the ranks cannot communicate after a ``break``.
         """
         self._suspect = self._find_suspect()
+        self._flipped = self._find_flip(cached_checksums)
         if self._compares_replicas:
             self._replicas.read(self._items, cached_checksums)
 
     def roll_back_if_faulty(self, step: int) -> None:
         """Act on the latest :meth:`scan_tensors` of all ranks. This is collective."""
-        self._is_finite = self._compare_suspects(step, self._suspect)
+        self._is_finite = self._compare_suspects(step, self._suspect, self._flipped)
         if self._compares_replicas:
             self._compare_replicas(step)
 
@@ -210,6 +222,9 @@ class NumericalGuard:
         self.end_replay(step - 1)
         if self._suspect:
             fault = NumericalFault("non-finite", step, self.good_step, self._suspect)
+            self._handle(fault, on_all_ranks=False)
+        elif self._flipped:
+            fault = NumericalFault("flipped-bit", step, self.good_step, self._flipped)
             self._handle(fault, on_all_ranks=False)
 
     def annotate(self, description: Description) -> Description:
@@ -223,15 +238,26 @@ class NumericalGuard:
             self._finite.record_baseline(self._items)
             if self._compares_replicas:
                 self._replicas.read(self._items, {})
+            # The comparison of replicas finds any flip, and also names its rank.
+            has_replicas = self._group.size > 1 and ddp_models(self._items.modules())
+            if not (has_replicas and self._compares_replicas):
+                self._flips = FlipCheck(self._items)
+
+    def _find_flip(self, cached_checksums: Mapping[Any, int]) -> str | None:
+        return self._flips.find_flip(cached_checksums) if self._flips else None
 
     def _find_suspect(self) -> str | None:
         self._ensure_baseline()
         return self._finite.find_suspect(self._items)
 
-    def _compare_suspects(self, step: int, suspect: str | None) -> bool:
-        """Handle the first suspect tensor of any rank, and return whether there is none."""
+    def _compare_suspects(self, step: int, suspect: str | None, flipped: str | None = None) -> bool:
+        """Handle the first suspect tensor of any rank, and return whether the state is finite."""
         self._confirm_reads()
-        tensor = self._group.first(suspect, str)
+        own = (suspect, flipped, self._group.rank) if suspect or flipped else None
+        tensor, flipped, rank = self._group.first(own, _Finding) or (None, None, 0)
+        if flipped and not tensor:
+            self._handle(NumericalFault("flipped-bit", step, self.good_step, flipped, rank=rank))
+            tensor = self._group.first(suspect, str)
         if self._tracer:
             self._tracer.step_completed(step, is_state_good=tensor is None)
         if tensor is None:
@@ -257,13 +283,12 @@ class NumericalGuard:
                 self._alerted_kinds.add(fault.kind)
                 self._send("ignored", fault)
             return
-        if has_recurred and fault.kind == "replicas-differ":
-            # The difference is reproducible, so the replicas are no longer compared.
-            self._compares_replicas = False
-            self.replay = None
-            self._send("recurred", fault)
+        if fault.kind == "flipped-bit" and self.good_step < self._replayed_flip_step:
+            if has_recurred:
+                self.replay = None
+                self._send("recurred", fault)
             return
-        if has_recurred:
+        if has_recurred and fault.kind == "non-finite":
             fault = self._skip_if_permitted(fault, on_all_ranks=on_all_ranks)
         outcome: FaultOutcome = "recurred" if has_recurred else "detected"
         self._end_attempt(outcome, fault, on_all_ranks=on_all_ranks)

@@ -54,6 +54,7 @@ class Options:
         skip_restore_check: The names of the items that are not read back after a restore.
         max_trainings: The most outermost loops or calls of a Trainer that the script may run. Each
             of them keeps a checkpoint.
+        replicas_may_differ: Whether the script makes its DDP replicas differ on purpose.
 
     Raises:
         UsageError: If ``snapshot_every`` or ``max_trainings`` is not an integer in its range.
@@ -63,6 +64,7 @@ class Options:
     on_resize: Callable[[int, int], object] | None = None
     skip_restore_check: set[str] = dataclasses.field(default_factory=set)
     max_trainings: int = DEFAULT_MAX_TRAININGS
+    replicas_may_differ: bool = False
 
     def __post_init__(self) -> None:
         """Check the numbers."""

@@ -208,14 +208,14 @@ def describe_change(event: HistoryChanged) -> str:
 
 
 # --- Automatic rollbacks ---
-# A *fault* is a tensor that is non-finite or differs between the replicas. With
+# A *fault* is a tensor that is non-finite, differs between the replicas, or has a flipped bit. With
 # `--max-skipped-steps`, so is a step that runs out of memory. The job then rolls back and *replays*
 # the steps up to the fault, with a check after each. The ranks report these outcomes:
 #
 #   detected     The attempt ends, and the next one replays the fault.
 #   transient    The replay has passed, so training continues.
-#   recurred     The replay has the fault too. Non-finite values end the attempt again. If the
-#                replicas differ, training continues without comparing them.
+#   recurred     The replay has the fault too, which ends the attempt again. A flipped bit is then
+#                an edit by the script, and training continues.
 #   skippable    The fault has recurred and ends the attempt. Unless a node explains the fault, the
 #                next attempt starts with a `HistoryRequest` that skips its steps.
 #   ignored      Training continues without a replay.
@@ -225,18 +225,7 @@ def checks_after(checks: NumericalChecks, report: NumericalFaultReported) -> Num
     """Return the checks that the next attempt must run after a report."""
     if report.ends_attempt:
         return replace(checks, replay=report.fault)
-    if report.outcome == "transient":
-        return replace(checks, replay=None)
-    if report.outcome == "recurred":  # The replicas differ again.
-        return without_replica_comparison(checks)
-    return checks
-
-
-def without_replica_comparison(checks: NumericalChecks) -> NumericalChecks:
-    """Return checks that accept differing replicas, but still replay a non-finite fault."""
-    replays_non_finite = checks.replay is not None and checks.replay.kind == "non-finite"
-    replay = checks.replay if replays_non_finite else None
-    return NumericalChecks(replay=replay, compare_replicas=False)
+    return checks if report.outcome == "ignored" else replace(checks, replay=None)
 
 
 def may_skip(steps: tuple[int, int], skipped: StepRanges, limit: int) -> bool:
@@ -253,6 +242,7 @@ def describe_fault(fault: NumericalFault) -> str:
     problems = {
         "non-finite": f"{fault.tensor} contained NaN or infinity after",
         "replicas-differ": f"{fault.tensor} differed between the replicas after",
+        "flipped-bit": f"a bit of the frozen {fault.tensor} had flipped after",
         "out-of-memory": "a rank ran out of memory in",
     }
     text = f"{problems[fault.kind]} step {fault.step}"
@@ -267,6 +257,11 @@ def describe_fault(fault: NumericalFault) -> str:
 
 def describe_failure(fault: NumericalFault) -> str:
     """Return why a run fails whose fault has recurred."""
+    if fault.kind == "replicas-differ":
+        return (
+            f"{describe_fault(fault)}, and a rollback did not help; look for an update that "
+            "depends on the rank, or pass replicas_may_differ=True to reknit.State if you intend it"
+        )
     return (
         f"{describe_fault(fault)}, and a rollback did not help; the data, the model or the "
         "hardware may be the cause"
@@ -280,7 +275,7 @@ def describe_report(report: NumericalFaultReported) -> str:
         "transient": "the fault was transient, and a rollback has corrected it",
         "skippable": "this recurred, so --max-skipped-steps skips the step on healthy nodes",
         "ignored": "training continued without a rollback",
-        "recurred": "this recurred after a rollback, so the replicas are no longer compared",
+        "recurred": "this recurred after a rollback, so it is an edit by the script",
     }
     if report.blocks_training:
         consequences["recurred"] = "the fault recurred after a rollback"

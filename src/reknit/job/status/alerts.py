@@ -348,8 +348,8 @@ class AlertType(enum.Enum):
             "In restart mode, the DDP replicas differ, and a rollback is disabled or did not help."
         ),
         action=(
-            "Unless the script intends this, as in local SGD, look for an update that depends on "
-            "the rank."
+            "Look for an update that depends on the rank. If the script intends it, as in local "
+            "SGD, pass `replicas_may_differ=True` to `State`."
         ),
     )
     REPLICA_OUTLIER = AlertDefinition(

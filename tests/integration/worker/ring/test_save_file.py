@@ -30,7 +30,7 @@ def test_only_main_process_writes(endpoint: Endpoint, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_previous_file_survives_when_main_process_dies_while_writing(
+def test_peer_repeats_the_write_in_which_the_main_process_dies(
     endpoint: Endpoint, tmp_path: Path
 ) -> None:
     path = tmp_path / "best.pt"
@@ -46,7 +46,7 @@ def test_previous_file_survives_when_main_process_dies_while_writing(
         assert torch.load(path)["step"] == 1
         group.world("w1")
         wrote = group.finish("w1")["w1"]
-        assert wrote[-1] is True
+        assert wrote == [False, False, True, True]
     assert torch.load(path)["step"] == 3
 
 

@@ -233,20 +233,47 @@ def test_alert_saves_a_nan_as_a_suspect_checkpoint(job: ForkedJob) -> None:
     assert restored_step(job) == 4
 
 
-def test_diverged_replica_is_not_saved_until_it_proves_reproducible(job: ForkedJob) -> None:
+def test_diverged_replica_is_saved_only_if_the_script_declares_it(job: ForkedJob) -> None:
     def script(rank: Rank) -> None:
         model = DistributedDataParallel(torch.nn.Linear(2, 2))
-        for step in reknit.State(model=model, snapshot_every=2).loop(range(1, 9)):
+        state = reknit.State(model=model, snapshot_every=2, replicas_may_differ=is_declared)
+        for step in state.loop(range(1, 9)):
             if step == 3 and rank.number == 1:
                 model.module.weight.data += 1
 
+    is_declared = False
     failed = job.run(script, "aa")
     assert faults(failed) == [("detected", "replicas-differ", 4, 2)]
     assert job.nodes["a"].parts[-1] == (2, 1)
 
     replay = job.run(script, "aa", numerical_checks=replay_of(failed))
     assert faults(replay) == [("recurred", "replicas-differ", 3, 2)]
-    assert (replay.exit_codes, job.checkpoint_steps[-1]) == ([0, 0], 8)
+    assert job.nodes["a"].parts[-1] == (2, 1)
+
+    is_declared = True
+    declared = job.run(script, "aa")
+    assert (faults(declared), declared.exit_codes, job.checkpoint_steps[-1]) == ([], [0, 0], 8)
+
+
+@pytest.mark.parametrize("recurs", [False, True])
+def test_flip_in_the_base_of_a_single_rank_is_rolled_back(job: ForkedJob, recurs: bool) -> None:
+    def script(_rank: Rank) -> None:
+        sizes = 5_000_000, 8, 8
+        model = torch.nn.ParameterList(map(torch.ones, sizes)).requires_grad_(False)
+        for step in reknit.State(model=model, snapshot_every=2).loop(range(1, 9)):
+            model[1].data *= 0.9  # Neither of these edits resembles a flip.
+            model[2].view(torch.int32)[0] += 1
+            if step == 3 and flips:
+                model[0].numpy().view("int32")[7] ^= 1 << 22
+
+    flips = True
+    failed = job.run(script, "a")
+    assert faults(failed) == [("detected", "flipped-bit", 4, 2)]
+
+    flips = recurs
+    replay = job.run(script, "a", numerical_checks=replay_of(failed))
+    assert faults(replay) == [("recurred" if recurs else "transient", "flipped-bit", 4, 2)]
+    assert (replay.exit_codes, job.checkpoint_steps[-1]) == ([0], 8)
 
 
 @pytest.mark.slow
