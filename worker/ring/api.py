@@ -456,7 +456,7 @@ class Ring:
             has_written = True
 
         self._session.finish_if_loop_was_left()
-        loop.write_once(repr(os.fspath(path)), write)
+        loop.write_once(write)
         return has_written
 
     def once(self, name: str) -> AbstractContextManager[bool]:

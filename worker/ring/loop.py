@@ -100,7 +100,7 @@ class StepLoop:
         self._thread = threading.current_thread()
         self._has_entered_step = False
         self._is_closed = False
-        self._writes: list[str] = []  # A point in the run, and the files that were saved at it.
+        self._writes: dict[str, int] = {}  # How many files were saved at the latest point.
         self._recorded_order: tuple[int, int] | None = None
         self._listener: Listener | None = None
         self.file_server: FileServer | None = None
@@ -299,7 +299,7 @@ class StepLoop:
                 distinct=drawn.distinct,
             )
 
-    def write_once(self, name: str, write: Callable[[], None]) -> None:
+    def write_once(self, write: Callable[[], None]) -> None:
         """Call ``write`` on the main process, and on another worker if that one fails."""
         core = self.core
         membership = core.membership
@@ -316,9 +316,9 @@ class StepLoop:
         if self._is_closed or membership.error or sys.exception() or not is_between_steps:
             return
         point = f"{self.evaluation_stage()}/{core.position.step}/{core.position.chain}"
-        earlier = self._writes if self._writes and self._writes[0] == point else [point]
-        self._writes = [*earlier, name]
-        key = f"save/{point}/{self._writes.count(name)}/{name}"
+        # The key omits the path, which may differ between workers, as with a timestamp.
+        self._writes = {point: self._writes.get(point, 0) + 1}
+        key = f"save/{point}/{self._writes[point]}"
         phase = self._job.phase
 
         def write_instead() -> None:
@@ -664,6 +664,7 @@ class StepLoop:
             nan_parameter=core.replica.find_nonfinite_parameter(position),
             interrupted=position.is_interrupted,
             save_error=core.save_error,
+            relies_on_main=not (self.is_main_process or core.membership.ends_with_main),
         )
 
 

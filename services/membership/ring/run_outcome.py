@@ -145,6 +145,11 @@ def _after_last_step(log_state: LogState) -> JobFinished:
             "with this --job continues with the code after it",
             root_worker=main.worker,
         )
+    if all(each.relies_on_main for each in endings):
+        return failed(
+            "the main process was lost after the last step; the training is complete, so the same "
+            "command with this --job continues with the code after it"
+        )
     if error := describe_unsaved_result([each.save_error for each in endings]):
         return failed(error)
     reason = f"{format_count(len(endings), 'worker')} finished at step {step}"

@@ -266,6 +266,8 @@ class WorkerFinished(Event, frozen=True, tag="worker.finished"):
     ends_script: bool = False
     # With `ends_script`, the exception that has ended the script, or empty if it has succeeded.
     script_error: str = ""
+    # Whether it leaves the code under `ring.is_main_process` to another worker, without waiting.
+    relies_on_main: bool = False
 
 
 class ProcessStateChanged(Event, frozen=True, tag="worker.stuck"):
