@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.events import AgentLeft, WorkerUnreachable
+from reknit.events import (
+    AgentLeft,
+    CheckpointRestored,
+    WorkerDiverged,
+    WorkerFinished,
+    WorkerUnreachable,
+)
 from support.membership.fake_cluster import FakeCluster, open_ring
 
 
@@ -328,3 +334,32 @@ def test_replacements_that_fail_in_the_setup_are_not_blamed_on_a_step() -> None:
     assert cluster.end is not None
     assert "ValueError: not empty" in cluster.end.reason
     assert "failed repeatedly in the script's setup" in cluster.end.reason
+
+
+@pytest.mark.parametrize(("main_finishes", "outcome"), [(True, "completed"), (False, "failed")])
+def test_run_completes_only_with_its_main_process(main_finishes: bool, outcome: str) -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=2)
+    cluster.start_run("a-0", "b-0")
+    cluster.publish(
+        WorkerFinished(worker="b-0", incarnation=1, generation=1, step=9, relies_on_main=True)
+    )
+    if main_finishes:
+        cluster.finished("a-0")
+    else:
+        cluster.exited("a-0", -9)
+    cluster.until(lambda: cluster.end is not None)
+    assert cluster.end.outcome == outcome
+
+
+@pytest.mark.parametrize(("restored_step", "outcome"), [(4, "completed"), (5, "failed")])
+def test_run_completes_only_if_its_suspect_steps_were_repeated(
+    restored_step: int, outcome: str
+) -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=2)
+    cluster.start_run("a-0", "b-0")
+    cluster.publish(WorkerDiverged("b-0", 1, "b", 1, 7, "weights", 1, 2, unverified_steps=3))
+    cluster.publish(CheckpointRestored(cluster.world.run, "", restored_step, "a-0", 1))
+    for worker in ("a-0", "b-0"):
+        cluster.finished(worker)
+    cluster.until(lambda: cluster.end is not None)
+    assert cluster.end.outcome == outcome
