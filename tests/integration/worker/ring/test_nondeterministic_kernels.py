@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from reknit.config.child_process_env import Endpoint
-from reknit.events import JobInexact, RingBroken, WorkerDiverged, WorkerFailed
+from reknit.events import JobInexact, RingBroken, WorkerDiverged, WorkerFailed, WorkerLeaving
 from support.scripts.noisy_kernels import FAULT_STEP, train
 from support.worker_group import WorkerGroup
 
@@ -86,8 +86,8 @@ def test_different_data_evicts_the_worker_when_the_run_is_marked(start: Start) -
     assert (event.worker, event.quantity) == ("w1", "data")
     assert event.step >= FAULT_STEP
     assert group.of(JobInexact)
-    group.world("w0", "w2")
-    assert_identical_weights(group, "w0", "w2")
+    # The step before this audit may have used the wrong data, so the other workers roll back.
+    group.until(lambda: sum(each.restarts for each in group.of(WorkerLeaving)) == 2)
 
 
 def test_skipped_micro_batch_fails_the_worker_when_the_run_is_marked(start: Start) -> None:
