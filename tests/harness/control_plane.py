@@ -131,3 +131,8 @@ class LiveStatus:
     def membership(self) -> object:
         """Return an opaque object, which each membership change replaces."""
         return self._status.world
+
+
+def endpoint_file_of_up(home: Path) -> Path:
+    """Return the file that `reknit up` prints as the value for `--nats`."""
+    return Home(home).up.endpoint_file

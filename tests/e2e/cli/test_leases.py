@@ -107,20 +107,20 @@ import reknit
 
 work = reknit.lease("work", range(6))
 for shard in work:
-    import model  # The edit is visible only inside the loop.
+    import scoring  # The edit is visible only inside the loop.
 
     if shard.number == 3 and not pathlib.Path("gate").exists():
         print("halfway", flush=True)
         while not pathlib.Path("gate").exists():
             time.sleep(0.05)
-    shard.result = model.VERSION
+    shard.result = scoring.VERSION
 print(*work.results())
 """
 
 
 def test_edited_code_continues_a_lease_only_with_resume_latest(sandbox: Sandbox) -> None:
     sandbox.script("s.py", VERSIONED)
-    sandbox.script("model.py", "VERSION = 'old'")
+    sandbox.script("scoring.py", "VERSION = 'old'")
     command = "run", "--ring", "--job=j"
     first = sandbox.start(*command, "s.py")
     first.until("halfway")
@@ -130,9 +130,9 @@ def test_edited_code_continues_a_lease_only_with_resume_latest(sandbox: Sandbox)
     sandbox.assert_no_processes()
     sandbox.open("gate")
 
-    sandbox.script("model.py", "VERSION = 'edited'")
+    sandbox.script("scoring.py", "VERSION = 'edited'")
     refused = sandbox.call(*command, "s.py", code=1).shown
-    assert "model.py changed after 3 of 6 shards" in refused
+    assert "scoring.py changed after 3 of 6 shards" in refused
     assert "--resume latest" in refused
     resumed = sandbox.call(*command, "--resume=latest", "s.py")
     assert "old old old edited edited edited" in resumed.shown

@@ -10,6 +10,7 @@ import pytest
 
 import reknit
 from harness.clusters import free_ports
+from harness.control_plane import endpoint_file_of_up
 from harness.job import Job
 from harness.other_versions import copy_with_version, extract_0_6_0
 from harness.sandbox import Command, Sandbox
@@ -105,7 +106,7 @@ def test_job_refuses_other_versions_and_continues(
     assert_refused(launch(job, mode, "b", later, *flags), CURRENT, LATER)
     assert_refused(launch(job, mode, "c", earlier, *flags), "secret", code=77)
     if broker == "up":
-        nats = f"--nats={sandbox.home / 'up' / 'endpoint.json'}"
+        nats = f"--nats={endpoint_file_of_up(sandbox.home)}"
         assert_refused(launch(job, mode, "d", later, nats), CURRENT, LATER)
         assert_refused(sandbox.start("service", "membership", variables=later), CURRENT, LATER)
     if mode == "ring":

@@ -207,7 +207,8 @@ with arguments.main_process_first():
 """
     # A scale-down removes the last worker, so the first one must not be the main process.
     delay = """
-is_first = json.loads(os.environ["REKNIT_WORKER"])["worker"].endswith("-0")
+import own_worker
+is_first = own_worker.NAME.endswith("-0")
 while is_first and not Path(f"{OUT}.events").exists():
     time.sleep(0.02)
 """
@@ -230,7 +231,7 @@ while is_first and not Path(f"{OUT}.events").exists():
 
 def test_local_guards_hold_once_on_each_node(sandbox: Sandbox, reference: Training) -> None:
     setup = """
-node = json.loads(os.environ["REKNIT_WORKER"])["node"]
+from own_worker import NODE as node
 with arguments.main_process_first():
     if state.is_local_main_process:
         time.sleep(0.5)

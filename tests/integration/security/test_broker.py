@@ -159,7 +159,9 @@ def test_permissions_cover_all_events_that_workers_and_agents_create() -> None:
                 else None
             )
             # These are only local values.
-            if kind in KINDS and kind not in (events.WorldChanged, events.JobSubmitted):
+            is_stored = file.name == "restore.py" and kind is events.HistoryChanged
+            is_local = is_stored or kind in (events.WorldChanged, events.JobSubmitted)
+            if kind in KINDS and not is_local:
                 assert subject_of(JOB, kind) in permissions(role, JOB)[0], file
 
 
