@@ -271,7 +271,8 @@ class StepLoop:
     def _check_checkpoints(self) -> None:
         """Fail now instead of training steps that no checkpoint could keep."""
         # A `state_dict()` may fail before the first step.
-        if self.current is None or not self._job.context.checkpoint_dir:
+        context = self._job.context
+        if self.current is None or not (context.checkpoint_dir and context.checkpoints):
             return
         if self.checks.has_unsavable_item or self.tracked.unresumable_reason:
             try:

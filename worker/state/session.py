@@ -834,7 +834,7 @@ class Session:
     def _exit_meeting(self) -> str:
         return f"exit/{self.attached.generation}/{self.trainings.number}"
 
-    def _save_for_export(self) -> str | None:
+    def _save_for_export(self, *, differs: bool) -> str | None:
         """Save the held state of a script that has succeeded, or return why that is impossible.
 
         The state may be from within a step, so the same command resumes an earlier one.
@@ -844,7 +844,9 @@ class Session:
             return "the script has kept the loop's iterator"
         try:
             group.meet(self._exit_meeting)
-            if cause := group.first(self.trainings.hold_error, str):
+            if cause := group.first(
+                "the resume differs" if differs else self.trainings.hold_error, str
+            ):
                 return str(cause)
             if not group.are_equal_on_all([step]):
                 return "the ranks have left it in different steps"
@@ -915,7 +917,11 @@ class Session:
         if not self._agent.has_stopped:
             self.guard.end_replay()
             was_left = self._is_unfinished and not self.trainings.is_skipped
-            if was_left and self.context.checkpoints and (cause := self._save_for_export()):
+            if (
+                was_left
+                and self.context.checkpoints
+                and (cause := self._save_for_export(differs=bool(mismatch)))
+            ):
                 self.group.report(
                     "warning: the training loop was left early, and its final weights are not "
                     f"saved: {cause}"

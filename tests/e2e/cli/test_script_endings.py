@@ -225,6 +225,11 @@ with reknit.join(reknit.State(model=model, optimizer=optimizer, late=late)) as r
 """
 
 
+def test_run_without_checkpoints_needs_no_savable_state(sandbox: Sandbox) -> None:
+    run = start(sandbox, BECOMES_UNSAVABLE, 1, "--no-checkpoints")
+    assert run.wait(TIMEOUT) == 0, run.shown
+
+
 def test_run_stops_if_its_state_cannot_be_saved_after_a_step(sandbox: Sandbox) -> None:
     run = start(sandbox, BECOMES_UNSAVABLE, 1)
     assert run.wait(TIMEOUT) != 0, run.shown
