@@ -38,7 +38,7 @@ from reknit.config.resolve import MONITOR_PORT_FILE, SECRET_ENV
 from reknit.config.settings import NodeSettings
 from reknit.config.sockets import loopback
 from reknit.config.text_files import read_text
-from reknit.security.dashboard_token import TOKEN_FILE, view_token
+from reknit.security.dashboard_token import TOKEN_FILE
 
 from .broker_lookup import LOCK_TIMEOUT, READ_ONLY_HOLDER, READER_TIMEOUT
 from .embedded_broker import Broker, BrokerCredentials, StorageFailure
@@ -216,7 +216,7 @@ class ControlPlane:
         """Return the last known message, and refresh it on a thread, because storage may hang."""
 
         def read() -> None:
-            self._dashboard = read_dashboard_message(self._directory, self.endpoint)
+            self._dashboard = read_dashboard_message(self._directory)
 
         if self.hosts_broker and (self._dashboard_read is None or self._dashboard_read.done()):
             self._dashboard_read = state_files.writer.call(read)
@@ -433,9 +433,7 @@ class DashboardMessage(NamedTuple):
     is_available: bool
 
 
-def read_dashboard_message(
-    directory: ControlDirectory, endpoint: Endpoint | None
-) -> DashboardMessage | None:
+def read_dashboard_message(directory: ControlDirectory) -> DashboardMessage | None:
     """Return the message about the dashboard, or None until the monitor service has started."""
     try:
         content = (directory.path / DASHBOARD_PORT_FILE).read_text().strip()
@@ -444,13 +442,13 @@ def read_dashboard_message(
     if not content.isdecimal():
         return DashboardMessage(f"dashboard unavailable: {content}", is_available=False)
 
-    url = with_token(
-        f"http://{join(loopback(), int(content))}/",
-        read_token(directory.path / TOKEN_FILE),
-        on_terminal=output.is_terminal(sys.stderr),
-        secured=endpoint is None or bool(endpoint.key),
-    )
-    return DashboardMessage(f"dashboard: {url}", is_available=True)
+    url = f"http://{join(loopback(), int(content))}/"
+    # A pipe or a file may be a log that other users can read, such as the output of a Slurm job.
+    if output.is_terminal(sys.stderr):
+        text = f"dashboard: {with_token(url, read_token(directory.path / TOKEN_FILE))}"
+    else:
+        text = f"dashboard: {url} (`reknit dashboard` prints the URL with its token)"
+    return DashboardMessage(text, is_available=True)
 
 
 def read_token(file: Path) -> str | None:
@@ -461,18 +459,7 @@ def read_token(file: Path) -> str | None:
         return None
 
 
-def with_token(url: str, token: str | None, *, on_terminal: bool, secured: bool) -> str:
-    """Return the URL to print.
-
-    A pipe or a file may be a log that other users can read, such as the output file of a Slurm job.
-    It therefore receives only the view token, and no token in a secured cluster.
-    """
-    if token is None:
-        return url
-    if not on_terminal:
-        if secured:
-            return url
-        token = view_token(token)
-
+def with_token(url: str, token: str | None) -> str:
+    """Return a URL that logs in to the dashboard, if there is a token."""
     # Browsers do not send the fragment to a server, so it appears in no proxy's log.
-    return f"{url}#{urlencode({'token': token})}"
+    return f"{url}#{urlencode({'token': token})}" if token else url

@@ -81,7 +81,7 @@ def start(settings: Settings, *, foreground: bool) -> int:
     endpoint = directory.endpoint()
     url = endpoint.url if endpoint else "?"
     output.note(f"started the broker at {url} and the services {', '.join(SERVICES)}")
-    if dashboard := read_dashboard_message(directory, endpoint):
+    if dashboard := read_dashboard_message(directory):
         report = output.note if dashboard.is_available else output.warn
         report(dashboard.text)
     return 0

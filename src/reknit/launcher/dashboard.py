@@ -154,10 +154,10 @@ async def _wait_for_port(process: subprocess.Popen[bytes], file: Path) -> int:
 
 def _print_url(address: str, token_file: Path, reader: JobReader) -> None:
     url = f"{address}/?{urlencode({'job': reader.job})}"
-    on_terminal = output.is_terminal(sys.stdout)
-    if not on_terminal:
+    token = read_token(token_file)
+    if not output.is_terminal(sys.stdout):
         output.note(
             f"the token that controls the job is printed only on a terminal; it is in {token_file}"
         )
-    token = read_token(token_file)
-    output.data(with_token(url, token, on_terminal=on_terminal, secured=bool(reader.endpoint.key)))
+        token = view_token(token) if token and not reader.endpoint.key else None
+    output.data(with_token(url, token))

@@ -1,4 +1,4 @@
-"""Derives the dashboard's view token, which may appear in the output of a job.
+"""Derives the dashboard's view token, which `reknit dashboard` prints to a pipe or a file.
 
 See docs/design/security.md.
 """

@@ -80,7 +80,7 @@ def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(
         "run", "--ring", "--job", "seen", "--node", "n", "--nproc-per-node", "3", str(script)
     )
     run.until("http://")
-    address = re.search(r"(http://\S+)#token=", run.shown)
+    address = re.search(r"(http://\S+)", run.shown)
     assert address is not None
     token = dashboard_token(sandbox.home, "seen")
     with chromium() as driver:

@@ -80,12 +80,11 @@ def test_report_follows_a_job_with_state_and_is_served_again_afterwards(sandbox:
     sandbox.script("train.py", SCRIPT)
     flags = ("--job=example", "--node=node-1", "--nproc-per-node=2")
     run = sandbox.start("run", *flags, "train.py", env=sandbox.env | WITH_TORCH)
-    address = until(
-        lambda: re.search(r"http://\S+", run.shown), "the dashboard's address", TIMEOUT, 0.1
-    )
+    run.until("http://")
+    (url,) = sandbox.call("dashboard").out
     with chromium() as driver:
         page = Page(driver)
-        driver.get(address[0])
+        driver.get(url)
         run.until("step 200 done")
         page.shows("#goodput", "%")
         assert page.text("#incidents, #failing-nodes") == ""
@@ -146,12 +145,11 @@ def test_values_are_unknown_when_the_script_has_no_state(sandbox: Sandbox) -> No
     job.ranks(0, 1)
     job.command(0, "raise ValueError('<b>bad</b> batch')")
     job.ranks(1, 1)
-    address = until(
-        lambda: re.search(r"http://\S+", run.shown), "the dashboard's address", TIMEOUT, 0.1
-    )
+    run.until("http://")
+    (url,) = sandbox.call("dashboard").out
     with chromium() as driver:
         page = Page(driver)
-        driver.get(address[0])
+        driver.get(url)
         page.shows("#goodput", "at most")
         assert page.text("#phases [data-phase=repeated_steps] dd") == "unknown"
         assert "<b>bad</b> batch" in page.text("#incidents td")

@@ -1,11 +1,10 @@
-"""What the dashboard of a real job reveals without a token, with the token in the log, and with the
+"""What the dashboard of a real job reveals without a token, with the view token, and with the
 access token.
 """
 
 from __future__ import annotations
 
 import os
-import re
 import signal
 from urllib.parse import urljoin
 
@@ -41,7 +40,7 @@ def assert_closed(url: str) -> None:
 
 
 @needs_chromium
-def test_url_in_the_log_shows_the_job_and_only_the_access_token_controls_it(
+def test_view_token_shows_the_job_and_only_the_access_token_controls_it(
     sandbox: Sandbox,
 ) -> None:
     command = (
@@ -52,9 +51,10 @@ def test_url_in_the_log_shows_the_job_and_only_the_access_token_controls_it(
         SECRET,
     )
     run = sandbox.start(*command)
-    url = until(lambda: re.search(r"http://\S+", run.shown), "the dashboard's URL", TIMEOUT, 0.1)[0]
+    run.until("http://")
+    (url,) = sandbox.call("dashboard").out
     token = dashboard_token(sandbox.home, "t")
-    assert sandbox.call("dashboard").out == [url.replace("#", "?job=t#")]
+    assert "#token=" not in run.shown
     with chromium() as driver:
         page = Page(driver)
         driver.get(url.partition("#")[0])
@@ -84,5 +84,5 @@ def test_url_in_the_log_shows_the_job_and_only_the_access_token_controls_it(
         page.shows("#state", "stopped")
 
     again = sandbox.start(*command)
-    again.until("#token=")
-    assert url.partition("#")[2] not in again.shown
+    again.until("http://")
+    assert dashboard_token(sandbox.home, "t") != token

@@ -13,6 +13,7 @@ import httpx
 from prometheus_client.parser import text_string_to_metric_families
 
 from harness.sandbox import WITH_TORCH, Command, Sandbox
+from harness.state_directory import dashboard_token
 from harness.waiting import TIMEOUT, until
 
 SCRIPT = """
@@ -135,7 +136,7 @@ def test_job_with_state_shows_its_progress_without_storing_events(
     later = progress_when(sandbox, lambda p: p["metrics"]["position"] > step + 300)
     assert len(stored_events()) == len(before) > 0
 
-    token = re.findall(r"#token=(\S+)", run.shown)[0]
+    token = dashboard_token(sandbox.home, "t")
     charts = httpx.get(
         f"{url}charts", params={"job": "t"}, headers={"Authorization": f"Bearer {token}"}
     ).json()

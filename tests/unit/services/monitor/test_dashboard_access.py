@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import os
+import re
+import sys
 from pathlib import Path
 
 import pytest
 
+from reknit.config.home import Home
 from reknit.config.settings import MonitorSettings
-from reknit.deploy.control_plane import with_token
+from reknit.deploy.control_plane import DASHBOARD_PORT_FILE, read_dashboard_message
+from reknit.security.dashboard_token import TOKEN_FILE, view_token
 from reknit.services.monitor.dashboard.access import AccessPolicy
 from reknit.services.monitor.dashboard.server import load_policy
 
@@ -52,22 +57,26 @@ def test_metrics_need_a_token_in_a_secured_cluster() -> None:
     assert status("/metrics", "secret", "monitor:8080", secured) == 200
 
 
-@pytest.mark.parametrize(
-    ("on_terminal", "secured", "view", "control"),
-    [
-        (True, False, 200, 200),
-        (True, True, 200, 200),
-        (False, False, 200, 401),
-        (False, True, 401, 401),
-    ],
-)
-def test_only_a_terminal_gets_the_access_token(
-    on_terminal: bool, secured: bool, view: int, control: int
-) -> None:
-    url = with_token("http://localhost/", "secret", on_terminal=on_terminal, secured=secured)
-    token = url.partition("#token=")[2]
-    assert status("/stream", token) == view
+@pytest.mark.parametrize(("token", "control"), [("secret", 200), (view_token("secret"), 401)])
+def test_only_the_access_token_controls_the_job(token: str, control: int) -> None:
+    assert status("/stream", token) == 200
     assert status("/ask", token) == status("/output", token) == control
+
+
+@pytest.mark.parametrize("on_terminal", [True, False])
+def test_output_of_a_job_has_a_token_only_on_a_terminal(
+    on_terminal: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory = Home(tmp_path).job("t")
+    directory.path.mkdir(parents=True)
+    (directory.path / DASHBOARD_PORT_FILE).write_text("8080")
+    (directory.path / TOKEN_FILE).write_text("secret")
+    reader, writer = os.openpty() if on_terminal else os.pipe()
+    with os.fdopen(reader), os.fdopen(writer, "w") as stderr, monkeypatch.context() as patch:
+        patch.setattr(sys, "stderr", stderr)
+        text = read_dashboard_message(directory).text
+    assert re.findall(r"#token=(\S+)", text) == (["secret"] if on_terminal else [])
+    assert ("`reknit dashboard`" in text) != on_terminal
 
 
 @pytest.mark.parametrize("name", ["empty", "empty/token"])
