@@ -194,6 +194,12 @@ class RunSummary:
             yield problem, "yellow"
         elif status.spec and has_checkpoint and self.outcome == "stopped":
             yield f"  the checkpoints are in {status.spec.checkpoint_dir}/{status.job}", ""
+        if self._lacks_final_weights():
+            problem = (
+                "  the script has left its training loop early, and reknit has not saved the final "
+                "weights; they exist only if the script has saved them itself"
+            )
+            yield problem, "yellow"
         if output := status.output:
             yield f"  the Trainer's output_dir is {output.directory} on node {output.node}", ""
             if output.best_checkpoint:
@@ -207,6 +213,11 @@ class RunSummary:
             yield f"  {describe_bad_node(node)}", "yellow"
         if warning := status.saving.non_finite_warning:
             yield f"  {warning}", "red"
+
+    def _lacks_final_weights(self) -> bool:
+        status = self.status
+        was_left = status.finished is not None and status.finished.left_loop_early
+        return was_left and status.final_weights_step is None
 
     def _restart_mode_lines(self) -> Iterator[Line]:
         # The console has already printed the root cause.

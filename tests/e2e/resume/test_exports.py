@@ -55,6 +55,7 @@ def test_final_weights_are_exported_after_a_break(sandbox: Sandbox, ranks: int) 
     shown = train(sandbox, ranks, "state_early_exit")
     assert "the weights of step 20, in which the loop was left, are saved" in shown
     assert "reknit checkpoints export" in shown
+    assert "has not saved the final weights" not in shown
     export = sandbox.call("checkpoints", "export", "saved", "--to=model.safetensors", "--rank=0")
     assert "at step 20" in export.shown
     weights = load_file(sandbox.directory / "model.safetensors")
@@ -62,7 +63,8 @@ def test_final_weights_are_exported_after_a_break(sandbox: Sandbox, ranks: int) 
 
 
 def test_earlier_step_must_be_named_if_the_final_weights_are_not_saved(sandbox: Sandbox) -> None:
-    train(sandbox, 1, "state_early_exit", LEAVE="os._exit", LEAVE_AT="20")
+    shown = train(sandbox, 1, "state_early_exit", LEAVE="os._exit", LEAVE_AT="20")
+    assert "reknit has not saved the final weights" in shown
     with pytest.raises(UsageError, match="left its training loop early") as refusal:
         reknit.load(sandbox.directory / "saved")
     assert reknit.load(refusal.value.hint.split()[-1])["step"] == 19

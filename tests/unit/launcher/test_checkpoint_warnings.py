@@ -174,6 +174,18 @@ def test_count_of_unsaved_steps_is_a_lower_bound_after_an_early_exit() -> None:
     assert any(expected in text for text in summary_lines(found, "completed", "SIGTERM"))
 
 
+@pytest.mark.parametrize(("was_left", "saved"), [(True, None), (True, 20), (False, None)])
+def test_summary_says_when_the_final_weights_are_not_saved(
+    was_left: bool, saved: int | None
+) -> None:
+    found = Status("j")
+    found.apply(JobSubmitted(run="r", script="t.py", mode="restart"), 0.0)
+    found.apply(JobFinished(run="r", outcome="completed", left_loop_early=was_left), 0.0)
+    found.final_weights_step = saved
+    text = str(summary_lines(found, "completed", ""))
+    assert ("has not saved the final weights" in text) == (was_left and saved is None)
+
+
 @pytest.mark.parametrize("mode", ["ring", "restart"])
 @pytest.mark.parametrize("saves", [(), (committed("a", 33),)])
 def test_drained_node_reports_no_unsaved_steps(mode: str, saves: tuple[Event, ...]) -> None:
