@@ -13,8 +13,9 @@ export REKNIT_NATS=${REKNIT_NATS:-${REKNIT_HOME:-$HOME/.local/state/reknit}/up/e
 export REKNIT_DATA_DIR=${REKNIT_DATA_DIR:-${TMPDIR:-/tmp}}
 # The other nodes may be queued for hours, so wait for them without a limit.
 export REKNIT_RDZV_CONF=${REKNIT_RDZV_CONF:-join_timeout=0}
-# With a shared run ID, a job that starts after the run has completed exits immediately.
-export REKNIT_RUN_ID=${REKNIT_RUN_ID:-slurm-$SLURM_JOB_NAME}
+# The tasks of an array share a run ID, so a task that starts after the run has completed exits
+# immediately. A new submission has another ID, and trains.
+export REKNIT_RUN_ID=${REKNIT_RUN_ID:-slurm-${SLURM_ARRAY_JOB_ID:-$SLURM_JOB_ID}}
 # Use a new node name after each requeue, so that the node is not quarantined for flapping.
 export REKNIT_NODE=slurm-$SLURM_JOB_ID-${SLURM_RESTART_COUNT:-0}
 

@@ -92,6 +92,19 @@ def test_nodes_leave_gracefully_at_a_time_limit_a_preemption_and_a_cancellation(
     assert_matches_baseline(notes, tmp_path)
 
 
+def test_late_task_of_an_array_exits_and_a_new_submission_trains(slurm: Slurm) -> None:
+    starts = slurm.directory / "starts"
+    (slurm.directory / "note.py").write_text(f"print('start', file=open('{starts}', 'a'))")
+    slurm("reknit", "up", "--host", ADDRESS)
+    for count, tasks in enumerate(("1-2%1", "1"), start=1):
+        slurm(
+            "sbatch", "-Jt", f"--array={tasks}", FILES / "elastic.sbatch", "--nnodes=1", "note.py"
+        )
+        until(lambda: not slurm("squeue", "-h"), "the job has finished", 240, 0.5)
+        assert set(slurm.states("t")) == {"COMPLETED"}
+        assert starts.read_text().split() == ["start"] * count
+
+
 def test_job_array_resumes_exactly_when_a_node_is_preempted(slurm: Slurm) -> None:
     steps = slurm.directory / "steps"
     slurm("mkdir", steps)
