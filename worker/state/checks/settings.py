@@ -216,6 +216,17 @@ def _is_size(name: str) -> bool:
     return name.startswith(f"{LIMIT}.") or name.endswith("batch_size")
 
 
+def undeclared_accelerator(items: Items) -> UsageError | None:
+    """Return the error for a prepared optimizer whose ``Accelerator`` is not declared."""
+    if not items.lacks_accelerator():
+        return None
+    return UsageError(
+        "the State has an optimizer of Accelerate but not the Accelerator, so a restart would lose "
+        "the accumulation counter, the gradient scaler and the epochs of the loaders",
+        hint=f"declare it, as in State(..., accelerator=accelerator); {CONTINUE_HINT}",
+    )
+
+
 def undeclared_scheduler(items: Items) -> UsageError | None:
     """Return the error for an optimizer that has schedulers, none of which is declared."""
     values = items.values

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import gc
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import islice, takewhile
 from typing import Any, TypedDict
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import numpy as np
 import torch
@@ -40,6 +41,7 @@ from .loaders import (
 )
 
 _PROGRESS_SECONDS = 10.0
+_OUTSIDE = " outside"  # Ends the key of workers that no loop uses.
 _AMBIGUOUS = (
     "two loaders with persistent workers have the same dataset type, length, batch size and "
     "number of workers, so a resume in another loop cannot tell them apart; set "
@@ -312,6 +314,38 @@ class WorkerLoaders:
         # Deleted loaders count too, since a restart cannot distinguish one from its replacement.
         self._num_loaders: collections.Counter[str] = collections.Counter()
         self._saved_keys = set(idle)
+        self._watched: WeakSet[DataLoader[Any]] = WeakSet()
+
+    def watch_unstarted_loaders(self) -> None:
+        """Find the loaders whose persistent workers a script's training may start on its own.
+
+        Such a loader, typically for validation, draws a seed only in its first epoch. A loader that
+        the script creates later is created again after a restart, and draws its seed either way.
+        """
+        self._watched = WeakSet(
+            one
+            for one in gc.get_objects()
+            if issubclass(type(one), DataLoader)
+            and type(one).__iter__ is DataLoader.__iter__
+            and vars(one).get("persistent_workers")
+            and not LOADER_ITERATOR.problem()
+            and persistent_iterator(one) is None
+        )
+
+    def restart_watched_loaders(self) -> None:
+        """Start the watched workers that were running, so that their next epoch draws no seed."""
+        was_running = [key for key in self._unclaimed if key.endswith(_OUTSIDE)]
+        for loader in self._watched if was_running else ():
+            key = _key(loader)
+            is_missing = key + _OUTSIDE in was_running and persistent_iterator(loader) is None
+            if is_missing and key not in self._unclaimed:  # A loop restores the latter's workers.
+                generator = loader.generator or torch.default_generator
+                before = generator.get_state()
+                with random_state.preserved(None):
+                    iter(loader)
+                generator.set_state(before)
+        for key in was_running:
+            del self._unclaimed[key]
 
     def start_epoch(
         self,
@@ -361,9 +395,7 @@ class WorkerLoaders:
     def _start_persistent_workers(
         self, loader: DataLoader[Any], saved: LoaderState | None, observe: Observe | None, name: str
     ) -> LoaderIterator:
-        data = loader.dataset
-        key = f"{type(data).__qualname__} {length(data)} {loader.batch_size} {loader.num_workers}"
-        key += name
+        key = _key(loader) + name
         if self._num_loaders[key] and key in self._saved_keys:
             self._warn(loader, _AMBIGUOUS)  # A resume could give it the earlier loader's state.
         self._num_loaders[key] += 1
@@ -394,7 +426,15 @@ class WorkerLoaders:
                 iterator.finish_epoch()
             states[record.key] = iterator.next_epoch_state()
         self._saved_keys.update(states)
+        for loader in self._watched:
+            if not isinstance(persistent_iterator(loader), LoaderIterator | None):
+                states[_key(loader) + _OUTSIDE] = fresh_state(loader, 0)
         return states
+
+
+def _key(loader: DataLoader[Any]) -> str:
+    data = loader.dataset
+    return f"{type(data).__qualname__} {length(data)} {loader.batch_size} {loader.num_workers}"
 
 
 class PrefetchState(TypedDict):

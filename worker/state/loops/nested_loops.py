@@ -25,6 +25,7 @@ from reknit.worker.state.checks.settings import (
     raised_limits,
     read_settings,
     refuse_edits,
+    undeclared_accelerator,
     undeclared_scheduler,
 )
 from reknit.worker.state.checks.verdict import Condition
@@ -111,12 +112,6 @@ class Loops:
             self._group.report(
                 "warning: State has a trainable model but no optimizer, whose state would be lost"
             )
-        if items.lacks_accelerator():
-            self._group.report(
-                "warning: State has an optimizer of Accelerate but not the Accelerator, so the "
-                "accumulation counter, the gradient scaler and the epochs of the loaders would "
-                "be lost; add accelerator=accelerator"
-            )
         session = self.session
         self.context.items = items
         self.context.device = items.device()
@@ -184,7 +179,9 @@ class Loops:
             is_loader = isinstance(iterable, DataLoader)
             batch_size = getattr(iterable, "batch_size", None) if is_loader else None
             self.check_settings({LIMIT: {"stop": limit}, "batch_size": batch_size})
-            if error := undeclared_scheduler(self.context.items):
+            self.context.workers.watch_unstarted_loaders()
+            items = self.context.items
+            if error := undeclared_accelerator(items) or undeclared_scheduler(items):
                 if self.session.resume_check.stops_job:
                     raise error
                 self._group.report_once(f"warning: {error}")

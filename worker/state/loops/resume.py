@@ -348,6 +348,7 @@ class LoopResume:
         # epoch start at the saved position too.
         names = self._names - iterated[-1] if saves_position(innermost.iterable) else self._names
 
+        self._context.workers.restart_watched_loaders()
         if not session.bucket_orders.restore(self.values["buckets"], early=False):
             session.resume_check.note_caveat("DDP may round the gradients differently")
         self._restorer.restore(names, is_true_on_all=group.is_true_on_all)

@@ -127,6 +127,22 @@ def test_undeclared_scheduler_is_refused_before_the_first_step(kind: type) -> No
         assert start(model=model, optimizer=optimizer, schedule=declared) == [0, 1]
 
 
+@pytest.mark.slow
+def test_undeclared_accelerator_is_refused_before_the_first_step() -> None:
+    accelerator = pytest.importorskip("accelerate").Accelerator(cpu=True)
+    model = torch.nn.Linear(1, 1)
+    plain = torch.optim.SGD(model.parameters(), 0.1)
+    optimizer = accelerator.prepare(plain)
+    try:
+        with pytest.raises(UsageError, match="but not the Accelerator"):
+            start(model=model, optimizer=optimizer)
+        assert start("alert", model=model, optimizer=optimizer) == [0, 1]
+        assert start(model=model, optimizer=optimizer, accelerator=accelerator) == [0, 1]
+        assert start(model=model, optimizer=plain) == [0, 1]
+    finally:
+        accelerator.state._reset_state(reset_partial_state=True)
+
+
 def test_initial_rate_without_a_scheduler_is_accepted() -> None:
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD([{"params": model.parameters(), "initial_lr": 0.1}], 0.1)

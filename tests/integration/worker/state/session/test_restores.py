@@ -50,6 +50,45 @@ def test_random_numbers_of_loader_workers_continue(is_persistent: bool) -> None:
     assert train(reknit.State(snapshot_every=5).loop) == expected[5:]
 
 
+@pytest.mark.parametrize(
+    ("variant", "stops"),
+    [
+        ("kept", [5, 4]),
+        ("kept", [2]),  # Its workers have not started yet.
+        pytest.param("shared generator", [5], marks=pytest.mark.slow),
+        pytest.param("new in each epoch", [5], marks=pytest.mark.slow),
+    ],
+)
+def test_persistent_evaluation_workers_do_not_shift_the_random_numbers(
+    variant: str, stops: list[int]
+) -> None:
+    def train(loop: Any, stop: int | None = None) -> list[tuple[int, float]]:
+        generator = torch.Generator().manual_seed(0) if variant == "shared generator" else None
+        options = {"shuffle": True, "generator": generator}
+        loader = DataLoader(range(3), **options)
+        validation = DataLoader(range(2), num_workers=1, persistent_workers=True, **options)
+        draws = []
+        for _ in loop(range(4)):
+            for batch in loop(loader):
+                draws.append((int(batch), float(torch.rand(()))))
+                if len(draws) == stop:
+                    return draws
+            if variant == "new in each epoch":
+                validation = DataLoader(range(2), num_workers=1, persistent_workers=True)
+            assert len(list(validation)) == 2
+        return draws
+
+    torch.manual_seed(0)
+    expected = train(iter)
+    job = LocalJob()
+    for stop in [*stops, None]:
+        start_attempt(job)
+        draws = train(reknit.State(snapshot_every=1).loop, stop)
+
+    # Each resume repeats the step that was interrupted.
+    assert draws == expected[sum(stops) - len(stops) :]
+
+
 def test_prepared_loader_continues_its_epoch_when_the_dataset_has_grown() -> None:
     prepared = pytest.importorskip("accelerate.data_loader").DataLoaderShard
     job = LocalJob()
