@@ -43,7 +43,7 @@ def test_resume_applies_the_rate_and_refuses_the_weight_decay(
     refused = run_source(*edited, "0.02", code=1, RECIPE=code).shown
     assert "weight_decay = 0.01, but the script now starts it with 0.02" in refused, refused
     shown = run_source(*edited, "0.01", RECIPE=code).shown
-    assert "that run had a different" in shown, shown
+    assert "that run had a different" in refused, refused
     assert "the code in train.py has changed" in shown, shown
     assert "starts it with 0.3, and continues with that value" in shown, shown
     rates = {int(step): float(rate) for step, rate in re.findall(r"RATE (\d+) (\S+) 0.01", shown)}

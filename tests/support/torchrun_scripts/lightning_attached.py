@@ -51,13 +51,14 @@ def interrupted_save(checkpoint, path, save=importlib.import_module("lightning.f
         reach(point, together=False)
 
 
-class Faults(L.Callback):
-    has_started = False
+first_batch = []  # Of this process. A resume would restore an attribute of the callback.
 
+
+class Faults(L.Callback):
     def on_train_batch_start(self, trainer, module, batch, batch_idx):
-        if not self.has_started:
+        if not first_batch:
+            first_batch.append(batch_idx)
             record("starts", f"{trainer.current_epoch}:{batch_idx}")
-        self.has_started = True
         reach(f"{trainer.current_epoch}:{batch_idx}")
 
     def on_validation_batch_end(self, trainer, *_):
