@@ -12,10 +12,10 @@ SOURCE = script_source("collecting_trainers")
 MODULES = {"transformers": "transformers.trainer", "lightning": "lightning"}
 
 
-def run(sandbox: Sandbox, framework: str, **variables: str) -> str:
+def run(sandbox: Sandbox, framework: str, code: int = 0, **variables: str) -> str:
     launcher = reknit_run(2, "--attach", "--snapshot-every=4", "--max-restarts=3")
     variables |= preloading(MODULES[framework])
-    return run_source(sandbox, launcher, SOURCE, "out", framework, **variables).shown
+    return run_source(sandbox, launcher, SOURCE, "out", framework, code=code, **variables).shown
 
 
 @pytest.mark.parametrize("framework", MODULES)
@@ -32,8 +32,8 @@ def test_collected_values_equal_those_under_torchrun(
         assert (sandbox.directory / file).read_text() == (reference / file).read_text()
 
 
-def test_resume_names_values_that_cannot_be_saved(sandbox: Sandbox) -> None:
-    shown = run(sandbox, "lightning", KILL_AT="10", OBJECTS="1")
+def test_resume_stops_without_values_that_cannot_be_saved(sandbox: Sandbox) -> None:
+    shown = run(sandbox, "lightning", code=1, KILL_AT="10", OBJECTS="1")
     assert "model.bank.store" in shown, shown
     assert "model.losses" not in shown, shown
     assert "resume verified" not in shown, shown

@@ -201,7 +201,7 @@ class LoopResume:
         with loop.order.comparing(values["order"], old.started) if compares else nullcontext():
             loop.open(source, position, workers, prefetching)
         loop.order.watch()
-        if checks_data and old.consumed and not loop.loader_iterator:
+        if checks_data and old.consumed and loop.loader_iterator is None:
             self._check_timing(loop)
         return source
 
