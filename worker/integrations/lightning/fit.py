@@ -448,7 +448,8 @@ class Fit:
         elif reuses_iterator and not _compat.prefetched_batches(fetcher):
             # Hooks have run since `_setup_data` created the iterator. They may have drawn from the
             # generators that the sampler is about to use.
-            self._loops.mark_first_batch()
+            [loader] = _compat.training_loaders(trainer)
+            self._loops.mark_first_batch(has_drawn_order=_shuffles_when_opened(loader))
 
     def _continue_at_saved_batch(self, fetcher: Any) -> None:
         trainer, saved = self._trainer, self._state.saved

@@ -176,10 +176,11 @@ class TrainerLoops:
         self._attributes.reach("epoch")
         self._loops.mark_iteration(self._epochs)
 
-    def mark_first_batch(self) -> None:
+    def mark_first_batch(self, *, has_drawn_order: bool) -> None:
         """Record the generators for the sampler, if hooks have run since :meth:`open_batches`."""
         assert self._batches
-        self._attributes.reach("open")
+        if not has_drawn_order:  # Otherwise, the sampler has not seen what the hooks have changed.
+            self._attributes.reach("open")
         self._batches.frame.at_first_item = random_state.capture(self._loops.context.device)
 
     def open_batches(
