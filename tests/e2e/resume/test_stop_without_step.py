@@ -148,9 +148,8 @@ def test_reknit_stop_returns_once_the_snapshot_is_saved_during_the_setup_of_a_re
     assert SAVED in node.shown
 
 
-def test_break_saves_the_latest_snapshot(sandbox: Sandbox) -> None:
+def test_break_saves_the_latest_snapshot_and_the_final_weights(sandbox: Sandbox) -> None:
     job = run(sandbox, launcher(sandbox, 2), SCRIPT, "", BREAK="1", **WITH_TORCH)
-    [saved] = saved_checkpoints(sandbox.directory / "saved", JOB)
-    assert saved.step == 8
-    assert "may be older than the final weights" in job.shown
-    assert "latest checkpoint at step 8" in job.shown
+    saved = saved_checkpoints(sandbox.directory / "saved", JOB)
+    assert sorted(checkpoint.step for checkpoint in saved) == [8, 10]
+    assert "not saved" not in job.shown, job.shown
