@@ -107,7 +107,7 @@ def temporary_state_directory() -> Iterator[Path]:
 
     with tempfile.TemporaryDirectory(prefix="reknit-demo-") as directory:
         # Results are bitwise identical only with the same number of threads.
-        os.environ.update(REKNIT_HOME=directory, OMP_NUM_THREADS="1")
+        os.environ.update(REKNIT_HOME=directory, TMPDIR=directory, OMP_NUM_THREADS="1")
         yield Path(directory)
 
 
