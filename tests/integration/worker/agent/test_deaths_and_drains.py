@@ -106,9 +106,9 @@ def test_script_without_session_ignores_sighup_and_exits_on_first_sigterm(make_a
     agent = make_agent(FOREVER, grace=TIMEOUT).submit().start()
     agent.wait_for_output("runs")
     pid = agent.started().pid
-    agent.signal(signal.SIGHUP)
     os.kill(pid, signal.SIGHUP)
     os.kill(pid, signal.SIGINT)
+    agent.signal(signal.SIGHUP)  # This is last, because the agent then ends its worker.
     agent.publish(JobStopRequested(reason="enough"))
     assert agent.wait() == 0
     exited = agent.event(WorkerExited)
