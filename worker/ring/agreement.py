@@ -15,7 +15,7 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from reknit._utils.errors import ReknitError
+from reknit._utils.errors import ReknitError, UsageError
 from reknit.events import Member, Range
 from reknit.job.sampling.micro_batch_assignment import covers, split
 from reknit.job.sampling.stream_position import LaneNote
@@ -157,6 +157,7 @@ class Digests(NamedTuple):
     layout: int = 0  # Of the buffer that is summed.
     base: int = 0  # Of the frozen base. `weights` covers it too, but only if it was computed.
     spread: int = 0  # One byte for each of a few parts that cover all weights. A flip changes one.
+    objects: tuple[tuple[str, int], ...] = ()  # By name. See `hash_shared_objects`.
 
 
 class SlotNote(NamedTuple):
@@ -492,6 +493,7 @@ def outvoted(reports: Sequence[Report]) -> dict[str, Mismatch]:
 
     Raises:
         Diverged: If the states differ, and there is no majority.
+        UsageError: If another declared object differs between the oldest workers.
     """
     digests = {report.worker: report.digests for report in reports if report.digests is not None}
     if len(digests) < len(reports):
@@ -521,14 +523,46 @@ def outvoted(reports: Sequence[Report]) -> dict[str, Mismatch]:
     try:
         expected, by_seniority = _prevailing("states", states, reports)
     except Diverged:
-        if reports[0].activity == "end":
-            return mismatches  # The final weights are valid even so.
-        raise
+        if reports[0].activity != "end":
+            raise
+        states = {}  # The final weights are valid even so.
     for worker, state in states.items():
         if state != expected:
             mismatches[worker] = Mismatch(
                 "state", state, expected, "script" if by_seniority else "majority"
             )
+    return mismatches | _with_other_objects([r for r in reports if r.worker not in mismatches])
+
+
+def _with_other_objects(reports: Sequence[Report]) -> dict[str, Mismatch]:
+    """Return the newcomers whose other declared objects differ from those of the oldest workers.
+
+    A majority proves nothing: if only the main process updates an average, it alone is right.
+    """
+    # After a `break`, the remaining workers have run the first lines of a further step.
+    voters = [each for each in reports if each.worker in each.position.ended_by]
+    voters = voters or [each for each in reports if not each.position.ended_by]
+    if not voters:
+        return {}
+    hashes = {each.worker: dict(each.digests.objects) for each in voters if each.digests}
+    oldest = min(voters, key=lambda voter: voter.entry_step)
+    mismatches = {}
+    for voter in voters:
+        own, expected = hashes[voter.worker], hashes[oldest.worker]
+        if own == expected:
+            continue
+        name, _ = min(own.items() ^ expected.items())
+        if voter.entry_step == oldest.entry_step:
+            raise UsageError(
+                f"{name} of the State differs between {oldest.worker} and {voter.worker} after "
+                f"{oldest.position.step} steps, so the result would depend on the worker",
+                hint=f"update {name} on all workers, outside the loop over the micro-batches, and "
+                "only from shared values such as step.loss; if the script already does so, a "
+                "worker's memory is faulty; the same command resumes the run",
+            )
+        mismatches[voter.worker] = Mismatch(
+            "state", own.get(name, 0), expected.get(name, 0), "script"
+        )
     return mismatches
 
 

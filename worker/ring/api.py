@@ -292,6 +292,7 @@ class Ring:
                 hint="assign it before ring.steps: state.model = model",
             )
 
+        session.tracked.is_compared = self._loop_class is StepLoop
         loop = self._loop_class(
             session.job,
             session.tracked,

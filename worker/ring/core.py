@@ -376,11 +376,12 @@ class RingCore:
         nonfinite = self.gradients.finish()
         weights, sketch, spread = self.replica.weights_digest() if verifies else (0, 0, 0)
         optimizer = self.replica.optimizer_digest() if verifies and with_optimizer else 0
+        objects = self.replica.object_digests() if verifies and with_optimizer else ()
         base = self.replica.base_digest() if verifies and with_base else 0
         if self.replica.flipped and self.membership.repeats_flip(self.position):
             self.replica.accept_flip()  # It has recurred after a rollback, so it is no accident.
         return Digests(
-            weights ^ base, sketch, optimizer, self.gradients.shape.digest, base, spread
+            weights ^ base, sketch, optimizer, self.gradients.shape.digest, base, spread, objects
         ), nonfinite
 
     def _propose(self) -> Commit | None:

@@ -51,6 +51,7 @@ from reknit.worker.state.tensors.tensor_bytes import (
 )
 
 from .agreement import Position
+from .shared_objects import hash_shared_objects
 from .tracked import ACCUMULATION_KEY, Contents, Tracked
 
 if TYPE_CHECKING:
@@ -218,6 +219,11 @@ class Replica:
         with preserve_rng():  # A `state_dict()` may draw numbers.
             contents = Contents(self.tracked.optimizers())
         return 0 if contents.problems else _digest(contents.tensors, {})
+
+    def object_digests(self) -> tuple[tuple[str, int], ...]:
+        """Return the names and hashes of the other objects that must be equal on all workers."""
+        tracked = self.tracked
+        return tuple(sorted(hash_shared_objects(tracked).items())) if tracked.is_compared else ()
 
     def state_digest(self, *, only_trained: bool = False) -> int:
         """Return a nonzero hash of all that is declared and can be serialized, except caches.

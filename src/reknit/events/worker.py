@@ -307,7 +307,7 @@ class WorkerDiverged(Event, frozen=True, tag="worker.diverged"):
     step: int
     # The kind of value in which this worker differs from the other workers.
     # * `weights`: the weights with which the step was computed.
-    # * `state`: the optimizers' state, at a checkpoint or after the last step.
+    # * `state`: the optimizers or other declared objects, at a checkpoint or after the last step.
     # * `data`: the samples at the same dataset indices.
     # * `gradient`: the gradient for the same samples and weights.
     quantity: Literal["weights", "state", "data", "gradient"] = msgspec.field(name="what")

@@ -160,6 +160,9 @@ class Replica:
     def optimizer_digest(self) -> int:
         return digest(self._worker.state[1].tobytes())
 
+    def object_digests(self) -> tuple[tuple[str, int], ...]:
+        return ()
+
     def state_digest(self) -> int:
         return digest(self._worker.state.tobytes(), self._worker.counter)
 
