@@ -51,6 +51,7 @@ from .replica import Replica
 from .saving import Saving
 from .script_checks import ScriptChecks
 from .step import SlotRecorder, Step
+from .structure import Structure
 from .timeline import StepTimeline
 from .tracked import Tracked
 from .transports import Transport
@@ -102,6 +103,7 @@ class StepLoop:
         self._is_closed = False
         self._writes: dict[str, int] = {}  # How many files were saved at the latest point.
         self._recorded_order: tuple[int, int] | None = None
+        self._structure: Structure | None = None
         self._listener: Listener | None = None
         self.file_server: FileServer | None = None
 
@@ -270,9 +272,19 @@ class StepLoop:
 
     def _check_checkpoints(self) -> None:
         """Fail now instead of training steps that no checkpoint could keep."""
-        # A `state_dict()` may fail before the first step.
         context = self._job.context
-        if self.current is None or not (context.checkpoint_dir and context.checkpoints):
+        if not (context.checkpoint_dir and context.checkpoints):
+            return
+        self._structure = self._structure or Structure(self.tracked)
+        if change := self._structure.find_change():
+            raise UsageError(
+                f"{change} in step {self.core.position.step - 1}, so neither a joining worker nor "
+                "a resumed run could load the state",
+                hint="to continue this run, add --no-checkpoints; in a new run, create and "
+                "parametrize all layers before the training, and to prune later, call "
+                "torch.nn.utils.prune.identity there (see docs/how-to/ring-recipes.md)",
+            )
+        if self.current is None:  # A `state_dict()` may fail before the first step.
             return
         if self.checks.has_unsavable_item or self.tracked.unresumable_reason:
             try:

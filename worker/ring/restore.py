@@ -13,7 +13,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from torch.optim.lr_scheduler import LambdaLR, LRScheduler
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from reknit._utils import log, msgpack_codec
 from reknit._utils.errors import (
@@ -50,6 +50,8 @@ from reknit.worker.state.snapshots.memory import SnapshotFile
 from reknit.worker.state.snapshots.parts import Part, PartCopy, position_in, restore_order
 from reknit.worker.state.snapshots.protocol import read_header
 from reknit.worker.state.snapshots.saved import MemorySource, SavedState
+
+from .tracked import Contents
 
 if TYPE_CHECKING:
     from .data.batches import Batches
@@ -157,7 +159,8 @@ class SavedStates:
             if opened and (step := self._resume_step(opened[0])) >= preloaded_steps:
                 manifest, state = opened
                 self._through_outages(lambda: self._replica.load(state))
-                self._warn_about_changes(manifest, step)
+                self._check_schedulers(manifest, step)
+                self._warn_about_rounding(manifest)
                 position, _ = msgpack_codec.unpack(state.description.position)
                 event = resume(
                     step,
@@ -273,7 +276,7 @@ class SavedStates:
             )
         return step
 
-    def _warn_about_changes(self, manifest: Manifest, step: int) -> None:
+    def _warn_about_rounding(self, manifest: Manifest) -> None:
         saved, current = manifest.terms, self._job.terms
         assert saved
         assert current
@@ -291,23 +294,32 @@ class SavedStates:
                 f"this run uses {current.gradient_dtype}. To continue with bitwise "
                 f"identical results, pass --gradient-dtype {saved.gradient_dtype}",
             )
-        objects = self._replica.tracked.non_modules
-        names = [
-            name
-            for name, value in objects.items()
-            # The function of a `LambdaLR` is not saved, so its schedule is that of this run.
-            if isinstance(value, LRScheduler) and not isinstance(value, LambdaLR)
-        ]
-        saved_total, total = schedule_of(saved).steps, self._batches.schedule.steps
-        if names and (manifest.step, saved_total) != (step, total):
-            warn_once(
-                "outdated schedule",
-                f"warning: the checkpoint was saved at step {manifest.step} of {saved_total}, and "
-                f"this run resumes at step {step} of {total}. load_state_dict() "
-                "restored the saved position and settings (such as T_max or total_steps) of "
-                f"{', '.join(names)}, so the schedule does not adapt to this run. To use another "
-                f"schedule, compute the learning rate from step.index, or {NEW_RUN_HINT}",
+
+    def _check_schedulers(self, manifest: Manifest, step: int) -> None:
+        """Reject a scheduler that has counted steps of another size. `EditWatch` finds edits."""
+        assert manifest.terms
+        if manifest.step == step:
+            return
+        started_epochs = manifest.step // schedule_of(manifest.terms).steps_per_epoch + 1
+        for name, item in self._replica.tracked.non_modules.items():
+            if not isinstance(item, LRScheduler) or isinstance(item, ReduceLROnPlateau):
+                continue
+            # A `ChainedScheduler` has only the counters of its members.
+            values = Contents({name: item}).values
+            counts = [count for path, count in values.items() if path.endswith(".last_epoch")]
+            if not any(isinstance(count, int) and count > started_epochs for count in counts):
+                continue  # It counts epochs.
+            problem = (
+                f"the global batch size has changed, so step {manifest.step} of the checkpoint is "
+                f"step {step} of this run, but {name} would continue to count from the former"
             )
+            if self._context.on_resume_mismatch == "stop":
+                raise UsageError(
+                    f"{problem}; no state was lost",
+                    hint="restore the batch size, or add `--on-resume-mismatch alert` to `reknit "
+                    f"run` to keep that count, or {NEW_RUN_HINT}",
+                )
+            print_notice(f"warning: {problem}")
 
 
 def is_state_available(job: Job) -> bool:

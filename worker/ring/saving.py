@@ -305,12 +305,15 @@ class Saving:
         is_writer = self._writes_checkpoints and self._context.worker in writers
         if not is_writer or self.saved_steps == step:
             return None
+        is_first = self._context.worker == writers[0]
         writers = self._order_writers(writers)
         self.good_step = None
         self._drop_unconfirmed()  # The script has left its loop in the step that would confirm it.
         try:
             contents, common_size = self._capture(step, chain, generation, is_planned=True)
-        except StateError:  # `ScriptChecks` has warned that this run cannot have checkpoints.
+        except StateError:
+            if is_first:  # It reports the error, which all writers have.
+                raise
             return None
         pending = self._copy_share(contents, common_size, writers)
         if pending is not None:

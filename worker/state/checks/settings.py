@@ -13,6 +13,7 @@ import math
 import numbers
 import re
 import weakref
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -75,10 +76,25 @@ def _read_options(items: Items, *, in_training: bool) -> dict[str, str]:
             settings[f"{name}.{option}"] = str(by_group[0] if in_training and by_group else default)
             for number, value in enumerate(by_group):
                 settings[f"{name}.param_groups[{number}].{option}"] = str(value)
-        if isinstance(item, LRScheduler) and (in_training or getattr(item, "last_epoch", 1) == 0):
-            # The lists hold the rates, which the optimizer's options already cover.
-            options = {key: value for key, value in vars(item).items() if type(value) is not list}
-            settings.update(_flatten(name, options))
+        if isinstance(item, LRScheduler):
+            settings.update(_read_schedule(name, item, in_training=in_training))
+    return settings
+
+
+def _read_schedule(name: str, scheduler: LRScheduler, *, in_training: bool) -> dict[str, str]:
+    """Return the options of a scheduler, and of those that it chains."""
+    settings = {}
+    has_options = in_training or getattr(scheduler, "last_epoch", 1) in (-1, 0)
+    for key, value in vars(scheduler).items():
+        if key.endswith("milestones") and isinstance(value, Counter | list):
+            if has_options:
+                settings[f"{name}.milestones"] = str(list(value))
+        elif isinstance(value, list | tuple) and value and isinstance(value[0], LRScheduler):
+            for number, member in enumerate(value):
+                settings |= _read_schedule(f"{name}[{number}]", member, in_training=in_training)
+        # The other lists hold the rates, which the optimizer's options already cover.
+        elif has_options and type(value) is not list:
+            settings.update(_flatten(f"{name}.{key}", value, _MAX_DEPTH - 1))
     return settings
 
 

@@ -175,7 +175,9 @@ def test_run_resumes_with_more_epochs_and_a_different_batch_size(sandbox: Sandbo
     sandbox.call(*run, "train.py", "2", "10")
     run = (*run, "--resume", "latest", "--nproc-per-node", "2")
     refused = sandbox.call(*run, "train.py", "4", "5", code=1)
-    assert "cosine.T_max = 12, but the script now starts it with 48" in refused.shown
+    assert "step 12 of the checkpoint is step 24 of this run, but cosine" in refused.shown
+    refused = sandbox.call(*run, "train.py", "4", "10", code=1)
+    assert "cosine.T_max = 12, but the script now starts it with 24" in refused.shown
     resumed = sandbox.call(*run, "--on-resume-mismatch=alert", "train.py", "4", "5")
     # Two epochs are 24 steps of the new size. The scheduler keeps its saved length, and a warning
     # names it.

@@ -662,7 +662,8 @@ def test_snapshot_remains_when_the_state_becomes_unserializable(ring: Ring) -> N
     ring.run(2)
     a.optimizer.param_groups[0]["rates"] = (rate for rate in (0.1, 0.2))
     ring.run(2)
-    assert ring.finish() == [None]
+    (error,) = ring.finish()
+    assert "rates is a generator" in error
     ring.assert_resumes(1)
 
 
