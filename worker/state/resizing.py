@@ -507,6 +507,7 @@ class BatchWatcher:
         self._resume_check = resume_check
         self.meter = BatchMeter(group.size)
         self._saved_world_size = group.size
+        self._resumed_step = 0
         self._counted_step: int | None = None
         self._is_resumed_epoch = False
         self._steps_at_epoch_end = False  # Whether any epoch has ended with a shortened update.
@@ -521,6 +522,7 @@ class BatchWatcher:
     def resume(self, saved: SavedState, measured: SavedBatches) -> None:
         """Continue from a saved state and its :meth:`state_dict`."""
         self._saved_world_size = saved.world_size
+        self._resumed_step = saved.step
         self._steps_at_epoch_end = measured.get("steps_at_epoch_end", False)
         if update := measured.get("update"):
             batch = declared_batch()
@@ -588,11 +590,14 @@ class BatchWatcher:
                     f"the resize changed the global batch size from {before} to {after}; "
                     "reknit.accumulation_steps() can keep it constant"
                 )
-            case ShortUpdate(iterations, expected, can_discard=False):
-                self._resume_check.note_caveat(
+            case ShortUpdate(iterations, expected, can_discard=False) if (
+                self._resume_check.saved_step > self._resumed_step
+            ):
+                self._resume_check.report_difference(
                     f"the first optimizer step after the resize had only {iterations} of "
-                    f"{expected} micro-batches",
-                    f"It remains in the weights; {_COUNTER_HINT}.",
+                    f"{expected} micro-batches, and the states after step {self._resumed_step} "
+                    f"contain it; {_COUNTER_HINT}, and pass --rollback-to with an earlier "
+                    "checkpoint"
                 )
             case ShortUpdate(iterations, expected):
                 reason = (

@@ -67,6 +67,38 @@ def test_resize_keeps_the_samples_of_each_optimizer_step(job: ForkedJob) -> None
     assert list(usable_sizes(before).values()) == [(1, 2, 4)]
 
 
+@pytest.mark.parametrize(
+    ("lengths", "code"),
+    [
+        pytest.param([4, 4, 4], 0, id="complete"),
+        pytest.param([2, 9, 9], 1, id="short and saved"),
+    ],
+)
+def test_short_first_update_after_a_resize_stops_the_job_if_it_is_saved(
+    job: ForkedJob, lengths: list[int], code: int
+) -> None:
+    """The saved size accumulates two batches, so saving is suspended for at most five."""
+
+    def script(rank: Rank) -> None:
+        weight = torch.nn.Parameter(torch.zeros(1))
+        optimizer = torch.optim.SGD([weight], lr=1.0)
+        state = reknit.State(weight=weight, optimizer=optimizer, snapshot_every=1)
+        updates = set(itertools.accumulate([2] * 4 if rank.size == 2 else lengths))
+        for count, _ in enumerate(state.loop(range(32)), 1):
+            if count == 9 and is_first(rank):
+                rank.crash()
+            weight.grad = torch.ones(1)
+            if count in updates:
+                optimizer.step()
+                optimizer.zero_grad()
+
+    job.run(script, "aa")
+    attempt = job.run(script, "a")
+
+    assert attempt.exit_codes == [code]
+    assert ("had only 2 of 9 micro-batches" in attempt.output) == bool(code)
+
+
 def test_ranks_at_an_unusable_size_wait_to_be_killed(job: ForkedJob) -> None:
     def script(rank: Rank) -> None:
         stage = torch.nn.Linear(1, 1)
