@@ -162,7 +162,7 @@ class ResumeTest(msgspec.Struct, frozen=True):
     step: int
     # Whether that step follows the first epoch.
     is_later_epoch: bool
-    # The digests by step: first the original ones, then a replay's.
+    # The digests by step: first the original ones, then those of each replay.
     traces: list[dict[int, tuple[int, ...]]] = []
     # The digests of some samples in that replay's process, if its batches have differed.
     samples: dict[str, int] = {}

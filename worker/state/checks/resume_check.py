@@ -60,6 +60,10 @@ _log = log.get("state")
 
 # The steps that a resume test repeats. Code that runs every ten steps runs at least twice in them.
 _TESTED_STEPS = 24
+# The equal replays after which a difference stops the job. With only two of them, an unseeded coin
+# flip would stop a healthy job in one of four resumes. With five, it does so in one of 32.
+_CONFIRMING_REPLAYS = 5
+_MAX_CONFIRMED_STEPS = 200  # The traces of all replays must fit into one message to the agent.
 _PREFIXES = {
     "verified": "resume verified",
     "differs": "warning: resume differs",
@@ -77,7 +81,7 @@ class ResumeCheck:
     replay differs, it restarts them once more, to find out whether the script is deterministic at
     all. The agents keep the traces and the plan of the tests between the attempts.
 
-    A difference after a real restart stops the job, so it is confirmed by such a second replay too.
+    A difference after a real restart stops the job, so it is confirmed by further replays too.
 
     Other components can report a finding on any rank at any time. One that follows the verdict
     replaces it if it is more serious.
@@ -291,8 +295,10 @@ class ResumeCheck:
         findings = self._judge(comparisons)
         # Unlike a reported difference, one in the digests may also occur without a restart.
         is_unconfirmed = Severity.GENERATOR <= findings[0].severity <= Severity.INPUT
-        if is_unconfirmed and self.stops_job and self._can_confirm and len(earlier) == 1:
-            self._confirm(earlier[0])
+        is_unconfirmed &= not any(comparison.has_other_samples for comparison in comparisons)
+        can_replay = self._can_confirm and not test and 0 < len(earlier) < _CONFIRMING_REPLAYS
+        if is_unconfirmed and self.stops_job and can_replay:
+            self._confirm(earlier)
         compared = max(comparison.compared for comparison in comparisons)
         self._publish(findings, compared, sends=self._group.rank == 0)
         if error := self._error():
@@ -372,14 +378,14 @@ class ResumeCheck:
 
     # The confirmation of a difference. All ranks make the same calls.
 
-    def _confirm(self, original: Trace) -> NoReturn:
+    def _confirm(self, earlier: list[Trace]) -> NoReturn:
         """Restart the ranks to replay the differing steps again."""
         is_same_start = self.saved_step == self._resumed_step
-        # Lost state depends on where a replay starts, so both replays must start at the same step.
+        # Lost state depends on where a replay starts, so all replays must start at the same step.
         steps = [step for step in self._current if is_same_start or step > self.saved_step]
-        traces: list[dict[int, tuple[int, ...]]] = [{step: original[step] for step in steps}]
-        if is_same_start:
-            traces.append(self._current)
+        del steps[:-_MAX_CONFIRMED_STEPS]  # A replay ends soon after its first difference.
+        executions = [*earlier, self._current] if is_same_start else earlier[:1]
+        traces = [{step: trace[step] for step in steps} for trace in executions]
         self._restart(
             ResumeTest(self.saved_step, self._is_later_epoch, traces, confirms=True),
             f"the steps after step {self.saved_step} differ from those before the restart; "

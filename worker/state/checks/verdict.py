@@ -107,20 +107,16 @@ class Comparison(msgspec.Struct, array_like=True):
     reported: list[Finding] = []  # The findings of other components.
 
     def add(
-        self,
-        step: int,
-        original: StepDigests,
-        replay: StepDigests,
-        second_replay: StepDigests | None = None,
+        self, step: int, original: StepDigests, replay: StepDigests, *further: StepDigests
     ) -> None:
-        """Compare the executions of the next step. A second replay identifies nondeterminism."""
+        """Compare the executions of the next step. Further replays identify nondeterminism."""
         self.compared += 1
         self.last_step = step
         for field in _FIELDS.keys() & StepDigests._fields:
             digest = getattr(replay, field)
             if digest != getattr(original, field):
                 self.differing.setdefault(field, step)
-            if second_replay and digest != getattr(second_replay, field):
+            if any(digest != getattr(other, field) for other in further):
                 self.unstable.add(field)
         if original.has_nan and not replay.has_nan:
             self.faulty_steps.add(step)

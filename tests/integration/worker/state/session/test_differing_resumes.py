@@ -6,6 +6,7 @@ import itertools
 import os
 import signal
 from collections.abc import Callable
+from functools import partial
 
 import numpy as np
 import pytest
@@ -15,9 +16,10 @@ from torch.utils.data import DataLoader
 import reknit
 from reknit.worker.process import agent_channel as channel
 from support.forked_job import Attempt, ForkedJob, Rank, stop_request
-from support.forked_training import steps_of, train, verdicts
+from support.forked_training import leave_loops, steps_of, train, verdicts
 
 FLAG = "--on-resume-mismatch alert"
+REPLAYS = 5
 Fault = Callable[[Rank], object]
 
 
@@ -66,7 +68,7 @@ def script(traits: str, fault: Fault | None = None, at: int = 4) -> Fault:
 
 def resume(job: ForkedJob, traits: str, nodes: str = "a", **settings: str) -> Attempt:
     """Run attempts as the agents would, until the ranks request no further replay."""
-    for _ in range(3):
+    for _ in range(REPLAYS + 1):
         attempt = job.run(script(traits), nodes, **settings)
         if attempt.exit_codes[0] != -signal.SIGKILL:
             return attempt
@@ -141,7 +143,30 @@ def test_difference_after_a_further_snapshot_is_replayed_from_there(
         run(rank, crashes=True)
 
     job.run(run_with_all_digests)
-    assert [job.run(run).exit_codes for _ in range(3)] == [[-signal.SIGKILL]] * 2 + [[code]]
+    restarts = 2 if is_random else REPLAYS
+    codes = [job.run(run).exit_codes for _ in range(restarts + 1)]
+    assert codes == [[-signal.SIGKILL]] * restarts + [[code]]
+
+
+@pytest.mark.parametrize("equal_replays", [2, pytest.param(REPLAYS - 1, marks=pytest.mark.slow)])
+def test_random_choice_that_is_equal_in_some_replays_does_not_stop_the_job(
+    job: ForkedJob, equal_replays: int
+) -> None:
+    def run_with_choice(rank: Rank, *, flips: bool, crashes: bool = False) -> None:
+        samples = Samples("unlabeled")
+        loader = DataLoader(
+            samples, 4, collate_fn=lambda rows: torch.cat(rows[:: -1 if flips else 1])
+        )
+        for step, _ in enumerate(reknit.State(snapshot_every=100).loop(loader), 1):
+            if step == 3 and crashes:
+                rank.crash()
+
+    job.run(partial(run_with_choice, flips=False, crashes=True))
+    for _ in range(equal_replays):
+        assert job.run(partial(run_with_choice, flips=True)).exit_codes == [-signal.SIGKILL]
+    attempt = job.run(partial(run_with_choice, flips=False))
+
+    assert (attempt.exit_codes, verdicts(attempt)) == ([0], ["nondeterministic"])
 
 
 def test_preempted_job_is_verified_by_one_further_step(job: ForkedJob) -> None:
@@ -181,3 +206,19 @@ def test_difference_that_is_reported_before_a_break_fails_the_job(job: ForkedJob
         rank.session.resume_check.report_difference("the best model is lost")
 
     assert FLAG in job.run(run).sent(channel.ResultChanged)[-1].error
+
+
+@pytest.mark.parametrize("differing_rank", [None, 0, 1])
+def test_final_weights_are_not_exported_if_the_resume_differs_on_any_rank(
+    job: ForkedJob, differing_rank: int | None
+) -> None:
+    def run(rank: Rank) -> None:
+        train({3: leave_loops})(rank)
+        if rank.number == differing_rank:
+            rank.session.resume_check.report_difference("the best model is lost")
+
+    attempt = job.run(run, "ab")
+
+    errors = [message.error for message in attempt.sent(channel.ResultChanged)]
+    assert job.checkpoint_steps == ([3] if differing_rank is None else [])
+    assert any(errors) == (differing_rank is not None)

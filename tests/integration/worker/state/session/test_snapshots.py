@@ -241,7 +241,8 @@ def test_undeclared_state_is_reported(job: ForkedJob) -> None:
         rank.state.model.bias.data += 1
 
     job.run(train({8: Rank.crash}))
-    job.run(train({7: change_weights}))  # The ranks restart to confirm the difference.
+    for _ in range(4):  # The ranks restart to confirm the difference.
+        job.run(train({7: change_weights}))
     attempt = job.run(train({7: change_weights}))
 
     assert (attempt.exit_codes, verdicts(attempt)) == ([1], ["differs"])
