@@ -207,15 +207,27 @@ def _format(value: object) -> str | None:
     return None
 
 
-def stateful_optimizers_of(parameters: Iterable[torch.Tensor]) -> list[torch.optim.Optimizer]:
-    """Search the process for the optimizers of these parameters, except SGD without momentum."""
-    trained = set(map(id, parameters))
+def empty_undeclared_optimizers(
+    values: Mapping[str, Any], parameters: Iterable[torch.Tensor]
+) -> list[Optimizer]:
+    """Search the process for optimizers of these parameters that need a state, but have none.
+
+    A parameter that is frozen or has a declared optimizer is ignored, because scripts create the
+    optimizers of their other phases in advance.
+    """
+    trained = {id(parameter) for parameter in parameters if parameter.requires_grad}
+    for item in values.values():
+        if isinstance(item, Optimizer):
+            trained.difference_update(map(id, parameters_of(item)))
+    if not trained:
+        return []
     return [
         value
         for value in gc.get_objects()
         # A subclass from another library may have no state, and `isinstance` runs a proxy's code.
         if issubclass(type(value), torch.optim.Optimizer)
         and type(value).__module__.startswith("torch.optim.")
+        and not getattr(value, "state", None)
         and any(
             group.get("momentum") or type(value) is not torch.optim.SGD
             for group in getattr(value, "param_groups", ())

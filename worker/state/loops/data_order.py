@@ -80,7 +80,7 @@ class Context:
         self.items = Items({})
         self.device: torch.device | None = None
         self.histories = Histories()
-        self.workers = WorkerLoaders({}, self.warn)
+        self.workers = WorkerLoaders({}, self.warn, self.report_difference)
         # The saved variables of idle loaders, until a loop starts with matching ones.
         self.unclaimed: list[SavedVariable] = []
         # A resume calls this before it loads the batch again that Accelerate had prefetched.
@@ -93,6 +93,10 @@ class Context:
         self.session.group.report_once(
             f"warning: a loop over a {type(iterable).__name__} may not resume exactly: {reason}"
         )
+
+    def report_difference(self, reason: str) -> None:
+        """Record that this resume is known to differ."""
+        self.session.resume_check.report_difference(reason)
 
     def warn_inexact(self, iterable: object, reason: str) -> None:
         """Warn about a problem that has affected this resume, and add it to the verdict."""

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import islice, takewhile
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 from weakref import WeakKeyDictionary, WeakSet
 
 import numpy as np
@@ -25,7 +25,6 @@ from torch.utils.data import DataLoader, get_worker_info
 
 from reknit._compat.torch_features import LOADER_ITERATOR
 from reknit._compat.torch_internals import persistent_iterator, set_persistent_iterator
-from reknit.worker.process.script_misuse import warn_once
 from reknit.worker.state.checks.step_digests import of_value
 from reknit.worker.state.items import random_state
 from reknit.worker.state.items.random_state import RandomState
@@ -49,6 +48,11 @@ _AMBIGUOUS = (
 )
 _UNTRACKED = (
     "its persistent workers are also used outside the loop; use a separate loader there, or set "
+    "persistent_workers=False"
+)
+_LOST_DRAWS = (
+    "a persistent worker of a DataLoader raised an exception while it loaded or prefetched a "
+    "batch, so its random state was not saved; fix the failing sample, or set "
     "persistent_workers=False"
 )
 
@@ -96,6 +100,7 @@ class LoaderState(TypedDict):
     workers: list[bytes | None]  # Each worker's generators, or `None` to keep the seed from torch.
     indices: list[Any]  # What the sampler has yielded since then, including prefetched batches.
     seed_source: bytes | None  # The generator that seeded the workers, if an earlier epoch did.
+    has_lost_draws: NotRequired[bool]  # Whether `workers` omits the draws of a failed batch.
 
 
 def fresh_state(loader: DataLoader[Any], index: int) -> LoaderState:
@@ -128,7 +133,8 @@ class LoaderIterator(Iterator[Any]):
         generator = loader.generator or torch.default_generator
         self.sampler = _RecordingSampler(index_sampler(loader), generator, saved["seed_source"])
         self._worker_states = list(saved["workers"])  # After the latest batch of each worker.
-        self._has_failed_batch = False  # Its unrecorded draws also affect all later epochs.
+        self._failed_workers: set[int] = set()  # Those whose latest batch has raised an exception.
+        self._draws: bool | None = None  # Whether loading changes the generators, once it is known.
         self._loader = with_sampler(
             loader,
             self.sampler,
@@ -160,21 +166,33 @@ class LoaderIterator(Iterator[Any]):
         try:
             received: Any = next(self.torch_iterator, END)
         except Exception:
-            self._has_failed_batch = True
+            worker = self.position % len(self._worker_states)
+            self._count_batch()
+            self._failed_workers.add(worker)
             raise
         if received is END:
             raise StopIteration
+        self._count_batch()
+        batch, worker, generators = received
+        if (previous := self._worker_states[worker]) is not None:
+            self._draws = self._draws or generators != previous
+        self._worker_states[worker] = generators
+        self._failed_workers.discard(worker)
+        return batch
+
+    def _count_batch(self) -> None:
         # A round is dropped only when a batch of the next one arrives, because an enclosing loop
         # repeats its iteration, and must be able to load the latest batch again.
         count = len(self._worker_states)
         if self.position == self._round["start"] + count:
             self._round["start"] = self.position
             self._round["workers"] = list(self._worker_states)
+            self._round["has_lost_draws"] = self._has_lost_draws()
             del self.sampler.round_indices[:count]
-        batch, worker, generators = received
-        self._worker_states[worker] = generators
         self.position += 1
-        return batch
+
+    def _has_lost_draws(self) -> bool:
+        return bool(self._failed_workers) and self._draws is not False
 
     def next_epoch(self, observe: Observe | None = None) -> None:
         """Start another epoch with the same persistent workers."""
@@ -190,14 +208,6 @@ class LoaderIterator(Iterator[Any]):
         for _ in range(self.position, requested):
             with suppress(Exception):  # A DataLoader also discards the errors of these batches.
                 next(self)
-        if self._has_failed_batch:
-            # Any rank prints this warning, because rank 0 may never load the failing sample.
-            warn_once(
-                "failed batch",
-                "warning: a loop over a DataLoader may not resume exactly: a persistent worker "
-                "raised an exception while it loaded or prefetched a batch, so its RNG state was "
-                "not recorded; fix the failing sample, or set persistent_workers=False",
-            )
 
     def state_dict(self) -> LoaderState:
         """Return the state at the start of the round that contains the latest batch."""
@@ -208,9 +218,12 @@ class LoaderIterator(Iterator[Any]):
 
     def next_epoch_state(self) -> LoaderState:
         """Return the state from which persistent workers start after :meth:`finish_epoch`."""
-        workers = list(self._worker_states)
         return LoaderState(
-            start=0, workers=workers, indices=[], seed_source=self.sampler.seed_source
+            start=0,
+            workers=list(self._worker_states),
+            indices=[],
+            seed_source=self.sampler.seed_source,
+            has_lost_draws=self._has_lost_draws(),
         )
 
 
@@ -306,9 +319,15 @@ class WorkerLoaders:
     size, its worker count, and its name if a Trainer has one for it.
     """
 
-    def __init__(self, idle: dict[str, LoaderState], warn: Callable[[object, str], None]) -> None:
+    def __init__(
+        self,
+        idle: dict[str, LoaderState],
+        warn: Callable[[object, str], None],
+        report_difference: Callable[[str], None],
+    ) -> None:
         self._unclaimed = idle  # The saved workers that no loop has used since the restart.
         self._warn = warn
+        self._report_difference = report_difference
         # The references are weak, because deleting a loader must stop its workers.
         self._running: WeakKeyDictionary[LoaderIterator, _PersistentWorkers] = WeakKeyDictionary()
         # Deleted loaders count too, since a restart cannot distinguish one from its replacement.
@@ -400,7 +419,10 @@ class WorkerLoaders:
             self._warn(loader, _AMBIGUOUS)  # A resume could give it the earlier loader's state.
         self._num_loaders[key] += 1
         idle = self._unclaimed.pop(key, None)
-        iterator = LoaderIterator(loader, saved or idle, observe)
+        state = saved or idle
+        if state and state.get("has_lost_draws"):
+            self._report_difference(_LOST_DRAWS)
+        iterator = LoaderIterator(loader, state, observe)
         record = self._running[iterator] = _PersistentWorkers(key)
 
         def next_epoch_outside() -> None:

@@ -9,6 +9,7 @@ from typing import Any, TypedDict
 
 import msgspec
 from torch import nn
+from torch.optim import Optimizer
 
 from reknit._compat.torch_features import RNG_TRACKER
 from reknit._compat.torch_internals import create_rng_tracker
@@ -18,8 +19,8 @@ from reknit.worker.state.checks.restore_check import check_restored
 from reknit.worker.state.checks.verdict import Condition
 from reknit.worker.state.items import _compat, random_state
 from reknit.worker.state.items.capture import capture, describe_unsaved
-from reknit.worker.state.items.items import Options
-from reknit.worker.state.items.optimizers import stateful_optimizers_of, undeclared_parameters
+from reknit.worker.state.items.items import Options, has_state_dict, walk
+from reknit.worker.state.items.optimizers import empty_undeclared_optimizers, undeclared_parameters
 from reknit.worker.state.items.random_state import RandomState
 from reknit.worker.state.items.restore import Restorer
 from reknit.worker.state.resizing import require_size, resize_schedulers
@@ -110,7 +111,7 @@ class LoopResume:
         self._loops = self.values["loops"]
         # After a resize, the workers load other samples, and DTensor must synchronize the new mesh.
         idle = {} if saved.resized else self.values["idle_loaders"]
-        context.workers = WorkerLoaders(idle, context.warn)
+        context.workers = WorkerLoaders(idle, context.warn, context.report_difference)
         if self._position.has_rng_tracker and not saved.resized:
             self._create_rng_tracker()
 
@@ -397,11 +398,20 @@ class LoopResume:
                 self._report_lost_buffer(name, "in a new run, pass that loader to state.loop()")
         if self.options.skip_restore_check:
             return  # An item that is not read back, as a Trainer's are, may hold the following.
-        if items.lacks_optimizer() and self.frames[-1].consumed:
-            for optimizer in stateful_optimizers_of(items.parameters()):
-                report(f"the {type(optimizer).__name__} has lost its state; pass it to State")
+        if self.frames[-1].consumed and not items.engines():
+            empty = empty_undeclared_optimizers(items.values, items.parameters())
+            # An item may save an optimizer that has no state yet.
+            if empty and not any(map(self._has_saved_optimizer, values)):
+                report(f"the {type(empty[0]).__name__} has lost its state; pass it to State")
         if undeclared_parameters(items.values) and describe_unsaved(items, capture(items, values)):
             report("a trained parameter was reset; pass that parameter or its module to State")
+
+    def _has_saved_optimizer(self, name: str) -> bool:
+        """Return whether an item, such as a custom trainer, has saved an optimizer inside it."""
+        item = self._items.values.get(name)
+        if not has_state_dict(item) or isinstance(item, nn.Module | Optimizer):
+            return False
+        return any("param_groups" in keys for keys, _ in walk(self._restorer.decode_item(name)))
 
     def _check_fingerprint(self, loop: OpenLoop, old: Frame) -> None:
         # A resize may change this rank's share of the iterable.

@@ -72,7 +72,10 @@ class Attempt:
 
     def __init__(self, idle: Any = None) -> None:
         self.warnings: list[str] = []
-        self.loaders = WorkerLoaders(idle or {}, lambda _, reason: self.warnings.append(reason))
+        self.differences: list[str] = []
+        self.loaders = WorkerLoaders(
+            idle or {}, lambda _, reason: self.warnings.append(reason), self.differences.append
+        )
 
     def epoch(self, loader: DataLoader, saved: Any = None) -> LoaderIterator:
         batches = self.loaders.start_epoch(loader, saved)
@@ -195,18 +198,41 @@ def test_error_reaches_the_script_unless_its_batch_was_only_prefetched() -> None
     assert run(Attempt().epoch) == run(iter)
 
 
-@pytest.mark.parametrize(("broken", "warns"), [(-1, False), (10, True)])
-def test_failed_prefetch_causes_a_warning(
-    monkeypatch: pytest.MonkeyPatch, broken: int, warns: bool
+class Constant(Augmented):
+    def __getitem__(self, index: int) -> Any:
+        if index == self.broken:
+            raise KeyError(index)
+        return (index,)
+
+
+@pytest.mark.parametrize(
+    ("kind", "broken", "differs"),
+    [
+        pytest.param(Augmented, 11, True, id="a worker's last batch"),
+        pytest.param(Augmented, 5, False, id="an earlier batch"),
+        pytest.param(Constant, 11, False, id="no random numbers"),
+    ],
+)
+def test_failed_prefetch_is_a_difference_only_if_its_draws_are_lost(
+    kind: type[Augmented], broken: int, differs: bool
 ) -> None:
-    warnings: list[str] = []
-    monkeypatch.setattr(iterators, "warn_once", lambda _, text: warnings.append(text))
-    loader = build(0, Augmented(broken=broken), batch_size=2, persistent_workers=True)
-    attempt = Attempt()
+    """The script takes two batches, and each of the two workers prefetches two more."""
+    options = {"batch_size": 2, "persistent_workers": True}
+    plain = build(0, kind(broken=broken), **options)
+    steps(plain, 2)
+    expected = steps(plain, 2)
+
+    loader, attempt = build(0, kind(broken=broken), **options), Attempt()
     steps(attempt.epoch(loader), 2)
-    attempt.loaders.drain_and_save_idle_workers(active=())
-    stop_loader_processes(loader, iter(loader))
-    assert bool(warnings) == warns
+    idle, restore = attempt.loaders.drain_and_save_idle_workers([]), save_generators(loader)
+    resumed = Attempt(idle)
+    restore(other := build(1, kind(broken=broken), **options))
+    actual = steps(resumed.epoch(other), 2)
+
+    for one in plain, loader, other:
+        stop_loader_processes(one, iter(one))
+    assert attempt.differences == []
+    assert (actual != expected) == bool(resumed.differences) == differs
 
 
 def test_rest_of_epoch_resumes_after_a_resize() -> None:

@@ -6,6 +6,7 @@ import itertools
 import time
 from collections.abc import Callable
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -163,6 +164,54 @@ def test_undeclared_optimizer_state_or_parameter_differs(
     output = resume(job, script).output
 
     assert message in output if message else "differs" not in output, output
+
+
+@pytest.mark.parametrize(
+    ("declared", "differs"),
+    [
+        ("first scheduler", True),
+        ("first scaler", True),
+        ("first second", False),
+        ("first holder", False),
+    ],
+)
+def test_undeclared_optimizer_differs_beside_other_items(
+    job: ForkedJob, declared: str, differs: bool
+) -> None:
+    """The holder's optimizer has no state yet, and one for a later phase is never declared."""
+
+    def script(rank: Rank, crashes: bool) -> None:
+        model = torch.nn.Linear(2, 2)
+        first, second = (torch.optim.SGD([one], 0.1, momentum=0.9) for one in model.parameters())
+        later = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
+        items = {
+            "first": first,
+            "second": second,
+            "scheduler": torch.optim.lr_scheduler.StepLR(second, 100),
+            "scaler": torch.GradScaler("cpu"),
+            "holder": SimpleNamespace(
+                state_dict=lambda: {"inner": second.state_dict()},
+                load_state_dict=lambda saved: second.load_state_dict(saved["inner"]),
+            ),
+        }
+        if "scheduler" not in declared:
+            del items["scheduler"]
+        state = reknit.State(
+            model=model, snapshot_every=1, **{name: items[name] for name in declared.split()}
+        )
+        for step in state.loop(range(5)):
+            if crashes and step == 3:
+                rank.crash()
+            for parameter in model.parameters():
+                parameter.grad = torch.ones_like(parameter)
+            for optimizer in [first] if "holder" in declared else [first, second]:
+                optimizer.step()
+            later.zero_grad()
+
+    attempt = resume(job, script)
+
+    assert attempt.exit_codes == [int(differs)]
+    assert ("the SGD has lost its state" in attempt.output) == differs
 
 
 def test_omitted_stage_is_an_error(job: ForkedJob) -> None:
