@@ -46,7 +46,14 @@ from .snapshots.saved import SavedState
 from .steps import Steps
 from .stopping import AgentLink
 from .tensors.tensor_bytes import checksums
-from .trainings import FoundState, RankState, Trainings, copy_to_host, fits_in_memory
+from .trainings import (
+    FoundState,
+    RankState,
+    Trainings,
+    copy_to_host,
+    fits_in_memory,
+    unsaved_weights_error,
+)
 
 Locate = Callable[[], tuple[bytes, Any]]
 """Returns the serialized position of the open loops, and their saved values."""
@@ -121,6 +128,7 @@ class Session:
         self.batch_planner = resizing.BatchPlanner(group)
         self.resize_window: Callable[[], ResizeWindow] = lambda: ResizeWindow.ALWAYS
         self.next_batch_digest: Callable[[], int] = lambda: 0
+        self.hold_open_loop: Callable[[], None] = lambda: None
 
         self._items = Items({})
         self.optimizer_steps = OptimizerSteps()
@@ -839,9 +847,11 @@ class Session:
 
         The state may be from within a step, so the same command resumes an earlier one.
         """
+        self.hold_open_loop()
         group, held, step = self.group, self.trainings.held, self._left_step
         if step is None:
-            return "the script has kept the loop's iterator"
+            # A script that leaves before its resume is complete has trained nothing.
+            return None if self._restored_step is None else "it has ended with an exception"
         try:
             group.meet(self._exit_meeting)
             if cause := group.first(
@@ -914,6 +924,7 @@ class Session:
         if exit_code != 0:
             self._checkpoints.wait_before_exit(exit_code)
             return
+        unsaved = None
         if not self._agent.has_stopped:
             self.guard.end_replay()
             was_left = self._is_unfinished and not self.trainings.is_skipped
@@ -922,10 +933,7 @@ class Session:
                 and self.context.checkpoints
                 and (cause := self._save_for_export(differs=bool(mismatch)))
             ):
-                self.group.report(
-                    "warning: the training loop was left early, and its final weights are not "
-                    f"saved: {cause}"
-                )
+                unsaved = unsaved_weights_error(cause)
         if self.trainings.is_skipped:
             error = (
                 f"the script ended after training {self.trainings.number}, but the saved run had "
@@ -936,8 +944,8 @@ class Session:
             with suppress(OSError):  # The agent may already have exited.
                 agent_channel.send(self._socket, agent_channel.ResultChanged(error))
         self._checkpoints.wait_before_exit(exit_code)
-        if mismatch:
+        if failure := mismatch or unsaved:
             with suppress(OSError):
-                message = agent_channel.ResultChanged(f"{mismatch}; {mismatch.hint}")
+                message = agent_channel.ResultChanged(f"{failure}; {failure.hint}")
                 agent_channel.send(self._socket, message)
         self._losses.flush()

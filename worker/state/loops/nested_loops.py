@@ -93,6 +93,7 @@ class Loops:
         self._unfinished_streams: WeakValueDictionary[int, Any] = WeakValueDictionary()
         session.resize_window = self._resize_window
         session.next_batch_digest = self._next_batch_digest
+        session.hold_open_loop = self._hold_open_loop
         session.resume_check.read_samples = self._sample_digests
 
     def is_looping_over(self, items: Items) -> bool:
@@ -530,6 +531,11 @@ class Loops:
 
     def _next_batch_digest(self) -> int:
         return self._stack[-1].next_batch_digest()
+
+    def _hold_open_loop(self) -> None:
+        """Copy the state of a loop that never ends, because the script has kept its iterator."""
+        if self._stack and not self._has_loop_error:
+            self.hold_end(self._stack[0], on_all_ranks=False)
 
     def _sample_digests(self) -> dict[str, int]:
         return self._stack[-1].order.sample_digests() if self._stack else {}

@@ -8,6 +8,7 @@ import sys
 from datetime import timedelta
 
 import pytest
+import torch
 import torch.distributed as dist
 
 import reknit
@@ -72,6 +73,7 @@ def test_last_training_that_is_left_early_is_saved_only_for_export(job: ForkedJo
 
     assert attempt.exit_codes == [0, 0]
     assert attempt.sent(channel.TrainingChanged)[-1].is_unfinished
+    assert not any(message.error for message in attempt.sent(channel.ResultChanged))
     (final,) = job.checkpoints
     assert (
         reknit.load(job.path_of(final).parent)["model"]["weight"].tolist() == attempt.notes[0][-1]
@@ -101,7 +103,42 @@ def test_rank_that_leaves_alone_does_not_wait_for_the_others(job: ForkedJob) -> 
     attempt = job.run(script, "ab")
 
     assert (attempt.exit_codes[0], job.checkpoint_steps) == (0, [])
-    assert "its final weights are not saved: not all ranks" in attempt.output
+    assert "weights are not saved: not all ranks" in attempt.sent(channel.ResultChanged)[-1].error
+
+
+@pytest.mark.parametrize("nodes", ["a", "ab"])
+def test_final_weights_are_saved_if_the_script_keeps_the_iterator(
+    job: ForkedJob, nodes: str
+) -> None:
+    def script(rank: Rank) -> None:
+        rank.state = state = reknit.State(weight=torch.zeros(1))
+        rank.patch.setattr(rank, "steps", iter(state.loop(range(9))), raising=False)
+        for _ in range(3):
+            next(rank.steps)
+            state.weight.add_(1)
+
+    attempt = job.run(script, nodes)
+
+    assert not any(message.error for message in attempt.sent(channel.ResultChanged))
+    (final,) = job.checkpoints
+    assert reknit.load(job.path_of(final).parent)["weight"] == 3
+
+
+def test_script_that_leaves_before_its_resume_does_not_fail(job: ForkedJob) -> None:
+    def script(rank: Rank, has_time: bool) -> None:
+        state = reknit.State(snapshot_every=1)
+        for _ in state.loop(range(2)):
+            if not has_time:
+                break
+            for step in state.loop(range(5)):
+                if step == 3:
+                    rank.crash()
+
+    job.run(lambda rank: script(rank, True))
+    attempt = job.run(lambda rank: script(rank, False))
+
+    assert attempt.exit_codes == [0]
+    assert not any(message.error for message in attempt.sent(channel.ResultChanged))
 
 
 def test_job_fails_if_the_final_weights_cannot_be_written(job: ForkedJob) -> None:
@@ -118,7 +155,7 @@ def test_final_state_is_not_copied_when_it_exceeds_the_free_memory(job: ForkedJo
     attempt = job.run(train({2: leave_without_memory, 11: leave_loops}, folds=[0, 1]))
 
     assert (attempt.exit_codes, job.checkpoint_steps) == ([0], [])
-    assert "its final weights are not saved" in attempt.output
+    assert "its final weights are not saved" in attempt.sent(channel.ResultChanged)[-1].error
     assert "the final state of training 1 was not saved" in attempt.output
     assert "rank 0 failed to copy it: MemoryError" in attempt.output
 
