@@ -15,6 +15,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+import xxhash
+
 from reknit._utils.errors import ReknitError
 from reknit.events import WorldChanged, heartbeats
 from reknit.worker.process.script_misuse import print_notice
@@ -41,7 +43,8 @@ class Fence:
     The bus thread renews a *lease*. If the process is suspended, the lease expires, and a signal
     holds the script after its wakeup until the broker has confirmed the membership.
 
-    A main process also has a shared lock on its node's file, so that a successor can wait for it.
+    A main process also has a shared lock for its node, so that a successor can wait for it. Each
+    run and node locks its own byte of one empty file, so that a run leaves no file of its own.
     """
 
     def __init__(self, job: Job, membership: Membership, is_main: Callable[[], bool]) -> None:
@@ -53,7 +56,10 @@ class Fence:
         self._is_main = is_main
         self._is_closed = False
         self._was_online = True  # At the latest renewal.
-        self._lock = open_lock_file(f"main process of {context.job}/{context.run}/{context.node}")
+        self._lock = open_lock_file("main processes")
+        os.utime(self._lock.fileno())  # The system may delete old temporary files.
+        name = f"{context.job}/{context.run}/{context.node}".encode(errors="surrogateescape")
+        self._offset = xxhash.xxh3_64_intdigest(name) >> 2  # An offset has fewer than 64 bits.
         self._lease = _Lease(self._confirm)
         self._stop_ticks = self._bus.every(heartbeats.INTERVAL, self._tick)
 
@@ -82,7 +88,7 @@ class Fence:
 
     def _try_to_lock(self, operation: int) -> bool:
         try:
-            fcntl.lockf(self._lock, operation | fcntl.LOCK_NB)
+            fcntl.lockf(self._lock, operation | fcntl.LOCK_NB, 1, self._offset)
         except (BlockingIOError, PermissionError):
             return False
         return True
@@ -92,7 +98,7 @@ class Fence:
         if self._is_main():
             self._try_to_lock(fcntl.LOCK_SH)
         else:
-            fcntl.lockf(self._lock, fcntl.LOCK_UN)
+            fcntl.lockf(self._lock, fcntl.LOCK_UN, 1, self._offset)
         if not self._lease.has_expired:  # A renewal could discard the pending signal.
             self._was_online = self._bus.connected
             self._lease.renew()
