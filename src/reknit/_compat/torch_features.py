@@ -96,6 +96,9 @@ def _probe_ring_mode() -> None:
     _expect("the persistence of a buffer", internals.is_persistent(layer, "cache"), False)
     _expect("the base class of normalization layers", internals.is_norm_layer(layer))
     _expect("state_dict's metadata", list(internals.state_dict_metadata(layer.state_dict())), [""])
+    hook_id = internals.next_hook_id()
+    layer.register_forward_hook(print)
+    _expect("the ID of a hook", [key >= hook_id for key in internals.hook_ids(layer)], [True])
     _expect("tree_map", internals.tree_map(str, {"a": [1]}), {"a": ["1"]})
 
     _expect("ExceptionWrapper", hasattr(internals.exception_wrapper(), "reraise"))

@@ -90,11 +90,38 @@ own_modules: Callable[[torch.nn.Module], dict[str, torch.nn.Module | None]] = op
 
 def hook_ids(module: Any) -> list[int]:
     """Return the IDs of the handles of the hooks on a module and on its own parameters."""
+    return [key for table in module_hooks(module) for key in table]
+
+
+def module_hooks(module: Any) -> list[dict[int, Any]]:
+    """Return the live tables of the hooks on a module and on its own parameters, by ID."""
     tables = [module._forward_pre_hooks, module._forward_hooks]
     tables += module._backward_pre_hooks, module._backward_hooks
     for parameter in module.parameters(recurse=False):
         tables += parameter._backward_hooks, parameter._post_accumulate_grad_hooks
-    return [key for table in tables for key in table or ()]
+    return [table for table in tables if table]
+
+
+def optimizer_hooks(optimizer: Any) -> list[dict[int, Any]]:
+    """Return the same for an optimizer's steps. A wrapper may have no tables."""
+    names = "_optimizer_step_pre_hooks", "_optimizer_step_post_hooks"
+    return [getattr(optimizer, name, {}) for name in names]
+
+
+def global_hooks() -> list[dict[int, Any]]:
+    """Return the same for the hooks that apply to all modules or to all optimizers."""
+    module = importlib.import_module("torch.nn.modules.module")
+    optimizer = importlib.import_module("torch.optim.optimizer")
+    tables = [module._global_forward_pre_hooks, module._global_forward_hooks]
+    tables += module._global_backward_pre_hooks, module._global_backward_hooks
+    tables += optimizer._global_optimizer_pre_hooks, optimizer._global_optimizer_post_hooks
+    return tables
+
+
+def next_hook_id() -> int:
+    """Return the ID that the next hook of any kind will have. The IDs only increase."""
+    next_id: int = sys.modules["torch.utils.hooks"].RemovableHandle.next_id
+    return next_id
 
 
 def has_unreduced_gradients(module: torch.nn.Module) -> bool:

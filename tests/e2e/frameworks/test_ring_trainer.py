@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from harness.job import Job, reknit_run
+from harness.job import Job, reknit_run, torchrun
 from harness.sandbox import Sandbox
 from support.framework_jobs import run_source, script_source
 from support.ring_trainer import SOURCE, Training
@@ -64,6 +64,17 @@ def test_ring_has_the_samples_and_weights_of_plain_python(
     training.assert_equals(expected)
     assert training.batches == expected.batches
     training.assert_no_step_was_repeated()
+
+
+def test_drop_last_leaves_one_more_step_than_under_torchrun(sandbox: Sandbox) -> None:
+    """Of 13 full micro-batches, two ranks drop the last, which is a step of its own in a ring."""
+    arguments = {"dataloader_drop_last": True, "num_train_epochs": 1, "eval_strategy": "no"}
+    arguments |= {"load_best_model_at_end": False, "gradient_accumulation_steps": 2}
+    ranks = Training(sandbox, "torchrun", "", arguments | {"ddp_backend": "gloo"})
+    ranks.wait(sandbox.spawn([*torchrun(2), ranks.script], variables=ranks.variables))
+    ring = Training(sandbox, "ring", "", arguments)
+    ring.run(2, "--slots=4")
+    assert (ranks.result["steps"], ring.result["steps"]) == (3, 4)
 
 
 def test_slots_act_as_the_accumulation(sandbox: Sandbox, reference: Training) -> None:
@@ -251,6 +262,46 @@ def test_callback_does_not_keep_two_copies_of_its_hook(sandbox: Sandbox) -> None
     expected = Training(sandbox, "python", "hooks").run_with_python()
     training = Training(sandbox, "ring", "hooks", FAULTS="main:forward:5")
     assert "registered its hooks twice" in training.run(2)
+    training.assert_equals(expected)
+
+
+def test_successor_continues_after_a_temporary_hook(sandbox: Sandbox, reference: Training) -> None:
+    probing = """
+class Probing(TrainerCallback):
+    def on_train_begin(self, *_, **__):
+        model.register_forward_hook(print).remove()
+trainer.add_callback(Probing())
+"""
+    source = SOURCE.replace("# ATTACH", probing)
+    training = Training(sandbox, "ring", source=source, FAULTS="main:forward:5")
+    assert "restarts" not in training.run(2)
+    training.assert_equals(reference)
+
+
+LATE_HOOK = """
+class Late(TrainerCallback):
+    is_hooked = False
+    def on_step_begin(self, args, state, control, **_):
+        if state.global_step %s 2 and not self.is_hooked:
+            self.is_hooked = True
+            model.transformer.ln_f.register_forward_hook(lambda _, __, output: output * 0.5)
+trainer.add_callback(Late())
+"""
+
+
+def test_resume_without_a_hook_that_the_training_has_added_is_refused(sandbox: Sandbox) -> None:
+    source = SOURCE.replace("# ATTACH", LATE_HOOK % "==")
+    training = Training(sandbox, "ring", source=source, FAULTS="all:on_step_end:9")
+    shown = training.run(1, "--checkpoint-every-steps=4", code=1)
+    assert "added or removed the hook <lambda> of model.transformer.ln_f" in shown
+    assert not training.events("saved")
+
+
+def test_resume_continues_when_a_callback_adds_its_hook_again(sandbox: Sandbox) -> None:
+    source = SOURCE.replace("# ATTACH", LATE_HOOK % ">=")
+    expected = Training(sandbox, "python", source=source).run_with_python()
+    training = Training(sandbox, "ring", source=source, FAULTS="all:on_step_end:9")
+    training.run(1, "--checkpoint-every-steps=4")
     training.assert_equals(expected)
 
 

@@ -15,6 +15,7 @@ from torch import nn
 from torch.distributed import fsdp
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.distributed.fsdp._common_utils import FSDP_PREFIX
+from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import DataLoader, get_worker_info
 
 import reknit
@@ -222,3 +223,24 @@ def test_wrapper_prefixes_are_those_of_torch() -> None:
         for module in wrapped
     }
     assert prefixes | {FSDP_PREFIX} == set(torch_internals.WRAPPER_PREFIXES)
+
+
+def test_each_kind_of_hook_is_found_under_the_next_id() -> None:
+    module = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(module.parameters())
+    for register in (
+        module.register_forward_pre_hook,
+        module.register_forward_hook,
+        module.register_full_backward_hook,
+        module.weight.register_hook,
+        optimizer.register_step_pre_hook,
+        optimizer.register_step_post_hook,
+        nn.modules.module.register_module_forward_hook,
+        register_optimizer_step_post_hook,
+    ):
+        expected = torch_internals.next_hook_id()
+        with register(print):
+            tables = torch_internals.module_hooks(module) + torch_internals.global_hooks()
+            tables += torch_internals.optimizer_hooks(optimizer)
+            assert sum(expected in table for table in tables) == 1
+        assert torch_internals.next_hook_id() == expected + 1

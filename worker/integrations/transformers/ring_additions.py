@@ -18,8 +18,10 @@ from reknit.worker.ring.attributes.effects import BUFFERS
 from reknit.worker.ring.attributes.sharing import SharedAttributes
 from reknit.worker.ring.attributes.slots import SlotEffects
 from reknit.worker.state.attributes.descriptions import Place
+from reknit.worker.state.attributes.hooks import ChangedHooks
 from reknit.worker.state.attributes.item import ChangedAttributes
 from reknit.worker.state.attributes.owners import Root, is_helper
+from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.held_modules import HeldModules
 
 from .items import CallbackStates, attribute_roots, module_owners, script_callbacks
@@ -48,6 +50,7 @@ class Additions:
         self._items: dict[str, Any] = {}
         self._received: dict[str, Any] = {}
         self._received_callbacks: list[str] = []
+        self._received_hooks: dict[str, int] = {}
         self._initial_callbacks = script_callbacks(trainer).keys()
 
         roots = attribute_roots(trainer)
@@ -62,6 +65,7 @@ class Additions:
             "log()": Root(self.slot_logs, is_saved=False),
         }
         self.attributes = ChangedAttributes(roots, declared, _refuse_loss, can_undo=True)
+        self.hooks = ChangedHooks(self.attributes.modules, unwrap_optimizer(trainer.optimizer))
         self.effects = SlotEffects(self.attributes, seeded, trainer.args.seed)
         self.sharing = SharedAttributes(self.attributes, self._modules_of_callbacks)
 
@@ -85,6 +89,7 @@ class Additions:
                 f"the training has added the callback {min(lost)}, which this process lacks",
                 hint="add that callback before train(), and enable it with an attribute",
             )
+        self.hooks.start(self._received_hooks)
         if "attributes" in self._received:  # The next micro-batches may depend on them.
             self.attributes.load_state_dict(self._received["attributes"])
         self._received = {}
@@ -98,6 +103,7 @@ class Additions:
             "finished_with": self.finished_with,
             "output_dir": os.fspath(self._trainer.args.output_dir),
             "added_callbacks": sorted(added if self._items else self._received_callbacks),
+            "changed_hooks": self.hooks.counts() if self._items else self._received_hooks,
             "items": items,
         }
 
@@ -109,6 +115,7 @@ class Additions:
         if not self._items:
             self._received = saved["items"]
             self._received_callbacks = saved.get("added_callbacks", [])
+            self._received_hooks = saved.get("changed_hooks", {})
         for name, item in self._items.items():
             if name in saved["items"]:
                 item.load_state_dict(saved["items"][name])

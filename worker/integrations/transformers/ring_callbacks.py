@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from torch.utils.hooks import RemovableHandle
 from transformers import TrainerCallback, TrainerControl
 
+from reknit._compat.torch_internals import next_hook_id
 from reknit.worker.integrations import ring_role
 from reknit.worker.integrations.ring_driver import Decisions
 from reknit.worker.integrations.stored_guards import StoredGuards
@@ -171,11 +171,11 @@ class RingCallbacks:
         ):
             _compat.reset_trackers(trainer)
             self._additions.attributes.reset_flags()
-            next_hook = RemovableHandle.next_id  # Each hook of torch receives the next ID.
+            next_hook = next_hook_id()
             for event, section in _REPEATED_EVENTS.items():
                 handler.call_event(event, trainer.args, trainer.state, TrainerControl())
                 self._additions.attributes.poll(section)
-            if RemovableHandle.next_id != next_hook:
+            if self._additions.hooks.has_hook_since(next_hook):
                 reason = "a callback has registered its hooks twice, so this worker restarts"
                 print_notice(reason)
                 raise Left(reason, os.EX_TEMPFAIL)

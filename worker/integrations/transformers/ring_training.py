@@ -127,7 +127,12 @@ class _RingTraining:
                 return call()
             self._has_joined = True
             self._join()
-        return self._callbacks.run(event, call, control, kwargs)
+
+        def watched_call() -> Any:
+            with self._additions.hooks.watching():
+                return call()
+
+        return self._callbacks.run(event, watched_call, control, kwargs)
 
     # ----------------------------------------------------------------------------------- The start
 
@@ -243,6 +248,7 @@ class _RingTraining:
         self._progress.position.seconds = time.time() - self._start_time
         if self._additions.stage == "new":
             self._additions.stage = "between steps"
+        self._additions.hooks.compare()  # A state may precede the hooks of `on_step_begin`.
         loaded = self._ring.loop.load_step()
         with self._decisions.local():
             batches, items = original(iter(copy.deepcopy([*loaded.values()])), len(loaded), device)
@@ -265,7 +271,10 @@ class _RingTraining:
 
         self._until_resumed.close()
         check_not_replaced(trainer, self._declared)
-        if reason := self._additions.attributes.missing_closures():
+        if (
+            reason := self._additions.attributes.missing_closures()
+            or self._additions.hooks.compare()
+        ):
             self._ring.loop.refuse(reason, hint="the saved state is intact")
         count = len(self._batches)
         _compat.set_step_length(trainer, count)
@@ -344,6 +353,8 @@ class _RingTraining:
             self._additions.finished_with = trainer.state.max_steps
         self._ring.loop.finish()
         self._decisions.is_local = True
+        if reason := self._additions.hooks.compare():  # The script may still evaluate the model.
+            raise UsageError(reason, hint="the saved state is intact")
         self._callbacks.take_role()
         self._files.finish()
 

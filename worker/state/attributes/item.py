@@ -9,9 +9,8 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from torch import nn
-from torch.utils.hooks import RemovableHandle
 
-from reknit._compat.torch_internals import hook_ids
+from reknit._compat.torch_internals import hook_ids, next_hook_id
 from reknit._utils.formatting import format_names
 
 from .classification import OF_PROCESS, Circumstances, Kind, Section, classify
@@ -45,7 +44,7 @@ class _Instant(NamedTuple):
 
     @classmethod
     def now(cls) -> _Instant:
-        return cls([clock() for clock in _CLOCKS], RemovableHandle.next_id)
+        return cls([clock() for clock in _CLOCKS], next_hook_id())
 
 
 class ChangedAttributes:
@@ -97,6 +96,12 @@ class ChangedAttributes:
         self._known_flags: set[Place] = set()  # Those of the processes whose state was loaded.
         self._held: dict[Place, Entry] = {}  # The loaded values that this process cannot use.
         self._polled_at = dict.fromkeys(roots, _Instant.now())
+
+    @property
+    def modules(self) -> dict[str, nn.Module]:
+        """The modules among the watched objects, by path."""
+        owners = self._owners.items()
+        return {path: each for path, each in owners if issubclass(type(each), nn.Module)}
 
     def _record_identities(self) -> None:
         for watch in self.watches.values():
@@ -181,9 +186,9 @@ class ChangedAttributes:
 
     def _has_hook_since(self, instant: _Instant) -> bool:
         # The next ID is no proof, because FSDP2 and each snapshot register temporary hooks.
-        if instant.next_hook == RemovableHandle.next_id:
+        if instant.next_hook == next_hook_id():
             return False
-        modules = (each for each in self._owners.values() if issubclass(type(each), nn.Module))
+        modules = self.modules.values()
         return any(key >= instant.next_hook for module in modules for key in hook_ids(module))
 
     def _apply_history(self, kinds: dict[Place, Kind], changes: Iterable[Change]) -> None:
