@@ -16,12 +16,17 @@ _PATTERN = "checkpoint-*"
 
 
 def keep(output_dir: Path) -> None:
-    """Create hard links to the files of ``output_dir`` next to it."""
+    """Create hard links to the files of ``output_dir`` next to it.
+
+    Earlier links remain, because the setup may already be running when a second successor restarts.
+    """
     kept = _kept_directory(output_dir)
+    is_first = not kept.exists()
     try:
-        shutil.rmtree(kept, ignore_errors=True)
-        shutil.copytree(output_dir, kept, symlinks=True, copy_function=os.link)
+        shutil.copytree(output_dir, kept, symlinks=True, copy_function=_link, dirs_exist_ok=True)
     except OSError as error:
+        if not is_first:
+            return
         shutil.rmtree(kept, ignore_errors=True)
         print_notice(f"warning: failed to protect the files in {output_dir}: {error}")
 
@@ -35,6 +40,13 @@ def restore(output_dir: Path) -> None:
             if not (output_dir / path.name).exists():
                 path.rename(output_dir / path.name)
     shutil.rmtree(kept, ignore_errors=True)
+
+
+def _link(source: str, target: str) -> None:
+    new = Path(f"{target}.{os.getpid()}")
+    new.hardlink_to(source)
+    new.replace(target)
+    new.unlink(missing_ok=True)  # A rename keeps both names if they refer to the same file.
 
 
 def _kept_directory(output_dir: Path) -> Path:

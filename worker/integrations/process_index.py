@@ -8,14 +8,25 @@ a comparison, it must select the main process. These subclasses of ``int`` do bo
 from __future__ import annotations
 
 import operator
-import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Any, Self
+
+from reknit._compat.stdlib_internals import calling_frames
 
 # It is unequal to any rank, and above that of the main process, but below the world size of 1.
 _OTHER_RANK = 0.5
 _LIBRARIES = {"accelerate", "datasets", "peft", "reknit", "torch", "transformers", "trl"}
+# These functions of the libraries return the result of a comparison to their caller.
+_GUARDS = {
+    "is_last_process",
+    "is_local_main_process",
+    "is_local_process_zero",
+    "is_main_process",
+    "is_world_process_zero",
+    "should_log",
+    "should_save",
+}
 
 
 @dataclass
@@ -26,6 +37,33 @@ class Role:
     is_local_main: bool
     is_in_setup: bool = True
     compared_at: str = ""  # The script's latest comparison of an index, as `file:line`.
+    # Where the script's setup has first learned that this is not the main process.
+    differed_at: str = ""
+
+    def note_difference(self, location: str) -> None:
+        """Record that a guard has given the script another result than on the main process."""
+        if self.is_in_setup:
+            self.differed_at = self.differed_at or location
+
+
+def is_library(module: str) -> bool:
+    """Return whether a module is known to test its guards again after a succession."""
+    return module.partition(".")[0] in _LIBRARIES
+
+
+def _script_location(skipped: Collection[str] = ()) -> str:
+    """Return the ``file:line`` that has called this module, or "" if that is in a library.
+
+    Args:
+        skipped: The functions of libraries whose caller counts instead.
+    """
+    for frame in calling_frames():
+        module = frame.f_globals.get("__name__", "")
+        if not is_library(module):
+            return f"{frame.f_code.co_filename}:{frame.f_lineno}"
+        if module != __name__ and frame.f_code.co_name not in skipped:
+            break
+    return ""
 
 
 class _Number(int):
@@ -55,10 +93,8 @@ def _comparison(compare: Callable[[Any, Any], Any]) -> Callable[[Any, object], A
         if compare is operator.ne and other == -1:  # This asks whether there is a process group.
             return int(self) != other
         role = self.role
-        caller = sys._getframe(1)  # noqa: SLF001
-        if caller.f_globals.get("__name__", "").partition(".")[0] not in _LIBRARIES:
-            role.compared_at = f"{caller.f_code.co_filename}:{caller.f_lineno}"
-        guard = Guard(lambda: compare(self.rank, other))
+        role.compared_at = _script_location() or role.compared_at
+        guard = Guard(lambda: self.test(compare, other))
         return guard if role.is_in_setup else bool(guard)
 
     return method
@@ -76,14 +112,16 @@ class Index(_Number):
         index.role, index._is_local = role, is_local
         return index
 
-    @property
-    def rank(self) -> float:
-        """The value in comparisons."""
+    def test(self, compare: Callable[[float, int], bool], other: int) -> bool:
+        """Compare this index with a number, according to the current role."""
         is_main = self.role.is_local_main if self._is_local else self.role.is_main
-        return int(self) if is_main else _OTHER_RANK
+        result = compare(int(self) if is_main else _OTHER_RANK, other)
+        if self.role.is_in_setup and result != compare(int(self), other):
+            self.role.note_difference(_script_location(_GUARDS))
+        return result
 
     def __bool__(self) -> bool:
-        return bool(self.rank)
+        return self.test(operator.ne, 0)
 
     __hash__ = int.__hash__
     __eq__ = _comparison(operator.eq)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import collections
 import functools
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -21,7 +22,7 @@ from reknit.worker.process import current_session
 from reknit.worker.ring.setup_role import SetupRole
 
 from . import kept_checkpoints
-from .process_index import Index, Role, Size
+from .process_index import Index, Role, Size, is_library
 
 # A single process runs the function of each of these decorators, for any index.
 _DECORATORS = ("on_main_process", "on_last_process", "on_process")
@@ -103,7 +104,11 @@ def _decorator(*, local: bool) -> Callable[..., Any]:
         @functools.wraps(function)
         def guarded(*args: Any, **kwargs: Any) -> Any:
             holds = _role().is_local_main if local else _role().is_main
-            return function(*args, **kwargs) if holds else None
+            if holds:
+                return function(*args, **kwargs)
+            if not is_library(getattr(function, "__module__", None) or ""):
+                _role().note_difference(getattr(function, "__name__", "a guarded function"))
+            return None
 
         return guarded
 
@@ -184,13 +189,27 @@ def set_main_process(trainer: Any, *, is_main: bool) -> None:
         trainer.init_hf_repo()
 
 
+def require_main_setup(trainer: Any) -> None:
+    """Restart a successor after the training, if its setup has differed from a main process's.
+
+    The script may have stored a guard in a variable, and would then skip its final save.
+
+    Raises:
+        Left: To restart. The next worker that starts runs the setup as the main process.
+    """
+    if location := _role().differed_at:
+        kept_checkpoints.keep(Path(trainer.args.output_dir).resolve())
+        raise _setup().restart(f"on which the code after train() may depend (see {location})")
+
+
 def _review_error(error: Exception) -> SystemExit | None:
     role = _role()
     if role.is_main:
         if _setup().is_main or isinstance(error, ReknitError):
             return None
         kept_checkpoints.keep(*_output_dirs)
-        return _setup().restart_after(error)
+        traceback.print_exception(error)  # The script may lack a tracker or a file.
+        return _setup().restart("which may have caused this error")
     if role.compared_at:
         error.add_note(
             f"hint: {role.compared_at} compares process_index or local_rank, which selects only "

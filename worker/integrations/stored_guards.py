@@ -1,7 +1,7 @@
 """Finds the attributes in which a script has stored its role as a plain ``bool``.
 
 For example, ``self.is_main = local_rank in (-1, 0)`` stays false on a successor, which would then
-skip the script's saves. Such an attribute is true on the main process and false on the others.
+skip a callback's saves. Such an attribute is true on the main process and false on the others.
 """
 
 from __future__ import annotations

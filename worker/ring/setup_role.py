@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import threading
 import time
-import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -70,15 +69,14 @@ class SetupRole:
                     print_notice(reason)
                     raise Left(reason, os.EX_TEMPFAIL)
 
-    def restart_after(self, error: Exception) -> Left:
-        """Return the exit that replaces an error of a main process which has skipped its setup.
+    def restart(self, consequence: str) -> Left:
+        """Return the exit of a main process which has skipped its setup, and cannot continue.
 
-        Its script may lack a tracker or a file. The next worker that starts runs that setup.
+        The next worker that starts runs that setup.
         """
-        traceback.print_exception(error)
         reason = (
-            f"{self._context.worker} has not run the script's setup as the main process, which may "
-            "have caused this error, so it restarts to run that setup"
+            f"{self._context.worker} has not run the script's setup as the main process, "
+            f"{consequence}, so it restarts to run that setup"
         )
         print_notice(reason)
         self._publish(self._event(stage="successor_failed"))

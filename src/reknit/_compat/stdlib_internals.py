@@ -17,7 +17,7 @@ import multiprocessing
 import os
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from multiprocessing import forkserver, process, reduction, resource_tracker, util
 from types import FrameType, SimpleNamespace
 from typing import Any
@@ -174,6 +174,11 @@ def thread_stack(thread_id: int) -> list[tuple[FrameType, int]]:
     finally:
         if must_pause_collector:
             gc.enable()
+
+
+def calling_frames() -> Iterator[FrameType]:
+    """Return the frames of the current thread, from that of the caller outward."""
+    return (frame for frame, _ in traceback.walk_stack(sys._getframe(1)))
 
 
 def signal_handler(number: int) -> Callable[..., object] | None:

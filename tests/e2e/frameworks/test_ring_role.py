@@ -115,10 +115,11 @@ def test_guards_hold_on_the_first_main_process_and_on_no_replacement(
     training.wait(command)
 
     training.assert_equals(reference)
-    (main,) = [row for row in training.events("guards") if row["held"]]
+    (main,) = [row for row in training.events("guards")[:3] if row["held"]]
     assert len(main["held"]) == main["count"]
     began_as_main = [row for row in training.events("on_train_begin") if row["is_main"]]
-    assert pids(began_as_main) == pids(training.events("fault"))
+    # The script has read its guards, so a new main process runs the code after `train()`.
+    assert pids(began_as_main) == pids(training.events("fault") + training.events("saved"))
     assert began_as_main[0]["pid"] == main["pid"]
 
 
@@ -166,6 +167,32 @@ if arguments.local_rank in (-1, 0):
     assert "is_main was true only on the former main process" in training.run(2)
     training.assert_equals(reference)
     assert len(training.events("finished")) == 1
+
+
+@pytest.mark.parametrize(
+    ("workers", "fault", "flags"),
+    [(2, "forward:9", ()), (3, "after:12", ()), (2, "forward:9", ("--no-checkpoints",))],
+)
+def test_guard_in_a_variable_holds_after_the_training_of_a_successor(
+    sandbox: Sandbox, reference: Training, workers: int, fault: str, flags: tuple[str, ...]
+) -> None:
+    setup = """
+is_main = arguments.local_rank in (-1, 0)
+if is_main:
+    shutil.rmtree(OUT, ignore_errors=True)
+"""
+    source = script(setup, after_train="if is_main:\n    note('finished')")
+    training = Training(sandbox, "ring", source=source, FAULTS=f"main:{fault}")
+    training.run(workers, *flags)
+    assert len(training.events("finished")) == 1
+    training.assert_equals(reference)
+    if not flags:  # Without a final checkpoint, the restart returns to the latest snapshot.
+        training.assert_no_step_was_repeated()
+    # A worker that had trained from the start has taken over, without a restart.
+    steps = training.events("on_step_end")
+    last = next(row for row in steps if row["is_main"] and row["step"] == 12)
+    assert last["pid"] in pids([row for row in steps if row["step"] == 1])
+    assert not list(sandbox.directory.glob(".ring-*"))
 
 
 @pytest.mark.parametrize(

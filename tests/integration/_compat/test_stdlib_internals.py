@@ -181,6 +181,14 @@ def test_thread_stack_does_not_crash_when_a_collection_releases_the_gil() -> Non
     subprocess.run([sys.executable, "-c", SAMPLER], check=True, timeout=TIMEOUT)
 
 
+def test_calling_frames_start_with_the_caller() -> None:
+    def inner() -> list[str]:
+        frames = stdlib_internals.calling_frames()
+        return [next(frames).f_code.co_name, next(frames).f_code.co_name]
+
+    assert inner() == ["inner", "test_calling_frames_start_with_the_caller"]
+
+
 def test_signal_handler_returns_the_installed_handler() -> None:
     def handler(*_: object) -> None: ...
 

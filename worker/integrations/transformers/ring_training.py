@@ -353,6 +353,7 @@ class _RingTraining:
             self._additions.finished_with = trainer.state.max_steps
         self._ring.loop.finish()
         self._decisions.is_local = True
+        ring_role.require_main_setup(trainer)
         if reason := self._additions.hooks.compare():  # The script may still evaluate the model.
             raise UsageError(reason, hint="the saved state is intact")
         self._callbacks.take_role()
