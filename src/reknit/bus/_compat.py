@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import ssl
-import time
 from collections.abc import Callable
 from typing import Any
+from urllib.parse import urlparse
 
-from nats.aio.client import DEFAULT_BUFFER_SIZE, Client, Srv
+from nats.aio.client import Client, Srv
 from nats.aio.transport import TcpTransport
 
 
@@ -22,7 +22,21 @@ def server_info(client: Client) -> dict[str, Any]:
     return client._server_info or {}  # noqa: SLF001
 
 
-class TlsClient(Client):
+class MovingClient(Client):
+    """A client that can be directed to another address between two connection attempts.
+
+    `Client.set_server_pool` takes effect only after a further attempt at the previous address.
+    """
+
+    locate: Callable[[], str] | None = None  # Returns the URL for the next attempt.
+
+    async def _connect_to_server(self, s: Srv) -> None:
+        if self.locate:
+            s.uri = urlparse(self.locate())
+        await super()._connect_to_server(s)
+
+
+class TlsClient(MovingClient):
     """A client that creates a TLS context for each attempt, and closes without a TLS shutdown.
 
     Args:
@@ -39,9 +53,8 @@ class TlsClient(Client):
         return self._make_context()
 
     async def _connect_to_server(self, s: Srv) -> None:
-        s.last_attempt = time.monotonic()
         self._transport = _TlsTransport()  # type: ignore[no-untyped-call]
-        await self._transport.connect(s.uri, DEFAULT_BUFFER_SIZE, self.options["connect_timeout"])
+        await super()._connect_to_server(s)
 
 
 class _TlsTransport(TcpTransport):

@@ -171,6 +171,11 @@ class Bus:
         return self._connection.client_id
 
     @property
+    def server_name(self) -> str:
+        """The name of the broker to which the client has last connected."""
+        return str(self._connection.server.get("server_name", ""))
+
+    @property
     def event_log_id(self) -> str:
         """The incarnation of the event log, which also differs between brokers."""
         return self._event_log.name

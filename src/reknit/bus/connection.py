@@ -35,8 +35,9 @@ from reknit._utils.background_tasks import Tasks, resolve, wait_for_event, wait_
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, Unauthorized
 from reknit.config.child_process_env import Endpoint
 
-from ._compat import server_info
+from ._compat import MovingClient, server_info
 from .key_login import KeyLogin, Refusal, refusal
+from .url_file import read_url
 
 # A subscription drops the messages beyond these two limits, unless it is to an inbox.
 PENDING_MESSAGES = 64 * 1024
@@ -133,7 +134,6 @@ class Connection:
         self.replays: set[asyncio.Queue[Msg | None]] = set()
         self._endpoint = endpoint
         self._name = name
-        self._new_client = self.login.client if self.login else Client
         self._client = self._new_client()
         self._inbox = self.new_inbox()
         # The lowercase subject and the future of each pending request, by reply subject.
@@ -313,6 +313,16 @@ class Connection:
             resolve(future, message)
 
     # Connecting and reconnecting
+
+    def _new_client(self) -> Client:
+        client = self.login.client() if self.login else MovingClient()
+        if self._endpoint.url_file:
+            client.locate = self._locate
+        return client
+
+    def _locate(self) -> str:
+        self.url = read_url(self._endpoint.url_file) or self.url
+        return self.url
 
     async def _connect(self, timeout: float) -> None:
         """Connect the current client, and activate all subscriptions on it."""

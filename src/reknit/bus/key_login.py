@@ -7,7 +7,6 @@ import ssl
 from typing import Any, NamedTuple
 
 import nats.errors
-from nats.aio.client import Client
 
 from reknit._utils.errors import Unauthorized
 from reknit.config.child_process_env import Endpoint
@@ -47,7 +46,7 @@ class KeyLogin:
         # Only this user may subscribe to subjects under this prefix.
         self.inbox = f"_INBOX.{self._user.public}"
 
-    def client(self) -> Client:
+    def client(self) -> TlsClient:
         """Return an unconnected nats-py client that uses the credentials file's certificate."""
         return TlsClient(lambda: broker_context(self._endpoint.key))
 

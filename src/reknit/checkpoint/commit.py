@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import re
 import time
 from collections.abc import Callable, Collection
@@ -31,7 +30,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from reknit._utils.atomic_file import make_directory, sync_directory
+from reknit._utils.atomic_file import sync_directory
 from reknit._utils.errors import CheckpointError
 from reknit._utils.formats import check_format
 from reknit.events import JobSubmitted
@@ -58,6 +57,7 @@ from .storage import (
     StoragePath,
     children,
     exists,
+    overwrite_in_place,
     read_if_exists,
     storage_path,
     trying_to,
@@ -276,7 +276,7 @@ class RunRecords:
         The same path can be a different local directory on each node. `has_term` is False for a run
         that claims no term, because it was submitted without a job name while another run was live.
         """
-        _overwrite(self._mark_path(run, has_term=has_term), b"")
+        overwrite_in_place(self._mark_path(run, has_term=has_term), b"")
 
     def refresh_marks(self) -> None:
         """Open the directories above the marks, so that NFS forgets which names were missing."""
@@ -353,7 +353,7 @@ class RunRecords:
 
     def renew(self, term: int, holder: str, lease: terms.LauncherLease) -> None:
         """Create or renew a launcher's lease."""
-        _overwrite(self._lease_path(term, holder), msgspec.json.encode(lease))
+        overwrite_in_place(self._lease_path(term, holder), msgspec.json.encode(lease))
 
     def release(self, term: int, holder: str) -> None:
         """Remove a launcher's lease."""
@@ -442,19 +442,3 @@ def _numbered(directory: StoragePath, pattern: re.Pattern[str]) -> list[tuple[in
 def _write(path: StoragePath, text: str, *, overwrite: bool) -> None:
     with trying_to(f"write {path}", "make the checkpoint directory writable"):
         write_record(path, f"{text}\n".encode(), overwrite=overwrite)
-
-
-def _overwrite(path: StoragePath, data: bytes) -> None:
-    """Write a file in place, which on a disk is not atomic.
-
-    NFS shows new contents at the next `open`, whereas it may cache the target of a renamed file for
-    a minute. A renewed lease would then appear to have expired.
-    """
-    if not isinstance(path, Path):
-        path.write_bytes(data)
-        return
-    make_directory(path.parent)
-    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
-        # Truncating first would lose the file's block on a full disk, and a mounted bucket cannot
-        # truncate afterward. JSON permits trailing spaces.
-        file.write(data.ljust(os.fstat(file.fileno()).st_size))

@@ -15,6 +15,7 @@ import concurrent.futures
 import contextlib
 import dataclasses
 import errno
+import os
 import random
 import secrets
 import threading
@@ -345,6 +346,22 @@ def write_record(
         finally:
             draft.unlink(missing_ok=True)
     sync_directory(path.parent)
+
+
+def overwrite_in_place(path: StoragePath, data: bytes) -> None:
+    """Write a file in place, which on a disk is not atomic.
+
+    NFS shows new contents at the next `open`, whereas it may cache the target of a renamed file for
+    a minute. A renewed lease would then appear to have expired.
+    """
+    if not isinstance(path, Path):
+        path.write_bytes(data)
+        return
+    make_directory(path.parent)
+    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
+        # Truncating first would lose the file's block on a full disk, and a mounted bucket cannot
+        # truncate afterward. JSON permits trailing spaces.
+        file.write(data.ljust(os.fstat(file.fileno()).st_size))
 
 
 @contextlib.contextmanager

@@ -179,7 +179,7 @@ def _delete_checkpoints(checkpoint_dir: str, job: str) -> None:
 
     records = directory / RUN_RECORDS
     if _is_real_directory(records):
-        for parent in (records / "leases", records / "marks"):
+        for parent in (records / "leases", records / "marks", records / "brokers"):
             for path in _entries(parent):
                 path.unlink(missing_ok=True)
             remove_directory(parent)

@@ -171,6 +171,6 @@ def run(
     Ctrl-C stops the job gracefully, or drains this node if other nodes continue. A second Ctrl-C
     kills all processes that this command started.
     """
-    from reknit.launcher.launcher import run_node
+    from reknit.launcher.command import run_node
 
     return run_node(settings, script, tuple(args or ()))

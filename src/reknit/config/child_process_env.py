@@ -34,6 +34,8 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     """The broker's URL and the credentials for connecting to it."""
 
     url: str
+    # The path of a `UrlFile`, whose contents replace `url` if the broker can move to another node.
+    url_file: str = ""
     user: str = ""
     password: str = ""
     # User of the NATS system account, which receives disconnect advisories. If empty, advisories

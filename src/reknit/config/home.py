@@ -154,7 +154,8 @@ class ControlDirectory:
 
     def save_endpoint(self, endpoint: Endpoint) -> None:
         """Save the broker's URL and credentials in a file that only the user can read."""
-        write_private(self.endpoint_file, to_json(endpoint, indent=2))
+        lasting = msgspec.structs.replace(endpoint, url_file="")
+        write_private(self.endpoint_file, to_json(lasting, indent=2))
 
     def lock_broker(self, owner: str, *, wait: float = 0.0) -> AbstractContextManager[bool]:
         """Acquire the file lock that a process must hold to run a broker in this directory.

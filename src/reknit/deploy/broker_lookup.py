@@ -134,6 +134,13 @@ def store_directory(home: Home, job: JobDirectory) -> ControlDirectory | None:
     return None
 
 
+def stored_server_name(directory: ControlDirectory) -> str:
+    """Return the name of the broker that has last used a directory's store, or an empty string."""
+    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+        return str(json.loads((directory.store / CREDENTIALS_FILE).read_bytes())["server_name"])
+    return ""
+
+
 @contextlib.contextmanager
 def open_broker_for_reading(home: Home, job: JobDirectory) -> Iterator[tuple[Endpoint, bool]]:
     """Yield the job's broker and True if it is running, or else a temporary broker and False."""

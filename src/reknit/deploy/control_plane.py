@@ -25,6 +25,7 @@ from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, UsageErro
 from reknit._utils.processes import with_parent_death_signal
 from reknit.bus.bus import Bus
 from reknit.bus.service import JOB
+from reknit.bus.url_file import UrlFile
 from reknit.config.child_process_env import (
     ENDPOINT,
     REDUCTION_SERVER,
@@ -76,7 +77,7 @@ class ControlPlane:
     """The broker and the services of a launcher or of `reknit up`.
 
     First select the broker with `use_external_broker`, `start_or_join`, `try_start_broker` or
-    `rendezvous.connect`. Then call `serve`, run `watch` as a task, and finally call `stop`,
+    `use_broker`. Then call `serve`, run `watch` as a task, and finally call `stop`,
     whichever process hosts the broker. Use only the main thread, because the kernel kills the
     broker when the thread that started it exits.
     """
@@ -93,12 +94,13 @@ class ControlPlane:
     ) -> None:
         self.storage_problem: str | None = None  # Why the hosted broker cannot store events.
         self.directory_lock = contextlib.ExitStack()  # Held while this process hosts the broker.
-        self._directory = directory
+        self.directory = directory
         self._supervisor = supervisor
         self._notify = notify
         # Only ring mode uses the disconnect of an unresponsive client as evidence of a failure.
         self._ping_interval = 5 if restart_mode_only else 1
         self._is_external = False
+        self._url_file: UrlFile | None = None
         self._broker: Broker | None = None
         # A storage check can block, so it runs on a separate thread.
         self._checker = BackgroundWriter("broker-storage")
@@ -121,9 +123,23 @@ class ControlPlane:
         self.endpoint = endpoint
         self._is_external = True
 
+    @property
+    def has_endpoint(self) -> bool:
+        """Whether `use_broker` has been called."""
+        return self._url_file is not None
+
+    def use_broker(self, endpoint: Endpoint) -> None:
+        """Select the broker of a rendezvous. Disconnected clients follow each later call."""
+        has_moved = self.has_endpoint
+        self._url_file = self._url_file or UrlFile()
+        self._url_file.write(endpoint.url)
+        self.endpoint = msgspec.structs.replace(endpoint, url_file=self._url_file.path)
+        if has_moved:
+            state_files.writer.submit(lambda: self.directory.save_endpoint(endpoint))
+
     async def start_or_join(self, *, host: str, port: int) -> None:
         """Start the job's broker, or use it if another launcher on this machine hosts it."""
-        directory = self._directory
+        directory = self.directory
         deadline = time.monotonic() + _JOIN_TIMEOUT
         while not self.try_start_broker("run", host, port):
             if endpoint := directory.endpoint():
@@ -141,17 +157,26 @@ class ControlPlane:
             await asyncio.sleep(0.05)
 
     def try_start_broker(
-        self, command: str, host: str, port: int, credentials: BrokerCredentials | None = None
+        self,
+        command: str,
+        host: str,
+        port: int,
+        credentials: BrokerCredentials | None = None,
+        *,
+        keeps_log: bool = True,
     ) -> bool:
         """Lock the directory for `command` and start its broker. Return False if it is locked.
 
         A rendezvous passes `credentials`, and has already set the `endpoint` that all nodes use.
+        Without `keeps_log`, the broker starts with an empty store, and the previous one is renamed.
         """
-        directory = self._directory
+        directory = self.directory
         wait = READER_TIMEOUT if directory.holder().startswith(READ_ONLY_HOLDER) else LOCK_TIMEOUT
         with contextlib.ExitStack() as lock:
             if not lock.enter_context(directory.lock_broker(command, wait=wait)):
                 return False
+            if not keeps_log:
+                directory.store.rename(f"{directory.store}-before-{time.strftime('%Y%m%d-%H%M%S')}")
             broker = Broker(
                 directory.store,
                 port,
@@ -171,7 +196,7 @@ class ControlPlane:
 
     async def serve(self, names: tuple[str, ...] = SERVICES) -> None:
         """Start the services that are not running yet, if this process hosts the broker."""
-        directory = self._directory
+        directory = self.directory
         for name in names:
             if not self.hosts_broker or self._supervisor.was_started(name):
                 continue
@@ -187,11 +212,11 @@ class ControlPlane:
             await self._supervisor.start(module(name, f"reknit.services.{name}", env, log))
 
     def _remove_dashboard_files(self) -> None:
-        (self._directory.path / DASHBOARD_PORT_FILE).unlink(missing_ok=True)
-        if isinstance(self._directory, JobDirectory):
+        (self.directory.path / DASHBOARD_PORT_FILE).unlink(missing_ok=True)
+        if isinstance(self.directory, JobDirectory):
             # Force a new token. A browser tab that stayed open may have sent the previous one to
             # another process that took over the port.
-            (self._directory.path / TOKEN_FILE).unlink(missing_ok=True)
+            (self.directory.path / TOKEN_FILE).unlink(missing_ok=True)
 
     async def require_membership_service(self, bus: Bus, timeout: float | None) -> None:
         """Wait for an external membership service, which may start later than this node."""
@@ -216,7 +241,7 @@ class ControlPlane:
         """Return the last known message, and refresh it on a thread, because storage may hang."""
 
         def read() -> None:
-            self._dashboard = read_dashboard_message(self._directory)
+            self._dashboard = read_dashboard_message(self.directory)
 
         if self.hosts_broker and (self._dashboard_read is None or self._dashboard_read.done()):
             self._dashboard_read = state_files.writer.call(read)
@@ -287,10 +312,10 @@ class ControlPlane:
                 "restarted the broker, which has space again after a failed write to "
                 f"{failure.cause}"
             )
-        elif Home(self._directory.home).is_fallback and not broker.store.exists():
+        elif Home(self.directory.home).is_fallback and not broker.store.exists():
             # A cleanup of TMPDIR has deleted the state directory, and the only event log with it.
-            own_directory(self._directory.home)
-            self._directory.make()
+            own_directory(self.directory.home)
+            self.directory.make()
             return f"restarted the broker, because {broker.store} was deleted"
         elif self.storage_problem is None:
             self.storage_problem = f"the broker cannot store events in {failure.cause}"
@@ -346,7 +371,7 @@ class ControlPlane:
             BackgroundWriter("broker-stop").call(stop_and_unlock).result(_STOP_TIMEOUT)
         except TimeoutError:
             self._warn(
-                f"failed to stop the broker: the state directory {self._directory.home} is not "
+                f"failed to stop the broker: the state directory {self.directory.home} is not "
                 "responding"
             )
 

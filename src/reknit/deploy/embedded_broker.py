@@ -30,11 +30,11 @@ from reknit._utils.processes import with_parent_death_signal
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import lock, write_lock_holder, write_private
 from reknit.config.hosts import join
-from reknit.config.sockets import family_of, loopback
+from reknit.config.sockets import loopback
 from reknit.security.key_file import BROKER_NAME, broker_context, key_path, read_key
 
 from .broker_storage import SERVER_LOG, BrokerStorage
-from .local_addresses import WILDCARDS
+from .local_addresses import WILDCARDS, free_port
 
 CREDENTIALS_FILE = "credentials.json"
 # The largest message in bytes, which is enough for a membership event with thousands of members.
@@ -248,10 +248,7 @@ class Broker:
                 yield int((self.store / "port").read_text())
         # Another process can take a free port before the server listens on it.
         for _ in range(_PORT_ATTEMPTS):
-            with socket.socket(family_of(self._host)) as probe:
-                probe.bind((self._host, 0))
-                port = probe.getsockname()[1]
-            yield port
+            yield free_port(self._host)
 
     def _launch(self, port: int, credentials: BrokerCredentials, store_lock: int) -> bool:
         """Spawn nats-server, and wait until it responds. Return False if the port is in use."""

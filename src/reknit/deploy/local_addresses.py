@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import re
 import socket
 import urllib.parse
 
 from reknit._utils.errors import UsageError
-from reknit.config.sockets import loopback
+from reknit.config.sockets import family_of, loopback
 from reknit.config.value_types import MAX_NODE_NAME_LENGTH
 
 WILDCARDS = ("0.0.0.0", "::")  # noqa: S104 - these addresses are recognized, not bound
@@ -90,6 +91,20 @@ def check_host(host: str) -> None:
             f"this machine cannot listen on {host!r}: {error.strerror or error}",
             hint="set --host to one of this machine's addresses (`hostname -I` lists them)",
         ) from error
+
+
+def free_port(host: str) -> int:
+    """Return a port that is unused now. Another process can take it at any time."""
+    with socket.socket(family_of(host)) as probe:
+        probe.bind((host, 0))
+        return int(probe.getsockname()[1])
+
+
+def broker_key(url: str) -> str:
+    """Return a value that is equal for all launchers that expect their broker at the same place."""
+    is_local = is_loopback(urllib.parse.urlsplit(url).hostname or "")
+    host = socket.gethostname() if is_local else ""
+    return hashlib.sha256(f"{host}/{url}".encode()).hexdigest()[:16]
 
 
 def node_name() -> str:

@@ -44,6 +44,8 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     script: str
     # Command-line arguments of the script.
     args: tuple[str, ...] = ()
+    # A hash of the script's file, if the nodes meet through the checkpoint directory.
+    script_digest: str = ""
 
     # Micro-batches per step. 0 uses the number that the script specifies.
     slots: int = 0

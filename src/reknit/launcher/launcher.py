@@ -1,7 +1,7 @@
 """The life of `reknit run` on one node.
 
-`run_node` validates the command. `Launcher._participate` then spawns the agent, connects to a
-broker, enters a run, releases and supervises the agent, and prints the outcome.
+`Launcher._participate` spawns the agent, connects to a broker, enters a run, releases and
+supervises the agent, and prints the outcome.
 
 The first stop signal is forwarded to the agent, and the node leaves gracefully. Only a later SIGINT
 kills its processes. No process outlives the launcher: the kernel kills its children when it exits,
@@ -16,14 +16,13 @@ import math
 import os
 import signal
 import time
-import uuid
 from collections.abc import Callable
 from signal import SIGHUP, SIGQUIT, SIGTERM
 
 import psutil
 from msgspec.structs import replace
 
-from reknit._utils import output, state_files
+from reknit._utils import state_files
 from reknit._utils.background_tasks import Tasks, wait_for_event, wait_for_first
 from reknit._utils.errors import (
     MISSING_NODES_EXIT_CODE,
@@ -35,15 +34,12 @@ from reknit._utils.errors import (
 )
 from reknit.bus.bus import Bus
 from reknit.config.child_process_env import ROLE_OF_KEY, usable_cores
-from reknit.config.home import Home, NodeRun, ProcessId
+from reknit.config.home import NodeRun, ProcessId
 from reknit.config.hosts import HostSource
-from reknit.config.resolve import restrict_to_mode
-from reknit.config.settings import Settings
-from reknit.config.sockets import check_socket_directory
-from reknit.config.torchrun_flags import interpret
 from reknit.deploy import rendezvous
 from reknit.deploy.control_plane import ControlPlane, has_drained, server_program
-from reknit.deploy.local_addresses import route_to
+from reknit.deploy.failover import Failover
+from reknit.deploy.local_addresses import broker_key, route_to
 from reknit.deploy.process_supervisor import (
     USER_SIGNALS,
     Notice,
@@ -51,8 +47,9 @@ from reknit.deploy.process_supervisor import (
     become_supervisor,
     kill_descendants,
 )
-from reknit.deploy.service_health import ACTIVE_RUN, run_service
+from reknit.deploy.service_health import ACTIVE_RUN, CHECK_SECONDS, ping, run_service
 from reknit.events import AnyHeartbeat, DrainRequested, HostsListed, JobSubmitted
+from reknit.job.run.failover import BrokerRecord
 from reknit.job.run.retries import as_resumable
 from reknit.job.run.stopping import STORAGE_TIMEOUT, NodeEnd, NodeOutcome, StorageWait, exit_code
 from reknit.telemetry import configuration_warning
@@ -60,10 +57,11 @@ from reknit.telemetry import configuration_warning
 from . import summary
 from .console import Console
 from .host_list_watcher import HostListWatcher, read
-from .job_name import JobNamer
 from .outcome import (
     FINISH_TIMEOUT,
+    SUCCESSION_REQUEST,
     determine_outcome,
+    has_successor,
     responding_peers,
     serve_remaining_nodes,
     wait_for_peers,
@@ -71,22 +69,18 @@ from .outcome import (
 )
 from .participation import Participation, StopCauses
 from .preemption import PreemptionWatcher
-from .preflight import apply_accelerate_config, check_transport, find, oversubscription_warning
-from .repetitions import Repetitions
+from .preflight import check_transport, oversubscription_warning
 from .run_spec import (
     AGENT,
     AgentCommand,
     LaunchSpec,
     agent_context,
-    build_launch_spec,
     count_node_workers,
     new_run_id,
-    take_secret,
 )
-from .slurm import Allocation, AlreadyCompleted, RepeatedSubmission
-from .storage_checks import describe_volatility, usable_home
+from .slurm import Allocation
 from .submission import JoinedRun, Submission
-from .term_lease import TermLease, broker_key
+from .term_lease import TermLease
 
 _POLL_INTERVAL = 0.25
 _QUIET_POLL_INTERVAL = 2.0  # Restart mode has no progress bar to update.
@@ -98,122 +92,13 @@ _SERVICE_GRACE = 5.0
 _STORAGE_CHECK_INTERVAL = 5.0
 
 
-def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int:
-    """Run this node's part of a job, and return the exit code of `reknit run`."""
-    settings, warnings = restrict_to_mode(settings)
-    home = usable_home(Home.at(settings.control.home))
-    if home.is_fallback:
-        os.environ["REKNIT_HOME"] = str(home.root)  # Child processes must use it too.
-    command = (script_name, *args)
-    repetitions = Repetitions(settings, command, home)
-    slurm = Allocation(settings, command, home, repetitions.count) if settings.job.slurm else None
-    if not slurm or slurm.is_first:
-        for warning in warnings:
-            output.warn(warning)
-    if not slurm:
-        code, _ = _launch(settings, command, home, repetitions)
-        return code
-
-    try:
-        slurm.skip_if_completed()
-        code, run = _launch(slurm.configure(), command, home, repetitions, slurm)
-    except AlreadyCompleted as notice:
-        if slurm.is_first:
-            output.warn(str(notice))
-            slurm.record_final("completed")
-        repetitions.record_success()
-        return 0
-    except RepeatedSubmission as error:
-        if slurm.is_first:
-            output.fail(error)
-            slurm.record_final("ended")
-        return error.exit_code
-    except ReknitError as error:
-        is_temporary = error.exit_code == ControlPlaneUnreachable.exit_code
-        if slurm.is_first and not is_temporary:
-            # Without a record, the other nodes would assume that this node has died, and requeue.
-            slurm.record_final("ended")
-            raise
-        output.fail(error)
-        return slurm.finish_without_rendezvous()
-    return slurm.finish(run, code)
-
-
-def _launch(
-    settings: Settings,
-    command: tuple[str, ...],
-    home: Home,
-    repetitions: Repetitions,
-    slurm: Allocation | None = None,
-) -> tuple[int, Participation | None]:
-    is_quiet = bool(slurm and not slurm.is_first)  # Slurm writes all nodes' output to one file.
-    settings = apply_accelerate_config(settings)
-    flags = interpret(settings, unique_id=str(uuid.uuid4()))
-    for note in () if is_quiet else flags.notes:
-        output.note(note)
-    script = find(command[0], command[1:], module=flags.module, no_python=flags.ranks.no_python)
-    check_socket_directory()
-    secret = take_secret(settings)
-
-    namer = JobNamer(settings, flags, script, home)
-    role = None
-    if flags.rendezvous:  # Only the host reserves a name, and the other nodes receive it.
-        role = rendezvous.locate(
-            flags.rendezvous,
-            job_id=flags.job,
-            choose_name=namer.reserve,
-            secret=secret,
-            home=home,
-            local_address=settings.node.host,
-            is_quiet=is_quiet,
-        )
-    job, resumes = (role.job, role.resumes) if role else namer.reserve()
-    directory = home.job(job)
-    is_new_job = not directory.path.exists() or namer.created_directory == directory
-
-    launcher = None
-    console = Console(settings.node.grace, is_quiet=is_quiet)
-    try:
-        launch = build_launch_spec(
-            settings,
-            flags,
-            script,
-            directory,
-            rendezvous=role,
-            secret=secret,
-            resumes=resumes,
-            has_slurm_claim=bool(namer.slurm_claim),
-            repetition=repetitions.count,
-        )
-        is_default = settings.checkpoint.checkpoints and not settings.checkpoint.checkpoint_dir
-        volatility = describe_volatility(directory.checkpoints) if is_default else ""
-        if volatility and not launch.spec.checkpoint_fault:
-            console.checkpoint_warning = f"warning: {volatility}, because REKNIT_HOME is temporary"
-        if slurm:
-            launch.spec = slurm.describe_run(launch.spec)
-            slurm.announce(launch.spec.checkpoint_dir, job)
-        launcher = Launcher(launch, console, slurm)
-        namer.record_start(directory)
-        code = asyncio.run(launcher.main())
-        left_loop_early = bool(launcher.run and launcher.run.left_loop_early)
-        namer.record_exit(directory, code, left_loop_early=left_loop_early)
-        if code == 0:
-            repetitions.record_success(left_loop_early=left_loop_early)
-        return code, launcher.run
-    finally:
-        console.close()
-        # If no run started, `reknit status` must not find a job, unless another node uses it.
-        if is_new_job and not (launcher and launcher.has_entered_run):
-            directory.discard_unless_shared()
-        namer.name_lock.close()
-
-
 class Launcher:
     """The processes of one node. Signal handlers and tasks end them only through `_stop`."""
 
     def __init__(self, launch: LaunchSpec, console: Console, slurm: Allocation | None) -> None:
         self.run: Participation | None = None
         self.has_entered_run = False  # Stays False if the run finished before this node joined.
+        self._is_displaced = False  # The job has moved to another broker without this node.
         self._launch = launch
         self._node_settings = node = launch.settings.node
         self._console = console
@@ -228,6 +113,11 @@ class Launcher:
             console.notify,
             restart_mode_only=launch.spec.mode != "ring",
         )
+        self._failover: Failover | None = None
+        if launch.rendezvous and launch.rendezvous.checkpoint_dir:
+            self._failover = Failover(
+                launch.rendezvous, self._plane, console.notify, lambda: self._is_leaving
+            )
         self._preemption = PreemptionWatcher(node.preempt_file, node.preempt_url, console.notify)
         self._bus: Bus | None = None
         self._name_lock = contextlib.ExitStack()
@@ -250,7 +140,7 @@ class Launcher:
         try:
             outcome = await self._main_task
         except asyncio.CancelledError:
-            outcome = "stopped"
+            outcome = "failed" if self._stop.fatal_error else "stopped"
         finally:
             await self._shut_down()
 
@@ -333,7 +223,12 @@ class Launcher:
         launch, plane = self._launch, self._plane
         source = f"launcher/{launch.node}"
         if launch.rendezvous:
-            bus = await rendezvous.connect(launch.rendezvous, plane, source)
+            timeout = launch.spec.join_timeout or math.inf
+            if self._failover:
+                await self._failover.select_broker(timeout)
+            else:
+                await rendezvous.select_broker(launch.rendezvous, plane)
+            bus = await rendezvous.log_in(plane.endpoint, source, timeout)
         else:
             if launch.external_broker:
                 plane.use_external_broker(launch.external_broker)
@@ -351,7 +246,42 @@ class Launcher:
         # The other services start later, so that they do not slow down the membership service.
         await plane.serve(("membership",))
         self._tasks.start(plane.watch(bus, self._record_processes))
+        if self._failover:
+            self._tasks.start(self._follow_broker(self._failover, bus))
         return bus
+
+    async def _follow_broker(self, failover: Failover, bus: Bus) -> None:
+        async def start_services(previous: BrokerRecord) -> None:
+            self._console.notify(f"taking over the control plane from node {previous.node}")
+            if self.run:
+                self.run.hosts_broker = True
+            # Training waits for these two, so the other services must not slow down their start.
+            await self._plane.serve(("membership", "shards"))
+            self._tasks.start(self._plane.watch(bus, self._record_processes))
+            await ping(bus, "membership", CHECK_SECONDS)
+            await self._plane.serve()
+
+        if await failover.follow(bus, start_services) == "displaced":
+            self._abandon_broker()
+        else:
+            self._stop.fail(f"run {failover.run} ended while this node was disconnected")
+
+    def _abandon_broker(self) -> None:
+        """Kill this node's processes before they write more files, because the job has moved."""
+        if self._is_displaced:
+            return
+        self._is_displaced = True
+        self._supervisor.kill()
+        problem = "another node has taken over the control plane while this node was unreachable"
+        self._console.warn(f"{problem}; rejoining the job" if self.must_rejoin else problem)
+        self._stop.fail(problem)
+        self._main_task.cancel()
+
+    @property
+    def must_rejoin(self) -> bool:
+        """Whether the command must start again, as a new node of the job."""
+        # Without a name, the command could not resume the job if it has ended in the meantime.
+        return self._is_displaced and self._launch.auto_resume and not self._stop.signal
 
     async def _enter_run(self, bus: Bus) -> JoinedRun:
         submission = Submission(
@@ -369,7 +299,10 @@ class Launcher:
             await wait_for_first(entering, stopping)
             if self._stop.fatal_error:
                 raise RunFailed(self._stop.fatal_error)
-        return entering.result()  # After a stop signal, this raises `CancelledError`.
+        joined: JoinedRun = entering.result()  # After a stop signal, this raises `CancelledError`.
+        if self._failover:
+            self._failover.run = joined.spec.run
+        return joined
 
     async def _train(self, run: Participation, spec: JobSubmitted) -> bool:
         """Claim the term, and run the agent. Return whether a competing run has displaced this one.
@@ -406,6 +339,8 @@ class Launcher:
             self._agent_code = await self._supervise_agent(run)
             self._raise_if_rejected(run)
         bus.remove_new_log_callback(run.on_new_log)
+        if run.is_superseded and self._failover and await self._failover.is_displaced(bus):
+            self._abandon_broker()
         return has_lost_claim or run.was_replaced_before_start
 
     async def _start_helpers(self, run: Participation) -> None:
@@ -487,8 +422,9 @@ class Launcher:
         if stop.notice and run.has_agent_joined:  # Record the reason for the other nodes.
             run.bus.post(run.job, DrainRequested(target=run.node, reason=stop.notice))
         peers = await responding_peers(run)
+        ends_broker = run.hosts_broker and not await has_successor(run, peers)
         self._console.announce_stop(
-            run.status.spec or run.spec, stop.reason, peers, key, hosts_broker=run.hosts_broker
+            run.status.spec or run.spec, stop.reason, peers, key, hosts_broker=ends_broker
         )
 
     async def _is_final_exit(self, code: int) -> bool:
@@ -552,6 +488,8 @@ class Launcher:
         if run:
             await run.release_lease()
         self._plane.stop()
+        if self._failover:
+            self._failover.release(run.spec.run if run and run.status.finished else "")
         state_files.writer.submit(self._name_lock.close)
         if run:
             self._update_run_file(
@@ -593,8 +531,9 @@ class Launcher:
             self._console.warn(str(notice))
 
     def _give_up_on_broker(self, seconds: float) -> None:
-        role = self._launch.rendezvous
-        address = role.rendezvous if role else self._plane.endpoint.url
+        address = self._plane.endpoint.url
+        if self._launch.rendezvous:
+            address = address.removeprefix("nats://")
         self._stop.has_lost_broker = True
         self._stop.fail(f"the broker at {address} was unreachable for {seconds:g} s")
 
@@ -646,11 +585,19 @@ class Launcher:
     @property
     def _broker_key(self) -> str:
         role = self._launch.rendezvous
-        return broker_key(f"nats://{role.rendezvous}" if role else self._plane.endpoint.url)
+        return role.group if role else broker_key(self._plane.endpoint.url)
 
-    async def _reply_to_ping(self, _request: bytes) -> bytes:
+    @property
+    def _is_leaving(self) -> bool:
+        has_agent_exited = self._agent_code is not None and bool(self.run and self.run.agent_left)
+        has_finished = bool(self.run and self.run.finished.is_set())
+        return self._stop.requested.is_set() or has_finished or has_agent_exited
+
+    async def _reply_to_ping(self, request: bytes) -> bytes:
         """Reply with the run's ID, or with no data if this node will not continue the run."""
         run = self.run
+        if request == SUCCESSION_REQUEST and not (self._failover and self._failover.can_take_over):
+            return b""
         # A signal stops the ranks of all nodes in restart mode, whereas a ring keeps training.
         if not run or run.status.finished or (self._stop.signal and run.spec.mode != "ring"):
             return b""

@@ -25,6 +25,7 @@ from reknit.job.status.model import Status
 from .console import Console
 from .participation import Participation, StopCauses
 
+SUCCESSION_REQUEST = b"succession"  # A ping to which only a possible successor replies with data.
 FINISH_TIMEOUT = 5.0  # Seconds to wait for `job.finished` after the agent has exited.
 _FINISH_TIMEOUT_WITH_PEERS = 1.0  # The run may continue on those nodes without finishing.
 _FINISH_TIMEOUT_AFTER_SIGNAL = 0.3  # A user or a scheduler is waiting for the exit.
@@ -113,7 +114,7 @@ def _has_finished_work(status: Status, node: str) -> bool:
 
 
 async def serve_remaining_nodes(run: Participation, console: Console) -> bool:
-    """Keep the broker up while the run continues on other nodes. Return whether it continued."""
+    """Keep the broker up for other nodes that cannot take it over. Return whether it did."""
 
     def is_over() -> bool:
         has_peers = any(node.up for name, node in run.status.nodes.items() if name != run.node)
@@ -122,7 +123,8 @@ async def serve_remaining_nodes(run: Participation, console: Console) -> bool:
     if (
         is_over()
         or run.status.stop_reason
-        or not await responding_peers(run, _PATIENT_PING_TIMEOUT)
+        or not (peers := await responding_peers(run, _PATIENT_PING_TIMEOUT))
+        or await has_successor(run, peers)
     ):
         return False
     console.status("")
@@ -153,7 +155,7 @@ async def responding_peers(run: Participation, timeout: float = 0.4) -> set[str]
     """Return the other nodes whose launchers reply to a ping."""
     # Only `worker.started` shows that a lost node has returned, so a launcher that does not
     # receive that event must ping the lost nodes too.
-    pings_lost = not run.hosts_broker and run.spec.mode != "ring"
+    pings_lost = not run.reads_all_events and run.spec.mode != "ring"
     names = {
         name for name, node in run.status.nodes.items() if node.up or (pings_lost and node.lost)
     }
@@ -164,15 +166,23 @@ async def _are_all_stopping(run: Participation, peers: set[str]) -> bool:
     """Return whether a scheduler has signaled the other nodes too."""
     if run.spec.mode == "ring":
         return _are_workers_leaving(run.status, peers)
-
     # The ranks' states do not show this, because all ranks exit when one node leaves.
-    async def active_run(node: str) -> bytes:
+    return not await _any_affirms(run, peers, b"")
+
+
+async def has_successor(run: Participation, peers: set[str]) -> bool:
+    """Return whether one of the other nodes would take over the control plane."""
+    return await _any_affirms(run, peers, SUCCESSION_REQUEST)
+
+
+async def _any_affirms(run: Participation, peers: set[str], request: bytes) -> bool:
+    async def reply_of(node: str) -> bytes:
         try:
-            return await run.bus.request(run_service(run.job), node, timeout=1.0)
+            return await run.bus.request(run_service(run.job), node, request, timeout=1.0)
         except ControlPlaneUnreachable:
             return b""  # The node has exited in the meantime.
 
-    return not any(await asyncio.gather(*map(active_run, peers)))
+    return any(await asyncio.gather(*map(reply_of, peers)))
 
 
 def _are_workers_leaving(status: Status, nodes: set[str]) -> bool:

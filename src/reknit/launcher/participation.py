@@ -102,7 +102,9 @@ class Participation:
         self.job = job
         self.node = joined.node
         self.stop = stop
-        self.hosts_broker = hosts_broker
+        self.hosts_broker = hosts_broker  # It also becomes true at a takeover.
+        # The broker's host must know whether the workers of other nodes are still leaving.
+        self.reads_all_events = hosts_broker
         self.tasks = Tasks()
         self.status = Status(job)
         self.finished = asyncio.Event()
@@ -156,8 +158,7 @@ class Participation:
         bus.add_new_log_callback(self.on_new_log)
         if bus.event_log_id != self._event_log:
             self.on_new_log()  # The log was replaced before the callback was installed.
-        # The broker's host must know whether the workers of other nodes are still leaving.
-        areas = None if self.hosts_broker else subscriptions.for_launcher(self.spec.mode)
+        areas = None if self.reads_all_events else subscriptions.for_launcher(self.spec.mode)
         self.subscription = await bus.follow(
             self.on_event, job=self.job, areas=areas, abridged=True
         )

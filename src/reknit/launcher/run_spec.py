@@ -13,6 +13,7 @@ import socket
 import time
 from pathlib import Path
 
+import xxhash
 from msgspec.structs import replace
 
 from reknit._utils import memfd, output
@@ -74,6 +75,7 @@ class LaunchSpec:
     rendezvous: RendezvousRole | None
     external_broker: Endpoint | None  # The broker of `--nats` or `reknit up`.
     auto_resume: bool  # Whether `job` identifies the training, so that its unfinished run resumes.
+    may_be_late: bool = False  # Whether this node may have missed a run that has completed.
 
 
 def build_launch_spec(
@@ -114,7 +116,12 @@ def build_launch_spec(
     # A claim gives each repetition its own job. As with torchrun, a rendezvous starts a new run.
     if not has_slurm_claim:
         spec = replace(spec, repetition=repetition)
-    if not rendezvous and not has_slurm_claim:
+    has_endpoint = bool(rendezvous and rendezvous.rendezvous)
+    if rendezvous and not has_endpoint and script.path.is_file():
+        # Line endings can differ between the checkouts of the nodes.
+        content = b"\n".join(script.path.read_bytes().splitlines())
+        spec = replace(spec, script_digest=xxhash.xxh3_64_hexdigest(content))
+    if not has_endpoint and not has_slurm_claim:
         identity = scheduler_run_id(identity, os.environ, at_terminal=is_at_terminal())
     return LaunchSpec(
         job,
@@ -132,7 +139,24 @@ def build_launch_spec(
         rendezvous=rendezvous,
         external_broker=external_broker,
         auto_resume=resumes or bool(settings.job.job),
+        may_be_late=bool(rendezvous) and not has_endpoint,
     )
+
+
+def failover_directory(settings: Settings) -> str:
+    """Return the directory through which the control plane can move, or an empty string."""
+    directory = settings.checkpoint.checkpoint_dir
+    # Slurm requeues a job that has lost its first node.
+    return str(storage_path(directory)) if directory and not settings.job.slurm else ""
+
+
+def meets_in_directory(settings: Settings, home: Home, secret: str) -> bool:
+    """Return whether a command without an endpoint finds its peers in the checkpoint directory."""
+    job = settings.job
+    has_peers = job.job and job.nnodes.maximum > 1 and not settings.torchrun.standalone
+    if not (has_peers and secret and failover_directory(settings)):
+        return False
+    return not (settings.control.nats or home.secure.exists() or home.up.is_broker_locked)
 
 
 def _find_external_broker(
@@ -151,8 +175,8 @@ def _find_external_broker(
         return shared
     if settings.job.nnodes.maximum > 1 and is_loopback(settings.node.host or "127.0.0.1"):
         output.note(
-            "the broker listens only on 127.0.0.1; to let other machines join, add --host with "
-            "this machine's address"
+            "the broker listens only on 127.0.0.1; to let other machines join, set "
+            "REKNIT_SECRET, --job and --checkpoint-dir to the same values on all of them"
         )
     return None
 

@@ -63,6 +63,7 @@ from reknit.job.run.terms import EXPIRY_SECONDS, RENEW_SECONDS, LauncherLease, R
 from reknit.job.status.model import Status
 
 from .job_name import requeue_key
+from .late_node import AlreadyCompleted
 from .participation import Participation
 from .preflight import count_workers
 from .term_lease import has_live_term, read_leases
@@ -98,10 +99,6 @@ Cause = Literal[
     "bad node",
     "communication failure",
 ]
-
-
-class AlreadyCompleted(Exception):
-    """This node is requeued or late, and its own submission has completed the training."""
 
 
 class RepeatedSubmission(UsageError):

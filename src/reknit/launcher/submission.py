@@ -63,6 +63,7 @@ from reknit.job.run.lifecycle import RunState, apply_event
 from reknit.job.run.terms import RunRecord
 from reknit.job.status.text import format_worker_counts
 
+from .late_node import skip_if_completed
 from .run_spec import LaunchSpec, check_torch_connections
 from .starting_point import (
     FRESH_START_HINT,
@@ -204,7 +205,7 @@ class Submission:
             launch.node,
             is_name_explicit=bool(launch.settings.node.node),
             identity=launch.identity,
-            rendezvous=bool(launch.rendezvous),
+            rendezvous=bool(launch.rendezvous and launch.rendezvous.rendezvous),
             hosts_broker=self.hosts_broker,
             displaced_run=self.displaced_run,
         )
@@ -258,6 +259,7 @@ class Submission:
         await in_thread(wait_for_checkpoint_dir, launch.spec.checkpoint_dir, job)
         needs_term = launch.auto_resume or launch.spec.resume or decision.canceled_run
         term = await self._next_term(is_optional=not needs_term)
+        await in_thread(skip_if_completed, launch)
 
         # The previous run may commit checkpoints during that wait, so they are read only now.
         last = previous_run(run, await in_thread(_read_latest_record, launch))

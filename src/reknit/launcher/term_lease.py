@@ -16,20 +16,17 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import hashlib
 import os
 import secrets
 import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
-from urllib.parse import urlsplit
 
 from reknit._utils.errors import UsageError
 from reknit.checkpoint.commit import RunRecords
 from reknit.checkpoint.storage import call_with_retries, in_thread
 from reknit.config.home import ProcessId
-from reknit.deploy.local_addresses import is_loopback
 from reknit.events import JobSubmitted
 from reknit.events.job import JOIN_TIMEOUT
 from reknit.job.run.terms import EXPIRY_SECONDS, LauncherLease, LeaseState, LeaseWatch
@@ -89,13 +86,6 @@ class TermLease:
         """Remove the lease, so that the next submission need not wait for it to expire."""
         if spec.term is not None:
             RunRecords.of(spec, self._job).release(spec.term, self._holder)
-
-
-def broker_key(url: str) -> str:
-    """Return a value that is equal for all launchers that expect their broker at the same place."""
-    is_local = is_loopback(urlsplit(url).hostname or "")
-    host = socket.gethostname() if is_local else ""
-    return hashlib.sha256(f"{host}/{url}".encode()).hexdigest()[:16]
 
 
 async def wait_for_next_term(

@@ -207,7 +207,7 @@ def test_status_rejects_conflicting_options(flags: str) -> None:
 
 def test_loading_all_commands_does_not_import_torch() -> None:
     code = (
-        "import sys, reknit.cli.app, reknit.launcher.launcher; reknit.cli.app.application(); "
+        "import sys, reknit.cli.app, reknit.launcher.command; reknit.cli.app.application(); "
         "print(*sys.modules)"
     )
     assert "torch" not in subprocess.check_output([sys.executable, "-c", code], text=True).split()

@@ -274,6 +274,16 @@ def is_requeue_of(previous: RunRecord | None, command: JobSubmitted) -> bool:
     )
 
 
+def is_late_for(previous: RunRecord, command: JobSubmitted) -> bool:
+    """Return whether a command can belong to a node that has missed the successful last run."""
+    return (
+        previous.has_succeeded
+        and command.repetition <= previous.repetition
+        and (command.script_digest, command.seed) == (previous.script_digest, previous.seed)
+        and not previous.difference_from(command)
+    )
+
+
 def run_to_resume(
     job: str, command: JobSubmitted, previous: RunRecord | None, saved: Collection[str]
 ) -> str:

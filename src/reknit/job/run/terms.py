@@ -49,6 +49,7 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     script: str
     args: tuple[str, ...] = ()  # Known only from the event log.
     args_hash: str | None = None  # Replaces `args` in a stored record.
+    script_digest: str = ""
     slots: int = 0
     seed: int = -1
     resume_run: str = ""
@@ -190,42 +191,61 @@ class LauncherLease(msgspec.Struct, frozen=True, kw_only=True):
     format: int = FIRST_FORMAT
 
 
+class Silence:
+    """The time for which an observer has seen no renewal of files with a given renewal `period`.
+
+    It is measured on the observer's own clock, so the clocks of the nodes need not agree.
+
+    Slow storage prolongs it. If the period is 5 s and the readings are 10 s apart, the second one
+    restarts the count, and each further one adds only 5 s, so 30 s of silence take 70 s.
+    """
+
+    def __init__(self, period: float) -> None:
+        self.seconds = 0.0
+        self.read_at: float | None = None
+        self._period = period
+        self._was_slow = False  # The seconds count from a slow reading.
+
+    def observe(self, now: float, *, has_changed: bool) -> None:
+        """Apply one successful reading."""
+        gap = 0.0 if self.read_at is None else now - self.read_at
+        is_slow = gap > self._period
+        # A storage outage that delayed this reading may have prevented the renewals too, so the
+        # count restarts. It does so only once, or leases on slow storage would never expire.
+        if has_changed or (is_slow and not self._was_slow):
+            self.seconds = 0.0
+            self._was_slow = is_slow
+        else:
+            self.seconds += min(gap, self._period)
+        self.read_at = now
+
+
 class LeaseWatch:
     """What a new submission has observed of the leases of the latest term.
 
-    A renewal proves that the term is alive, and `EXPIRY_SECONDS` without a change make it free. All
-    times are on the observer's own clock, so the clocks of the nodes need not agree.
-
-    Slow storage prolongs the wait. If the readings are 10 s apart, the second one restarts the
-    count, and each further one adds only 5 s, so an expiry of 30 s takes 70 s.
+    A renewal proves that the term is alive, and `EXPIRY_SECONDS` without a change make it free.
     """
 
     def __init__(self) -> None:
         self.leases: Mapping[str, LauncherLease | None] = {}  # None if a file is incomplete.
         self.renewed_lease: LauncherLease | None = None  # Since the previous reading.
-        self.read_at: float | None = None
-        self._unchanged_seconds = 0.0
-        self._was_slow = False  # Those seconds count from a slow reading.
+        self._silence = Silence(RENEW_SECONDS)
+
+    @property
+    def read_at(self) -> float | None:
+        """The time of the latest reading."""
+        return self._silence.read_at
 
     def observe(self, leases: Mapping[str, LauncherLease | None], now: float) -> None:
         """Apply one successful reading of all lease files."""
-        gap = 0.0 if self.read_at is None else now - self.read_at
-        is_slow = gap > RENEW_SECONDS
         # A new or rewritten file is a change, but a deleted file is not.
         changed = [entry for entry in leases.items() if entry not in self.leases.items()]
-        # A storage outage that delayed this reading may have prevented the renewals too, so the
-        # expiry restarts. It does so only once, or leases on slow storage would never expire.
-        if changed or (is_slow and not self._was_slow):
-            self._unchanged_seconds = 0.0
-            self._was_slow = is_slow
-        else:
-            self._unchanged_seconds += min(gap, RENEW_SECONDS)
+        self._silence.observe(now, has_changed=bool(changed))
 
         # A lease that is seen for the first time may belong to a launcher that has died.
         rewritten = (lease for name, lease in changed if lease and name in self.leases)
         self.renewed_lease = next((lease for lease in rewritten if lease.state != "stopping"), None)
         self.leases = leases
-        self.read_at = now
 
     def verdict(self, broker: str, *, awaits_survivors: bool) -> Literal["free", "wait", "refuse"]:
         """Decide whether a submission that uses `broker` may request the next term.
@@ -234,7 +254,7 @@ class LeaseWatch:
         """
         if self.read_at is None:
             return "wait"
-        if not self.leases or self._unchanged_seconds >= EXPIRY_SECONDS:
+        if not self.leases or self._silence.seconds >= EXPIRY_SECONDS:
             return "free"
         if self.renewed_lease is None:
             return "wait"

@@ -1,0 +1,134 @@
+"""The rules by which one node at a time runs a job's control plane.
+
+The node that creates the next `BrokerRecord` in the checkpoint directory starts the broker, and
+renews a `BrokerLease` every `RENEW_SECONDS`. For example:
+
+1. Node A claims record 1. Nodes B and C read its address there, and connect.
+2. B is cut off from A. It sees that A still renews its lease, and waits.
+3. A is lost. B and C see no further renewal, and both try to create record 2. C succeeds.
+4. B connects to C, and the run continues there in its next term.
+5. If A was only suspended, it finds record 2, and is *displaced*.
+
+A broker that is alive is replaced only if a *census* finds more nodes without it than with it.
+
+The records only select the broker. If two brokers run for a moment, the terms still protect the
+checkpoints. See docs/design/membership.md.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import Literal
+
+import msgspec
+
+from reknit._utils.formats import FIRST_FORMAT
+
+from . import terms
+from .terms import LauncherLease, Silence
+
+RENEW_SECONDS = 1.0  # Google Cloud Storage permits one write per second to an object.
+# The seconds without a renewal after which a broker counts as lost. A refused connection shows that
+# the broker has exited, whereas a broker that does not reply may only be slow.
+EXPIRY_IF_REFUSED = 2.0
+EXPIRY_IF_SILENT = 10.0
+CENSUS_SECONDS = 1.5 * terms.RENEW_SECONDS  # Each live launcher renews its lease within this time.
+
+# The result of connecting to a broker's address. Another program at that port counts as a refusal.
+Contact = Literal["serving", "refused", "silent"]
+Verdict = Literal["connect", "claim", "wait", "ended"]
+
+
+class BrokerRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """Where a job's broker runs. It contains nothing that is derived from the secret."""
+
+    number: int
+    address: str  # `host:port`
+    server_name: str  # The name with which the broker greets its clients. It is unique.
+    node: str
+    format: int = FIRST_FORMAT
+
+
+class BrokerLease(msgspec.Struct, frozen=True, kw_only=True):
+    """Evidence that the launcher of a record is alive, or that it has stopped its broker."""
+
+    renewals: int
+    is_released: bool = False
+    finished_run: str = ""  # The run that had ended when the broker stopped.
+    format: int = FIRST_FORMAT
+
+
+class BrokerWatch:
+    """What a node without a connection has observed of the latest record and its lease."""
+
+    def __init__(self, run: str) -> None:
+        self.record: BrokerRecord | None = None
+        self.lease: BrokerLease | None = None  # None if it is missing or is being written.
+        self._run = run  # The run that the node belongs to, or empty if the node is new.
+        self._silence = Silence(RENEW_SECONDS)
+        self._census_due_at = 0.0
+        self._counted: Mapping[str, LauncherLease | None] = {}
+        self._majorities = 0  # Consecutive censuses in which the broker's side was the smaller one.
+
+    def observe(self, record: BrokerRecord | None, lease: BrokerLease | None, now: float) -> None:
+        """Apply one successful reading."""
+        self._silence.observe(now, has_changed=(record, lease) != (self.record, self.lease))
+        if record != self.record:
+            self._census_due_at = now + EXPIRY_IF_REFUSED
+            self._counted = {}
+            self._majorities = 0
+        self.record, self.lease = record, lease
+
+    def is_census_due(self, now: float) -> bool:
+        """Return whether `count_nodes` needs another reading."""
+        return self.record is not None and now >= self._census_due_at
+
+    def count_nodes(self, leases: Mapping[str, LauncherLease | None], now: float) -> None:
+        """Apply a reading of the leases of the latest term. Only renewed ones count."""
+        states = Counter(
+            lease.state
+            for name, lease in leases.items()
+            if lease and self._counted.get(name, lease) != lease
+        )
+        excluded = states["disconnected"]
+        if not self._run:  # A new node has no lease.
+            excluded += 1
+        # The broker's own node counts, even if it is leaving or has not entered the run yet.
+        is_majority = excluded > max(states["running"], 1)
+        self._majorities = self._majorities + 1 if is_majority else 0
+        self._counted = leases
+        self._census_due_at = now + CENSUS_SECONDS
+
+    def verdict(self, contact: Contact) -> Verdict:
+        """Decide what the node does, given its latest attempt to reach the broker."""
+        if self.record is None:
+            # A node in a run has seen a record, so the directory is unmounted or was deleted.
+            return "wait" if self._run else "claim"
+        if self.lease and self.lease.is_released:
+            # A node that has missed the end of its run must not revive that run.
+            return "ended" if self._run and self._run == self.lease.finished_run else "claim"
+        if contact == "serving":
+            return "connect"
+        expiry = EXPIRY_IF_REFUSED if contact == "refused" else EXPIRY_IF_SILENT
+        # The second census keeps a short outage of the network from costing the job a node.
+        return "claim" if self._silence.seconds >= expiry or self._majorities >= 2 else "wait"
+
+    def may_keep_event_log(self, server_name: str) -> bool:
+        """Return whether a claimant may reuse the log of the broker with this name on its disk.
+
+        Any other log is outdated, and its membership service would refuse the surviving nodes.
+        """
+        if self.record is None or self.record.server_name == server_name:
+            return True
+        return not self._run and bool(self.lease and self.lease.finished_run)
+
+
+def is_displaced(own: BrokerRecord, latest: BrokerRecord | None, connected_to: str) -> bool:
+    """Return whether the job has moved, although this node still uses the broker `connected_to`.
+
+    Its workers may have trained on with that broker, so they cannot simply reconnect.
+    """
+    if latest is None or latest.number <= own.number:
+        return False
+    return connected_to == own.server_name

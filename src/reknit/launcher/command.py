@@ -1,0 +1,171 @@
+"""Validates a `reknit run` command, determines its job, and runs this node's `Launcher`."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import uuid
+
+from reknit._utils import output
+from reknit._utils.errors import (
+    ControlPlaneUnreachable,
+    ReknitError,
+)
+from reknit.config.home import Home
+from reknit.config.resolve import restrict_to_mode
+from reknit.config.settings import Settings
+from reknit.config.sockets import check_socket_directory
+from reknit.config.torchrun_flags import interpret
+from reknit.deploy import rendezvous
+
+from .console import Console
+from .job_name import JobNamer, rendezvous_name
+from .late_node import AlreadyCompleted, skip_if_completed
+from .launcher import Launcher
+from .participation import Participation
+from .preflight import apply_accelerate_config, find
+from .repetitions import Repetitions
+from .run_spec import (
+    build_launch_spec,
+    failover_directory,
+    meets_in_directory,
+    take_secret,
+)
+from .slurm import Allocation, RepeatedSubmission
+from .storage_checks import describe_volatility, usable_home
+
+
+def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int:
+    """Run this node's part of a job, and return the exit code of `reknit run`."""
+    settings, warnings = restrict_to_mode(settings)
+    home = usable_home(Home.at(settings.control.home))
+    if home.is_fallback:
+        os.environ["REKNIT_HOME"] = str(home.root)  # Child processes must use it too.
+    command = (script_name, *args)
+    repetitions = Repetitions(settings, command, home)
+    slurm = Allocation(settings, command, home, repetitions.count) if settings.job.slurm else None
+    if not slurm or slurm.is_first:
+        for warning in warnings:
+            output.warn(warning)
+    if not slurm:
+        try:
+            code, _ = _launch(settings, command, home, repetitions)
+        except AlreadyCompleted as notice:
+            output.warn(str(notice))
+            repetitions.record_success()
+            return 0
+        return code
+
+    try:
+        slurm.skip_if_completed()
+        code, run = _launch(slurm.configure(), command, home, repetitions, slurm)
+    except AlreadyCompleted as notice:
+        if slurm.is_first:
+            output.warn(str(notice))
+            slurm.record_final("completed")
+        repetitions.record_success()
+        return 0
+    except RepeatedSubmission as error:
+        if slurm.is_first:
+            output.fail(error)
+            slurm.record_final("ended")
+        return error.exit_code
+    except ReknitError as error:
+        is_temporary = error.exit_code == ControlPlaneUnreachable.exit_code
+        if slurm.is_first and not is_temporary:
+            # Without a record, the other nodes would assume that this node has died, and requeue.
+            slurm.record_final("ended")
+            raise
+        output.fail(error)
+        return slurm.finish_without_rendezvous()
+    return slurm.finish(run, code)
+
+
+def _launch(
+    settings: Settings,
+    command: tuple[str, ...],
+    home: Home,
+    repetitions: Repetitions,
+    slurm: Allocation | None = None,
+    *,
+    rejoins: bool = False,
+) -> tuple[int, Participation | None]:
+    is_quiet = bool(slurm and not slurm.is_first)  # Slurm writes all nodes' output to one file.
+    settings = apply_accelerate_config(settings)
+    flags = interpret(settings, unique_id=str(uuid.uuid4()))
+    for note in () if is_quiet else flags.notes:
+        output.note(note)
+    script = find(command[0], command[1:], module=flags.module, no_python=flags.ranks.no_python)
+    check_socket_directory()
+    secret = take_secret(settings)
+
+    namer = JobNamer(settings, flags, script, home)
+    role = None
+    if flags.rendezvous:  # Only the host reserves a name, and the other nodes receive it.
+        role = rendezvous.locate(
+            flags.rendezvous,
+            job_id=flags.job,
+            choose_name=namer.reserve,
+            secret=secret,
+            home=home,
+            local_address=settings.node.host,
+            is_quiet=is_quiet,
+            checkpoint_dir=failover_directory(settings),
+            expected_job=settings.job.job or rendezvous_name(flags.job, flags.rendezvous),
+        )
+    elif meets_in_directory(settings, home, secret):
+        role = rendezvous.meet_in_directory(
+            failover_directory(settings),
+            settings.job.job,
+            secret=secret,
+            home=home,
+            local_address=settings.node.host,
+            port=settings.control.port,
+        )
+    job, resumes = (role.job, role.resumes) if role else namer.reserve()
+    directory = home.job(job)
+    is_new_job = not directory.path.exists() or namer.created_directory == directory
+
+    launcher = None
+    console = Console(settings.node.grace, is_quiet=is_quiet)
+    try:
+        launch = build_launch_spec(
+            settings,
+            flags,
+            script,
+            directory,
+            rendezvous=role,
+            secret=secret,
+            resumes=resumes,
+            has_slurm_claim=bool(namer.slurm_claim),
+            repetition=repetitions.count,
+        )
+        launch.may_be_late |= rejoins
+        skip_if_completed(launch)
+        is_default = settings.checkpoint.checkpoints and not settings.checkpoint.checkpoint_dir
+        volatility = describe_volatility(directory.checkpoints) if is_default else ""
+        if volatility and not launch.spec.checkpoint_fault:
+            console.checkpoint_warning = f"warning: {volatility}, because REKNIT_HOME is temporary"
+        if slurm:
+            launch.spec = slurm.describe_run(launch.spec)
+            slurm.announce(launch.spec.checkpoint_dir, job)
+        launcher = Launcher(launch, console, slurm)
+        namer.record_start(directory)
+        code = asyncio.run(launcher.main())
+        if not launcher.must_rejoin:
+            left_loop_early = bool(launcher.run and launcher.run.left_loop_early)
+            namer.record_exit(directory, code, left_loop_early=left_loop_early)
+            if code == 0:
+                repetitions.record_success(left_loop_early=left_loop_early)
+            return code, launcher.run
+    finally:
+        console.close()
+        # If no run started, `reknit status` must not find a job, unless another node uses it.
+        if is_new_job and not (launcher and launcher.has_entered_run):
+            directory.discard_unless_shared()
+        namer.name_lock.close()
+
+    # The run has already applied these options. Applying them again would discard its progress.
+    for name, default in {"resume": "auto", "rollback_to": None, "skip_steps": None}.items():
+        settings = settings.with_value(name, default, "default")
+    return _launch(settings, command, home, repetitions, rejoins=True)
