@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import math
 import os
 import signal
@@ -115,9 +116,8 @@ class Launcher:
         )
         self._failover: Failover | None = None
         if launch.rendezvous and launch.rendezvous.checkpoint_dir:
-            self._failover = Failover(
-                launch.rendezvous, self._plane, console.notify, lambda: self._is_leaving
-            )
+            role = dataclasses.replace(launch.rendezvous, node=launch.node)
+            self._failover = Failover(role, self._plane, console.notify, lambda: self._is_leaving)
         self._preemption = PreemptionWatcher(node.preempt_file, node.preempt_url, console.notify)
         self._bus: Bus | None = None
         self._name_lock = contextlib.ExitStack()
