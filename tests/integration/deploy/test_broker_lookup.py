@@ -18,8 +18,8 @@ def test_store_with_the_same_password_is_ignored_when_another_node_hosts(tmp_pat
     home = Home(tmp_path)
     job = home.job("j")
     job.store.mkdir(parents=True)
-    local = derive_credentials("secret", "j")
-    remote = derive_credentials("secret", "j")
+    local = derive_credentials("secret", "j", "local")
+    remote = derive_credentials("secret", "j", "remote")
     (job.store / "credentials.json").write_bytes(msgspec.json.encode(local))
     endpoint = Endpoint(url="nats://127.0.0.1:1", password=local.password)
     for server_name, expected in (("", job), (local.server_name, job), (remote.server_name, None)):
