@@ -70,6 +70,7 @@ nav:
           - how-to/monitor-a-job.md
           - how-to/alerts.md
       - Clusters:
+          - how-to/spot-instances.md
           - how-to/multi-node.md
           - how-to/secure-cluster.md
           - how-to/slurm.md
