@@ -107,9 +107,10 @@ class Failover:
                 )
                 continue
             watch = BrokerWatch(self.run)
-            if await self._find_or_start(watch, bus) == "ended":
+            verdict = await self._find_or_start(watch, bus)
+            if verdict == "ended":
                 return "ended"
-            if self._plane.hosts_broker:
+            if verdict == "claim":
                 assert watch.record
                 await on_takeover(watch.record)
             await asyncio.sleep(_POLL_INTERVAL)  # The client needs a moment to reconnect.

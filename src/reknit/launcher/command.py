@@ -22,7 +22,6 @@ from .console import Console
 from .job_name import JobNamer, rendezvous_name
 from .late_node import AlreadyCompleted, skip_if_completed
 from .launcher import Launcher
-from .participation import Participation
 from .preflight import apply_accelerate_config, find
 from .repetitions import Repetitions
 from .run_spec import (
@@ -48,17 +47,11 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
         for warning in warnings:
             output.warn(warning)
     if not slurm:
-        try:
-            code, _ = _launch(settings, command, home, repetitions)
-        except AlreadyCompleted as notice:
-            output.warn(str(notice))
-            repetitions.record_success()
-            return 0
-        return code
+        return _run_without_slurm(settings, command, home, repetitions)
 
     try:
         slurm.skip_if_completed()
-        code, run = _launch(slurm.configure(), command, home, repetitions, slurm)
+        code, launcher = _launch(slurm.configure(), command, home, repetitions, slurm)
     except AlreadyCompleted as notice:
         if slurm.is_first:
             output.warn(str(notice))
@@ -78,7 +71,24 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
             raise
         output.fail(error)
         return slurm.finish_without_rendezvous()
-    return slurm.finish(run, code)
+    return slurm.finish(launcher.run, code)
+
+
+def _run_without_slurm(
+    settings: Settings, command: tuple[str, ...], home: Home, repetitions: Repetitions
+) -> int:
+    try:
+        code, launcher = _launch(settings, command, home, repetitions)
+        while launcher.must_rejoin:
+            # The run has already applied these options. Repeating them would discard its progress.
+            for name, value in {"resume": "auto", "rollback_to": None, "skip_steps": None}.items():
+                settings = settings.with_value(name, value, "default")
+            code, launcher = _launch(settings, command, home, repetitions, rejoins=True)
+    except AlreadyCompleted as notice:
+        output.warn(str(notice))
+        repetitions.record_success()
+        return 0
+    return code
 
 
 def _launch(
@@ -89,7 +99,7 @@ def _launch(
     slurm: Allocation | None = None,
     *,
     rejoins: bool = False,
-) -> tuple[int, Participation | None]:
+) -> tuple[int, Launcher]:
     is_quiet = bool(slurm and not slurm.is_first)  # Slurm writes all nodes' output to one file.
     settings = apply_accelerate_config(settings)
     flags = interpret(settings, unique_id=str(uuid.uuid4()))
@@ -126,7 +136,7 @@ def _launch(
     directory = home.job(job)
     is_new_job = not directory.path.exists() or namer.created_directory == directory
 
-    launcher = None
+    launcher: Launcher | None = None
     console = Console(settings.node.grace, is_quiet=is_quiet)
     try:
         launch = build_launch_spec(
@@ -152,20 +162,14 @@ def _launch(
         launcher = Launcher(launch, console, slurm)
         namer.record_start(directory)
         code = asyncio.run(launcher.main())
-        if not launcher.must_rejoin:
-            left_loop_early = bool(launcher.run and launcher.run.left_loop_early)
-            namer.record_exit(directory, code, left_loop_early=left_loop_early)
-            if code == 0:
-                repetitions.record_success(left_loop_early=left_loop_early)
-            return code, launcher.run
+        left_loop_early = bool(launcher.run and launcher.run.left_loop_early)
+        namer.record_exit(directory, code, left_loop_early=left_loop_early)
+        if code == 0:
+            repetitions.record_success(left_loop_early=left_loop_early)
+        return code, launcher
     finally:
         console.close()
         # If no run started, `reknit status` must not find a job, unless another node uses it.
         if is_new_job and not (launcher and launcher.has_entered_run):
             directory.discard_unless_shared()
         namer.name_lock.close()
-
-    # The run has already applied these options. Applying them again would discard its progress.
-    for name, default in {"resume": "auto", "rollback_to": None, "skip_steps": None}.items():
-        settings = settings.with_value(name, default, "default")
-    return _launch(settings, command, home, repetitions, rejoins=True)
