@@ -81,7 +81,7 @@ def _run_without_slurm(
         code, launcher = _launch(settings, command, home, repetitions)
         while launcher.must_rejoin:
             # The run has already applied these options. Repeating them would discard its progress.
-            for name, value in {"resume": "auto", "rollback_to": None, "skip_steps": None}.items():
+            for name, value in {"resume": "auto", "rollback_to": None, "skip_steps": ""}.items():
                 settings = settings.with_value(name, value, "default")
             code, launcher = _launch(settings, command, home, repetitions, rejoins=True)
     except AlreadyCompleted as notice:
