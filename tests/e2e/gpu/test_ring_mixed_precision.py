@@ -37,7 +37,7 @@ def assert_same_result_after_kill(sandbox: Sandbox, source: str, precision: str)
     launcher = reknit_run(2, "--ring", "--attach", "--slots=4")
     faults = f"main:on_step_begin:{KILL_AFTER}"
     job = run_source(sandbox, launcher, source, "actual", FAULTS=faults, **variables)
-    assert f"is the Trainer's main process after step {KILL_AFTER + 1}" in job.shown, job.shown
+    assert f"is the Trainer's main process after step {KILL_AFTER}" in job.shown, job.shown
     actual, expected = (
         json.loads((sandbox.directory / out / "result.json").read_text())
         for out in ("actual", "expected")
