@@ -118,8 +118,10 @@ def test_guards_hold_on_the_first_main_process_and_on_no_replacement(
     (main,) = [row for row in training.events("guards")[:3] if row["held"]]
     assert len(main["held"]) == main["count"]
     began_as_main = [row for row in training.events("on_train_begin") if row["is_main"]]
+    *killed, successor, last = pids(began_as_main)
+    assert killed == pids(training.events("fault"))
     # The script has read its guards, so a new main process runs the code after `train()`.
-    assert pids(began_as_main) == pids(training.events("fault") + training.events("saved"))
+    assert [last] == pids(training.events("saved")) != [successor]
     assert began_as_main[0]["pid"] == main["pid"]
 
 
