@@ -162,7 +162,12 @@ def _continue_or_refuse(
     first_term = spec.continuation.first_term if spec.continuation else spec.term
     term = None if spec.term is None else max(spec.term, current_term) + 1
     earlier_logs = max(spec.generation_base, generation_of(memory)) // GENERATIONS_PER_LOG + 1
-    continuation = Continuation(earlier_logs * GENERATIONS_PER_LOG, memory.checkpoint, first_term)
+    continuation = Continuation(
+        earlier_logs * GENERATIONS_PER_LOG,
+        memory.checkpoint,
+        first_term,
+        inherits_world=memory.world is not None,
+    )
     continued = replace(spec, term=term, continuation=continuation)
     return _submit(state, continued, f"other nodes continue run {spec.run}")
 

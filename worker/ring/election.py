@@ -12,6 +12,7 @@ from typing import Literal
 from reknit import events
 
 KINDS = (
+    "job.submitted",
     "node.joined",
     "node.left",
     "worker.setup",
@@ -51,6 +52,9 @@ class Election:
         self._joined_at: dict[str, int] = {}  # The sequence number of each node's `node.joined`.
         self._prepared_nodes: set[str] = set()
         self._is_main_needed = False  # The ring is running, but cannot continue without a setup.
+        # A log that replaces a lost one does not show at first that a ring is running. Requests
+        # for a role are ignored until it does, and the workers repeat them.
+        self._is_complete = False
 
     def process(self, worker: str, pid: int) -> Process | None:
         """Return a process if it is known and alive."""
@@ -66,6 +70,8 @@ class Election:
     def apply(self, event: events.Event, seq: int) -> None:
         """Process the next event of the log."""
         match event:
+            case events.JobSubmitted(run=self._run, continuation=continuation):
+                self._is_complete = not (continuation and continuation.inherits_world)
             case events.SetupReached(run=self._run):
                 self._on_setup(event)
             case events.WorkerRegistered(run=self._run):
@@ -96,7 +102,7 @@ class Election:
             self._is_main_needed |= self._main() is None
         elif event.stage == "barrier" and process:
             process.opened.add(event.barrier)
-        elif event.stage == "start" and not process:
+        elif event.stage == "start" and not process and self._is_complete:
             self._processes.pop(event.worker, None)
             is_main = not self._main() and (self._is_main_needed or not self._is_prepared())
             is_first_on_node = not self._main(event.node) and not self._is_prepared(event.node)
@@ -105,6 +111,12 @@ class Election:
             )
 
     def _on_world(self, world: events.WorldChanged) -> None:
+        if not self._is_complete:
+            self._is_complete = True
+            for member in world.members:
+                inherited = Process(member.node, member.pid, has_registered=True)
+                self._processes.setdefault(member.worker, inherited)
+                self._prepared_nodes.add(member.node)
         for worker in set(world.removed).difference(member.worker for member in world.members):
             # A process that has not registered is already the replacement.
             if worker in self._processes and self._processes[worker].has_registered:

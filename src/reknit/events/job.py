@@ -24,6 +24,8 @@ class Continuation(Record, frozen=True):
     checkpoint: CheckpointCommitted | None = None
     # The term in which the run was first opened, even if its claim never succeeded.
     first_term: int | None = None
+    # Whether the latest membership of the earlier log follows as the next `world.changed`.
+    inherits_world: bool = False
 
 
 class JobSubmitted(Event, frozen=True, tag="job.submitted"):

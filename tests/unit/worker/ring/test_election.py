@@ -13,10 +13,15 @@ TERMS = events.RunConfiguration(slots=4, micro_batch=1, samples=8, epochs=1, see
 class Log:
     """The workers `a-0` and `a-1` belong to the node `a`."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_submitted=True) -> None:
         self.election = Election("run")
         self.pids = {}
         self._numbers = itertools.count(1)
+        if is_submitted:
+            self.submit()
+
+    def submit(self, continuation=None):
+        self.add(events.JobSubmitted(run="run", script="train.py", continuation=continuation))
 
     def add(self, event):
         self.election.apply(event, seq := next(self._numbers))
@@ -32,6 +37,8 @@ class Log:
         self.pids[worker] = next(self._numbers)
         self.reach(worker, "start")
         process = self.election.process(worker, self.pids[worker])
+        if process is None:
+            return None
         return "main" if process.is_main else "local main" if process.is_local_main else "other"
 
     def register(self, *workers):
@@ -108,3 +115,20 @@ def test_failed_successor_makes_one_joining_worker_the_main_process() -> None:
     log.register("a-0", "a-2")
     log.kill("a-0")
     assert log.start("a-0") == "other"
+
+
+def test_new_worker_is_no_main_process_while_a_running_ring_moves_to_a_new_log() -> None:
+    """The setup of a main process may delete the files that the ring is writing."""
+    log = Log(is_submitted=False)
+    assert log.start("b-0") is None
+    log.submit(events.Continuation(generation_base=1000, inherits_world=True))
+    assert log.start("b-0") is None
+    member = events.Member(worker="a-0", incarnation=1, node="a", pid=100, address="")
+    log.add(events.WorldChanged(run="run", generation=3, status="running", members=(member,)))
+    assert [log.start("b-0"), log.start("a-1")] == ["local main", "other"]
+
+
+def test_run_that_moves_before_its_first_membership_elects_a_main_process() -> None:
+    log = Log(is_submitted=False)
+    log.submit(events.Continuation(generation_base=1000))
+    assert log.start("b-0") == "main"
