@@ -36,12 +36,14 @@ def test_job_repeats_no_step_when_its_events_expire_or_are_lost(sandbox: Sandbox
 
     job = sandbox.start(*command, env=sandbox.env | WITH_TORCH)
     ranks = wait_for_restart(steps, ranks)
+    compared = repeated_steps(steps, 2)  # A resume after a stop repeats one step as a check.
+    assert len(compared) <= 1
 
     restart_control_plane_without_its_events(sandbox)
     wait_for_restart(steps, ranks)
     sandbox.open("go")
     assert job.wait() == 0, job.shown
-    assert not repeated_steps(steps, 2)
+    assert repeated_steps(steps, 2) == compared
     assert_resumed_exactly(steps, 2)
     assert sandbox.json("report", "--job=t")["has_lost_events"]
 
