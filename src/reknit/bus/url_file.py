@@ -25,6 +25,10 @@ class UrlFile:
         """Direct all further connection attempts to `url`."""
         memfd.write_all(self._descriptor, url.encode().ljust(_SIZE), 0)
 
+    def close(self) -> None:
+        """Delete the file. Its clients must have disconnected."""
+        os.close(self._descriptor)
+
 
 def read_url(path: str) -> str:
     """Return the URL in a `UrlFile`, or an empty string if its process has exited."""

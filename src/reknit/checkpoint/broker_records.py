@@ -45,6 +45,17 @@ class BrokerRecords:
         self.group = group
         self._directory = _directory_of(checkpoint_dir, job)
 
+    @classmethod
+    def of_each_group(cls, checkpoint_dir: str, job: str) -> list[BrokerRecords]:
+        """Return the records of each group that has had a broker."""
+        groups = {group for group, _ in _list(_directory_of(checkpoint_dir, job))}
+        return [cls(checkpoint_dir, job, group) for group in sorted(groups)]
+
+    def named(self, server_name: str, *, before: BrokerRecord) -> BrokerRecord | None:
+        """Return the record of an earlier broker."""
+        records = map(self._read, range(before.number - 1, 0, -1))
+        return next((record for record in records if record.server_name == server_name), None)
+
     def latest(self) -> BrokerRecord | None:
         """Return the record with the highest number."""
         numbers = [number for group, number in _list(self._directory) if group == self.group]

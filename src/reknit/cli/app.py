@@ -65,6 +65,25 @@ NatsFlag = Annotated[
     str | None,
     Option("--nats", metavar="URL", help=get_help_text("nats"), show_default=False),
 ]
+CheckpointDirFlag = Annotated[
+    str | None,
+    Option(
+        "--checkpoint-dir",
+        metavar="DIR",
+        help=(
+            "The job's checkpoint directory, through which any machine can find the job. Default: "
+            "the directory that the job used on this machine."
+        ),
+    ),
+]
+SecretFileFlag = Annotated[
+    str | None,
+    Option(
+        "--secret-file",
+        metavar="FILE",
+        help="File with the secret of a job on other machines. Default: REKNIT_SECRET.",
+    ),
+]
 JsonFlag = Annotated[bool, Option("--json", help="Print the result as JSON.")]
 JsonLinesFlag = Annotated[
     bool,
@@ -72,7 +91,13 @@ JsonLinesFlag = Annotated[
         "--json", help="Print the result as JSON. With --follow, print one JSON object per line."
     ),
 ]
-JOB: Mapping[str, Any] = {"job": JobFlag, "nats": NatsFlag}  # The flags that select a job.
+# The flags that select a job.
+JOB: Mapping[str, Any] = {
+    "job": JobFlag,
+    "nats": NatsFlag,
+    "checkpoint_dir": CheckpointDirFlag,
+    "secret_file": SecretFileFlag,
+}
 
 
 def write_sections(

@@ -57,14 +57,6 @@ CheckpointArgument = Annotated[
         show_default=False,
     ),
 ]
-CheckpointDirFlag = Annotated[
-    str | None,
-    Option(
-        "--checkpoint-dir",
-        metavar="DIR",
-        help="Checkpoint directory. Default: the directory that the job used.",
-    ),
-]
 # The keys of `ls --json` that need a readable manifest, and its attribute for each.
 _MANIFEST_KEYS = {
     "step": "step",
@@ -78,7 +70,9 @@ _MANIFEST_KEYS = {
 }
 
 group = command_group("checkpoints", "List, save, inspect, export, pin and remove checkpoints.")
-storage_command = command({**JOB, "checkpoint_dir": CheckpointDirFlag}, group)
+storage_command = command(
+    {name: flag for name, flag in JOB.items() if name != "secret_file"}, group
+)
 
 
 def _locate(settings: Settings, *, strict: bool = False) -> JobLocation:

@@ -176,7 +176,7 @@ async def _subscribe(reader: JobReader, *areas: str) -> asyncio.Queue[Received]:
 async def _wait_for_end(reader: JobReader, run: str) -> JobFinished:
     events = await _subscribe(reader, "job")
     while True:
-        event = (await events.get()).event
+        event = (await reader.wait_for(events.get())).event
         if isinstance(event, JobFinished) and event.run == run:
             return event
 

@@ -68,9 +68,14 @@ async def events(
     """Print a job's event log."""
     time_from, seq_from = _parse_since(since)
     rows = []
+    first_log = ""
 
     def show(received: Received) -> None:
-        if received.seq < seq_from or received.time < time_from:
+        nonlocal first_log
+        first_log = first_log or received.event_log
+        # The numbers start again when another node takes over the control plane.
+        is_earlier = received.seq < seq_from and received.event_log == first_log
+        if is_earlier or received.time < time_from:
             return
         if not as_json:
             output.data(_line_of(received))
@@ -182,7 +187,7 @@ async def _follow(reader: JobReader, show: Show, areas: Sequence[str] | None) ->
     subscribed_areas = None if areas is None else sorted({*areas, "job"})
     await reader.bus.follow(on_event, job=reader.job, areas=subscribed_areas)
     is_replaying = False
-    await finished.wait()
+    await reader.wait_for(finished.wait())
 
 
 def _row_of(received: Received) -> dict[str, Any]:

@@ -12,10 +12,11 @@ import asyncio
 import contextlib
 import dataclasses
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from typing import TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
+from typing import Any, TypeVar
 
 from reknit._utils import output
+from reknit._utils.background_tasks import Tasks, wait_for_first
 from reknit._utils.errors import ControlPlaneUnreachable, UsageError
 from reknit._utils.formatting import did_you_mean, format_names
 from reknit.bus.bus import Bus, Received, sender_of
@@ -33,6 +34,7 @@ from reknit.job.status.json_report import ABSENT, RUNNING, Liveness, liveness_wi
 from reknit.job.status.model import Status
 from reknit.security.key_file import read_key
 
+from .broker_finder import BrokerFinder
 from .broker_lookup import connected, open_broker_for_reading, parse_endpoint
 from .service_health import check_services, missing_service_warnings, responding_nodes
 
@@ -49,6 +51,20 @@ class JobReader:
     directory: JobDirectory
     live: bool  # False if the broker was started only to read the event log.
     endpoint: Endpoint
+    # Set if the run has ended on a broker that this reader could not reach in time.
+    missed_end: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
+
+    async def wait_for(self, arrival: Coroutine[Any, Any, T]) -> T:
+        """Await something that depends on new events, and raise if none can arrive any more."""
+        async with Tasks() as tasks:
+            waiting: asyncio.Task[T] = tasks.start(arrival)
+            await wait_for_first(waiting, tasks.start(self.missed_end.wait()))
+            if waiting.done():
+                return waiting.result()
+        raise ControlPlaneUnreachable(
+            f"job {self.job!r} ended while this command was disconnected from its broker",
+            hint=f"`reknit status --job {self.job}` shows the outcome",
+        )
 
     async def log(self, areas: Sequence[str] | None = None) -> list[Received]:
         """Return the job's stored events in order.
@@ -95,6 +111,15 @@ async def open_job(settings: Settings, *, strict: bool = False) -> AsyncIterator
     home = Home.at(settings.control.home)
     control = settings.control
     name = settings.job.job
+    if not (control.nats or name or _is_remote_job(home, name)):
+        name = local_job_directory(home, name, strict=strict).name
+    if name and not control.nats:
+        finder = BrokerFinder(settings, home.job(name))
+        if found := await finder.find():
+            async with finder.connected(found) as bus:
+                yield JobReader(bus, name, home.job(name), True, bus.endpoint, finder.ended)
+            return
+
     if not control.nats and not _is_remote_job(home, name):
         directory = local_job_directory(home, name, strict=strict)
         with open_broker_for_reading(home, directory) as (local_broker, live):
@@ -175,6 +200,10 @@ def local_job_directory(home: Home, name: str, *, strict: bool) -> JobDirectory:
             if home.up.store.is_dir():
                 error.hint += (
                     "; jobs of other machines are visible only while `reknit up` is running"
+                )
+            else:
+                error.hint += (
+                    "; for a job on other machines, pass the --checkpoint-dir that it uses"
                 )
             raise error
         return directory

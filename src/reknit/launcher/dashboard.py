@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 import signal
@@ -16,6 +17,7 @@ from pathlib import Path
 from urllib.parse import urlencode, urlsplit
 
 from reknit._utils import log, output
+from reknit._utils.background_tasks import wait_for_event
 from reknit._utils.errors import ControlPlaneUnreachable
 from reknit._utils.processes import with_parent_death_signal
 from reknit.config import child_process_env
@@ -30,6 +32,7 @@ from reknit.security.dashboard_token import view_token
 
 _STARTUP_TIMEOUT = 1800.0  # Seconds allowed for replaying the event log, which can span months.
 _MONITOR_TIMEOUT = 15.0  # On a busy machine, the first request for the dashboard takes seconds.
+_EXIT_CHECK_INTERVAL = 1.0
 _NOTICE_DELAY = 3.0  # Seconds after which the user is informed that the replay is still running.
 
 
@@ -42,30 +45,33 @@ def open_dashboard(settings: Settings) -> int:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, signal.default_int_handler)
     with tempfile.TemporaryDirectory(prefix="reknit-dashboard-") as directory:
-        process = asyncio.run(_find_or_serve(settings, Path(directory)))
-        if process is None:
-            return 0
-        output.note("serving the dashboard; press Ctrl-C to stop")
-        try:
-            code = process.wait()
-        except KeyboardInterrupt:
-            process.send_signal(signal.SIGTERM)
-            process.wait(5.0)
-            return 0
-        return 1 if code else 0
+        return asyncio.run(_find_or_serve(settings, Path(directory)))
 
 
-async def _find_or_serve(settings: Settings, directory: Path) -> subprocess.Popen[bytes] | None:
-    """Print the dashboard's URL. Return the server process if one had to be started."""
-    async with open_job(settings) as reader:
+async def _find_or_serve(settings: Settings, directory: Path) -> int:
+    async with contextlib.AsyncExitStack() as connection:
+        reader = await connection.enter_async_context(open_job(settings))
         monitor = await _find_monitor(reader)
         if monitor:
             _print_url(*monitor, reader)
-            return None
+            return 0
         process = _serve(reader, directory)
         port = await _wait_for_port(process, directory / "port")
+        stopped = asyncio.Event()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            asyncio.get_running_loop().add_signal_handler(number, stopped.set)
         _print_url(f"http://{join(loopback(), port)}", directory / "token", reader)
-        return process
+        # A temporary broker holds the job's lock, whereas a live reader must stay open to direct
+        # the server to the next broker.
+        if not reader.live:
+            await connection.aclose()
+        output.note("serving the dashboard; press Ctrl-C to stop")
+        while process.poll() is None:
+            if await wait_for_event(stopped, _EXIT_CHECK_INTERVAL):
+                process.terminate()
+                process.wait(5.0)
+                return 0
+        return 1 if process.returncode else 0
 
 
 async def _find_monitor(reader: JobReader) -> tuple[str, Path] | None:

@@ -19,14 +19,17 @@ _STABLE_KINDS = tuple(kind_of(event) for event in STABLE_EVENTS)
 
 
 async def subscribe(
-    *kinds: str, job: str | None = None, nats: str | os.PathLike[str] | None = None
+    *kinds: str,
+    job: str | None = None,
+    nats: str | os.PathLike[str] | None = None,
+    checkpoint_dir: str | os.PathLike[str] | None = None,
 ) -> AsyncGenerator[Event, None]:
     """Yield the events of a job's latest run in order, and stop when that run has finished.
 
     The events that the run has already published come first, followed by new events as they are
     published. The subscription reconnects after a broker outage without skipping or repeating
-    events. If a run is interrupted without finishing, the subscription keeps waiting for the job to
-    resume.
+    events, and follows the control plane to another node. If a run is interrupted without
+    finishing, the subscription keeps waiting for the job to resume.
 
     Events that are published after the run has finished, such as the ``job-failed`` alert, may not
     be delivered. Subscribe to ``"job.finished"`` to learn a run's outcome.
@@ -39,6 +42,9 @@ async def subscribe(
         nats: The broker, as for the ``--nats`` option: a URL, the path of an ``endpoint.json``, or
             the path of a credentials file, for which the ``reader`` role is sufficient. The default
             is ``REKNIT_NATS``, or else the broker that the job uses on this machine.
+        checkpoint_dir: The checkpoint directory of a job on other machines, whose secret is then
+            read from ``REKNIT_SECRET`` or ``REKNIT_SECRET_FILE``. The default is
+            ``REKNIT_CHECKPOINT_DIR``, or else the directory that the job uses on this machine.
 
     Yields:
         Instances of the event classes in ``reknit.events``, such as ``Alert``.
@@ -46,8 +52,8 @@ async def subscribe(
     Raises:
         UsageError: If a name in ``kinds`` is not a stable event, the job does not exist, or
             ``nats`` is invalid.
-        ControlPlaneUnreachable: If the first connection to the broker fails, or the broker rejects
-            the credentials.
+        ControlPlaneUnreachable: If the first connection to the broker fails, the broker rejects
+            the credentials, or the run ends on another node while the subscription is disconnected.
 
     Example::
 
@@ -69,7 +75,9 @@ async def subscribe(
     # The job's own events are always needed, because they mark the start and the end of a run.
     areas = sorted({"job", *(kind.partition(".")[0] for kind in kinds)})
     broker = None if nats is None else os.fspath(nats)
-    settings = resolve({"job": job, "nats": broker}, os.environ, Path.cwd())
+    directory = None if checkpoint_dir is None else os.fspath(checkpoint_dir)
+    flags = {"job": job, "nats": broker, "checkpoint_dir": directory}
+    settings = resolve(flags, os.environ, Path.cwd())
 
     pending: deque[Event] = deque()
     changed = asyncio.Event()
@@ -98,7 +106,7 @@ async def subscribe(
                 yield pending.popleft()
             else:
                 changed.clear()
-                await changed.wait()
+                await reader.wait_for(changed.wait())
     # Disconnect before yielding the rest. A broker that was started only to read the event log
     # holds the job's lock.
     for event in pending:
