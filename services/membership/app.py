@@ -17,6 +17,7 @@ from reknit._utils.errors import ReknitError, UsageError
 from reknit._utils.version import VERSION
 from reknit.bus.bus import Bus
 from reknit.bus.service import Service, run_process, run_service
+from reknit.config.child_process_env import BROKER_HOST, PREVIOUS_BROKER_HOST
 from reknit.config.hosts import split
 
 from .decide import AREAS, QUIET_TICK, decide, is_quiet
@@ -47,7 +48,13 @@ def main() -> None:
     service = Service(
         name=NAME,
         about="detects worker failures and publishes membership changes",
-        initial=functools.partial(MembershipState, proposer=proposer, version=VERSION),
+        initial=functools.partial(
+            MembershipState,
+            proposer=proposer,
+            version=VERSION,
+            host=os.environ.get(BROKER_HOST, ""),
+            previous_host=os.environ.get(PREVIOUS_BROKER_HOST, ""),
+        ),
         decide=decide,
         areas=AREAS,
         is_quiet=is_quiet,

@@ -208,7 +208,9 @@ def inherit_membership(log_state: LogState, world: WorldChanged, seq: int) -> No
     # A member that has died meanwhile does not register again, but needs an entry to be evicted.
     for member in world.members:
         name, key = member.worker, key_of(member)
-        inherited = Worker(*key, member.node, member.pid, member.address, seq=seq)
+        inherited = Worker(
+            *key, member.node, member.pid, member.address, seq=seq, is_inherited=True
+        )
         if log_state.workers.setdefault(name, inherited).key != key:
             log_state.end_process(key, "died", "join", name, "replaced by another process")
 

@@ -95,6 +95,7 @@ class Worker(Struct):
     dataset: DatasetFingerprint = DatasetFingerprint()
     source_digests: Mapping[str, str] = {}  # By file, starting with the script.
 
+    is_inherited: bool = False  # It is a member from a lost log, and has not registered again.
     has_state: bool = False  # It has synced, or was a member from the start.
     leaving: bool = False
     unsaved: bool = False  # It is leaving with steps that no checkpoint contains.
@@ -481,3 +482,6 @@ class MembershipState(Struct):
     local: LocalObservations = field(default_factory=LocalObservations)
     runs: RunRequests = field(default_factory=RunRequests)
     version: str = ""  # The instance's version of reknit.
+    # If the control plane can move, the node that runs it, and the node that ran it before.
+    host: str = ""
+    previous_host: str = ""

@@ -86,7 +86,7 @@ class RestartTick:
         self._log_state = state.log_state
         self._attempts = state.log_state.attempts
         self._local = state.local
-        self._nodes = Nodes(state.log_state, state.local)
+        self._nodes = Nodes(state)
 
     def decide(self) -> Decision[MembershipState]:
         """Return the events to publish, and the agents to probe."""
@@ -196,7 +196,9 @@ class RestartTick:
 
     def _wait_or_start(self, previous: Attempt | None) -> Event | None:  # noqa: PLR0911 - One per rule.
         nodes, local = self._nodes, self._local
-        if previous and nodes.awaits_snapshot_reports(previous):
+        if previous and (
+            nodes.awaits_snapshot_reports(previous) or nodes.awaits_handover(previous)
+        ):
             return None
         if end := self._exit_for_replacement(nodes.to_replace()):
             return None if nodes.awaits_alternatives() or nodes.delays_end(end) else end

@@ -24,8 +24,8 @@ from reknit.events.job import JOIN_TIMEOUT
 from reknit.job.run.sizes import in_effect, without_failures
 from reknit.services.membership.attempts import Attempt
 from reknit.services.membership.evidence import make_evidence
-from reknit.services.membership.observations import LocalObservations, node_key
-from reknit.services.membership.state import LogState, natural_sort_key
+from reknit.services.membership.observations import node_key
+from reknit.services.membership.state import MembershipState, natural_sort_key
 
 from .bad_nodes import judge
 from .growth import withheld_nodes
@@ -46,15 +46,17 @@ SUSPECT_AFTER = 2.0  # Without heartbeats, until a node is unresponsive.
 RETURN_TIMEOUT = 150.0
 _RECONNECT_SECONDS = 10.0  # For a node to reconnect after all heartbeats were interrupted.
 _SPARE_TIMEOUT = 30.0  # For a spare of which a new job does not know whether it exists.
+_HANDOVER_TIMEOUT = 10.0  # For a node that has left to stop its broker, if it has a successor.
 MAX_NAMES = 8  # The most nodes that a message lists.
 
 
 class Nodes:
     """The condition of a job's nodes on one tick. The constructor updates the run's timers."""
 
-    def __init__(self, log_state: LogState, local: LocalObservations) -> None:
-        self._log_state = log_state
-        self._local = local
+    def __init__(self, state: MembershipState) -> None:
+        self._state = state
+        self._log_state = log_state = state.log_state
+        self._local = local = state.local
         self._attempts = attempts = log_state.attempts
         self.limits = in_effect(attempts.size_limits, local.broker_time)
         present, running = log_state.present_nodes, attempts.running_nodes
@@ -172,7 +174,24 @@ class Nodes:
             if local.is_gone(node, min(timeout, _RECONNECT_SECONDS) if is_overdue else timeout):
                 detail = f"no heartbeat for at least {timeout:g} s"
                 evidence.append(make_evidence("heartbeat", node, "membership", detail))
+            elif self._is_replaced_host(node) and local.is_gone(node):
+                detail = "another node has taken over its control plane"
+                evidence.append(make_evidence("heartbeat", node, "membership", detail))
         return tuple(evidence)
+
+    def _is_replaced_host(self, node: str) -> bool:
+        """Return whether a node ran the previous broker. If it is alive, it kills its ranks."""
+        return node == self._state.previous_host and node not in self._log_state.nodes
+
+    def awaits_handover(self, previous: Attempt) -> bool:
+        """Return whether the control plane is about to move, which would restart the ranks."""
+        host = self._state.host
+        return (
+            bool(previous.planned_stop_reason)
+            and host in previous.nodes.intersection(self._log_state.nodes)
+            and host not in self._log_state.staying_nodes
+            and self._local.is_recent(self._local.idle_since, _HANDOVER_TIMEOUT)
+        )
 
     def delays_end(self, end: JobFinished) -> bool:
         """Return whether a failed run still awaits health checks or parts of its snapshot."""
@@ -282,7 +301,8 @@ class Nodes:
         if unprepared and waited < RETURN_TIMEOUT:
             return True
         # If the event log was replaced, nodes of the previous attempt may not have rejoined yet.
-        known = reliable | previous.nodes.difference(log_state.nodes)
+        absent = previous.nodes.difference(log_state.nodes)
+        known = reliable | {node for node in absent if not self._is_replaced_host(node)}
         return is_last_call and len(ready) < min(maximum, len(known))
 
     # ------------------------------------------------------------------------------------ Snapshots

@@ -231,6 +231,9 @@ class RingTick:
     def _suspects(self) -> Iterator[Worker]:
         """Yield the workers to probe, which are unresponsive or have an unexplained broken link."""
         local = self._local
+        if self._log_state.spec.continuation:
+            # The workers of the previous broker's node will never reconnect, and the ring waits.
+            yield from filter(self._verdict.has_not_reconnected, self._log_state.live_workers)
         for worker in self._log_state.waiting:
             # A worker may register just before its departing node kills it.
             if local.is_unresponsive(worker.worker) or self._log_state.has_left(worker.node):

@@ -132,6 +132,9 @@ class Verdict:
         if worker.probe_error and self._has_open_report("unreachable", worker):
             detail = f"{worker.address} is unreachable ({worker.probe_error})"
             yield "unreachable", "membership", detail
+            # This confirms no other evidence, because a healthy worker may be slow to reconnect.
+            if self.has_not_reconnected(worker) and not local.is_local_outage:
+                yield "disconnect", "broker", "not connected to the new broker"
 
         # Both ends of a broken link close their other links, so reports propagate around the ring.
         # They do not count against a worker that has itself reported a break.
@@ -249,6 +252,10 @@ class Verdict:
         if heartbeat and heartbeat.phase in _COMPUTING_PHASES:
             return self._seconds_in_phase(heartbeat)
         return 0.0
+
+    def has_not_reconnected(self, worker: Worker) -> bool:
+        """Return whether a member from a lost event log has not contacted this broker yet."""
+        return worker.is_inherited and not self._heartbeat(worker)
 
     def is_responsive(self, joiner: Worker) -> bool:
         """Return whether a waiting worker shows no sign of failure."""

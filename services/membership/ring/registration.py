@@ -106,6 +106,7 @@ def _register_again(log_state: LogState, previous: Worker, worker: Worker) -> No
         worker.leaving, worker.unsaved = previous.leaving, previous.unsaved
         log_state.workers[worker.worker] = worker
     elif not log_state.termination_of(previous):
+        previous.is_inherited = False
         previous.client_id = worker.client_id
         previous.dataset = worker.dataset
         previous.source_digests = worker.source_digests

@@ -25,6 +25,9 @@ AGENT = "REKNIT_AGENT"
 AGENT_GATE = "REKNIT_AGENT_GATE"  # A pipe that is closed when the agent may read its configuration.
 WORKER = "REKNIT_WORKER"
 REDUCTION_SERVER = "REKNIT_SERVER"
+# The names of the nodes that run the broker and that ran the previous one, if the broker can move.
+BROKER_HOST = "REKNIT_BROKER_HOST"
+PREVIOUS_BROKER_HOST = "REKNIT_PREVIOUS_BROKER_HOST"
 
 # The value of `Endpoint.role` that selects the role of the credentials file.
 ROLE_OF_KEY = ""

@@ -95,6 +95,7 @@ class ControlPlane:
         self.storage_problem: str | None = None  # Why the hosted broker cannot store events.
         self.directory_lock = contextlib.ExitStack()  # Held while this process hosts the broker.
         self.directory = directory
+        self.service_env: dict[str, str] = {}  # Further variables for the services.
         self._supervisor = supervisor
         self._notify = notify
         # Only ring mode uses the disconnect of an unresponsive client as evidence of a failure.
@@ -201,6 +202,7 @@ class ControlPlane:
             if not self.hosts_broker or self._supervisor.was_started(name):
                 continue
             env = {ENDPOINT: to_env(self.endpoint), "REKNIT_TRACE_DIR": str(directory.traces)}
+            env |= self.service_env
             if isinstance(directory, JobDirectory):
                 env[JOB] = directory.name
             if name == "monitor":

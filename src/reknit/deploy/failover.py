@@ -22,6 +22,7 @@ from reknit.bus.bus import Bus
 from reknit.checkpoint.broker_records import BrokerRecords
 from reknit.checkpoint.commit import RunRecords
 from reknit.checkpoint.storage import in_background, in_thread, is_outage
+from reknit.config.child_process_env import BROKER_HOST, PREVIOUS_BROKER_HOST
 from reknit.config.hosts import join, split
 from reknit.job.run import failover
 from reknit.job.run.failover import BrokerLease, BrokerRecord, BrokerWatch, Contact, Verdict
@@ -232,6 +233,8 @@ class Failover:
             return False
 
         self._renewals = _Renewals(self._records, record)
+        previous = watch.record.node if watch.record else ""
+        plane.service_env = {BROKER_HOST: role.node, PREVIOUS_BROKER_HOST: previous}
         try:
             stored = await in_thread(stored_server_name, plane.directory)
             keeps_log = not stored or watch.may_keep_event_log(stored)

@@ -146,8 +146,10 @@ async def wait_for_peers(run: Participation, outcome: NodeOutcome, grace: float)
     may_be_saving = outcome != "completed"
     deadline = time.monotonic() + max(_LINGER_SECONDS, grace if may_be_saving else 0)
     while time.monotonic() < deadline and (peers := await responding_peers(run)):
-        if outcome == "drained" and not _are_workers_leaving(run.status, peers):
-            return  # The other nodes wait for a replacement of this node.
+        if outcome == "drained" and (
+            not _are_workers_leaving(run.status, peers) or await has_successor(run, peers)
+        ):
+            return  # The other nodes take over the control plane, or wait for a replacement.
         await asyncio.sleep(_POLL_INTERVAL)
 
 

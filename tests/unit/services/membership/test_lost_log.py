@@ -2,33 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
-import msgspec
-
-from reknit.events import AgentJoined, JobScaled, JobSubmitted, RunRemembered, WorkerRegistered
-from reknit.job.run.lifecycle import remember
+from reknit.events import JobScaled
 from reknit.services.membership.runs import GENERATIONS_PER_LOG
-from reknit.services.membership.state import MembershipState
-from support.membership.fake_cluster import JOB, FakeCluster, FakeService
-
-
-def lose_log(cluster: FakeCluster, survivors: Collection[str]) -> None:
-    """Start an empty log, with which the launchers, agents and workers of some nodes register."""
-    events = [event for _, event, _ in cluster.log]
-    memory = RunRemembered(spec=next(event for event in events if isinstance(event, JobSubmitted)))
-    for event in events:
-        memory = remember(memory, event)
-    cluster.log.clear()
-    cluster.ids.clear()
-    cluster.services = [FakeService(MembershipState(JOB, "m0"))]
-    cluster.publish(memory)
-    cluster.run(0.5)
-    for event in events:
-        if isinstance(event, AgentJoined) and event.node in survivors:
-            cluster.publish(msgspec.structs.replace(event, is_reregistration=True))
-        if isinstance(event, WorkerRegistered) and event.node in survivors:
-            cluster.publish(event)
+from support.membership.fake_cluster import FakeCluster
+from support.membership.lost_log import lose_log
 
 
 def test_member_that_was_lost_with_the_log_is_removed_and_requests_stay_in_effect() -> None:
@@ -41,6 +18,17 @@ def test_member_that_was_lost_with_the_log_is_removed_and_requests_stay_in_effec
     cluster.run(10.0)
     assert sorted(cluster.members) == ["b-0", "c-0"]
     assert JobScaled(workers=3) in [event for _, event, _ in cluster.log]
+
+
+def test_members_are_kept_when_the_new_service_reaches_none_of_them() -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=2)
+    cluster.start_run("a-0", "b-0")
+    cluster.broker_down = True
+    for worker in cluster.workers.values():
+        worker.probe_result = "silent"
+    lose_log(cluster, "")
+    cluster.run(10.0)
+    assert sorted(cluster.members) == ["a-0", "b-0"]
 
 
 def test_membership_changes_continue_after_log_loss() -> None:
