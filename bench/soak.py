@@ -6,8 +6,9 @@ nodes must train again without help, except that programs that exit are restarte
 quarantined nodes are replaced. In both modes, the job continues on the remaining nodes, and grows
 again when a replacement arrives.
 
-With `--control-plane rendezvous`, there are only the nodes and the object store. The first node
-runs the broker and the services, and is replaced like any other.
+With `--control-plane rendezvous`, there are only the nodes and the object store, through which the
+nodes meet. The node that runs the broker and the services is also killed, preempted and silently
+powered off, so that other nodes take over.
 
 With `--unattended`, such a cluster runs a job in restart mode on two nodes, with one spare and
 default settings. There are 29 small bursts at even intervals, and no node is replaced. Halfway
@@ -44,7 +45,7 @@ from benchlib import resize_checks
 from benchlib.job import NAME, workspace
 from benchlib.soak import checks, leftovers, reference, schedule
 from benchlib.soak.cluster import Cluster
-from benchlib.soak.commands import Timeline, holds_within, run
+from benchlib.soak.commands import Timeline, disable_dns, holds_within, run
 from benchlib.soak.observer import Observer
 from benchlib.soak.records import Records
 from benchlib.soak.rendezvous import RendezvousCluster
@@ -72,7 +73,7 @@ async def train(
         await asyncio.wait_for(bus.follow(cluster.observer.on_event, job=NAME, areas=areas), 60.0)
         async with asyncio.TaskGroup() as group:
             loops = (cluster.supervise(), cluster.observer.follow_records(), resources.sample())
-            tasks = [group.create_task(loop) for loop in loops]
+            tasks = [group.create_task(loop) for loop in (*loops, cluster.follow_broker())]
             try:
                 await scenario.run(seconds)
             except (Stalled, RunFailed) as error:
@@ -123,6 +124,7 @@ async def measure(cluster: Cluster, timeline: Timeline, args: argparse.Namespace
             before.size != after.size for before, after in itertools.pairwise(records.attempts)
         )
 
+    takeovers = cluster.broker.number - 1 if cluster.broker else None
     incidents = len(scenario.delivered) + cluster.observer.checkpoints
     history_kb = max(resources.history_kb.values(), default=0.0) / max(1, incidents)
     growths, growth_problems = evaluate(resources.series, history_kb, is_unattended=args.unattended)
@@ -135,6 +137,8 @@ async def measure(cluster: Cluster, timeline: Timeline, args: argparse.Namespace
             misses.append(f"fewer than {MIN_FAULTS_PER_MINUTE} faults per minute were delivered")
         if resizes == 0:
             misses.append("the world size never changed")
+        if takeovers == 0:
+            misses.append("the control plane never moved")
     misses += [*weight_problems, *sample_problems, *growth_problems, *cluster.observer.crashes]
     misses += [f"left behind: {leftover}" for leftover in remaining]
     return {
@@ -142,6 +146,7 @@ async def measure(cluster: Cluster, timeline: Timeline, args: argparse.Namespace
         "identical": not weight_problems,
         "samples_once": not sample_problems,
         "resizes": resizes,
+        "takeovers": takeovers,
         "stalls": int(isinstance(error, Stalled)),
         "goodput": round(steps / seconds / scenario.failure_free_rate, 3)
         if scenario.failure_free_rate
@@ -235,15 +240,6 @@ def parse_arguments() -> argparse.Namespace:
     except ValueError as error:
         parser.error(str(error))
     return args
-
-
-def disable_dns() -> None:
-    """Make name lookups fail immediately.
-
-    Without a reachable name server, each of torch's lookups takes 10 s.
-    """
-    if Path("/etc/resolv.conf").exists():
-        run("mount", "--bind", os.devnull, "/etc/resolv.conf")
 
 
 def main() -> int:

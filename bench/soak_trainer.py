@@ -6,6 +6,10 @@ suspend, drain and scale workers, kill the broker or a service, or end the comma
 repeated. The weights, the logs, the callbacks' state and all checkpoints must equal those of an
 undisturbed run with one worker.
 
+A round with an odd seed has three nodes on loopback addresses instead, which meet through the
+checkpoint directory. Most of its faults kill or preempt the *host*, which is the node that runs the
+control plane, and a new node replaces it.
+
 Rounds start until the time is up. A seed always gives the same faults at the same steps. The exit
 status is 1 if any check fails, in which case the directory is kept.
 """
@@ -33,6 +37,7 @@ from harness.job import Job
 from harness.processes import SERVICES, send_signal, service_process
 from harness.sandbox import Command, Sandbox
 from harness.waiting import WaitFailed, until
+from reknit.checkpoint.broker_records import DIRECTORY_GROUP, BrokerRecords
 
 WORKERS = 3
 NODE = "node"
@@ -63,6 +68,14 @@ ACTIONS = {
 """The weight of each action during the training."""
 FINAL_PLACES = ("train_end", "after", "last_line")
 FINAL_ACTIONS = ("kill main", "kill two", "kill all", "suspend main", "kill broker", "exception")
+NODE_ACTIONS = {
+    "kill host": 5,
+    "preempt host": 4,
+    "kill main": 2,
+    "suspend main": 1,
+    "kill broker": 1,
+}
+FINAL_NODE_ACTIONS = ("kill host", "kill main")
 STALL_SECONDS = 180.0
 
 
@@ -72,20 +85,23 @@ class Fault(NamedTuple):
     action: str
 
 
-def plan_faults(rng: random.Random, steps: int, count: int) -> list[Fault]:
+def plan_faults(rng: random.Random, steps: int, count: int, kind: type[Round]) -> list[Fault]:
     """Return at most `count` faults at different moments, the last of them after the training."""
     actions = {}
     for _ in range(count - 1):
         place = rng.choice(list(PLACES))
         step = rng.randrange(PLACES[place], steps, PLACES[place])
-        (actions[step, place],) = rng.choices(list(ACTIONS), list(ACTIONS.values()))
-    action = rng.choice(FINAL_ACTIONS)
+        (actions[step, place],) = rng.choices(list(kind.actions), list(kind.actions.values()))
+    action = rng.choice(kind.final_actions)
     actions[steps, "after" if action == "exception" else rng.choice(FINAL_PLACES)] = action
     return sorted(Fault(*moment, action) for moment, action in actions.items())
 
 
 class Round:
     """One training from its first command to its end."""
+
+    actions = ACTIONS
+    final_actions: tuple[str, ...] = FINAL_ACTIONS
 
     def __init__(self, sandbox: Sandbox, variant: dict[str, Any], rng: random.Random) -> None:
         self.delivered: list[Fault] = []
@@ -105,7 +121,7 @@ class Round:
         self._launch(workers)
         while True:
             until(
-                lambda: any(holds.glob("reached-*")) or not self._launcher.is_running,
+                lambda: any(holds.glob("reached-*")) or self._job.has_ended(),
                 "the next fault or the end of the job",
                 STALL_SECONDS,
             )
@@ -113,19 +129,21 @@ class Round:
                 break
             fault = faults[int(reached.read_text())]
             print(f"step {fault.step}, {fault.place}: {fault.action}", file=sys.stderr)
-            self._inject(fault.action, reached)
-            self.delivered.append(fault)
+            self._maybe_wait_for_replacements()
+            if self._inject(fault.action, reached):
+                self.delivered.append(fault)
         self._expect_exit(0)
         until(lambda: not self._sandbox.alive(), "all processes to exit")
         return describe(self._directory / "out")
 
     def _launch(self, workers: int) -> None:
         self._size = workers
-        flags = "--ring", "--attach", "--slots=4", f"--nproc-per-node={workers}"
-        script = SCRIPTS / "soak_trainer.py"
-        self._launcher: Command = self._job.launch(
-            *flags, script, json.dumps(self._variant), node=NODE
-        )
+        self._launcher = self._start_node(NODE, f"--nproc-per-node={workers}")
+
+    def _start_node(self, node: str, *flags: str, **options: Any) -> Command:
+        script = SCRIPTS / "soak_trainer.py", json.dumps(self._variant)
+        arguments = "--ring", "--attach", "--slots=4", *flags, *script
+        return self._job.launch(*arguments, node=node, **options)
 
     def _expect_exit(self, *codes: int) -> None:
         if (code := self._launcher.wait(STALL_SECONDS)) not in codes:
@@ -135,12 +153,15 @@ class Round:
         """Return the processes that have reached `train()`."""
         return [pid for pid in self._sandbox.alive() if (self._directory / f"ready-{pid}").exists()]
 
-    def _inject(self, action: str, reached: Path) -> None:
-        rng, sandbox = self._rng, self._sandbox
-        main = int(reached.name.removeprefix("reached-"))
-        if rng.random() < 0.7:  # Otherwise the fault overlaps with the previous recovery.
+    def _maybe_wait_for_replacements(self) -> None:
+        if self._rng.random() < 0.7:  # Otherwise the fault overlaps with the previous recovery.
             with contextlib.suppress(WaitFailed):
                 until(lambda: len(self._workers()) >= self._size, "the replacements", 20.0, 0.1)
+
+    def _inject(self, action: str, reached: Path) -> bool:
+        """Inject a fault, release the main process, and return whether the fault had a target."""
+        rng, sandbox = self._rng, self._sandbox
+        main = int(reached.name.removeprefix("reached-"))
         others = [pid for pid in self._workers() if pid != main]
         other = [others[int(choice * len(others))]] if (choice := rng.random()) and others else []
         victims = {"main": [main], "other": other, "two": [main, *other], "all": [main, *others]}
@@ -182,6 +203,63 @@ class Round:
                 (self._directory / "fail").unlink()
                 self._launch(WORKERS)
         reached.unlink(missing_ok=True)
+        return True
+
+
+class RoundWithNodes(Round):
+    """A training with one worker on each node."""
+
+    actions = NODE_ACTIONS
+    final_actions = FINAL_NODE_ACTIONS
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self._checkpoint_dir = str(self._directory / "runs")
+        self._lost: set[str] = set()
+        self._job.variables["REKNIT_SECRET"] = secrets.token_hex(32)
+
+    def _launch(self, workers: int) -> None:
+        self._size = workers
+        for _ in range(workers):
+            self._add_node()
+
+    def _add_node(self) -> None:
+        number = len(self._job.launchers)
+        node = f"{NODE}{number}"
+        self._start_node(
+            node,
+            f"--nnodes=1:{self._size}",
+            f"--checkpoint-dir={self._checkpoint_dir}",
+            f"--local-addr=127.0.0.{2 + number}",
+            variables={"REKNIT_HOME": str(self._sandbox.home / node)},
+            log=self._directory / f"{node}.log",
+        )
+
+    def _expect_exit(self, *codes: int) -> None:
+        for node, launcher in self._job.launchers.items():
+            if (code := launcher.wait(STALL_SECONDS)) not in codes and node not in self._lost:
+                raise WaitFailed(f"{node} has exited with {code} instead of {codes[0]}")
+
+    def _host(self) -> str | None:
+        """Return the node that runs the control plane, unless a takeover is pending."""
+        record = BrokerRecords(self._checkpoint_dir, NAME, DIRECTORY_GROUP).latest()
+        return record.node if record and record.node not in self._lost else None
+
+    def _inject(self, action: str, reached: Path) -> bool:
+        if not action.endswith("host"):
+            return super()._inject(action, reached)
+        # A preempted host cannot leave while its worker is held, so the fault may find no host.
+        with contextlib.suppress(WaitFailed):
+            until(self._host, "a takeover", 20.0, 0.1)
+        if host := self._host():
+            self._lost.add(host)
+            if action == "kill host":
+                self._job.kill_node(host)
+            else:
+                self._job.launchers[host].signal(signal.SIGTERM)
+            self._add_node()
+        reached.unlink(missing_ok=True)
+        return bool(host)
 
 
 def soak(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
@@ -197,10 +275,11 @@ def soak(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
             with workspace(directory / f"reference-{variant}") as sandbox:
                 references[variant] = Round(sandbox, VARIANTS[variant], rng).run(1, [])
         expected = references[variant]
-        faults = plan_faults(rng, expected["result.json: steps"], args.faults)
+        kind = RoundWithNodes if seed % 2 else Round
+        faults = plan_faults(rng, expected["result.json: steps"], args.faults, kind)
         print(f"round with seed {seed}: {VARIANTS[variant]}", file=sys.stderr)
         with workspace(directory / f"round-{seed}") as sandbox:
-            disturbed = Round(sandbox, VARIANTS[variant], rng)
+            disturbed = kind(sandbox, VARIANTS[variant], rng)
             try:
                 misses += differences(expected, disturbed.run(WORKERS, faults))
             except WaitFailed as error:

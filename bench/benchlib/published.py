@@ -62,6 +62,7 @@ BENCHMARKS = {
     "recovery": Benchmark(
         "recovery.py --systems reknit,torchrun,torchft --count 9", tables.recovery
     ),
+    "failover": Benchmark("failover.py", tables.failover),
     "trainer_lora": Benchmark("trainer_recovery.py --workload lora", tables.trainer),
     "trainer_full": Benchmark("trainer_recovery.py --workload full", tables.trainer),
     "trainer_sleeping": Benchmark(
@@ -81,6 +82,12 @@ BENCHMARKS = {
     "scale": Benchmark("scale.py --only checkpoints restarts", tables.scale),
     "soak_restart": Benchmark("soak.py --mode restart --minutes 15", tables.soak, is_long=True),
     "soak_ring": Benchmark("soak.py --mode ring --minutes 15", tables.soak, is_long=True),
+    "soak_restart_failover": Benchmark(
+        "soak.py --mode restart --control-plane rendezvous --minutes 15", tables.soak, is_long=True
+    ),
+    "soak_ring_failover": Benchmark(
+        "soak.py --mode ring --control-plane rendezvous --minutes 15", tables.soak, is_long=True
+    ),
     "soak_unattended": Benchmark(
         "soak.py --unattended --minutes 120", tables.soak_unattended, is_long=True, timeout=4 * 3600
     ),

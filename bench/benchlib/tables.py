@@ -320,11 +320,24 @@ def scale(report: list[Report]) -> Rows:
             }
 
 
+def failover(report: Report) -> Rows:
+    faults = {"kill": "Kill", "notice": "Notice", "silent": "Silent loss"}
+    victims = {"host": "the host", "other": "another node"}
+    outcomes = {"failed": "fails", "stalled": f"no step in {report['cap']:g} s"}
+    rows: dict[tuple[str, str], dict[str, str]] = {}
+    for case in report["cases"]:
+        fault, victim = case["fault"], case["victim"]
+        row = rows.setdefault((victim, fault), {"Fault": faults[fault], "Node": victims[victim]})
+        row[_name(case["system"])] = outcomes.get(case["outcome"]) or f"{case['pause']:.1f} s"
+    yield from rows.values()
+
+
 def soak(report: Report) -> Rows:
     yield {
         "Mode": report["mode"],
         "Seed": str(report["seed"]),
         "Faults": str(report["faults"]),
+        **({"Takeovers": str(report["takeovers"])} if report.get("takeovers") else {}),
         "Identical weights": _yes_or_no(report["identical"]),
         "Each sample once": _yes_or_no(report["samples_once"]),
         "Stalls": str(report["stalls"]),

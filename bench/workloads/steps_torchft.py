@@ -7,8 +7,9 @@ manager commits are logged.
 
 from __future__ import annotations
 
+import argparse
 import os
-import sys
+import time
 from datetime import timedelta
 from typing import Any
 
@@ -22,7 +23,7 @@ TIMEOUT = timedelta(seconds=60)
 """torchft's default timeout for collectives."""
 
 
-def main(directory: str, name: str, replicas: int) -> None:
+def main(directory: str, name: str, replicas: int, address: str, pause: float) -> None:
     torch.set_num_threads(1)
     workload = WORKLOADS["mlp"]
     model, data = workload.model(), workload.data()
@@ -46,7 +47,7 @@ def main(directory: str, name: str, replicas: int) -> None:
         replica_id=name,
         store_addr="127.0.0.1",
         store_port=store.port,
-        hostname="127.0.0.1",
+        hostname=address,
     )
     optimizer = Optimizer(manager, plain)
     step_log = StepLog(directory, name)
@@ -66,7 +67,15 @@ def main(directory: str, name: str, replicas: int) -> None:
         if manager.current_step() != step:
             # The quorum ID distinguishes one membership from the next, but has no public accessor.
             step_log.completed(step, manager._quorum_id, 1)  # noqa: SLF001
+        if pause:
+            time.sleep(pause)
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], sys.argv[2], int(sys.argv[3]))
+    parser = argparse.ArgumentParser()
+    parser.add_argument("directory")
+    parser.add_argument("name")
+    parser.add_argument("replicas", type=int)
+    parser.add_argument("--address", default="127.0.0.1", help="the address of this replica")
+    parser.add_argument("--pause", type=float, default=0.0, help="seconds to sleep after each step")
+    main(**vars(parser.parse_args()))

@@ -23,6 +23,7 @@ from benchlib.soak.schedule import SERVICES, TARGETS
 from harness.hosts import Host, Hosts
 from harness.sandbox import REKNIT, Sandbox
 from reknit.bus.bus import Bus
+from reknit.job.run.failover import BrokerRecord
 from reknit.security.key_file import key_path
 from workloads.soak_records import CHECKPOINT_INTERVAL, NODE_VARIABLE, NODES
 
@@ -63,14 +64,14 @@ class Cluster:
         keeps_ledger: Whether the sample ledger survives all faults.
         training_nodes: The number of nodes that train after a recovery.
         checkpoint_seconds: The interval of the checkpoints, or 0 if they follow the steps.
-        node_hosts: The hosts of the nodes.
+        broker: The record of the latest broker, if a node runs it.
         machines: The current machines. A new node takes the position of the node that it replaces.
         secure: The directory with the certificate authority and the credentials.
         service_key: The credentials file of the services.
         unexpected_exits: Descriptions of the exits that no signal of the soak test caused.
     """
 
-    targets = TARGETS - {"rendezvous"}
+    targets = TARGETS - {"host"}
     keeps_ledger = True
     training_nodes = NODES
     checkpoint_seconds = 0.0
@@ -93,7 +94,7 @@ class Cluster:
         self.unexpected_exits: list[str] = []
         self._node_key = str(key_path(self.secure, brokers.NODE_KEY))
         self._node_numbers = itertools.count()
-        self.node_hosts: list[Host] = []
+        self.broker: BrokerRecord | None = None
         self.store_machine = self._add("store", "store")
         self.store = object_store.ObjectStore(self.store_machine)
         self._env = self.store.client_env | {
@@ -170,8 +171,7 @@ class Cluster:
             server.start()
 
     def _start_nodes(self) -> None:
-        self.node_hosts = [self._hosts.add() for _ in range(NODES)]
-        self.machines += map(self._start_node, self.node_hosts)
+        self.machines += [self._start_node(self._hosts.add()) for _ in range(NODES)]
 
     def _control_plane_flags(self) -> tuple[str, ...]:
         return (f"--nats={self._node_key}",)
@@ -183,8 +183,8 @@ class Cluster:
         script = (str(SCRIPTS / f"soak_{self.mode}.py"), str(self.directory), str(PACE))
         return *_RUN_FLAGS, *_MODE_FLAGS[self.mode], *script
 
-    def _needs_replacement(self, _node: Machine) -> bool:
-        return not self.observer.finished
+    async def follow_broker(self) -> None:
+        """Keep the connection of `start` directed to the broker, if that can move."""
 
     async def supervise(self) -> None:
         """Act as the cluster's init system and scheduler until the task is canceled."""
@@ -198,8 +198,8 @@ class Cluster:
                 ):
                     self._timeline.log(f"{machine.name} is quarantined; killing it")
                     machine.kill()
-                if machine.needs_restart and (
-                    machine.role != "node" or self._needs_replacement(machine)
+                if machine.needs_restart and not (
+                    machine.role == "node" and self.observer.finished
                 ):
                     self._restart(machine)
 

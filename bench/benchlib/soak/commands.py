@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import subprocess
 import sys
 import time
@@ -25,6 +26,15 @@ def run(*command: str | Path) -> str:
     if done.returncode:
         raise OSError(f"failed to run {' '.join(map(str, command))}: {done.stderr.strip()}")
     return done.stdout
+
+
+def disable_dns() -> None:
+    """Make name lookups in this mount namespace fail immediately.
+
+    Without a reachable name server, each of torch's lookups takes 10 s.
+    """
+    if Path("/etc/resolv.conf").exists():
+        run("mount", "--bind", os.devnull, "/etc/resolv.conf")
 
 
 async def holds_within(seconds: float, condition: Callable[[], object]) -> bool:

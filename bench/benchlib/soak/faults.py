@@ -23,6 +23,7 @@ from benchlib.soak.schedule import SERVICES, Fault
 from workloads.soak_records import broken_device_file
 
 _RESTART_TIMEOUT = 20.0
+_TAKEOVER_TIMEOUT = 40.0
 
 
 class NotDelivered(Exception):
@@ -42,11 +43,9 @@ def _select(cluster: Cluster, fault: Fault) -> tuple[Machine, list[int]]:
     machines = cluster.with_role(
         "node" if fault.target in {"worker", "standby", "agent"} else fault.target
     )
-    if fault.target == "rendezvous":
-        machines = [
-            node for node in cluster.with_role("node") if node.host is cluster.node_hosts[0]
-        ]
-    first = fault.pick % len(machines)
+    if fault.target == "host" and cluster.broker:
+        machines = [node for node in cluster.with_role("node") if node.name == cluster.broker.node]
+    first = fault.pick % max(1, len(machines))
     for machine in machines[first:] + machines[:first]:
         if machine.is_running and (pids := _processes(cluster, machine, fault.target)):
             return machine, pids
@@ -77,7 +76,7 @@ def _send(number: signal.Signals, pids: Iterable[int]) -> list[int]:
 async def _signal(number: signal.Signals, cluster: Cluster, fault: Fault) -> AsyncIterator[str]:
     machine, pids = _select(cluster, fault)
     # A scheduler signals only the launcher.
-    if number == signal.SIGTERM and fault.target in {"node", "rendezvous"}:
+    if number == signal.SIGTERM and fault.target in {"node", "host"}:
         assert machine.process is not None
         pids = [machine.process.pid]
     if not (received := _send(number, pids)):
@@ -92,6 +91,22 @@ async def _signal(number: signal.Signals, cluster: Cluster, fault: Fault) -> Asy
     if fault.kind == "term:worker" and cluster.mode == "ring":
         # SIGTERM drains a ring worker for good, so its idle node has to be replaced.
         machine.terminate()
+
+
+@contextlib.asynccontextmanager
+async def _power_off(cluster: Cluster, fault: Fault) -> AsyncIterator[str]:
+    """Kill the host without a packet that tells its peers, and keep it silent until a takeover."""
+    machine, _ = _select(cluster, fault)
+    broker = cluster.broker
+
+    def is_over() -> bool:
+        has_survivor = any(node.is_running for node in cluster.with_role("node"))
+        return cluster.broker != broker or not has_survivor
+
+    with machine.held_down(), cluster.network.isolated(machine.host):
+        machine.kill()
+        yield machine.name
+        await holds_within(_TAKEOVER_TIMEOUT, is_over)
 
 
 def _peers(cluster: Cluster, machine: Machine, role: str) -> list[Machine]:
@@ -214,6 +229,7 @@ ACTIONS: dict[str, Callable[[Cluster, Fault], contextlib.AbstractAsyncContextMan
     "kill": functools.partial(_signal, signal.SIGKILL),
     "stop": functools.partial(_signal, signal.SIGSTOP),
     "term": functools.partial(_signal, signal.SIGTERM),
+    "power-off": _power_off,
     "partition": _partition,
     "loss": _one_way_loss,
     "full-disk": _full_disk,

@@ -179,7 +179,7 @@ class Resources:
             if program in command
         }
         return {
-            machine.process.pid: "launcher",
+            machine.process.pid: "hosting launcher" if self._is_host(machine) else "launcher",
             **control_plane,
             **agents,
             **dict.fromkeys(self._cluster.workers(machine), "worker"),
@@ -209,6 +209,11 @@ class Resources:
         """Name a machine. A spare has its own series, because taking over is not a leak."""
         return f"the spare {machine.name}" if machine in self._cluster.spares() else machine.name
 
+    def _is_host(self, machine: Machine) -> bool:
+        """Return whether a node runs the control plane, whose files and threads are not a leak."""
+        broker = self._cluster.broker
+        return broker is not None and broker.node == machine.name
+
     def _has_lasted(self, subject: object, checkpoints: int) -> bool:
         """Return whether this many checkpoint intervals have passed since the first such call."""
         started_at = self._started_at.setdefault(subject, time.monotonic())
@@ -219,7 +224,7 @@ class Resources:
         self._add_history(machine, usages.pop(files.HISTORY))
         if machine.role == "node" and not self._cluster.observer.records.pids[machine.name]:
             return  # A node creates its files when it starts to train.
-        location = self._location(machine)
+        location = self._location(machine) + (" as the host" if self._is_host(machine) else "")
         cache = usages.pop(files.CHECKPOINT_CACHE)
         self._add_checkpoints(f"the {files.CHECKPOINT_CACHE} on {location}", cache)
         usages["shared memory"] = files.anonymous_memory(machine.pids())

@@ -31,8 +31,7 @@ WEIGHTS: dict[str, int] = {
     },
     **{f"{action}:{target}": 1 for action in _NETWORK_FAULTS for target in SERVICES},
     "kill:standby": 5,
-    "kill:rendezvous": 6,
-    "term:rendezvous": 2,
+    **{f"{action}:host": 5 for action in ("kill", "term", "power-off")},
     "full-disk:node": 4,
     "full-disk:broker": 2,
     "full-disk:checkpoint": 1,
@@ -53,7 +52,7 @@ _PEERS = {
     **dict.fromkeys(SERVICES, ("all",)),
 }
 """The groups of machines from which a network fault can separate each target."""
-_CAUSE_RECOVERY = frozenset({"kill:worker", "kill:agent", "kill:node", "kill:rendezvous"})
+_CAUSE_RECOVERY = frozenset({"kill:worker", "kill:agent", "kill:node", "kill:host"})
 """The kinds of faults after which the job always recovers and a new worker joins."""
 _SURVIVED_BY_RANKS = (
     "stop",
