@@ -22,6 +22,7 @@ from reknit._utils.large_buffers import Buffer
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.events import Member, ReductionSelected, ReductionServerJoined, WorldChanged
 from reknit.network.links.listener import Identity, Listener
+from reknit.network.links.mutual_tls import MutualTls
 from reknit.network.links.ring_links import RingLinks
 from reknit.network.reduction.block_sum import Blocks
 from reknit.services.reduction.server import ReductionServer
@@ -81,6 +82,7 @@ class RingPeer:
             worker=f"w{args.rank}",
             incarnation=1,
             shared_memory=args.shared_memory and args.host == "127.0.0.1",
+            encrypt_links=args.encrypt_links,
         )
         listener = Listener(context)
         control.send(listener.address)
@@ -230,7 +232,8 @@ def _check(result: Buffer, slots: int, *, tolerance: float) -> None:
 
 def _run_server(args: argparse.Namespace, control: Connection) -> None:
     """Run a reduction server, and reply to each command with its address and counters."""
-    server = ReductionServer(Identity("bench", f"rs{args.rank}", "secret", args.host))
+    tls = MutualTls("", "bench", args.encrypt_links, "secret")
+    server = ReductionServer(Identity("bench", f"rs{args.rank}", "secret", args.host, tls))
     control.send("ready")
     while control.recv() is not None:
         counters = {name: server.counters[name] for name in ("chunks", "failed_rounds")}
@@ -264,6 +267,7 @@ def main() -> None:
     parser.add_argument(
         "--bf16", action="store_true", help="round the gradients of a ring peer to bfloat16"
     )
+    parser.add_argument("--encrypt-links", action=argparse.BooleanOptionalAction, default=True)
     parser.add_argument("--shared-memory", action=argparse.BooleanOptionalAction, default=True)
     parser.add_argument(
         "--server", action="append", default=[], help="address of a reduction server, in rank order"

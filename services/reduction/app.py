@@ -52,9 +52,7 @@ async def _run() -> None:
     context = from_env(REDUCTION_SERVER, ServerContext)
     log.setup(NAME, server=context.name)
     telemetry.setup(f"reknit-{NAME}", instance=context.name, job=context.job)
-    tls = None
-    if context.endpoint.key:
-        tls = MutualTls(context.endpoint.key, context.job, context.encrypt_links)
+    tls = MutualTls.of(context)
     bus = await Bus.connect(context.endpoint, source=context.name, timeout=_CONNECT_TIMEOUT)
     try:
         identity = Identity(context.job, context.name, context.secret, context.host, tls)

@@ -37,7 +37,7 @@ class MovingClient(Client):
 
 
 class TlsClient(MovingClient):
-    """A client that creates a TLS context for each attempt, and closes without a TLS shutdown.
+    """A client that always uses TLS, with a context for each attempt, and without a TLS shutdown.
 
     Args:
         make_context: Returns the TLS context. Calling it on each attempt picks up rotated
@@ -56,6 +56,11 @@ class TlsClient(MovingClient):
         self._transport = _TlsTransport()  # type: ignore[no-untyped-call]
         await super()._connect_to_server(s)
 
+    async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
+        # nats-py sends the password in plaintext unless the unauthenticated INFO requires TLS.
+        info["tls_required"] = True
+        await super()._process_info(info, initial_connection)
+
 
 class _TlsTransport(TcpTransport):
     """A TLS transport for nats-py that closes the TCP socket without a TLS shutdown.
@@ -64,16 +69,29 @@ class _TlsTransport(TcpTransport):
     delays reconnecting. It also logs a warning whenever a broker closes the connection.
     """
 
-    _tcp: asyncio.BaseTransport | None = None
+    _tcp: asyncio.WriteTransport | None = None
 
     async def connect_tls(
         self, uri: Any, ssl_context: ssl.SSLContext, _buffer: int, connect_timeout: int
     ) -> None:
         assert self._io_writer is not None
         self._tcp = self._io_writer.transport
-        await self._io_writer.start_tls(
-            ssl_context, server_hostname=uri, ssl_handshake_timeout=connect_timeout
+        # The previous reader may hold plaintext that an attacker has appended to the INFO message.
+        reader = asyncio.StreamReader()
+        protocol = asyncio.StreamReaderProtocol(reader)
+        loop = asyncio.get_running_loop()
+        transport = await loop.start_tls(
+            self._tcp,
+            protocol,
+            ssl_context,
+            server_hostname=uri,
+            ssl_handshake_timeout=connect_timeout,
         )
+        if transport is None:
+            raise ConnectionResetError("the broker closed the connection after the TLS handshake")
+        protocol.connection_made(transport)
+        self._io_reader = reader
+        self._io_writer = asyncio.StreamWriter(transport, protocol, reader, loop)
 
     def close(self) -> None:
         if self._tcp is not None:

@@ -34,8 +34,9 @@ from reknit._utils import log
 from reknit._utils.background_tasks import Tasks, resolve, wait_for_event, wait_for_first
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, Unauthorized
 from reknit.config.child_process_env import Endpoint
+from reknit.security.key_file import BROKER_NAME, tls_context
 
-from ._compat import MovingClient, server_info
+from ._compat import MovingClient, TlsClient, server_info
 from .key_login import KeyLogin, Refusal, refusal
 from .url_file import read_url
 
@@ -315,7 +316,11 @@ class Connection:
     # Connecting and reconnecting
 
     def _new_client(self) -> Client:
-        client = self.login.client() if self.login else MovingClient()
+        client = MovingClient()
+        if self.login:
+            client = self.login.client()
+        elif certificate := self._endpoint.certificate:
+            client = TlsClient(lambda: tls_context("", certificate))
         if self._endpoint.url_file:
             client.locate = self._locate
         return client
@@ -359,6 +364,7 @@ class Connection:
             name=self._name,
             user=self._endpoint.user or None,
             password=self._endpoint.password or None,
+            tls_hostname=BROKER_NAME if isinstance(client, TlsClient) else None,
             error_cb=if_current(self._on_error),
             disconnected_cb=if_current(self._on_disconnected),
             reconnected_cb=if_current(self._on_reconnected),
@@ -391,7 +397,7 @@ class Connection:
             self._on_drop(error.sub)
         elif denial := _PERMISSION_VIOLATION.search(str(error).lower()):
             self._on_denial(*denial.groups())
-        elif rejection := refusal(error, with_key=self.login is not None):
+        elif rejection := refusal(error, self._endpoint):
             resolve(self._refusal, rejection)
         else:
             self._last_error = describe_error(error)

@@ -10,7 +10,7 @@ import nats.errors
 
 from reknit._utils.errors import Unauthorized
 from reknit.config.child_process_env import Endpoint
-from reknit.security.key_file import ACCOUNT, BROKER_NAME, USER, NKey, broker_context, read_key
+from reknit.security.key_file import ACCOUNT, USER, NKey, broker_context, read_key
 
 from ._compat import TlsClient
 
@@ -54,7 +54,6 @@ class KeyLogin:
         """Return the TLS and authentication arguments for `Client.connect`."""
         return {
             "tls_handshake_first": True,  # Prevents a man-in-the-middle from disabling TLS.
-            "tls_hostname": BROKER_NAME,
             "user_jwt_cb": self._jwt,
             "signature_cb": lambda nonce: self._user.sign(nonce).encode(),
         }
@@ -75,11 +74,12 @@ class Refusal(NamedTuple):
     hint: str = HINT  # The next step for the user. The default is to pass a valid credentials file.
 
 
-def refusal(error: Exception, *, with_key: bool) -> Refusal | None:
+def refusal(error: Exception, endpoint: Endpoint) -> Refusal | None:
     """Describe a connection error if it is an authentication or certificate failure.
 
     Otherwise return None.
     """
+    with_key = bool(endpoint.key)
     is_violation = "authorization violation" in str(error).lower()
     if is_violation or isinstance(error, nats.errors.AuthorizationError):
         if with_key:
@@ -89,6 +89,11 @@ def refusal(error: Exception, *, with_key: bool) -> Refusal | None:
             "check the user and password, or the job's endpoint file",
         )
 
+    if isinstance(error, ssl.SSLCertVerificationError) and endpoint.certificate:
+        return Refusal(
+            "its certificate belongs to a different secret or password",
+            "check the address, and copy the broker's current endpoint.json",
+        )
     if isinstance(error, ssl.SSLError):
         return _certificate_refusal(error, with_key=with_key)
     return None
@@ -98,7 +103,7 @@ def _certificate_refusal(error: ssl.SSLError, *, with_key: bool) -> Refusal | No
     if isinstance(error, ssl.SSLCertVerificationError):
         if with_key:
             return Refusal(f"{OTHER_KEY} ({error.verify_message})")
-        return Refusal(NO_KEY)
+        return Refusal(NO_KEY, f"copy the broker's current endpoint.json, or {HINT}")
 
     reason = str(getattr(error, "reason", ""))
     if "CERTIFICATE_EXPIRED" in reason:

@@ -149,7 +149,7 @@ def _reduction_server(settings: Settings, name: str | None) -> Program:
 
     key = key_for(home, endpoint, directory.name)
     directory.make()
-    secret = job_secret(settings, take_secret(settings), directory, key)
+    secret = job_secret(take_secret(settings), directory, key, host)
     return server_program(
         name, directory, settings.node, endpoint=endpoint, host=host, secret=secret
     )

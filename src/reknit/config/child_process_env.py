@@ -41,6 +41,9 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     url_file: str = ""
     user: str = ""
     password: str = ""
+    # The broker's certificate in PEM format. If it is set, a client sends the password only over
+    # TLS, and only to the holder of this certificate.
+    certificate: str = ""
     # User of the NATS system account, which receives disconnect advisories. If empty, advisories
     # are unavailable.
     system_user: str = ""
@@ -127,7 +130,7 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     # --- Communication ---
     # Whether workers on the same host communicate through shared memory.
     shared_memory: bool = True
-    # Whether connections between workers use TLS in a secured cluster.
+    # Whether the links between peers stay encrypted after their TLS handshake.
     encrypt_links: bool = True
     # The all-reduce transport, such as `tcp` or `nccl`. Equal on all workers.
     transport: str = "tcp"

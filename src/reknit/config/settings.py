@@ -391,8 +391,8 @@ class NodeSettings:
     )
     encrypt_links: bool = _setting(
         True,
-        "In a secured cluster, encrypt the traffic between workers. Disable this only on a "
-        "trusted network.",
+        "Encrypt the gradients, snapshots and data that nodes send to each other. Disable this "
+        "only on a trusted network, and on all nodes. The links stay authenticated.",
     )
     trust_network: bool = _setting(
         False,
@@ -573,14 +573,14 @@ class ControlSettings:
     )
     secret_file: LocalPath = _setting(
         "",
-        "File that holds the job's secret, which must be the same on all nodes. Default: derived "
-        "from REKNIT_SECRET, or generated in the job's directory.",
+        "File that holds the value of REKNIT_SECRET. Without either, a secret is generated in the "
+        "job's directory.",
         metavar="FILE",
     )
     secret: str = _setting(
         "",
-        "Secret that authenticates the nodes, from which each job's own secret is derived. It "
-        "must be the same on all nodes. --secret-file takes precedence.",
+        "Secret from which the nodes derive each job's passwords and TLS keys. Generate it with "
+        "`openssl rand -hex 32`, and use it on all nodes. --secret-file takes precedence.",
         flags=None,
         secret=True,
     )

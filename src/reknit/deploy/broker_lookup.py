@@ -24,6 +24,7 @@ from reknit.config.paths import parse_path
 from reknit.config.settings import masked
 from reknit.config.text_files import read_text
 from reknit.security.key_file import read_key
+from reknit.security.shared_secret import TLS_PASSWORD_PREFIX, broker_certificate
 
 from .embedded_broker import CREDENTIALS_FILE, Broker
 from .local_addresses import DEFAULT_PORT
@@ -66,6 +67,7 @@ def parse_endpoint(nats: str, replicas: int = 0) -> Endpoint:
         url=",".join(urls),
         user=user,
         password=password,
+        certificate=broker_certificate(password),
         system_user="system" if system_password else "",  # This name matches infra/nats.
         system_password=system_password,
         replicas=replicas,
@@ -129,7 +131,9 @@ def store_directory(home: Home, job: JobDirectory) -> ControlDirectory | None:
                 return directory
             # An endpoint names its store only if a password cannot identify it: a secured broker
             # uses none, and all stores of a rendezvous share one.
-            if not endpoint.store and endpoint.password == stored["password"]:
+            # A password gets its prefix when the broker first listens on the network.
+            passwords = (stored["password"], stored["password"].removeprefix(TLS_PASSWORD_PREFIX))
+            if not endpoint.store and endpoint.password in passwords:
                 return directory
     return None
 

@@ -1,7 +1,7 @@
 """Runs one nats-server process on a store.
 
 The store contains `jetstream/` (the event log), `nats.conf`, `credentials.json`, `port`, `nats.log`
-and `lock`, and the certificates of a secured cluster. A broker that restarts with the same store
+and `lock`, and its certificates. A broker that restarts with the same store
 has the same port and credentials, so its clients reconnect by themselves.
 """
 
@@ -32,9 +32,14 @@ from reknit.config.home import lock, write_lock_holder, write_private
 from reknit.config.hosts import join
 from reknit.config.sockets import loopback
 from reknit.security.key_file import BROKER_NAME, broker_context, key_path, read_key
+from reknit.security.shared_secret import (
+    TLS_PASSWORD_PREFIX,
+    broker_certificate,
+    derive_certificate,
+)
 
 from .broker_storage import SERVER_LOG, BrokerStorage
-from .local_addresses import WILDCARDS, free_port
+from .local_addresses import WILDCARDS, free_port, is_loopback
 
 CREDENTIALS_FILE = "credentials.json"
 # The largest message in bytes, which is enough for a membership event with thousands of members.
@@ -63,9 +68,15 @@ class BrokerCredentials(msgspec.Struct, frozen=True, kw_only=True):
             url=url,
             user=self.user,
             password=self.password,
+            certificate=broker_certificate(self.password),
             system_user=self.system_user,
             system_password=self.system_password,
         )
+
+    def with_tls(self) -> BrokerCredentials:
+        """Return these credentials for a broker that accepts only TLS connections."""
+        password = TLS_PASSWORD_PREFIX + self.password.removeprefix(TLS_PASSWORD_PREFIX)
+        return msgspec.structs.replace(self, password=password)
 
 
 class StorageFailure(NamedTuple):
@@ -88,7 +99,7 @@ class Broker:
     Args:
         store: The directory for the event log and the server's configuration.
         port: The port to listen on. 0 reuses the store's previous port, or selects a free one.
-        host: The address to listen on. The default is the loopback address.
+        host: The address to listen on. The default is the loopback address. Any other needs TLS.
         die_with_parent: Kill the server when the thread that called `start` exits.
         secure: The directory of a certificate authority. If it exists, clients need credentials.
         credentials: Replaces the credentials in the store.
@@ -152,10 +163,16 @@ class Broker:
         try:
             credentials_file = self.store / CREDENTIALS_FILE
             self._credentials = self._credentials or _load_or_generate(credentials_file)
+            if not is_loopback(self._host):
+                self._credentials = self._credentials.with_tls()
             _update_file(credentials_file, msgspec.json.encode(self._credentials))
             self._move_log_to_account()
             self.storage.open()
             self._copy_security_files()
+            password = self._credentials.password
+            if not self._secure and broker_certificate(password):
+                identity = derive_certificate(password, BROKER_NAME).identity
+                _update_file(self.storage.directory / "broker.pem", identity.encode())
             for port in self._candidate_ports():
                 if self._launch(port, self._credentials, store_lock):
                     break
@@ -331,6 +348,15 @@ class Broker:
                 "SYS": {"users": [system]},
             }
             config["system_account"] = "SYS"
+            if broker_certificate(credentials.password):
+                # The handshake follows the INFO message, which `greeting` reads without a secret. A
+                # client certificate would prove no more than the password, from which it derives.
+                config["tls"] = {
+                    "cert_file": "broker.pem",
+                    "key_file": "broker.pem",
+                    "min_version": "1.3",
+                    "timeout": 5,
+                }
         # The language has no Unicode escapes, and allows `include` only without the outer braces.
         text = json.dumps(config, indent=1, ensure_ascii=False)
         return f"{text[1:-1]}include security.conf\n" if self._secure else text

@@ -4,7 +4,7 @@ With `--rdzv-endpoint node0:29400`, node0 starts the NATS broker on that port, a
 wait for it. Each launcher calls `locate` to determine its role, and then `select_broker` and
 `log_in`. Without an endpoint, it calls `meet_in_directory`, and `Failover` selects the broker.
 
-All nodes derive the broker's passwords from a shared secret.
+All nodes derive the broker's passwords and certificate from a shared secret.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ import asyncio
 import contextlib
 import dataclasses
 import hashlib
-import hmac
 import os
 import signal
 import stat
@@ -35,6 +34,7 @@ from reknit.config.home import Home, stored_secret
 from reknit.config.hosts import join, split
 from reknit.config.sockets import loopback, resolve
 from reknit.config.torchrun_flags import Rendezvous
+from reknit.security.shared_secret import check_strength, derive
 
 from .control_plane import ControlPlane
 from .embedded_broker import BrokerCredentials, PortInUseError
@@ -79,6 +79,7 @@ def meet_in_directory(
     checkpoint_dir: str, job: str, *, secret: str, home: Home, local_address: str, port: int
 ) -> RendezvousRole:
     """Return the role of a node whose job has no endpoint."""
+    check_strength(secret)
     address = _requested_address(local_address) or external_address()
     return RendezvousRole(
         rendezvous=None,
@@ -133,6 +134,8 @@ def locate(
                 "REKNIT_SECRET=<value>` on every node"
             ),
         )
+    if secret:
+        check_strength(secret)
 
     if rendezvous.host == "localhost":
         rendezvous = dataclasses.replace(rendezvous, host=loopback())
@@ -171,18 +174,13 @@ def _default_node_name(address: str, home: Home) -> str:
     return f"{node_name()[:_MAX_HOST_NAME_LENGTH]}-{tag}"
 
 
-def derive(secret: str, job: str, purpose: str) -> str:
-    """Derive a secret for one job and purpose from the nodes' shared secret."""
-    return hmac.new(os.fsencode(secret), f"{job}/{purpose}".encode(), hashlib.sha256).hexdigest()
-
-
 def derive_credentials(secret: str, job: str, server_name: str = "") -> BrokerCredentials:
     """Derive the broker's credentials from the shared secret."""
     return BrokerCredentials(
         server_name=server_name,
         password=derive(secret, job, "broker"),
         system_password=derive(secret, job, "system"),
-    )
+    ).with_tls()
 
 
 def credentials_of(role: RendezvousRole, address: str, group: str) -> BrokerCredentials:

@@ -35,12 +35,13 @@ from reknit.config.resolve import MEMORY_LIMIT, SECRET_ENV
 from reknit.config.settings import NodeSettings, Settings
 from reknit.config.torchrun_flags import TorchrunConfig
 from reknit.deploy.broker_lookup import READ_ONLY_HOLDER, parse_endpoint, store_directory
-from reknit.deploy.local_addresses import WILDCARDS, check_host, is_loopback, node_name
+from reknit.deploy.local_addresses import WILDCARDS, check_host, is_loopback, node_name, route_to
 from reknit.deploy.process_supervisor import module
-from reknit.deploy.rendezvous import RendezvousRole, derive
+from reknit.deploy.rendezvous import RendezvousRole
 from reknit.events import JobSubmitted
 from reknit.job.run.lifecycle import scheduler_run_id
 from reknit.security.key_file import Key, key_path, read_key
+from reknit.security.shared_secret import check_strength, derive
 
 from .job_name import is_at_terminal, requeue_key
 from .preflight import Script, count_workers
@@ -104,10 +105,8 @@ def build_launch_spec(
     _check_combinations(settings, flags)
     if node.data_dir:
         check_data_dir(node.data_dir)
-    if rendezvous:
-        secret = derive(rendezvous.secret, job, "job")
-    else:
-        secret = job_secret(settings, secret, directory, key)
+    host = node.host or (route_to(external_broker.url) if external_broker else "localhost")
+    secret = job_secret(rendezvous.secret if rendezvous else secret, directory, key, host)
     spec = _describe_run(settings, flags, script, directory, secret)
     if key:
         check_torch_connections(node, spec)
@@ -306,15 +305,17 @@ def take_secret(settings: Settings) -> str:
     return read_secret(Path(file)) if file else settings.control.secret
 
 
-def job_secret(settings: Settings, secret: str, directory: JobDirectory, key: Key | None) -> str:
-    """Return a job's secret, given the result of `take_secret`. This may store a new secret."""
-    if secret:
-        # Workers must not receive REKNIT_SECRET itself, which other jobs may use.
-        return secret if settings.control.secret_file else derive(secret, directory.name, "job")
+def job_secret(shared: str, directory: JobDirectory, key: Key | None, host: str) -> str:
+    """Return the job's secret for a node that listens on `host`. This may store a new secret.
+
+    Workers must not receive `shared`, the result of `take_secret`, because other jobs may use it.
+    """
+    if shared and not key and not is_loopback(host):
+        check_strength(shared)
     # A job created before `secure init` keeps its secret.
-    if not key or (directory.path / "secret").exists():
-        return directory.secret()
-    return key.for_job(key.secret, directory.name)
+    if key and not shared and not (directory.path / "secret").exists():
+        return key.for_job(key.secret, directory.name)
+    return derive(shared or directory.secret(), directory.name, "job")
 
 
 def key_for(home: Home, endpoint: Endpoint | None, job: str) -> Key | None:

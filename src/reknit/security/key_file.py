@@ -230,9 +230,9 @@ def broker_context(path: str) -> ssl.SSLContext:
 
 @functools.lru_cache(maxsize=16)
 def tls_context(identity: str, authorities: str, *, server: bool = False) -> ssl.SSLContext:
-    """Return a mutual TLS 1.3 context that trusts only the given CA certificates.
+    """Return a TLS 1.3 context that trusts only the given CA certificates.
 
-    Both arguments are PEM text.
+    Both arguments are PEM text. A client that logs in with a password has an empty `identity`.
     """
     protocol = ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT
     context = ssl.SSLContext(protocol)
@@ -241,6 +241,8 @@ def tls_context(identity: str, authorities: str, *, server: bool = False) -> ssl
     context.load_verify_locations(cadata=authorities)
     if server:
         context.num_tickets = 0  # A resumed session would skip certificate verification.
+    if not identity:
+        return context
 
     # `ssl` loads keys only from files.
     with os.fdopen(memfd.create("reknit-key"), "wb", buffering=0) as file:

@@ -115,7 +115,7 @@ def test_job_survives_worker_and_broker_failures_on_a_wide_area_network(
     def submitted(host: Host) -> bool:
         return sandbox.call("status", *log, wrap=host.wrap, code=None).process.returncode == 0
 
-    sandbox.script("secret", "s").chmod(0o600)
+    sandbox.script("secret", "correct horse battery staple").chmod(0o600)
     sandbox.script(
         "train.py", SCRIPT.replace("time.time()", "time.time() - float(os.environ['AHEAD'])")
     )

@@ -138,7 +138,12 @@ def test_replacement_node_resumes_without_a_shared_disk(sandbox: Sandbox, refere
     def node(name: str, **variables: str) -> Command:
         machines[name].directory.mkdir()
         launcher = [*REKNIT, "run", "--nnodes=2", "--rdzv-backend=c10d", endpoint, "--job=trainer"]
-        variables |= {"REKNIT_SECRET": "0" * 64, "FEATURES": "", "ATTACH": "3", **PRELOADED}
+        variables |= {
+            "REKNIT_SECRET": "0123456789abcdef",
+            "FEATURES": "",
+            "ATTACH": "3",
+            **PRELOADED,
+        }
         return start(machines[name], [*launcher, f"--node={name}"], SCRIPT, "actual", **variables)
 
     try:

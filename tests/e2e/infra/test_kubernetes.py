@@ -41,7 +41,9 @@ def kube(sandbox: Sandbox) -> Iterator[Kubernetes]:
         made.kubectl("create", "namespace", "reknit")
         passwords = ("--from-literal=password=p1", "--from-literal=system-password=p2")
         made.kubectl("create", "secret", "generic", "reknit-nats", *passwords)
-        made.kubectl("create", "secret", "generic", "digits-secret", "--from-literal=secret=s")
+        made.kubectl(
+            "create", "secret", "generic", "digits-secret", "--from-literal=secret=0123456789abcdef"
+        )
         yield made
 
 

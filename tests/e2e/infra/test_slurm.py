@@ -125,7 +125,7 @@ def test_job_array_resumes_exactly_when_a_node_is_preempted(slurm: Slurm) -> Non
 
 UNNAMED = """#!/bin/bash
 # A requeue changes everything that would change on other hosts.
-export REKNIT_SECRET=secret-$RANDOM REKNIT_HOME=$HOME/disk-$((SLURM_RESTART_COUNT))
+export REKNIT_SECRET=0123456789abcdef-$RANDOM REKNIT_HOME=$HOME/disk-$((SLURM_RESTART_COUNT))
 trap : TERM
 srun reknit run --nnodes=$SLURM_NNODES --rdzv-backend=c10d --rdzv-id=$RANDOM \\
     --rdzv-endpoint=$1:$((29400 + SLURM_RESTART_COUNT)) --checkpoint-dir=checkpoints "${@:2}"

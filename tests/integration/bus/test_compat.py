@@ -29,6 +29,7 @@ def test_overridden_methods_match_those_of_nats_py() -> None:
     assert isinstance(Client.ssl_context, property)
     for ours, theirs in (
         (TlsClient._connect_to_server, Client._connect_to_server),
+        (TlsClient._process_info, Client._process_info),
         (_TlsTransport.connect_tls, TcpTransport.connect_tls),
         (_TlsTransport.close, TcpTransport.close),
         (_TlsTransport.wait_closed, TcpTransport.wait_closed),

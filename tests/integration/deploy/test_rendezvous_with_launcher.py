@@ -30,7 +30,7 @@ def test_other_nodes_learn_the_name_and_whether_to_resume_from_the_host(sandbox:
             at,
             job_id="",
             choose_name=pytest.fail,
-            secret="s",
+            secret="correct horse battery staple",
             home=Home(sandbox.home),
             local_address="",
         )

@@ -69,7 +69,7 @@ class MultiHostJob(Job):
         self._step_log = StepLog(sandbox.directory / "steps")
         (sandbox.directory / "steps").mkdir()
         sandbox.script("train.py", SCRIPT)
-        sandbox.script("secret", "test secret").chmod(0o600)
+        sandbox.script("secret", "correct horse battery staple").chmod(0o600)
         for name in (CONTROL_PLANE, *nodes):
             self.host_of[name] = hosts.add(name)
             self.home(name).mkdir(parents=True)

@@ -130,8 +130,8 @@ def decide_join(  # noqa: PLR0911 - There is one return for each rule.
         raise Unauthorized(
             f"this node's secret does not match the secret of job {job!r}",
             hint=(
-                "pass the same --secret-file on all nodes; the first node stores its secret in "
-                "the file `secret` in the job's directory"
+                "use the same REKNIT_SECRET or --secret-file on all nodes; without either, the "
+                "first node stores its secret in the file `secret` in the job's directory"
             ),
         )
 

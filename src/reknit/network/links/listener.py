@@ -7,7 +7,7 @@ The proofs are bound to the job, the generation, both names and the purpose of t
     client -> {proof = HMAC(secret, "client" | hello | server nonce)}
     server -> {}                                                              or {refused: reason}
 
-In a secured cluster, these messages follow the TLS handshake.
+These messages follow the TLS handshake, where `MutualTls` requires one.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ def authenticate(
     """Authenticate as a client, and return the socket that replaces `sock`. A failure closes it."""
     try:
         configure(sock, timeout)
-        if identity.tls is not None:
+        if identity.tls and identity.tls.is_required(sock.getpeername()):
             sock = identity.tls.connect(sock)
         nonce = secrets.token_bytes()
         reply = greet(sock, hello=hello, nonce=nonce, padding=_PADDING)
@@ -132,6 +132,10 @@ class Listener:
         host = self.identity.host
         self._sock = socket.create_server((host, 0), family=family_of(host))
         self.address = join(host, self._sock.getsockname()[1])
+        tls = self.identity.tls
+        self._tls = tls if tls and tls.is_required(self._sock.getsockname()) else None
+        if self._tls:
+            self._tls.credentials()  # The first call is slow, and a handshake has a timeout.
         self._log_all = log_all
         self._handlers: dict[str, tuple[Callable[[socket.socket], None], int]] = {}
 
@@ -206,11 +210,11 @@ class Listener:
 
     def _run(self, accepted: socket.socket, host: str) -> None:
         sock = accepted
-        has_credentials = self.identity.tls is None
+        has_credentials = self._tls is None
         try:
             configure(sock, IDLE_TIMEOUT)
-            if self.identity.tls is not None:
-                sock = self.identity.tls.accept(sock)
+            if self._tls:
+                sock = self._tls.accept(sock)
                 has_credentials = True
             hello = verify(sock, self.identity, self._generation)
         except (Refused, OSError) as error:

@@ -1,4 +1,7 @@
-"""Mutual TLS 1.3 for the connections of a secured cluster, using the `ssl` module.
+"""Mutual TLS 1.3 for the connections between peers, using the `ssl` module.
+
+A secured cluster takes the certificates from its credentials files. Any other job derives one from
+its secret, and uses it on all connections except those to a loopback address.
 
 During a key rotation, a node has certificates from two authorities and does not know which ones its
 peer trusts. The TLS handshake is therefore wrapped in messages that select the authority, and that
@@ -18,6 +21,7 @@ from __future__ import annotations
 import dataclasses
 import errno
 import hashlib
+import ipaddress
 import os
 import socket
 import ssl
@@ -25,8 +29,9 @@ import threading
 from collections.abc import Iterable
 from typing import Any
 
-from reknit.config.child_process_env import RunContext
+from reknit.config.child_process_env import RunContext, ServerContext
 from reknit.security.key_file import ALL_JOBS, NODE_NAME, Credentials, read_key, tls_context
+from reknit.security.shared_secret import Certificate, derive_certificate
 
 from .peer_connection import Refused, greet, receive_greeting, send, send_bytes
 
@@ -49,20 +54,23 @@ class MutualTls:
     side rejects the other, and `OSError` if the connection fails.
     """
 
-    key_file: str
+    key_file: str  # Empty unless the cluster is secured.
     job: str
     encrypt: bool = True
+    secret: str = dataclasses.field(default="", repr=False)
 
     @classmethod
-    def of(cls, context: RunContext) -> MutualTls | None:
-        """Return the TLS configuration for a run, or None if the cluster is not secured."""
-        if not context.endpoint.key:
-            return None
-        return cls(context.endpoint.key, context.job, context.encrypt_links)
+    def of(cls, context: RunContext | ServerContext) -> MutualTls:
+        """Return the TLS configuration of a process."""
+        return cls(context.endpoint.key, context.job, context.encrypt_links, context.secret)
+
+    def is_required(self, listener: tuple[Any, ...]) -> bool:
+        """Return whether the connections to a listener's socket address use TLS."""
+        return bool(self.key_file) or not ipaddress.ip_address(listener[0]).is_loopback
 
     def connect(self, sock: socket.socket) -> socket.socket:
         """Perform the client side of the handshake."""
-        sessions = {name: _Session(own, server=False) for name, own in self._credentials().items()}
+        sessions = {name: _Session(own, server=False) for name, own in self.credentials().items()}
         reply = greet(sock, offers={name: session.step(b"") for name, session in sessions.items()})
         session = sessions.get(reply.authority)
         if session is None:
@@ -77,9 +85,11 @@ class MutualTls:
         """Perform the server side of the handshake."""
         offers = receive_greeting(sock).offers
         if not offers:
-            raise Refused("no credentials were presented, but this cluster is secured")
-        credentials = self._credentials()
+            raise Refused("no credentials were presented, but this connection requires TLS")
+        credentials = self.credentials()
         name = next((name for name in reversed(credentials) if name in offers), None)
+        if name is None and not self.key_file:
+            raise Refused(f"the client does not know the secret of job {self.job!r}")
         if name is None:
             raise Refused(
                 "the credentials belong to a different cluster, or were replaced by a rotation"
@@ -92,18 +102,20 @@ class MutualTls:
         send(sock, {"tls": session.write(_PLAIN if is_plain else _ENCRYPTED)})
         return sock if is_plain else TlsSocket(sock, session)
 
-    def _credentials(self) -> dict[str, Credentials]:
+    def credentials(self) -> dict[str, Credentials | Certificate]:
         """Return the current credentials by a hash of their authority, oldest first."""
-        return {
-            hashlib.sha256(credentials.authority.encode()).hexdigest()[:16]: credentials
-            for credentials in read_key(self.key_file).credentials
-        }
+        current: Iterable[Credentials | Certificate]
+        if self.key_file:
+            current = read_key(self.key_file).credentials
+        else:
+            current = [derive_certificate(self.secret, NODE_NAME)]
+        return {hashlib.sha256(each.authority.encode()).hexdigest()[:16]: each for each in current}
 
 
 class _Session:
     """One side of a TLS session without I/O. It takes the peer's bytes, and returns its own."""
 
-    def __init__(self, credentials: Credentials, *, server: bool) -> None:
+    def __init__(self, credentials: Credentials | Certificate, *, server: bool) -> None:
         self.incoming = ssl.MemoryBIO()
         self.outgoing = ssl.MemoryBIO()
         context = tls_context(credentials.identity, credentials.authority, server=server)
