@@ -14,10 +14,12 @@ It adds the following to nats-py:
 from __future__ import annotations
 
 import asyncio
+import functools
 import json
 import random
 import re
 import secrets
+import ssl
 import time
 import zlib
 from collections.abc import Awaitable, Callable
@@ -321,6 +323,8 @@ class Connection:
             client = self.login.client()
         elif certificate := self._endpoint.certificate:
             client = TlsClient(lambda: tls_context("", certificate))
+        elif "tls://" in self._endpoint.url:
+            client = TlsClient(functools.cache(ssl.create_default_context))
         if self._endpoint.url_file:
             client.locate = self._locate
         return client
@@ -364,7 +368,7 @@ class Connection:
             name=self._name,
             user=self._endpoint.user or None,
             password=self._endpoint.password or None,
-            tls_hostname=BROKER_NAME if isinstance(client, TlsClient) else None,
+            tls_hostname=BROKER_NAME if self.login or self._endpoint.certificate else None,
             error_cb=if_current(self._on_error),
             disconnected_cb=if_current(self._on_disconnected),
             reconnected_cb=if_current(self._on_reconnected),

@@ -82,7 +82,10 @@ async def test_other_secret_or_job_is_rejected(broker: Broker, secret: str, job:
 
 
 @pytest.mark.parametrize("uses_tls", [False, True], ids=["without-tls", "own-certificate"])
-async def test_impostor_receives_no_password(uses_tls: bool) -> None:
+@pytest.mark.parametrize(
+    ("scheme", "password"), [("nats", CREDENTIALS.password), ("tls", "hunter2")]
+)
+async def test_impostor_receives_no_password(uses_tls: bool, scheme: str, password: str) -> None:
     received: asyncio.Queue[bytes] = asyncio.Queue()
     own = derive_certificate("the impostor's secret", BROKER_NAME)
     context = tls_context.__wrapped__(own.identity, own.authority, server=True)
@@ -99,12 +102,13 @@ async def test_impostor_receives_no_password(uses_tls: bool) -> None:
         writer.close()
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
-        endpoint = CREDENTIALS.endpoint(f"nats://127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        port = server.sockets[0].getsockname()[1]
+        endpoint = parse_endpoint(f"{scheme}://reknit:{password}@127.0.0.1:{port}")
         connecting = asyncio.create_task(Connection.open(endpoint, name="t", timeout=30))
         data = await received.get()
         connecting.cancel()
         await asyncio.gather(connecting, return_exceptions=True)
-    assert CREDENTIALS.password.encode() not in data
+    assert password.encode() not in data
     assert data[:1] == (b"" if uses_tls else b"\x16")  # The first byte of a TLS handshake.
 
 
