@@ -21,6 +21,7 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
@@ -61,6 +62,8 @@ _OUTAGE_ERRORS = frozenset(
         errno.ESHUTDOWN,
     }
 )
+# The errors with which a file system reports that it has no hard links.
+_NO_LINK_ERRORS = frozenset({errno.EPERM, errno.ENOSYS, errno.EOPNOTSUPP})
 # The permitted URL schemes, each with the extra that installs its library.
 _EXTRAS = {"s3": "s3", "s3a": "s3", "gs": "gcs", "gcs": "gcs"}
 _S3_CONFIG = {"connect_timeout": 10, "read_timeout": 60, "retries": {"max_attempts": 1}}
@@ -184,6 +187,16 @@ class ObjectPath:
         # Equal if our own earlier attempt succeeded but its reply was lost.
         return self.read_bytes() == data
 
+    def refuses_overwrite(self) -> bool:
+        """Return whether the store rejects a conditional write of this existing object."""
+        try:
+            self._call("pipe_file", b"", mode="create")
+        except FileExistsError:
+            return True
+        except NotImplementedError:
+            return False
+        return False  # Some stores ignore the condition.
+
     def unlink(self, missing_ok: bool = False) -> None:
         """Delete the object."""
         self.cached_size = None
@@ -248,9 +261,18 @@ class ObjectPath:
                 "this address"
             )
         else:
-            is_conflict = isinstance(error, FileExistsError) or "precondition" in text.lower()
-            return FileExistsError(text) if is_conditional and is_conflict else None
+            return FileExistsError(text) if is_conditional and _is_conflict(error) else None
         return StoreUnreachable(f"failed to access {self}: {text}", hint=hint)
+
+
+def _is_conflict(error: BaseException) -> bool:
+    """Return whether a conditional write has failed because the object exists."""
+    # s3fs recognizes only Amazon's form of this response, and wraps botocore's error otherwise.
+    response = getattr(error.__cause__, "response", None) or {}
+    status = response.get("ResponseMetadata", {}).get("HTTPStatusCode")
+    # gcsfs has the status in `code`.
+    codes = status, getattr(error, "code", None)
+    return isinstance(error, FileExistsError) or HTTPStatus.PRECONDITION_FAILED in codes
 
 
 StoragePath: TypeAlias = Path | ObjectPath
@@ -346,6 +368,19 @@ def write_record(
         finally:
             draft.unlink(missing_ok=True)
     sync_directory(path.parent)
+
+
+def creates_exclusively(probe: StoragePath) -> bool:
+    """Test with an unused path whether `write_record` lets only one of several writers succeed."""
+    try:
+        write_record(probe, b"", overwrite=isinstance(probe, ObjectPath), require_links=True)
+        return not isinstance(probe, ObjectPath) or probe.refuses_overwrite()
+    except OSError as error:
+        if error.errno in _NO_LINK_ERRORS:
+            return False
+        raise
+    finally:
+        probe.unlink(missing_ok=True)
 
 
 def overwrite_in_place(path: StoragePath, data: bytes) -> None:

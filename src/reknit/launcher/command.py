@@ -26,7 +26,7 @@ from .preflight import apply_accelerate_config, find
 from .repetitions import Repetitions
 from .run_spec import (
     build_launch_spec,
-    failover_directory,
+    checked_failover_directory,
     meets_in_directory,
     take_secret,
 )
@@ -112,6 +112,7 @@ def _launch(
     namer = JobNamer(settings, flags, script, home)
     role = None
     if flags.rendezvous:  # Only the host reserves a name, and the other nodes receive it.
+        expected_job = settings.job.job or rendezvous_name(flags.job, flags.rendezvous)
         role = rendezvous.locate(
             flags.rendezvous,
             job_id=flags.job,
@@ -120,12 +121,12 @@ def _launch(
             home=home,
             local_address=settings.node.host,
             is_quiet=is_quiet,
-            checkpoint_dir=failover_directory(settings),
-            expected_job=settings.job.job or rendezvous_name(flags.job, flags.rendezvous),
+            checkpoint_dir=checked_failover_directory(settings, expected_job, has_endpoint=True),
+            expected_job=expected_job,
         )
     elif meets_in_directory(settings, home, secret):
         role = rendezvous.meet_in_directory(
-            failover_directory(settings),
+            checked_failover_directory(settings, settings.job.job, has_endpoint=False),
             settings.job.job,
             secret=secret,
             home=home,

@@ -47,6 +47,7 @@ from .job_name import is_at_terminal, requeue_key
 from .preflight import Script, count_workers
 from .starting_point import create_request
 from .storage_checks import (
+    can_decide_races,
     check_checkpoint_dir,
     check_data_dir,
     default_checkpoint_fault,
@@ -147,6 +148,22 @@ def failover_directory(settings: Settings) -> str:
     directory = settings.checkpoint.checkpoint_dir
     # Slurm requeues a job that has lost its first node.
     return str(storage_path(directory)) if directory and not settings.job.slurm else ""
+
+
+def checked_failover_directory(settings: Settings, job: str, *, has_endpoint: bool) -> str:
+    """Like `failover_directory`, but reject a directory in which two nodes could win one claim."""
+    directory = failover_directory(settings)
+    if not directory or settings.job.nnodes.maximum == 1 or can_decide_races(directory, job):
+        return directory
+    problem = f"{directory} supports neither hard links nor conditional writes"
+    if has_endpoint:
+        output.note(f"no other node can take over the control plane, because {problem}")
+        return ""
+    raise UsageError(
+        f"the nodes cannot agree on which one runs the control plane, because {problem}",
+        hint="pass a bucket's URL, such as s3://bucket/runs, instead of its mount point; or use "
+        "another store or a shared file system; or add --rdzv-endpoint",
+    )
 
 
 def meets_in_directory(settings: Settings, home: Home, secret: str) -> bool:

@@ -15,11 +15,10 @@ import stat
 import tempfile
 from pathlib import Path
 
-import psutil
-
 from reknit._utils import output
 from reknit._utils.atomic_file import make_directory, own_directory
 from reknit._utils.errors import CheckpointError, ReknitError, StoreUnreachable, UsageError
+from reknit._utils.mounts import mount_of
 from reknit._utils.state_files import is_out_of_space
 from reknit.checkpoint.local_cache import CACHE_PERMISSIONS, local_directory
 from reknit.checkpoint.storage import (
@@ -27,8 +26,10 @@ from reknit.checkpoint.storage import (
     ObjectPath,
     call_with_retries,
     call_within,
+    creates_exclusively,
     is_address,
     is_outage,
+    storage_path,
 )
 from reknit.config.home import Home, JobDirectory, lock
 
@@ -70,7 +71,7 @@ def default_checkpoint_fault(directory: JobDirectory) -> str:
 
 def describe_volatility(directory: Path) -> str:
     """Return why checkpoints would vanish from a directory, or an empty string if it lasts."""
-    _, file_system = _mount_of(directory)
+    _, file_system = mount_of(directory)
     if file_system not in _VOLATILE_FILE_SYSTEMS:
         return ""
     return f"the checkpoints in {directory} will not outlive this container or a reboot"
@@ -79,15 +80,7 @@ def describe_volatility(directory: Path) -> str:
 def is_temporary(directory: Path) -> bool:
     """Return whether a path is in the system's temporary directory, and not on a mount below it."""
     root = Path(tempfile.gettempdir()).resolve()
-    return directory.resolve().is_relative_to(root) and _mount_of(directory) == _mount_of(root)
-
-
-def _mount_of(directory: Path) -> tuple[Path, str] | tuple[None, None]:
-    """Return the mount point and the type of a directory's file system, if they are known."""
-    path = directory.resolve()
-    mounts = {Path(mount.mountpoint): mount.fstype for mount in psutil.disk_partitions(all=True)}
-    above = ((each, mounts[each]) for each in (path, *path.parents) if each in mounts)
-    return next(above, (None, None))
+    return directory.resolve().is_relative_to(root) and mount_of(directory) == mount_of(root)
 
 
 def wait_for_checkpoint_dir(location: str, job: str) -> None:
@@ -114,6 +107,20 @@ def probe_lasting_fault(location: Path | str, job: str) -> ReknitError | None:
     except _Fault as fault:
         return UsageError(str(fault), hint=CHECKPOINT_DIR_HINT)
     return None
+
+
+def can_decide_races(location: str, job: str) -> bool:
+    """Return False if several nodes could each create the same file in a checkpoint directory.
+
+    Other checks report a directory that is unusable or unavailable.
+    """
+    root = storage_path(location, timeout=_STORE_TIMEOUT)
+    name = f".probe-{secrets.token_hex(8)}"
+    probe = root / job / name if is_address(location) else root / name
+    try:
+        return call_within(lambda: creates_exclusively(probe), location)
+    except (ReknitError, OSError):
+        return True
 
 
 def probe_home(home: Home) -> str | None:
