@@ -1,4 +1,4 @@
-"""Refuses a ring worker that cannot read the directory in which the best model is saved."""
+"""Checks that ring workers share ``output_dir``, which loading the best model requires."""
 
 from __future__ import annotations
 
@@ -8,8 +8,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from msgspec.structs import asdict
+
 from reknit.worker.integrations.ring_driver import Decisions
+from reknit.worker.process.script_misuse import warn_once
 from reknit.worker.ring.trainer_ring import TrainerRing
+
+from .output_location import OutputLocation, describe_unshared, is_unshared
 
 _PREFIX = ".reknit-shared-"
 _VISIBILITY_TIMEOUT = 5.0  # A network file system may show a new file late.
@@ -30,13 +35,29 @@ class SharedDirectory:
         self._checked_generation: int | None = None
 
     def check(self) -> None:
-        """Refuse this worker unless it shares ``output_dir``. All call this after each step."""
+        """Warn, or refuse this worker, unless it shares the directory. All call this each step."""
         ring = self._ring
         generation = ring.loop.step_generation
-        is_needed = self._args.load_best_model_at_end and ring.context.max_nodes > 1
-        if not is_needed or generation == self._checked_generation:
+        if ring.context.max_nodes == 1 or generation == self._checked_generation:
             return
         self._checked_generation = generation
+        self._warn_if_unshared()
+        if self._args.load_best_model_at_end:
+            self._refuse_if_unshared()
+
+    def _warn_if_unshared(self) -> None:
+        context = self._ring.context
+
+        def locate() -> dict[str, Any]:
+            return asdict(OutputLocation.of(self._args.output_dir, context.node))
+
+        if fields := self._decisions.follow_main("location", locate):
+            main = OutputLocation(**fields)
+            if is_unshared(main, context):
+                warn_once("output_dir", describe_unshared(main))
+
+    def _refuse_if_unshared(self) -> None:
+        ring = self._ring
         directory = Path(self._args.output_dir).absolute()
 
         def write() -> dict[str, Any]:

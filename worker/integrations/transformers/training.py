@@ -44,6 +44,7 @@ from .items import (
     module_owners,
     stateful_attributes,
 )
+from .output_location import OutputLocation, describe_unshared, is_unshared
 
 _COMPARED_ARGUMENTS = ("lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps", "optim", "seed")
 _IGNORED_ARGUMENTS = ("num_train_epochs", "logging_steps", "eval_steps", "eval_delay", "save_steps")
@@ -237,6 +238,11 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._files = files = CheckpointFiles(trainer, loops.report)
 
         loops.report_output(files.describe_output(has_ended=False))
+        if loops.context.max_nodes > 1:
+            own = OutputLocation.of(args.output_dir, loops.context.node)
+            main = loops.broadcast(own, OutputLocation, source=0)
+            if not loops.is_true_on_all(not is_unshared(main, loops.context)):
+                loops.report(describe_unshared(main))
 
         self._resumes = resumes = loops.restore_counters(["trainer"])
         self._counted_step = trainer.state.global_step  # The latest one that `State` has counted.

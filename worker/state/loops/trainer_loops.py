@@ -71,6 +71,8 @@ class TrainerLoops:
         self.report_difference = session.resume_check.report_difference
         self.note_caveat = session.resume_check.note_caveat
         self.is_true_on_all = session.group.is_true_on_all
+        self.broadcast = session.group.broadcast
+        self.context = session.context
         self.check_settings = loops.check_settings
         self.report_output = session.report_output
         self.mark_save = session.mark_trainer_save

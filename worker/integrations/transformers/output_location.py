@@ -1,0 +1,84 @@
+"""Finds out whether the result of a Trainer with several nodes will be on one node's disk.
+
+Workers compare where their ``output_dir`` is stored. Unlike a test with a file, that leaves the
+directory unchanged, and needs no wait for a network file system.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import quote, unquote, unquote_to_bytes
+
+import msgspec
+
+from reknit._utils.mounts import mount_of
+from reknit.checkpoint.storage import is_address
+from reknit.config.child_process_env import RunContext
+from reknit.config.sockets import loopback
+
+_LOCAL_FILE_SYSTEMS = frozenset(
+    {"ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "overlay", "tmpfs", "ramfs"}
+)
+
+
+class OutputLocation(msgspec.Struct, frozen=True, kw_only=True):
+    """Where one node stores ``output_dir``."""
+
+    node: str
+    path: str  # It may be relative, and is URL-quoted because it may not be valid UTF-8.
+    is_on_disk: bool  # False for a file system that may be shared.
+    device: str  # Unique among all machines.
+    inode: str  # Empty if the directory does not exist. NFS shows the number of its server.
+
+    @classmethod
+    def of(cls, output_dir: str, node: str) -> OutputLocation:
+        """Inspect a directory on this node."""
+        device = inode = ""
+        with suppress(OSError):
+            status = Path(output_dir).stat()
+            inode = str(status.st_ino)
+            device = f"{Path('/proc/sys/kernel/random/boot_id').read_text()}{status.st_dev}"
+        is_on_disk = _is_on_disk(output_dir)
+        return cls(
+            node=node,
+            path=quote(os.fsencode(output_dir)),
+            is_on_disk=is_on_disk,
+            device=device,
+            inode=inode,
+        )
+
+    def differs_from(self, other: OutputLocation) -> bool:
+        """Return whether this existing directory is not the one that another node has."""
+        if not self.inode or self.node == other.node or not (self.is_on_disk or other.is_on_disk):
+            return False
+        if self.is_on_disk and other.is_on_disk and self.device != other.device:
+            return True
+        return self.inode != other.inode
+
+
+def is_unshared(main: OutputLocation, context: RunContext) -> bool:
+    """Return whether this worker can tell that the main process's directory is not shared."""
+    if main.node != context.node:
+        path = os.fsdecode(unquote_to_bytes(main.path))
+        return main.differs_from(OutputLocation.of(path, context.node))
+    if context.host.startswith("127.") or context.host == loopback():
+        return False  # All nodes are on this machine.
+    # The node may finish alone, so it cannot wait for a comparison. If the checkpoints are on a
+    # disk too, this machine may be the file server.
+    checkpoints = context.checkpoint_dir
+    return main.is_on_disk and (is_address(checkpoints) or not _is_on_disk(checkpoints))
+
+
+def describe_unshared(main: OutputLocation) -> str:
+    """Return the warning for an ``output_dir`` that the nodes do not share."""
+    return (
+        f"warning: the Trainer's output_dir {unquote(main.path)} is not shared, so the result "
+        f"will be on one node's disk (currently that of {main.node}), and is lost with that node; "
+        "put output_dir on storage that all nodes share"
+    )
+
+
+def _is_on_disk(directory: str) -> bool:
+    return mount_of(Path(directory))[1] in _LOCAL_FILE_SYSTEMS
