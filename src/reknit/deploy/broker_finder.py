@@ -252,7 +252,9 @@ class BrokerFinder:
             return _Reading(checkpoint_dir, brokers, launchers)
 
         for name in self._checkpoint_dirs:
-            reading = await in_thread(call_within, partial(read, name), name, _STORAGE_TIMEOUT)
+            reading: _Reading = await in_thread(
+                call_within, partial(read, name), name, _STORAGE_TIMEOUT
+            )
             if reading.brokers:
                 return reading
         return None

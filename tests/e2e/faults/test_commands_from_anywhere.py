@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import signal
 import sys
+
+import psutil
 
 from harness.clusters import free_ports
 from harness.sandbox import WITHOUT_TORCH, Command, Sandbox
@@ -63,6 +66,12 @@ def state_of(status: Command) -> str:
     return json.loads("\n".join(status.out))["state"]
 
 
+def peers_of_children(command: Command) -> set[str]:
+    children = psutil.Process(command.pid).children()
+    connections = (each for child in children for each in child.net_connections())
+    return {each.raddr.ip for each in connections if each.status == psutil.CONN_ESTABLISHED}
+
+
 def assert_fails(command: Command, code: int, text: str) -> None:
     assert command.wait() == code, command.shown
     assert text in command.shown
@@ -79,6 +88,12 @@ def test_commands_follow_a_takeover(sandbox: Sandbox) -> None:
     subscriber.until("JobSubmitted")
     for follower in followers:
         follower.until("job.submitted")
+    # As on another machine, the token of the first node's dashboard is out of reach.
+    token = sandbox.directory / "a/jobs/sft/monitor.token"
+    until(token.exists, "the first node's dashboard")
+    token.unlink()
+    dashboard = machines.on_node("b", "dashboard")
+    dashboard.until("http://")
 
     sandbox.kill("a")
     first.wait()
@@ -87,6 +102,9 @@ def test_commands_follow_a_takeover(sandbox: Sandbox) -> None:
     assert on_lost_node.wait() == 0, on_lost_node.shown
     second.until("taking over the control plane")
     until(lambda: state_of(machines.on_node("a", "status", "--json")) == "running", "the takeover")
+    until(lambda: "127.0.0.3" in peers_of_children(dashboard), "the dashboard's reconnection")
+    dashboard.signal(signal.SIGTERM)
+    assert dashboard.wait() == 0, dashboard.shown
 
     sandbox.open("gate")
     assert second.wait() == 0, second.shown
