@@ -8,7 +8,7 @@ import itertools
 import json
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from reknit._utils.background_tasks import until_next_period
 from reknit._utils.errors import ControlPlaneUnreachable, UsageError
@@ -20,6 +20,7 @@ from reknit.job.status.text import describe_missing_service
 
 SERVICES = ("membership", "shards", "checkpoint", "monitor")
 ACTIVE_RUN = "_run"  # The request to which a job's launchers reply with the ID of the active run.
+LEAVING_REQUEST = b"leaving"  # A ping to which a launcher replies with itself if it is leaving.
 
 PING_TIMEOUT = 0.8
 # The interval and the timeout of a check, which is long so that a busy service is not reported.
@@ -49,6 +50,19 @@ async def responding_nodes(
     """Return the subset of `nodes` whose launchers reply in time."""
     replies = await asyncio.gather(*(ping(bus, run_service(job), timeout, node) for node in nodes))
     return set(itertools.compress(nodes, replies))
+
+
+async def count_leaving_nodes(bus: Bus, job: str, nodes: Iterable[str]) -> int:
+    """Return how many of `nodes` are about to exit, for example after a preemption notice."""
+
+    async def is_leaving(node: str) -> bool:
+        try:
+            reply = await bus.request(run_service(job), node, LEAVING_REQUEST, PING_TIMEOUT)
+        except ControlPlaneUnreachable:
+            return False
+        return reply == LEAVING_REQUEST
+
+    return sum(await asyncio.gather(*map(is_leaving, nodes)))
 
 
 async def ping_services(bus: Bus, timeout: float = PING_TIMEOUT) -> dict[str, bool]:

@@ -48,7 +48,13 @@ from reknit.deploy.process_supervisor import (
     become_supervisor,
     kill_descendants,
 )
-from reknit.deploy.service_health import ACTIVE_RUN, CHECK_SECONDS, ping, run_service
+from reknit.deploy.service_health import (
+    ACTIVE_RUN,
+    CHECK_SECONDS,
+    LEAVING_REQUEST,
+    ping,
+    run_service,
+)
 from reknit.events import AnyHeartbeat, DrainRequested, HostsListed, JobSubmitted
 from reknit.job.run.failover import BrokerRecord
 from reknit.job.run.retries import as_resumable
@@ -596,6 +602,8 @@ class Launcher:
     async def _reply_to_ping(self, request: bytes) -> bytes:
         """Reply with the run's ID, or with no data if this node will not continue the run."""
         run = self.run
+        if request == LEAVING_REQUEST and self._is_leaving:
+            return request
         if request == SUCCESSION_REQUEST and not (self._failover and self._failover.can_take_over):
             return b""
         # A signal stops the ranks of all nodes in restart mode, whereas a ring keeps training.

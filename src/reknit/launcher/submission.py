@@ -33,6 +33,7 @@ from reknit.deploy.control_plane import Notify
 from reknit.deploy.service_health import (
     ACTIVE_RUN,
     check_service_versions,
+    count_leaving_nodes,
     responding_nodes,
     run_service,
 )
@@ -196,6 +197,7 @@ class Submission:
                 bus, job, launch.node, run
             )
             alive = await responding_nodes(bus, job, run.nodes)
+        leaving_nodes = await count_leaving_nodes(bus, job, alive)
         # After a requeue with a new secret or version, the names belong to peers that also replace
         # the run.
         if not run.spec or run.spec.secret_check in ("", spec.secret_check):
@@ -208,6 +210,7 @@ class Submission:
             rendezvous=bool(launch.rendezvous and launch.rendezvous.rendezvous),
             hosts_broker=self.hosts_broker,
             displaced_run=self.displaced_run,
+            leaving_nodes=leaving_nodes,
         )
         decision: StartDecision | JoinDecision | ExitDecision
         if run.open and run.participants and not alive and await self._is_obsolete(run):

@@ -37,6 +37,7 @@ class JoiningNode(Struct, frozen=True):
     rendezvous: bool = False  # It found the broker through torchrun's rendezvous flags.
     hosts_broker: bool = False
     displaced_run: str = ""  # The run that this node had entered before a competing run won.
+    leaving_nodes: int = 0  # The live nodes that are about to exit. This node may replace one.
 
 
 class StartDecision(Struct, frozen=True):
@@ -223,7 +224,7 @@ def _admit(job: str, spec: JobSubmitted, joining: JoiningNode, live_nodes: Colle
 
     limit = spec.max_nodes
     if spec.max_nodes > 1:  # A single-node job runs its spares on that node.
-        limit += math.ceil(spec.spares / max(1, spec.nproc_per_node))
+        limit += math.ceil(spec.spares / max(1, spec.nproc_per_node)) + joining.leaving_nodes
     can_wait_as_spare = spec.mode == "restart" and max(spec.max_nodes, spec.allocated_nodes) > 1
     if len(live_nodes) >= limit and not like_torchrun and not can_wait_as_spare:
         raise UsageError(

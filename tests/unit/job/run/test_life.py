@@ -310,6 +310,14 @@ def test_node_limit_includes_spares(spares: int, nproc: int, most: int) -> None:
         decision(live, alive=names)
 
 
+def test_full_ring_admits_one_replacement_for_each_node_that_is_leaving() -> None:
+    run_state = run_state_of(log(spec("r1", max_nodes=2)))
+    joining = JoiningNode(spec("r9"), "n", leaving_nodes=1)
+    assert isinstance(decide_join("j", run_state, joining, {"a", "b"}), JoinDecision)
+    with pytest.raises(UsageError, match="is full"):
+        decide_join("j", run_state, joining, {"a", "b", "c"})
+
+
 def test_second_start_of_a_full_job_is_told_how_to_run_another_job() -> None:
     alone = spec("r1", max_nodes=1)
     with pytest.raises(UsageError, match="already running and is full") as raised:
