@@ -197,6 +197,10 @@ def prove(history: StepHistory | None) -> Proof:
         next_step = first_recorded
 
     problems = history.problems + [conflict.text for conflict in history.conflicts]
+    problems += [
+        f"record {seq} precedes the first worker's run configuration"
+        for seq in history.early_records
+    ]
     for first, end, _ in spans[1:]:
         if next_step < first:
             gap = describe_steps(range(next_step, first))

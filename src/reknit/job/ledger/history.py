@@ -89,6 +89,9 @@ class StepHistory:
         self.counts = collections.Counter[str]()  # The keys are fields of `Proof`.
         self.problems: list[str] = []
         self.conflicts: list[Conflict] = []  # Unlike a problem, a rollback can resolve them.
+        # A ring keeps training when its log is replaced, so its records can reach the new log
+        # before its workers have registered there. The keys are sequence numbers.
+        self.early_records: dict[int, StepsCommitted] = {}
 
         self.recent = collections.deque[_Record](maxlen=recent_records)
         self.kept: dict[tuple[int, int], _Record] = {}  # Further records, by step and generation.
@@ -108,11 +111,14 @@ class StepHistory:
         except UsageError as error:
             self.schedule = None
             self.problems.append(f"the run configuration is invalid: {error}")
+        early, self.early_records = self.early_records, {}
+        for seq, event in early.items():
+            self.commit(event, seq)
 
     def commit(self, event: StepsCommitted, seq: int) -> None:
         """Check a record, and add those of its steps that no rollback has discarded."""
         if self.schedule is None:
-            self.problems.append(f"record {seq} precedes the first worker's run configuration")
+            self.early_records[seq] = event
             return
         steps = range(event.first, event.last + 1)
         try:

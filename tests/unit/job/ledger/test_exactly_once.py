@@ -313,6 +313,15 @@ def test_records_past_last_step_or_before_configuration_are_reported() -> None:
     assert verify([far]).problems == ("record 1 precedes the first worker's run configuration",)
 
 
+def test_record_that_reaches_a_new_log_before_the_registrations_is_verified() -> None:
+    events = baseline_events()
+    first = next(event for event in events if isinstance(event, StepsCommitted))
+    events.remove(first)
+    proof = verify([first, *events])
+    assert proof.ok, proof.text()
+    assert proof.steps == verify(baseline_events()).steps
+
+
 def test_problem_list_is_truncated() -> None:
     events = [e for e in baseline_events() if not isinstance(e, StepsCommitted)]
     bad = [msgspec.structs.replace(baseline_events()[4], ranges=()) for _ in range(100)]
