@@ -132,3 +132,9 @@ def is_claimed_by_a_launcher(root: Path, job: str) -> bool:
 
 def _run_records(root: Path, job: str) -> Path:
     return root / job / "run-records"
+
+
+def broker_addresses(root: Path | str, job: str) -> list[str]:
+    """Return the `host:port` of each broker that the job's nodes have elected, in that order."""
+    records = sorted(Path(root, job).glob("run-records/brokers/*.json"))
+    return [json.loads(record.read_text())["address"] for record in records]

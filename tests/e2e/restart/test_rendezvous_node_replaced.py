@@ -164,13 +164,12 @@ class RendezvousJob(Job):
             assert [line[-len(weights) :] for line in node.out if "weights" in line] == [weights]
 
 
-@pytest.mark.parametrize(
-    ("mode", "form", "shared"), [("restart", "static", False), ("ring", "c10d", True)]
-)
+@pytest.mark.parametrize(("mode", "form"), [("restart", "static"), ("ring", "c10d")])
 def test_replacement_joins_the_run_of_the_survivor(
-    sandbox: Sandbox, hosts: list[Host], reference: str, mode: str, form: str, shared: bool
+    sandbox: Sandbox, hosts: list[Host], reference: str, mode: str, form: str
 ) -> None:
-    job = RendezvousJob(sandbox, hosts, mode, form, shared=shared)
+    """Without a shared directory, the survivor cannot take over the control plane."""
+    job = RendezvousJob(sandbox, hosts, mode, form, shared=False)
     first, survivor = job.start(0, "first"), job.start(1, "survivor")
     job.wait_at_gate(first, survivor)
     job.destroy("first")
@@ -197,21 +196,26 @@ def test_replacement_joins_the_run_of_the_survivor(
     assert (found["outcome"], found["has_lost_events"]) == ("completed", True)
 
 
+@pytest.mark.parametrize("shared", [False, True], ids=["private", "shared"])
 def test_replacement_with_another_script_does_not_join_the_run(
-    sandbox: Sandbox, hosts: list[Host]
+    sandbox: Sandbox, hosts: list[Host], shared: bool
 ) -> None:
-    job = RendezvousJob(sandbox, hosts, "restart", "static", shared=False)
+    job = RendezvousJob(sandbox, hosts, "restart", "static", shared=shared)
     del job.variables[PRELOAD_VARIABLE]
     job.variables["PET_MAX_RESTARTS"] = "3"
     sandbox.script("train.py", IDLE_SCRIPT)
     for node in job.start(0, "first"), job.start(1, "survivor"):
         node.until("rank started")
     job.destroy("first")
-    job.signal("survivor", signal.SIGSTOP)
     sandbox.script("other.py", IDLE_SCRIPT)
-    replacement = job.start(0, "replacement", "other.py")
-    replacement.until("waiting for")
-    job.signal("survivor", signal.SIGCONT)
+    if shared:
+        job.launchers["survivor"].until("taking over")
+        replacement = job.start(0, "replacement", "other.py")
+    else:
+        job.signal("survivor", signal.SIGSTOP)
+        replacement = job.start(0, "replacement", "other.py")
+        replacement.until("waiting for")
+        job.signal("survivor", signal.SIGCONT)
     assert replacement.wait() == 2
     assert "with a different script" in replacement.shown
 
@@ -266,7 +270,7 @@ def test_partitioned_node_commits_no_checkpoint_after_it_was_replaced(
 
     hold(LOST_AT + 15, "first")
     assert first.wait() == 1, first.shown
-    assert "continues with another broker" in first.shown
+    assert "another node has taken over the control plane" in first.shown
     assert max(committed_steps(), default=0) < LOST_AT + 10
     hold(STEPS, "survivor", "replacement")
     assert [node.wait() for node in nodes] == [0, 0], "\n\n".join(node.shown for node in nodes)

@@ -30,7 +30,7 @@ class ObjectServer:
     `env` contains the environment variables that clients need.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, host: str = "127.0.0.1") -> None:
         self.fail_every = 0  # If nonzero, every n-th request fails with HTTP 503.
         self.unavailable = False  # If True, all requests fail with HTTP 503.
         self.refused: frozenset[str] = frozenset()  # The HTTP methods that fail with 403.
@@ -38,14 +38,12 @@ class ObjectServer:
         self._stale_listings: dict[str, tuple[str, Any, list[bytes]]] | None = None
         self._lock = threading.Lock()
         self._application = DomainDispatcherApplication(create_backend_app)
-        self._server = make_server(
-            "127.0.0.1", 0, self._handle, True, request_handler=MotoRequestHandler
-        )
+        self._server = make_server(host, 0, self._handle, True, request_handler=MotoRequestHandler)
         self._thread = threading.Thread(
             target=self._server.serve_forever, args=(0.05,), daemon=True
         )
         self._thread.start()
-        url = f"http://127.0.0.1:{self._server.server_port}"
+        url = f"http://{host}:{self._server.server_port}"
         self.env = {**CREDENTIALS, "AWS_ENDPOINT_URL": url, "AWS_EC2_METADATA_DISABLED": "true"}
 
     def list_late(self, late: bool = True) -> None:
