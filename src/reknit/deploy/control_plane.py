@@ -245,7 +245,9 @@ class ControlPlane:
         def read() -> None:
             self._dashboard = read_dashboard_message(self.directory)
 
-        if self.hosts_broker and (self._dashboard_read is None or self._dashboard_read.done()):
+        # Until the monitor service starts, the file may be that of an earlier broker on this node.
+        has_monitor = self._supervisor.was_started("monitor")
+        if has_monitor and (self._dashboard_read is None or self._dashboard_read.done()):
             self._dashboard_read = state_files.writer.call(read)
         return self._dashboard
 

@@ -1,6 +1,6 @@
 """Finds a job's broker through the checkpoint directory, and starts it if the job has none.
 
-A launcher calls `select_broker` at its start, runs `follow` as a task, and calls `release` after it
+A launcher calls `connect` at its start, runs `follow` as a task, and calls `release` after it
 has stopped its broker. `reknit.job.run.failover` has the rules.
 """
 
@@ -17,7 +17,14 @@ from typing import Literal
 
 from reknit._utils import output
 from reknit._utils.background_tasks import Tasks, until_next_period, wait_for_event
-from reknit._utils.errors import ReknitError, RendezvousTimeout, StoreUnreachable
+from reknit._utils.errors import (
+    ControlPlaneUnreachable,
+    ReknitError,
+    RendezvousTimeout,
+    RunFailed,
+    StoreUnreachable,
+    Unauthorized,
+)
 from reknit.bus.bus import Bus
 from reknit.checkpoint.broker_records import BrokerRecords
 from reknit.checkpoint.commit import RunRecords
@@ -37,6 +44,7 @@ _POLL_INTERVAL = 0.2  # While this node has no broker.
 _CHECK_INTERVAL = 5.0  # While it has one.
 _NOTICE_DELAY = 3.0
 _PING_TIMEOUT = 2.0
+_LOGIN_TIMEOUT = 5.0  # Seconds after which a starting node looks for the broker again.
 _RELEASE_TIMEOUT = 2.0  # This can be short, because a lease that is not released expires.
 
 
@@ -65,23 +73,38 @@ class Failover:
         self._records = BrokerRecords(role.checkpoint_dir, role.job, role.group)
         self._renewals: _Renewals | None = None
         self._has_failed_to_host = False
-        self._problem = ""  # The latest error of the storage.
+        self._problem = ""  # The latest error of the storage or of a login.
 
     @property
     def can_take_over(self) -> bool:
         """Whether this node would replace a broker that stops now."""
         return bool(self.record) and not (self._has_failed_to_host or self._is_leaving())
 
-    async def select_broker(self, timeout: float) -> None:
-        """Find the job's broker, or start it."""
-        role = self._role
+    @property
+    def missed_end(self) -> str:
+        """The error of a node that must not revive its run."""
+        return f"run {self.run} ended while this node was disconnected"
+
+    async def connect(self, source: str, timeout: float) -> Bus:
+        """Find the job's broker or start it, and log in."""
+        role, plane = self._role, self._plane
         if role.rendezvous and (not role.may_host or await rendezvous.is_served(role)):
-            await rendezvous.select_broker(role, self._plane)
-            return
+            await rendezvous.select_broker(role, plane)
         watch = BrokerWatch(self.run)
         try:
             async with asyncio.timeout(None if timeout == math.inf else timeout):
-                await self._find_or_start(watch)
+                while True:
+                    may_move = not plane.has_endpoint or (self.record and not plane.hosts_broker)
+                    if may_move and await self._find_or_start(watch) == "ended":
+                        raise RunFailed(self.missed_end)
+                    try:
+                        return await rendezvous.log_in(plane.endpoint, source, _LOGIN_TIMEOUT)
+                    except Unauthorized:
+                        raise
+                    except ControlPlaneUnreachable as error:  # Its node may have died just now.
+                        self._problem = str(error)
+                    await self._read_latest(plane.endpoint.store)
+                    watch = BrokerWatch(self.run)
         except TimeoutError:
             raise RendezvousTimeout(
                 f"timed out after {timeout:g} s: {self._describe_wait(watch)}",
@@ -118,15 +141,7 @@ class Failover:
 
     async def is_displaced(self, bus: Bus) -> bool:
         """Return whether another node has replaced the broker that this node still uses."""
-        if not self.record and (own := greeting.parse_greeting(bus.server_name)):
-            # The hosting node may spell the endpoint differently.
-            self._records = BrokerRecords(self._role.checkpoint_dir, own.job, own.group)
-        try:
-            latest = await in_thread(self._records.latest)
-        except (ReknitError, OSError):
-            return False
-        if latest and latest.server_name == bus.server_name:
-            self._use(latest)
+        latest = await self._read_latest(bus.server_name)
         if not self.record:
             return False
         if self._plane.hosts_broker:
@@ -141,6 +156,21 @@ class Failover:
         if self._renewals:
             self._renewals.release(finished_run)
             self._renewals = None
+
+    async def _read_latest(self, server_name: str) -> BrokerRecord | None:
+        """Return the latest record if it can be read, and adopt that of the broker in use."""
+        if not self.record and (used := greeting.parse_greeting(server_name)):
+            # The hosting node may spell the endpoint differently.
+            self._records = BrokerRecords(self._role.checkpoint_dir, used.job, used.group)
+        with contextlib.suppress(ReknitError, OSError):
+            latest = own = await in_thread(self._records.latest)
+            if latest and not self.record and latest.server_name != server_name:
+                # The job may have moved since this node found the broker at the endpoint.
+                own = await in_thread(lambda: self._records.named(server_name, before=latest))
+            if own and own.server_name == server_name:
+                self._use(own)
+            return latest
+        return None
 
     async def _find_or_start(self, watch: BrokerWatch, bus: Bus | None = None) -> Verdict:
         """Wait until the latest broker replies, or this node has started the next one."""

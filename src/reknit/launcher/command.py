@@ -83,7 +83,8 @@ def _run_without_slurm(
             # The run has already applied these options. Repeating them would discard its progress.
             for name, value in {"resume": "auto", "rollback_to": None, "skip_steps": ""}.items():
                 settings = settings.with_value(name, value, "default")
-            code, launcher = _launch(settings, command, home, repetitions, rejoins=True)
+            run = launcher.run.spec.run if launcher.run else ""
+            code, launcher = _launch(settings, command, home, repetitions, rejoined_run=run)
     except AlreadyCompleted as notice:
         output.warn(str(notice))
         repetitions.record_success()
@@ -98,7 +99,7 @@ def _launch(
     repetitions: Repetitions,
     slurm: Allocation | None = None,
     *,
-    rejoins: bool = False,
+    rejoined_run: str = "",
 ) -> tuple[int, Launcher]:
     is_quiet = bool(slurm and not slurm.is_first)  # Slurm writes all nodes' output to one file.
     settings = apply_accelerate_config(settings)
@@ -151,7 +152,8 @@ def _launch(
             has_slurm_claim=bool(namer.slurm_claim),
             repetition=repetitions.count,
         )
-        launch.may_be_late |= rejoins
+        launch.rejoined_run = rejoined_run
+        launch.may_be_late |= bool(rejoined_run)
         skip_if_completed(launch)
         is_default = settings.checkpoint.checkpoints and not settings.checkpoint.checkpoint_dir
         volatility = describe_volatility(directory.checkpoints) if is_default else ""

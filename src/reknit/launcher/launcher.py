@@ -124,6 +124,7 @@ class Launcher:
         if launch.rendezvous and launch.rendezvous.checkpoint_dir:
             role = dataclasses.replace(launch.rendezvous, node=launch.node)
             self._failover = Failover(role, self._plane, console.notify, lambda: self._is_leaving)
+            self._failover.run = launch.rejoined_run
         self._preemption = PreemptionWatcher(node.preempt_file, node.preempt_url, console.notify)
         self._bus: Bus | None = None
         self._name_lock = contextlib.ExitStack()
@@ -231,10 +232,10 @@ class Launcher:
         if launch.rendezvous:
             timeout = launch.spec.join_timeout or math.inf
             if self._failover:
-                await self._failover.select_broker(timeout)
+                bus = await self._failover.connect(source, timeout)
             else:
                 await rendezvous.select_broker(launch.rendezvous, plane)
-            bus = await rendezvous.log_in(plane.endpoint, source, timeout)
+                bus = await rendezvous.log_in(plane.endpoint, source, timeout)
         else:
             if launch.external_broker:
                 plane.use_external_broker(launch.external_broker)
@@ -270,7 +271,7 @@ class Launcher:
         if await failover.follow(bus, start_services) == "displaced":
             self._abandon_broker()
         else:
-            self._stop.fail(f"run {failover.run} ended while this node was disconnected")
+            self._stop.fail(failover.missed_end)
 
     def _abandon_broker(self) -> None:
         """Kill this node's processes before they write more files, because the job has moved."""
@@ -428,7 +429,9 @@ class Launcher:
         if stop.notice and run.has_agent_joined:  # Record the reason for the other nodes.
             run.bus.post(run.job, DrainRequested(target=run.node, reason=stop.notice))
         peers = await responding_peers(run)
-        ends_broker = run.hosts_broker and not await has_successor(run, peers)
+        role = self._launch.rendezvous
+        can_move = role and not role.rendezvous  # Without an endpoint, any node starts a broker.
+        ends_broker = run.hosts_broker and not (can_move or await has_successor(run, peers))
         self._console.announce_stop(
             run.status.spec or run.spec, stop.reason, peers, key, hosts_broker=ends_broker
         )

@@ -78,6 +78,7 @@ class LaunchSpec:
     external_broker: Endpoint | None  # The broker of `--nats` or `reknit up`.
     auto_resume: bool  # Whether `job` identifies the training, so that its unfinished run resumes.
     may_be_late: bool = False  # Whether this node may have missed a run that has completed.
+    rejoined_run: str = ""  # The run that has moved to another broker without this node.
 
 
 def build_launch_spec(

@@ -202,13 +202,15 @@ class Submission:
         # the run.
         if not run.spec or run.spec.secret_check in ("", spec.secret_check):
             alive |= launch.directory.claimed()
+        role = launch.rendezvous
+        is_at_endpoint = bool(role and role.rendezvous and role.may_host)
         node = JoiningNode(
             spec,
             launch.node,
             is_name_explicit=bool(launch.settings.node.node),
-            identity=launch.identity,
-            rendezvous=bool(launch.rendezvous and launch.rendezvous.rendezvous),
-            hosts_broker=self.hosts_broker,
+            identity=launch.rejoined_run or launch.identity,
+            rendezvous=bool(role and role.rendezvous),
+            hosts_broker=self.hosts_broker or is_at_endpoint,
             displaced_run=self.displaced_run,
             leaving_nodes=leaving_nodes,
         )

@@ -37,7 +37,7 @@ class OutageReporter:
             return (
                 "no connection to the broker: training and checkpoints continue, but after the "
                 "loss of a node (or, in restart mode, of a rank) this node waits until the broker "
-                "is back"
+                "is back or another node has taken it over"
             )
         return None
 

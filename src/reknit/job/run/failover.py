@@ -129,6 +129,7 @@ def is_displaced(own: BrokerRecord, latest: BrokerRecord | None, connected_to: s
 
     Its workers may have trained on with that broker, so they cannot simply reconnect.
     """
-    if latest is None or latest.number <= own.number:
+    # On a mounted bucket, which has no atomic creation, two nodes can claim the same number.
+    if latest is None or latest == own or latest.number < own.number:
         return False
     return connected_to == own.server_name

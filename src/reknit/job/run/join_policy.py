@@ -35,7 +35,7 @@ class JoiningNode(Struct, frozen=True):
     # See `scheduler_run_id`. If this is the ID of a run, the node was started only for that run.
     identity: str = ""
     rendezvous: bool = False  # It found the broker through torchrun's rendezvous flags.
-    hosts_broker: bool = False
+    hosts_broker: bool = False  # Also if it would, but the broker has moved from its endpoint.
     displaced_run: str = ""  # The run that this node had entered before a competing run won.
     leaving_nodes: int = 0  # The live nodes that are about to exit. This node may replace one.
 
