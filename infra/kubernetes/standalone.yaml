@@ -1,5 +1,5 @@
 # An indexed Job in which only the word `torchrun` was replaced (see docs/how-to/kubernetes.md). It needs neither the NATS
-# broker nor the services of the other files, because pod 0 runs them. Apply this file separately.
+# broker nor the services of the other files, because one of the pods runs them. Apply this file separately.
 apiVersion: v1
 kind: Service
 metadata:
