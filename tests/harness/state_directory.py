@@ -45,8 +45,12 @@ def broker_login(home: Path, job: str | None = None) -> tuple[str, str]:
     return endpoint["url"].replace("//", f"//{user}:{password}@"), password
 
 
+def dashboard_token_file(home: Path, job: str) -> Path:
+    return job_directory(home, job) / "monitor.token"
+
+
 def dashboard_token(home: Path, job: str) -> str:
-    return (job_directory(home, job) / "monitor.token").read_text().strip()
+    return dashboard_token_file(home, job).read_text().strip()
 
 
 def has_recorded_control_plane(home: Path) -> bool:

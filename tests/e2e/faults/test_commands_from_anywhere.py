@@ -10,6 +10,7 @@ import psutil
 
 from harness.clusters import free_ports
 from harness.sandbox import WITHOUT_TORCH, Command, Sandbox
+from harness.state_directory import dashboard_token_file
 from harness.waiting import until
 
 SECRET = "5f0c1d7be2a94c38a6d1f08b7c3e9a425f0c1d7be2a94c38a6d1f08b7c3e9a42"
@@ -89,7 +90,7 @@ def test_commands_follow_a_takeover(sandbox: Sandbox) -> None:
     for follower in followers:
         follower.until("job.submitted")
     # As on another machine, the token of the first node's dashboard is out of reach.
-    token = sandbox.directory / "a/jobs/sft/monitor.token"
+    token = dashboard_token_file(sandbox.directory / "a", "sft")
     until(token.exists, "the first node's dashboard")
     token.unlink()
     dashboard = machines.on_node("b", "dashboard")
