@@ -18,6 +18,7 @@ from reknit import telemetry
 from reknit._utils import log
 from reknit._utils.errors import CheckpointError, ReknitError
 from reknit.bus.bus import Bus
+from reknit.bus.reducer_types import Decision, ReducerInput
 from reknit.bus.service import Service, run_process, run_service
 from reknit.checkpoint.commit import Fenced, RunRecords, sync_and_clean
 from reknit.checkpoint.directory import (
@@ -42,6 +43,7 @@ from reknit.checkpoint.storage import (
 from reknit.events import CheckpointDeleted, CleanupFailed
 
 from .decide import Catalog, CheckpointState, Cleanup, decide
+from .result_keeper import ResultKeeper
 
 NAME = "checkpoint"
 _log = log.get(NAME)
@@ -50,6 +52,12 @@ _directory = cache(storage_path)  # Cached, so that there is one connection per 
 
 def main() -> None:
     """Run the service until SIGTERM."""
+    keeper = ResultKeeper()
+
+    def decide_and_keep(state: CheckpointState, input_: ReducerInput) -> Decision[CheckpointState]:
+        keeper.notice(input_.job, input_.event)
+        return decide(state, input_)
+
     service = Service(
         name=NAME,
         about=(
@@ -57,7 +65,8 @@ def main() -> None:
             "interrupted saves"
         ),
         initial=CheckpointState,
-        decide=decide,
+        decide=decide_and_keep,
+        resources=lambda bus, _runner: keeper.running(bus),
         areas=("job", "checkpoint"),
         act=act,
         is_quiet=lambda _state: True,

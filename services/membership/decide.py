@@ -163,6 +163,8 @@ def _apply(state: MembershipState, event: Event, seq: int) -> bool:  # noqa: C90
             return _on_node_left(log_state, event)
         case NodeQuarantined(run=log_state.run):
             log_state.announced_quarantines[event.node, event.cause] = event.until
+            if log_state.spec.continuation:
+                log_state.node_histories[event.node].inherit(event)
         case WorkerStarted() if log_state.open:
             log_state.mark_found(event.node)
             log_state.drains.discard(event.worker)  # A drain does not apply to a successor.

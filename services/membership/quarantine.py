@@ -7,6 +7,7 @@ Running workers are not affected. In restart mode, `restart.bad_nodes` judges th
 
 from __future__ import annotations
 
+import math
 import signal
 from collections import defaultdict
 
@@ -74,6 +75,18 @@ class NodeFailureHistory(Struct):
         self.reason = reason
         self.failure_times = []
 
+    def inherit(self, period: NodeQuarantined) -> None:
+        """Continue a period that a lost event log has started. Any other one is already known."""
+        if period.cause == "flapping" and period.until > self.backoff_until:
+            self.rejoins = period.count
+            self.flaps = FREE_FLAPS + _doublings(BACKOFF, period.seconds)
+            self.flapped_at, self.backoff_until = period.until - period.seconds, period.until
+        elif period.cause == "failing" and period.until > self.quarantined_until:
+            self.total_failures = period.count
+            self.quarantines = _doublings(INITIAL_QUARANTINE, period.seconds)
+            self.quarantined_until = period.until
+            self.reason = period.reason.partition(": ")[2]
+
     @property
     def _quarantine_seconds(self) -> float:
         return _doubled(INITIAL_QUARANTINE, self.quarantines, MAX_QUARANTINE)
@@ -128,6 +141,11 @@ def is_external(event: WorkerExited) -> bool:
 
 def _decay(count: int, elapsed: float, period: float) -> int:
     return max(0, count - int(max(0.0, elapsed) // period))  # The clock may have been set back.
+
+
+def _doublings(first: float, seconds: float) -> int:
+    """Invert `_doubled`."""
+    return 1 + math.ceil(math.log2(max(1, round(seconds) / first)))
 
 
 def _doubled(first: float, number: int, limit: float) -> float:

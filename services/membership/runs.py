@@ -36,6 +36,8 @@ from reknit.events import (
     JobStopRequested,
     JobSubmitted,
     LeaseLoopChanged,
+    NodeJudged,
+    NodeQuarantined,
     NodeReady,
     RunEndRequested,
     RunRefused,
@@ -167,6 +169,8 @@ def _continue_or_refuse(
         memory.checkpoint,
         first_term,
         inherits_world=memory.world is not None,
+        lost_node=memory.host,
+        outage_seconds=memory.outage_seconds,
     )
     continued = replace(spec, term=term, continuation=continuation)
     return _submit(state, continued, f"other nodes continue run {spec.run}")
@@ -181,10 +185,26 @@ def _restate(state: MembershipState, memory: RunRemembered) -> list[Publication]
         for request in memory.requests
         if type(request) not in state.runs.standing_requests
     ]
+    publications += [
+        Publication(exclusion, f"{prefix}/exclusion-{number}/{exclusion.node}")
+        for number, exclusion in enumerate(memory.exclusions)
+        if _is_missing(state, exclusion)
+    ]
     if world and world.generation > log_state.generation:
         last = log_state.last_seq(WorldChanged)
         publications.append(Publication(world, f"{prefix}/{world.generation}", expect_last=last))
     return publications
+
+
+def _is_missing(state: MembershipState, exclusion: NodeQuarantined | NodeJudged) -> bool:
+    """Return whether this log lacks a remembered exclusion of one of its nodes."""
+    log_state = state.log_state
+    if exclusion.node not in log_state.nodes:
+        return False
+    if isinstance(exclusion, NodeJudged):
+        return exclusion.is_bad and exclusion.node not in log_state.attempts.judgments
+    is_announced = (exclusion.node, exclusion.cause) in log_state.announced_quarantines
+    return not is_announced and state.local.broker_time < exclusion.until
 
 
 def reregister_node(log_state: LogState, event: AgentJoined, seq: int) -> bool:
@@ -236,7 +256,9 @@ def inherit_attempt(state: MembershipState, attempt: Attempt, world: WorldChange
     }
 
     if log_state.spec.known_to_resume:
-        attempt.planned_stop_reason = reason = "the event log was lost"
+        has_moved = log_state.spec.fails_over
+        reason = "the control plane has moved" if has_moved else "the event log was lost"
+        attempt.planned_stop_reason = reason
         for node in attempt.by_node:
             attempt.lose(node, reason)
         return

@@ -183,6 +183,8 @@ def _trace_of(alert: Alert, status: Status) -> str:
     world = status.world
     if (alert.alert, alert.state) != ("node-lost", "raised") or not world:
         return ""
+    if (loss := status.timeline.host_loss) and loss.node == alert.subject not in status.nodes:
+        return loss.trace_name
     if world.status == "running" and any(each.node == alert.subject for each in world.members):
         return trace_name(world.run, world.generation)
     failures = (each for each in reversed(status.timeline.incidents) if each.kind in FAILURES)

@@ -20,6 +20,7 @@ from reknit.bus.service import HistoryHooks, Runner, Service, run_process, run_s
 from reknit.config.resolve import from_environment
 from reknit.config.settings import MonitorSettings
 from reknit.deploy.service_health import ServiceWatcher
+from reknit.events import Event
 from reknit.job.status.incidents import FAILURES
 from reknit.job.status.json_report import report
 from reknit.job.status.model import Status
@@ -28,6 +29,7 @@ from .alerting import Notification
 from .autoscaler import ProviderRequest
 from .dashboard.server import serving
 from .decide import RecoveryTrace, decide
+from .incident_keeper import IncidentKeeper
 from .metrics import Sources
 from .notifications import notify, recipients
 from .providers import create_provider, scale_nodes
@@ -48,6 +50,7 @@ async def _run() -> None:
     provider = create_provider(settings.provider)
     instance_id = f"monitor-{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
     watcher = ServiceWatcher()
+    keeper = IncidentKeeper()
     tasks = Tasks()
 
     @contextlib.asynccontextmanager
@@ -60,13 +63,17 @@ async def _run() -> None:
         async with contextlib.AsyncExitStack() as deliveries, tasks, dashboard:
             for sender in senders:
                 await deliveries.enter_async_context(sender.sending())
+            await deliveries.enter_async_context(keeper.running(bus, lambda: runner.states))
             tasks.start(sources.poll(bus))
             tasks.start(watcher.run(bus))
             yield
 
     def decide_with_health(view: View, item: ReducerInput) -> Decision[View]:
         view.status.services = watcher.health
-        return decide(view, item)
+        decision = decide(view, item)
+        if item.live and (isinstance(item.event, Event) or view.status.timeline.lacks_start):
+            keeper.notice(view)
+        return decision
 
     async def act(bus: Bus, job: str, action: object) -> None:
         match action:

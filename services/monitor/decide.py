@@ -30,6 +30,8 @@ FINISHED_INTERVAL = 10.0
 # A large job starts with thousands of events, so those within `BATCH_SECONDS` share an evaluation.
 LARGE_JOB_WORKERS = 64
 BATCH_SECONDS = 0.1
+# After a takeover, the rules wait this long for the earlier alerts, which they would raise again.
+CARRY_TIMEOUT = 5.0
 
 
 @dataclass(frozen=True)
@@ -58,6 +60,10 @@ def decide(view: View, item: ReducerInput) -> Decision[View]:
     actions = _apply_event(view, event, item) if isinstance(event, Event) else ()
     if not item.live:
         return Decision(view)
+    if view.status.timeline.lacks_start and not view.status.finished:
+        since = max(view.subscribed_at, view.submitted_at)
+        if item.now - since < CARRY_TIMEOUT:
+            return Decision(view, actions=actions)
 
     if is_event or view.is_evaluation_deferred:
         interval = BATCH_SECONDS if len(view.status.workers) >= LARGE_JOB_WORKERS else 0.0
@@ -92,6 +98,10 @@ def _apply_event(view: View, event: Event, item: ReducerInput) -> tuple[object, 
     if end and (end.outcome == "failed" or timeline.incident.kind in FAILURES):
         # The last incident stays open for a resubmission, but its spans need their root now.
         ended = range(ended.start, timeline.incident.number + 1)
+    if timeline.lacks_start:
+        # The takeover's incident may end before this monitor has started. Its trace therefore waits
+        # for `IncidentsCarried`, which the monitor receives live.
+        ended = range(0)
     view.traced_incidents += len(ended)
     if ended and item.live:
         actions += [

@@ -14,6 +14,7 @@ from reknit.events import (
     AnyHeartbeat,
     DrainRequested,
     Event,
+    IncidentsCarried,
     JobFinished,
     JobScaled,
     JobSubmitted,
@@ -34,6 +35,8 @@ from .scaling_policy import StepTimeModel, Throughput
 # Agents send at least two heartbeats per second, so both limits tolerate several missed ones.
 MAX_HEARTBEAT_AGE = 3.0
 OUTAGE_SECONDS = 2.0  # Without any heartbeat, the monitor suspects its own connection.
+
+MAX_CARRIED_ALERTS = 1000
 
 LINK_FAILURE_WINDOW = 600.0
 SAMPLE_INTERVAL = 2.0
@@ -82,10 +85,13 @@ class View:
         self.history = History()
         self.timers = AlertTimers()
         self.traced_incidents = 0
+        # The latest raised and cleared alerts with their Unix times, for a later event log.
+        self.alert_log: deque[tuple[float, Alert]] = deque(maxlen=MAX_CARRIED_ALERTS)
         self.node_request_seq = 0  # For the compare-and-set of the next `NodesRequested`.
 
         self.clock_offset = 0.0  # The broker's clock minus the monotonic clock.
         self.subscribed_at = math.inf  # The end of the replay, when heartbeats start to arrive.
+        self.submitted_at = -math.inf  # When the latest submission has arrived.
         self.last_heartbeat = -math.inf  # From any worker or agent.
         self.outage_ended_at = -math.inf  # The first heartbeat after a time without any.
         self.computed_at = -math.inf  # When a worker last evaluated or started a micro-batch.
@@ -99,6 +105,9 @@ class View:
     def _start_run(self) -> None:
         # Restart mode: the root cause whose alert was cleared after the ranks had restarted.
         self.cleared_failure: WorkerFailed | None = None
+        # The node of the earlier control plane, until its alert is raised. A spare may replace the
+        # node before the new monitor has started.
+        self.unreported_host = ""
         self.first_step: MilestoneReached | None = None  # Of the latest attempt that had a step.
 
         # The signals from which rules predict failures.
@@ -151,7 +160,7 @@ class View:
         at = item.broker_time or item.now + self.clock_offset
         if isinstance(event, NodesRequested):  # The broker also counts a late one of another run.
             self.node_request_seq = item.seq
-        committed = status.committed
+        committed, own_incidents = status.committed, status.timeline.incidents[:1]
         # Only these events can start a run.
         before = copy.copy(status) if isinstance(event, JobSubmitted | WorldChanged) else status
         if not status.apply(
@@ -160,11 +169,29 @@ class View:
             return
         if status.timeline is not before.timeline:
             self.traced_incidents = 0
+            self.submitted_at = item.now
         if status.run != before.run:
             self.history.start_run(before, at)
             self._start_run()
+        if isinstance(event, IncidentsCarried):  # The earlier incidents already have their traces.
+            first = own_incidents[0]
+            self.traced_incidents = first.number if first.is_listed else first.number + 1
         self.history.apply(event, status, committed, at)
         self._observe(event, at)
+        self._observe_for_takeovers(event, at)
+
+    def _observe_for_takeovers(self, event: Event, at: float) -> None:
+        spec = self.status.spec
+        match event:
+            case Alert():
+                self.alert_log.append((at, event))
+                if (event.alert, event.subject) == ("node-lost", self.unreported_host):
+                    self.unreported_host = ""
+            case IncidentsCarried():
+                alerts = sorted({*event.alerts, *self.alert_log}, key=lambda entry: entry[0])
+                self.alert_log = deque(alerts, maxlen=MAX_CARRIED_ALERTS)
+            case WorldChanged() if spec and spec.continuation and spec.is_lost_with_log(event):
+                self.unreported_host = spec.continuation.lost_node
 
     def _observe(self, event: Event, at: float) -> None:
         status = self.status

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from dataclasses import dataclass
 from pathlib import Path
@@ -138,3 +139,13 @@ def broker_addresses(root: Path | str, job: str) -> list[str]:
     """Return the `host:port` of each broker that the job's nodes have elected, in that order."""
     records = sorted(Path(root, job).glob("run-records/brokers/*.json"))
     return [json.loads(record.read_text())["address"] for record in records]
+
+
+def carried_files(root: Path, job: str, kind: str) -> dict[int, bytes]:
+    """Return the `incidents` or `results` that a job has stored for its next event log, by term."""
+    found: dict[int, bytes] = {}
+    for path in (_run_records(root, job) / kind).glob("*.msgpack"):
+        term = int(path.name.partition("-")[0])
+        with contextlib.suppress(FileNotFoundError):
+            found[term] = found.get(term, b"") + path.read_bytes()
+    return found

@@ -136,6 +136,16 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
     ),
     events.AgentJoined(node="n1", run="r1", host="10.0.0.1", pid=70, nproc=2, client_id=12),
     events.AgentLeft(node="n1", reason="asked"),
+    events.ControlPlaneHosted(node="n1", run="r1"),
+    events.IncidentsCarried(
+        run="r1",
+        timeline=b"\x80",
+        alerts=((1.75e9, events.Alert("node-lost", "n2", "raised", "warning", "no heartbeat")),),
+        missing_nodes={"n2": "no heartbeat"},
+    ),
+    events.ShardsRestored(
+        opened=events.LeaseLoopChanged("n1-0", 1, "n1", "r1", "items"), done=((0, 4),), results=4
+    ),
     events.NodesRequested(
         run="r1", nodes=3, reason="6 workers need 3 nodes", decided_by="monitor-h-1"
     ),

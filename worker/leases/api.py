@@ -141,7 +141,7 @@ class Lease:
         """
         results, finished = self._local.results, self._local.finished
         if os.environ.get(WORKER):
-            results, finished = read_results(from_env(WORKER, WorkerContext), self.name)
+            results, finished = read_results(from_env(WORKER, WorkerContext), self.name, len(self))
         if finished < len(self):
             message = f"{len(self) - finished} shards of lease {self.name!r} are not done yet"
             raise UsageError(message, hint="read the results after the loop over the shards")

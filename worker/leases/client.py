@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 import signal
 import sys
 import threading
@@ -13,7 +14,7 @@ from pathlib import Path
 
 import msgspec
 
-from reknit._utils.errors import ControlPlaneUnreachable, ShardsFailed, UsageError
+from reknit._utils.errors import ControlPlaneUnreachable, LogReplaced, ShardsFailed, UsageError
 from reknit._utils.formatting import format_count
 from reknit.bus.bus import FollowFrom, Received
 from reknit.bus.bus_thread import BusThread
@@ -22,6 +23,7 @@ from reknit.config.child_process_env import WorkerContext
 from reknit.events import (
     FailedShard,
     Grant,
+    JobSubmitted,
     LeaseGranted,
     LeaseLoopChanged,
     ResultsPublished,
@@ -29,7 +31,8 @@ from reknit.events import (
     ShardsReported,
     WorkerRefused,
 )
-from reknit.job.leases.state import RESULT_AREAS, results_of
+from reknit.job.leases.results import results_of
+from reknit.job.leases.state import RESULT_AREAS
 from reknit.worker.process import current_session, script_snapshot, sigterm
 from reknit.worker.process.current_session import BROKER_TIMEOUT, ActiveSession, LeaseLoops
 from reknit.worker.process.failure import Left, failure
@@ -45,6 +48,7 @@ _RESULT_BATCH_BYTES = 1024 * 1024
 _RELEASE_DELAY = REPORT_INTERVAL
 _FLUSH_TIMEOUT = 10.0
 _RESULTS_TIMEOUT = 600.0
+_RESTORE_TIMEOUT = 60.0  # For the results of a lost event log.
 _MAX_LISTED_SHARDS = 5
 
 # The job, run and name of each lease that this process has finished.
@@ -124,7 +128,10 @@ class LeaseClient:
         while True:
             try:
                 return self._bus.follow(
-                    self._on_event, job=self._job, areas=("lease",), from_seq=FollowFrom.NEW
+                    self._on_event,
+                    job=self._job,
+                    areas=("lease", "job.submitted"),
+                    from_seq=FollowFrom.NEW,
                 )
             except ControlPlaneUnreachable:
                 if self._session.leave_reason is not None:
@@ -149,9 +156,13 @@ class LeaseClient:
                 self._condition.wait(_POLL_SECONDS)
                 if time.monotonic() - requested_at > _REQUEST_TIMEOUT:
                     requested_at = time.monotonic()
-                    self._queue.is_request_pending = False
-                    self._bus.post(self._job, self._opened)
+                    self._open_again()
         raise Left(self._session.leave_reason)
+
+    def _open_again(self) -> None:
+        """Repeat what a new event log needs before it can grant shards to this worker."""
+        self._queue.is_request_pending = False
+        self._bus.post(self._job, self._opened)
 
     def _check_final_grant(self, grant: Grant) -> None:
         """Raise an error if this worker is rejected, or if a shard has exceeded the retry limit."""
@@ -231,6 +242,11 @@ class LeaseClient:
 
     def _on_event(self, received: Received) -> None:
         event = received.event
+        if isinstance(event, JobSubmitted) and event.run == self._opened.run:
+            with self._condition:
+                if self._final_grant is None and self._closed_at is None:
+                    self._open_again()
+                    self._condition.notify()
         if not isinstance(event, LeaseGranted):
             return
         for grant in event.grants:
@@ -321,14 +337,31 @@ class LocalQueue:
         self._current = next(self._waiting, None)
 
 
-def read_results(context: WorkerContext, name: str) -> tuple[dict[int, bytes], int]:
-    """Read a lease's results by shard number, and its number of finished shards."""
+def read_results(context: WorkerContext, name: str, shards: int) -> tuple[dict[int, bytes], int]:
+    """Read a lease's results by shard number, and its number of finished shards.
+
+    If this process has seen all `shards` finish, only a lost event log can explain missing ones.
+    The call then waits for the new log to restore them.
+    """
     _, thread = _connect(context)
-    log = thread.call(
-        lambda bus: bus.backlog(job=context.job, areas=RESULT_AREAS, timeout=_RESULTS_TIMEOUT),
-        _RESULTS_TIMEOUT,
+    deadline = math.inf
+    while time.monotonic() < deadline:
+        with contextlib.suppress(LogReplaced):
+            log = thread.call(
+                lambda bus: bus.backlog(
+                    job=context.job, areas=RESULT_AREAS, timeout=_RESULTS_TIMEOUT
+                ),
+                _RESULTS_TIMEOUT,
+            )
+            results, finished = results_of(log, name)
+            if finished >= shards or (context.job, context.run, name) not in _finished_leases:
+                return results, finished
+        deadline = min(deadline, time.monotonic() + _RESTORE_TIMEOUT)
+        time.sleep(_POLL_SECONDS)
+    raise ControlPlaneUnreachable(
+        f"some results of lease {name!r} were lost with the event log",
+        hint="run the same command with the same --job to process only the missing shards",
     )
-    return results_of(log, name)
 
 
 def _connect(context: WorkerContext) -> tuple[ActiveSession, BusThread]:

@@ -8,6 +8,7 @@ from reknit.job.status.alerts import AlertType
 from reknit.job.status.model import Status
 from reknit.job.status.text import (
     ADD_WORKERS_HINT,
+    describe_host_loss,
     describe_worker_exit,
     failure_line,
 )
@@ -114,11 +115,14 @@ def _lost_workers(view: View) -> Findings:
             reason = f"{name} on {event.node} has died: {describe_worker_exit(event)}"
             yield Finding(AlertType.WORKER_LOST, name, reason, hint, hold=REMOVAL_SECONDS)
 
-    lost_nodes = [node for node in status.missing_nodes if _is_lost(view, node)]
+    missing = dict(status.missing_nodes)
+    if host := view.unreported_host:
+        missing.setdefault(host, describe_host_loss(host))
+    lost_nodes = [node for node in missing if _is_lost(view, node)]
     for node in lost_nodes:
         if _is_expected(status, node):
             remedy = f"start `reknit run` on {node} or on another machine"
-            yield Finding(AlertType.NODE_LOST, node, status.missing_nodes[node], remedy)
+            yield Finding(AlertType.NODE_LOST, node, missing[node], remedy)
     if status.is_abridged:  # The replay may have omitted the attempt that lost a node.
         for alert in status.alerts.values():
             if alert.alert == "node-lost":
@@ -145,6 +149,8 @@ def _is_lost(view: View, name: str) -> bool:
     status, node = view.status, view.status.nodes.get(name)
     # The alert outlasts the node's return, until its workers train again.
     if status.mode == "restart" or ("node-lost", name) in status.alerts:
+        return True
+    if name == view.unreported_host:
         return True
     if node is None:
         return False

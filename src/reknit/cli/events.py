@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import functools
 import re
 import time
@@ -20,7 +21,7 @@ from reknit.config.settings import Settings
 from reknit.config.value_types import Duration, InvalidValueError, convert
 from reknit.deploy.job_reader import JobReader, open_job, warn_of_missing_services
 from reknit.deploy.service_health import ServiceWatcher
-from reknit.events import AREAS, Alert, Event, JobFinished, JobSubmitted, kind_of
+from reknit.events import AREAS, Alert, Event, IncidentsCarried, JobFinished, JobSubmitted, kind_of
 from reknit.job.status.model import Status
 
 from .app import (
@@ -117,6 +118,8 @@ async def alerts(
         if status.finished is None:
             status.services = await reader.check_services()
             warn_of_missing_services(status.services)
+    for received in [entry for entry in log if isinstance(entry.event, IncidentsCarried)][-1:]:
+        log[:0] = _carried_alerts(received)
     # Comparing identities excludes equal events from earlier occurrences of an active alert.
     active = {id(alert) for alert in status.alerts.values()}
     rows = [
@@ -126,6 +129,15 @@ async def alerts(
     ]
     if rows or as_json or not status.missing_services:
         print_rows(rows, "no active alerts", _alert_cells, as_json=as_json)
+
+
+def _carried_alerts(received: Received) -> list[Received]:
+    """Return the alerts of earlier event logs, as if they were events of this one."""
+    assert isinstance(received.event, IncidentsCarried)
+    return [
+        dataclasses.replace(received, event=alert, time=at, trace="")
+        for at, alert in received.event.alerts
+    ]
 
 
 def _show_alert(received: Received, *, as_json: bool) -> None:

@@ -9,7 +9,10 @@ from typing import Any
 from reknit._utils import output
 from reknit._utils.errors import UsageError
 from reknit._utils.formatting import format_count, format_duration
+from reknit.checkpoint.carried_records import CarriedRecords, StoredIncidents
+from reknit.checkpoint.storage import call_with_retries, trying_to
 from reknit.config.settings import Settings
+from reknit.deploy.broker_finder import JobNotRunning
 from reknit.deploy.job_reader import JobReader, read_job, read_timeline, with_heartbeats
 from reknit.job.status.goodput import explain_goodput, summarize
 from reknit.job.status.json_report import displayed_state
@@ -25,6 +28,7 @@ from .app import (
 _LISTED_INCIDENTS = 20
 _MIN_PHASE_SECONDS = 0.005  # A shorter phase would be shown as 0.00 s.
 _WIDTH = 100
+_STORAGE_TIMEOUT = 15.0
 _NO_BREAK_SPACE = "\N{NO-BREAK SPACE}"
 
 
@@ -48,7 +52,10 @@ def report(settings: Settings, *, as_json: JsonFlag = False) -> None:
     The goodput is the share of the wall time in which the job trained steps that it did not have to
     repeat. The report covers a running or finished job, and the earlier runs that it has resumed.
     """
-    summary = read_job(settings, _read)
+    try:
+        summary = read_job(settings, _read)
+    except JobNotRunning as error:
+        summary = _read_stored(error)
     if as_json:
         output.document(summary)
     else:
@@ -70,6 +77,21 @@ async def _read(reader: JobReader) -> dict[str, Any]:
     replacement = displayed_state(status, liveness)
     if replacement is not None:
         summary["state"], _ = replacement
+    return summary
+
+
+def _read_stored(error: JobNotRunning) -> dict[str, Any]:
+    """Return the latest report that a monitor has left in the checkpoint directory."""
+
+    def read() -> dict[str, Any]:
+        records = CarriedRecords(error.checkpoint_dir, error.job, "incidents")
+        if not (keys := records.keys()):
+            raise error
+        return records.read(keys[-1], StoredIncidents).report
+
+    with trying_to(f"read the report in {error.checkpoint_dir}"):
+        summary = call_with_retries(read, error.checkpoint_dir, _STORAGE_TIMEOUT)
+    output.note(f"{error}; showing the latest report in the checkpoint directory")
     return summary
 
 

@@ -45,6 +45,7 @@ from .app import (
     resolve_and_export_settings,
 )
 
+_RECORD_DIRECTORIES = ("leases", "marks", "brokers", "incidents", "results")
 _STATE_FILES = (
     "unfinished-*",
     "secret",
@@ -179,7 +180,7 @@ def _delete_checkpoints(checkpoint_dir: str, job: str) -> None:
 
     records = directory / RUN_RECORDS
     if _is_real_directory(records):
-        for parent in (records / "leases", records / "marks", records / "brokers"):
+        for parent in (records / name for name in _RECORD_DIRECTORIES):
             for path in _entries(parent):
                 path.unlink(missing_ok=True)
             remove_directory(parent)

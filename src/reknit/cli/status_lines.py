@@ -43,7 +43,7 @@ def _state(report: dict[str, Any]) -> _Lines:
     if report["has_lost_events"]:
         yield (
             "history",
-            "the event log was lost; earlier failures, alerts and ledger records are missing",
+            "the event log was replaced; its earlier events and ledger records are missing",
         )
     if report["mode"] == "restart":
         yield "mode", "restart"

@@ -59,6 +59,7 @@ class JobNotRunning(ControlPlaneUnreachable):
             hint=f"list its checkpoints with `reknit checkpoints ls --job {job} --checkpoint-dir "
             f"{checkpoint_dir}`; if it has not completed, its `reknit run` command resumes it",
         )
+        self.job = job
         self.checkpoint_dir = checkpoint_dir
 
 

@@ -49,6 +49,7 @@ from .job import (
     DrainRequested,
     HostsListed,
     ImportsRecorded,
+    IncidentsCarried,
     JobExpired,
     JobFinished,
     JobScaled,
@@ -64,6 +65,7 @@ from .job import (
 from .node import (
     AgentJoined,
     AgentLeft,
+    ControlPlaneHosted,
     NodeJudged,
     NodePrepared,
     NodeQuarantined,
@@ -91,6 +93,7 @@ from .ring import (
     ShardsPlanned,
     ShardsReported,
     ShardsRequeued,
+    ShardsRestored,
     SlotNotFinite,
     Spans,
     StepNotFinite,

@@ -8,6 +8,7 @@ from typing import Literal
 from reknit._utils.formatting import format_node_counts
 
 from .common import Event, GradientDtype, Mode, Record
+from .node import NodeJudged, NodeQuarantined
 from .state import CheckpointCommitted, History, HistoryRequest, NumericalFault
 from .world import NodeFault, WorldChanged
 
@@ -26,6 +27,10 @@ class Continuation(Record, frozen=True):
     first_term: int | None = None
     # Whether the latest membership of the earlier log follows as the next `world.changed`.
     inherits_world: bool = False
+    # The node that was lost with the earlier log. It is empty after a handover.
+    lost_node: str = ""
+    # The time from the last sign of life of the earlier broker to this submission.
+    outage_seconds: float = 0.0
 
 
 class JobSubmitted(Event, frozen=True, tag="job.submitted"):
@@ -183,6 +188,8 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
 
     # The term in which the run may write the job's checkpoints, or None if it claims none.
     term: int | None = None
+    # Whether another node can take over the control plane.
+    fails_over: bool = False
     # Set if the run continues after the loss of its event log.
     continuation: Continuation | None = None
     # Restart mode: the rollbacks and skips with which the run starts. It is internal.
@@ -196,6 +203,12 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     def generation_base(self) -> int:
         """The number above which this event log assigns the run's generations."""
         return 0 if self.continuation is None else self.continuation.generation_base
+
+    def is_lost_with_log(self, world: WorldChanged) -> bool:
+        """Return whether a membership is from the earlier log, and includes the lost node."""
+        if self.continuation is None or world.generation >= self.generation_base:
+            return False
+        return any(member.node == self.continuation.lost_node for member in world.members)
 
     @property
     def permitted_node_counts(self) -> Sequence[int]:
@@ -299,6 +312,12 @@ class RunRemembered(Event, frozen=True, tag="job.remembered"):
     checkpoint: CheckpointCommitted | None = None
     # The latest request of each type.
     requests: tuple[JobScaled | HostsListed | JobStopRequested, ...] = ()
+    # The latest quarantines and verdicts against nodes.
+    exclusions: tuple[NodeQuarantined | NodeJudged, ...] = ()
+    # The node that has run the control plane, unless that node has left the run.
+    host: str = ""
+    # The time since the launcher's last sign of life from the earlier broker.
+    outage_seconds: float = 0.0
 
 
 class JobExpired(Event, frozen=True, tag="job.expired"):
@@ -392,6 +411,15 @@ class Alert(Event, frozen=True, tag="monitor.alert"):
     def incident(self) -> str:
         """The ID of this occurrence, which ensures that a remediation is applied only once."""
         return f"{self.alert}/{self.subject}/{self.number}"
+
+
+class IncidentsCarried(Event, frozen=True, tag="monitor.carried"):
+    """The incidents and alerts of a job's earlier event logs, from the checkpoint directory."""
+
+    run: str
+    timeline: bytes  # An encoded `job.status.timeline.EarlierTimeline`, or empty if there is none.
+    alerts: tuple[tuple[float, Alert], ...] = ()  # In order, each with its Unix time.
+    missing_nodes: dict[str, str] = {}  # The reason for each node that has not been replaced.
 
 
 class NodesRequested(Event, frozen=True, tag="monitor.nodes"):

@@ -40,6 +40,13 @@ class AgentJoined(Event, frozen=True, tag="node.joined"):
     liveness_address: str = field(default="", name="liveness")
 
 
+class ControlPlaneHosted(Event, frozen=True, tag="node.hosting"):
+    """Names the node that runs the control plane, in a job in which another node can take over."""
+
+    node: str
+    run: str
+
+
 class NodeReady(Event, frozen=True, tag="node.ready"):
     """A node is ready to start its ranks in restart mode, and has an idle process for each."""
 

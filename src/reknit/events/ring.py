@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Literal
 
 from .common import Event, Record
+from .worker import LeaseLoopChanged
 
 # --- The ring's connections ---
 
@@ -310,6 +311,17 @@ class ShardsReported(Event, frozen=True, tag="work.reported"):
     want: int = 0
     # The worker has stopped working on this lease and releases its remaining shards.
     left: bool = False
+
+
+class ShardsRestored(Event, frozen=True, tag="work.restored"):
+    """Lists shards that were completed in an earlier event log of the run.
+
+    Their results precede it in a `results.given` event without a worker.
+    """
+
+    opened: LeaseLoopChanged  # The lease, with the code that has computed the results.
+    done: Spans
+    results: int = 0  # Their number.
 
 
 class ShardsRequeued(Event, frozen=True, tag="work.requeued"):

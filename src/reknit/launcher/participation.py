@@ -8,8 +8,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import copy
+import math
 import signal
 import time
+
+from msgspec.structs import replace
 
 from reknit._utils.background_tasks import Tasks, wait_for_event
 from reknit._utils.errors import ReknitError
@@ -21,6 +24,7 @@ from reknit.events import (
     AgentLeft,
     AnyHeartbeat,
     CheckpointFailed,
+    ControlPlaneHosted,
     DrainRequested,
     Event,
     JobFinished,
@@ -116,6 +120,8 @@ class Participation:
         self._console = console
         self._event_log = joined.event_log  # The latest log that has opened this run.
         self._memory = RunRemembered(spec=joined.spec)  # What a new log needs to continue the run.
+        self._broker = bus.server_name  # The broker of that log.
+        self._disconnected_at = 0.0
         self._log_has_run = asyncio.Event()
         self._is_live = False  # The stored events have been replayed.
         self._has_successor = False
@@ -154,7 +160,7 @@ class Participation:
         bus = self.bus
         attempted = asyncio.Event()
         self._renewals = asyncio.create_task(self._hold_lease(lease, attempted))
-        bus.add_connection_lost_callback(self.renew_lease)
+        bus.add_connection_lost_callback(self._on_connection_lost)
         bus.add_new_log_callback(self.on_new_log)
         if bus.event_log_id != self._event_log:
             self.on_new_log()  # The log was replaced before the callback was installed.
@@ -164,6 +170,7 @@ class Participation:
         )
         self.status.is_abridged = self.subscription.is_abridged
         self._is_live = True
+        self._announce_hosting()
         self.tasks.start(self._follow_ring() if self.spec.mode == "ring" else self._sample_ranks())
         await wait_for_event(attempted, LISTING_TIMEOUT)
 
@@ -184,9 +191,12 @@ class Participation:
                 self._has_successor = True  # The summary and the exit code are those of this run.
             elif event.run == run and received.event_log != self._event_log:
                 self._event_log, self.status = received.event_log, Status(self.job)
-                self._console.notify(
-                    f"the broker has a new event log; run {run} continues without its history"
-                )
+                self._broker = self.bus.server_name
+                self._announce_hosting()
+                if not event.fails_over:
+                    self._console.notify(
+                        f"the broker has a new event log; run {run} continues without its history"
+                    )
         if self._has_successor or received.event_log != self._event_log:
             return
 
@@ -328,6 +338,14 @@ class Participation:
 
     # --- A lost event log ---
 
+    def _on_connection_lost(self) -> None:
+        self._disconnected_at = time.monotonic()
+        self.renew_lease()
+
+    def _announce_hosting(self) -> None:
+        if self.hosts_broker and self.spec.fails_over:
+            self.bus.post(self.job, ControlPlaneHosted(self.node, self.spec.run))
+
     def on_new_log(self) -> None:
         """Register the run with a log that has replaced a lost one.
 
@@ -354,6 +372,12 @@ class Participation:
         if self.is_leaving or self.bus.event_log_id != event_log:
             return
         if decision != "completed":
+            if self._disconnected_at and self.bus.server_name != self._broker:
+                # A ring's heartbeats end before a silent connection counts as broken.
+                since = min(self._disconnected_at, self.status.progressed_at or math.inf)
+                memory = replace(memory, outage_seconds=time.monotonic() - since)
+            else:
+                memory = replace(memory, host="")  # The broker's node has lost only the log.
             self.bus.post(self.job, memory)
         elif self._event_log != event_log:  # Otherwise, the new log delivers the run's end.
             self.stop.fail(

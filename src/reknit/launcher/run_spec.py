@@ -117,6 +117,7 @@ def build_launch_spec(
     # A claim gives each repetition its own job. As with torchrun, a rendezvous starts a new run.
     if not has_slurm_claim:
         spec = replace(spec, repetition=repetition)
+    spec = replace(spec, fails_over=bool(rendezvous and rendezvous.checkpoint_dir))
     has_endpoint = bool(rendezvous and rendezvous.rendezvous)
     if rendezvous and not has_endpoint and script.path.is_file():
         # Line endings can differ between the checkouts of the nodes.

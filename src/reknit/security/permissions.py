@@ -67,7 +67,7 @@ _AGENT_EVENTS = {
         "numerical_fault",
         "usable_sizes",
     ),
-    "node": ("joined", "ready", "resizing", "prepared", "unhealthy", "left"),
+    "node": ("joined", "hosting", "ready", "resizing", "prepared", "unhealthy", "left"),
     "reduction": ("joined", "left"),
     "work": ("requeued",),
     "worker": ("started", "dying", "exited", "leaving", "stuck"),

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
 
-from reknit._utils.errors import EXTERNAL_EXIT_CODES, StateError
+from reknit._utils.errors import EXTERNAL_EXIT_CODES
 from reknit._utils.formatting import format_names
 from reknit.events import (
     AgentJoined,
@@ -29,12 +29,10 @@ from reknit.events import (
     JobSubmitted,
     LeaseGranted,
     LeaseLoopChanged,
-    Logged,
     ProcessStateChanged,
-    ResultsPublished,
-    ShardResult,
     ShardsReported,
     ShardsRequeued,
+    ShardsRestored,
     Spans,
     WorkerDying,
     WorkerExited,
@@ -48,6 +46,7 @@ from .ranges import contains, from_numbers, intersection, numbers, size, subtrac
 
 LEASE_AREAS = ("job", "node", "worker", "world", "lease", "work")
 RESULT_AREAS = (*LEASE_AREAS, "results")
+COMMAND_LINE = "the command line"  # Its key in `LeaseState.code`.
 _MAX_NAMED_FILES = 5
 _CRASH_SIGNALS = {4, 6, 7, 8, 11}  # SIGILL, SIGABRT, SIGBUS, SIGFPE and SIGSEGV.
 
@@ -173,6 +172,22 @@ class LeaseState:
         elif event.want or event.returned:
             self.prefetching_workers.discard(holder)
 
+    def restore(self, event: ShardsRestored) -> None:
+        """Complete the shards of an earlier event log, unless the lease now has other code."""
+        code, shards = event.opened.code, event.done
+        is_same = all(self.code.get(name, digest) == digest for name, digest in code.items())
+        if not is_same or _describe_mismatch(self.opened, event.opened):
+            return
+        self.code |= code
+        self._unassign(shards, lambda _held: True)
+        self.new_shards = subtract(self.new_shards, shards)
+        self.returned_shards = subtract(self.returned_shards, shards)
+        self.shards_to_retry = subtract(self.shards_to_retry, shards)
+        self.failed_shards = subtract(self.failed_shards, shards)
+        self.completed_shards = union(self.completed_shards, shards)
+        self._forget_failures(shards)
+        self.has_succeeded = True
+
     def count_failure(self, number: int, reason: str) -> None:
         """Use up a try of a shard. If another worker already holds it, that worker keeps it."""
         if not contains(self.completed_shards, number):
@@ -280,6 +295,9 @@ class Leases:
                     self._edit(event.lease).report(event)
                     if event.left:
                         self._release(event.worker, event.incarnation, [event.lease])
+            case ShardsRestored(opened=opened) if opened.run == self.run:
+                self.leases.setdefault(opened.lease, _new_lease(opened))
+                self._edit(opened.lease).restore(event)
             case ShardsRequeued() if event.lease in self.leases:
                 self._edit(event.lease).retry_failed(event.shards)
             case _:
@@ -339,7 +357,7 @@ class Leases:
         self.run = event.run
         self.nodes[event.worker] = event.node
         self.interrupted_shards.pop(event.worker, None)  # It runs a loop again.
-        fresh = LeaseState(event, union(((0, event.shards * event.epochs),)))
+        fresh = _new_lease(event)
         opened = self.leases.setdefault(event.lease, fresh).opened
         holder = event.worker, event.incarnation
         mismatch = _describe_mismatch(opened, event)
@@ -351,7 +369,7 @@ class Leases:
         elif opened.run != event.run:
             self._edit(event.lease).opened = event
         if event.code:
-            command = {"the command line": self.command} if self.command else {}
+            command = {COMMAND_LINE: self.command} if self.command else {}
             self._edit(event.lease).check_code(holder, event.code | command)
 
     def _mark_dead(self, worker: str, incarnation: int) -> None:
@@ -380,11 +398,15 @@ class Leases:
 def apply_event(state: Leases, event: Event) -> Leases:
     """Return a job's leases after one event, or the same object if the job does not use any."""
     if state.leases or isinstance(
-        event, (JobSubmitted, JobFinished, LeaseLoopChanged, LeaseGranted)
+        event, (JobSubmitted, JobFinished, LeaseLoopChanged, LeaseGranted, ShardsRestored)
     ):
         state = _copy(state)
         state.apply(event)
     return state
+
+
+def _new_lease(opened: LeaseLoopChanged) -> LeaseState:
+    return LeaseState(opened, union(((0, opened.shards * opened.epochs),)))
 
 
 def _copy(state: _State) -> _State:
@@ -412,37 +434,3 @@ def _describe_failure(event: WorkerExited) -> str:
     if -event.code in _CRASH_SIGNALS:
         return event.signal or f"signal {-event.code}"
     return f"exit code {event.code}" if event.code > 0 else ""
-
-
-def results_of(log: Iterable[Logged], name: str) -> tuple[dict[int, bytes], int]:
-    """Return a lease's results by shard number, and its number of completed or failed shards.
-
-    A worker first publishes a result and then reports the shard as completed. The result is ignored
-    if the shard has been reassigned by then.
-    """
-    state = Leases()
-    lease = None
-    completed: Spans = ()
-    # A dead worker's entry is never used, because even a later run does not repeat an incarnation.
-    unreported: dict[Holder, list[ShardResult]] = {}
-    results: dict[int, bytes] = {}
-    for logged in log:
-        event = logged.event
-        state.apply(event)
-        lease = state.leases.get(name)
-        before = completed
-        completed = lease.completed_shards if lease else ()
-        if not completed:  # The lease may have been reset.
-            results.clear()
-        if isinstance(event, ResultsPublished) and event.lease == name:
-            unreported.setdefault((event.worker, event.incarnation), []).extend(event.results)
-        elif isinstance(event, ShardsReported) and event.lease == name:
-            received = unreported.pop((event.worker, event.incarnation), [])
-            accepted = subtract(completed, before)
-            if accepted and len(received) != event.results:
-                raise StateError(
-                    f"cannot collect the results of reknit.lease({name!r}): {event.worker} "
-                    f"published {event.results} results, but some are missing from the event log"
-                )
-            results |= {one.number: one.value for one in received if contains(accepted, one.number)}
-    return results, size(completed + lease.failed_shards) if lease else 0

@@ -13,6 +13,7 @@ from reknit.events import (
     AgentJoined,
     AgentLeft,
     CheckpointCommitted,
+    ControlPlaneHosted,
     Event,
     HistoryChanged,
     HistoryChangeRefused,
@@ -24,6 +25,8 @@ from reknit.events import (
     JobStopRequested,
     JobSubmitted,
     MilestoneReached,
+    NodeJudged,
+    NodeQuarantined,
     NumericalFaultReported,
     RunRemembered,
     UsableSizesReported,
@@ -33,6 +36,7 @@ from reknit.events import (
 from . import history, retries, sizes
 
 RETENTION_SECONDS = 14 * 24 * 3600.0  # For which the broker keeps a finished job.
+_MAX_EXCLUSIONS = 200  # The nodes of a spot fleet keep arriving under new names.
 _HASH_ITERATIONS = 100_000  # Makes guessing a password among the arguments expensive.
 
 
@@ -260,7 +264,25 @@ def remember(summary: RunRemembered, event: Event) -> RunRemembered:
         case JobScaled() | HostsListed() | JobStopRequested():
             other_types = (request for request in requests if type(request) is not type(event))
             requests = (*other_types, event)
+    summary = _remember_nodes(summary, event)
     return replace(summary, spec=spec, world=world, checkpoint=checkpoint, requests=requests)
+
+
+def _remember_nodes(summary: RunRemembered, event: Event) -> RunRemembered:
+    match event:
+        case ControlPlaneHosted(run=summary.spec.run):
+            return replace(summary, host=event.node)
+        case JobSubmitted(run=summary.spec.run) | AgentLeft(node=summary.host):
+            return replace(summary, host="")
+        case NodeQuarantined() | NodeJudged() if event.run == summary.spec.run:
+            key = _exclusion_key(event)
+            kept = [other for other in summary.exclusions if _exclusion_key(other) != key]
+            return replace(summary, exclusions=(*kept, event)[-_MAX_EXCLUSIONS:])
+    return summary
+
+
+def _exclusion_key(event: NodeQuarantined | NodeJudged) -> tuple[str, str]:
+    return event.node, event.cause if isinstance(event, NodeQuarantined) else "verdict"
 
 
 def generation_of(summary: RunRemembered) -> int:

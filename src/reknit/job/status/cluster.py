@@ -44,7 +44,7 @@ from reknit.events import (
 from reknit.job.leases.state import Leases
 from reknit.job.run import lifecycle
 
-from .text import describe_worker_exit, exited_cleanly, failure_line
+from .text import describe_host_loss, describe_worker_exit, exited_cleanly, failure_line
 
 GONE = frozenset({"finished", "lost", "dead"})  # States of workers that no longer participate.
 UNRESPONSIVE_SECONDS = 3.0  # A node is unresponsive after this many seconds without a heartbeat.
@@ -332,6 +332,13 @@ class Cluster:
             self._training_nodes.remove(node)
             self.missing_nodes[node] = reason
 
+    def _inherit_missing_nodes(self, earlier: Mapping[str, str]) -> None:
+        """Add the missing nodes of an earlier event log, unless new nodes have replaced them."""
+        present = self._training_nodes | self.missing_nodes.keys()
+        vacancies = (self.spec.max_nodes if self.spec else 0) - len(present)
+        absent = [node for node in [*earlier][::-1] if node not in present][: max(0, vacancies)]
+        self.missing_nodes = {node: earlier[node] for node in reversed(absent)} | self.missing_nodes
+
     def _track_training_nodes(self, world: WorldChanged) -> None:
         """Record the nodes that a membership loses. Each new node replaces a missing one."""
         nodes = {member.node for member in world.members}
@@ -466,6 +473,9 @@ class Cluster:
         self.ranks = {member.worker: rank for rank, member in enumerate(world.members)}
 
         self._track_training_nodes(world)
+        if self.spec and self.spec.continuation and self.spec.is_lost_with_log(world):
+            node = self.spec.continuation.lost_node
+            self._mark_missing(node, describe_host_loss(node))
         if world.status == "finished":
             self._forget_losses()
         elif 0 < self.requested_workers <= len(self.ranks):

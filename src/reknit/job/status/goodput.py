@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any, get_args
 
@@ -87,7 +88,7 @@ def summarize(status: Status, now: float | None = None) -> dict[str, Any]:
         "incidents": [_describe(status, period, is_running=is_running) for period in listed],
         "nodes": [
             {"node": node, "failures": count, "seconds": costs.node_seconds[node]}
-            for node, count in costs.node_failures.most_common()
+            for node, count in Counter(costs.node_failures).most_common()
         ],
         "bad_nodes": list(timeline.bad_nodes.values()),
         "advice": list(_advise(status, costs, wall)),
@@ -138,8 +139,8 @@ def _advise(status: Status, costs: Costs, wall: float) -> Iterator[str]:
     if status.timeline.has_lost_events:
         yield (
             "This report is incomplete, because the broker has lost its event log. It omits that "
-            "outage and everything before it. A separate control plane with a persistent disk "
-            "keeps the history."
+            "outage and everything before it. A shared `--checkpoint-dir`, or a separate control "
+            "plane with a persistent disk, keeps the history."
         )
     for failure in status.failures.in_setup.values():
         yield f"Worker {failure}. Note that {failure.hint}."
@@ -155,7 +156,7 @@ def _advise(status: Status, costs: Costs, wall: float) -> Iterator[str]:
             "the steps that it repeated are unknown. With `reknit.State`, a restart resumes from "
             "memory, and this report counts those steps."
         )
-    total = costs.node_failures.total()
+    total = sum(costs.node_failures.values())
     for node, failures in costs.node_failures.items():
         if len(status.nodes) > 1 and 2 * failures > total and failures >= MIN_NODE_FAILURES:
             yield (

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
@@ -74,6 +74,13 @@ class PhaseSpan(NamedTuple):
         return self.end - self.start
 
 
+class StepSpan(NamedTuple):
+    """The steps from `start` up to `stop`. Unlike a `range`, it can be serialized."""
+
+    start: int
+    stop: int
+
+
 @dataclass(slots=True)
 class Incident:
     """The time from the last step before a disruption to the start of the first new step."""
@@ -94,7 +101,7 @@ class Incident:
 
     restored_step: int | None = None
     repeated_steps: int | None = None  # None if unknown.
-    abandoned_steps: range | None = None  # By an operator's rollback, counted from 0.
+    abandoned_steps: StepSpan | None = None  # By an operator's rollback, counted from 0.
     first_step_at: float | None = None  # The end of the first step after the disruption.
     step_seconds: float | None = None  # The duration of a normal step.
     recovered_at: float | None = None  # When all lost steps had been repeated.
@@ -265,19 +272,26 @@ def _charge_rollbacks(periods: Sequence[Period]) -> None:
             period.abandoned_seconds = share * max(0.0, training)
 
 
+@dataclass
 class Costs:
     """The sums over any number of periods."""
 
-    def __init__(self) -> None:
-        self.incident_count = 0  # Only the listed ones.
-        self.seconds: dict[Phase, float] = defaultdict(float)
-        self.seconds_without_nodes = 0.0
-        self.saving_seconds = 0.0  # Between the incidents.
-        self.node_failures: Counter[str] = Counter()
-        self.node_seconds: dict[str, float] = defaultdict(float)
-        self.first_differing: int | None = None  # The first incident whose resume differed.
-        self.has_unknown_repeats = False
-        self._with_nodes: dict[tuple[Phase, str], float] = defaultdict(float)
+    incident_count: int = 0  # Only the listed ones.
+    seconds: dict[Phase, float] = field(default_factory=dict)
+    seconds_without_nodes: float = 0.0
+    saving_seconds: float = 0.0  # Between the incidents.
+    node_failures: dict[str, int] = field(default_factory=dict)
+    node_seconds: dict[str, float] = field(default_factory=dict)
+    first_differing: int | None = None  # The first incident whose resume differed.
+    has_unknown_repeats: bool = False
+    _with_nodes: dict[str, float] = field(default_factory=dict)  # By `<phase>/<kind>`.
+
+    def __post_init__(self) -> None:
+        # Decoding yields plain dictionaries.
+        self.seconds = defaultdict(float, self.seconds)
+        self.node_failures = defaultdict(int, self.node_failures)
+        self.node_seconds = defaultdict(float, self.node_seconds)
+        self._with_nodes = defaultdict(float, self._with_nodes)
 
     def add(self, period: Period) -> None:
         """Add the next period."""
@@ -289,7 +303,7 @@ class Costs:
             if not span.has_nodes:
                 self.seconds_without_nodes += span.seconds
             elif incident.is_listed:
-                self._with_nodes[span.phase, incident.kind] += span.seconds
+                self._with_nodes[f"{span.phase}/{incident.kind}"] += span.seconds
         if not incident.is_listed:
             return
         self.incident_count += 1
@@ -305,4 +319,4 @@ class Costs:
 
     def with_nodes(self, phase: Phase, kinds: Collection[str]) -> float:
         """Return the seconds for which listed incidents of some kinds kept nodes in a phase."""
-        return sum(self._with_nodes[phase, kind] for kind in kinds)
+        return sum(self._with_nodes[f"{phase}/{kind}"] for kind in kinds)

@@ -9,6 +9,7 @@ Example::
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -16,6 +17,8 @@ from typing import NamedTuple
 
 from msgspec import structs
 
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import WireError
 from reknit._utils.formatting import format_names
 from reknit.events import (
     AgentJoined,
@@ -33,6 +36,7 @@ from reknit.events import (
     History,
     HistoryChanged,
     HostsListed,
+    IncidentsCarried,
     JobFinished,
     JobInexact,
     JobScaled,
@@ -77,7 +81,7 @@ from reknit.job.sampling.sample_order import known_schedule
 
 from .cluster import GONE, Cluster, NodeStatus, ServerStatus, WorkerEvent
 from .failures import Failures
-from .timeline import Timeline
+from .timeline import EarlierTimeline, Timeline
 
 AlertKey = tuple[str, str]  # (alert, subject)
 
@@ -379,7 +383,9 @@ class Status(Cluster):
         self.mode = spec.mode
         self.world_changed_at = now
         self.requested_workers = spec.max_nodes * spec.nproc_per_node
-        if (first_run := spec.first_run or spec.run) != self.timeline.first_run:
+        first_run = spec.first_run or spec.run
+        # A continuation can follow only runs that have never started.
+        if spec.continuation or first_run != self.timeline.first_run:
             self.timeline = Timeline(first_run)
         if spec.continuation and spec.continuation.checkpoint:
             self._on_checkpoint(spec.continuation.checkpoint, now)
@@ -403,6 +409,8 @@ class Status(Cluster):
                 return self._on_steps_committed(event, now)
             case Alert():
                 return self._on_alert(event, wall)
+            case IncidentsCarried():
+                return self._on_incidents_carried(event)
             case WorldChanged():
                 self._on_world_changed(event, now)
             case AgentJoined():
@@ -541,6 +549,21 @@ class Status(Cluster):
         self.alerts[key] = alert
         self.raised_at[key] = wall
         return alert.number > latest_number
+
+    def _on_incidents_carried(self, event: IncidentsCarried) -> bool:
+        if not self.timeline.lacks_start:
+            return False
+        self.timeline.lacks_start = False
+        with contextlib.suppress(WireError):  # It is empty if no earlier log has stored any.
+            data = msgpack_codec.inflate(event.timeline)
+            self.timeline.prepend(msgpack_codec.decode(data, EarlierTimeline))
+        decided = set(self.alert_numbers)  # This log knows better.
+        for wall, alert in event.alerts:
+            if (alert.alert, alert.subject) not in decided:
+                self._on_alert(alert, wall)
+        if not self.finished:
+            self._inherit_missing_nodes(event.missing_nodes)
+        return True
 
     def _on_checkpoint(self, event: CheckpointCommitted, now: float) -> None:
         self.saving = self.saving.after_commit(

@@ -227,3 +227,8 @@ def advise_rollback(spike: LossSpike, job: str, command: str) -> str:
             "save more often, set --checkpoint-every-steps or --checkpoint-every-seconds"
         )
     return f"the checkpoint of step {spike.good_step} is kept; to roll back, run `{command}`"
+
+
+def describe_host_loss(node: str) -> str:
+    """Describe the cause of a takeover of the control plane."""
+    return f"node {node}, which ran the control plane, was lost"

@@ -13,12 +13,15 @@ In ring mode, a membership change opens an incident. It lasts from the last step
 until a new ring has regained that progress, and the records supply both times.
 
 The gap between two runs belongs to the incident that has ended the first one.
+
+If the control plane moves, the timeline of the new event log starts at the takeover. `export` and
+`prepend` add what has happened before.
 """
 
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TypedDict
 
 from reknit.config.hosts import HOSTNAME
@@ -57,7 +60,8 @@ from reknit.events.worker import FailureCause
 from reknit.job.run.history import describe_report
 
 from .cluster import Cluster
-from .incidents import FAILURES, Costs, Incident, Kind, Period, divide, trace_name
+from .incidents import FAILURES, Costs, Incident, Kind, Period, StepSpan, divide, trace_name
+from .text import describe_host_loss
 
 MAX_INCIDENTS = 1500  # Beyond this number, the oldest third remains only in `Timeline.archive`.
 # Seconds within which a working membership service reacts to the death of a worker.
@@ -65,6 +69,7 @@ _MAX_REACTION_SECONDS = 5.0
 # These kinds already explain why the job is not training, so a subsequent stop keeps them.
 _KEPT_ON_STOP = frozenset({"start", "rollback", *FAILURES})
 _ALL_NODES_LOST = "all nodes were lost"
+_SUBMITTED_AGAIN = "the job was submitted again"
 # Unlike the events of services, users and new launchers, these show that the run has a live node.
 _FROM_NODES = (
     JobSubmitted,
@@ -98,6 +103,23 @@ class BadNode(TypedDict):
     is_cleared: bool
 
 
+@dataclass
+class EarlierTimeline:
+    """The part of a `Timeline` that outlives its event log. It is stored, so keep it compatible."""
+
+    first_run: str
+    runs: list[str]
+    startup: Incident
+    incidents: list[Incident]
+    archive: Costs
+    until: float  # The time of the latest activity.
+    counts_steps: bool
+    has_lost_events: bool
+    saving_seconds: float
+    outages: list[tuple[float, float]]
+    bad_nodes: list[BadNode]
+
+
 @dataclass(slots=True)
 class _Attempt:
     generation: int
@@ -122,8 +144,11 @@ class Timeline:
         self.ended: float | None = None  # None while the latest run is open.
         self.counts_steps = False  # False until a script in restart mode uses `State`.
         self.has_lost_events = False
+        self.lacks_start = False  # Whether `prepend` may add the events of an earlier log.
+        self.host_loss: Incident | None = None  # The loss of the earlier log's node.
         self.saving_seconds = 0.0  # Ring mode: the cost of the checkpoints during training.
 
+        self._is_continuation = False
         self._attempt: _Attempt | None = None
         self._committed = 0  # Ring mode: the highest number of committed steps.
         self._ring_generation = 0  # That of the latest running membership.
@@ -189,6 +214,48 @@ class Timeline:
             if period.incident.number in numbers and period.incident.is_listed
         ]
 
+    def export(self) -> EarlierTimeline:
+        """Return a copy for a later event log. A run must have been submitted."""
+        assert self.startup
+        return EarlierTimeline(
+            self.first_run,
+            self.runs,
+            self.startup,
+            [replace(incident) for incident in self.incidents],
+            self.archive,
+            self.ended or self.last_event_at,
+            self.counts_steps,
+            self.has_lost_events,
+            self.saving_seconds,
+            self._outages,
+            [BadNode(**node) for node in self.bad_nodes.values()],
+        )
+
+    def prepend(self, earlier: EarlierTimeline) -> None:
+        """Put the incidents of the earlier event logs in front of those of this log."""
+        last = earlier.incidents[-1]
+        if not self._is_continuation:  # No node has survived, so a new run has resumed the job.
+            if last.has_recovered:
+                last = Incident(last.number + 1, "node lost", earlier.until, earlier.until)
+                last.cause = _ALL_NODES_LOST
+                earlier.incidents.append(last)
+            elif last.kind == "unexplained":
+                last.label("preemption", _SUBMITTED_AGAIN)
+            last.lose_all_nodes(earlier.until)
+        # The start of this log is usually not listed, and then needs no number of its own.
+        offset = last.number + self.incidents[0].is_listed
+        for incident in self.incidents:
+            incident.number += offset
+        self.incidents[:0] = earlier.incidents
+        self.runs = list(dict.fromkeys(earlier.runs + self.runs))
+        self.startup = earlier.startup
+        self.archive = earlier.archive
+        self.counts_steps |= earlier.counts_steps
+        self.has_lost_events = earlier.has_lost_events
+        self.saving_seconds += earlier.saving_seconds
+        self._outages[:0] = earlier.outages
+        self.bad_nodes |= {(node["node"], node["host"]): node for node in earlier.bad_nodes}
+
     def apply(self, event: Event, cluster: Cluster, at: float) -> None:
         """Apply an event of the current run, which `cluster` already includes."""
         if isinstance(event, JobSubmitted):
@@ -206,6 +273,8 @@ class Timeline:
             self._on_attempt_changed(event, at)
         elif self._attempt is not None:
             self._apply_to_attempt(self._attempt, event, cluster, at)
+        if isinstance(event, WorldChanged):
+            self._watch_for_host_loss(event, cluster, at)
         self._watch_membership_service(event, cluster, at)
         self._watch_nodes(event, at)
 
@@ -223,6 +292,21 @@ class Timeline:
         name = f"recovery/{self.runs[-1]}/incident-{number}"
         self.incidents.append(Incident(number, "unexplained", at, at, name))
         return self.incident
+
+    def _watch_for_host_loss(self, world: WorldChanged, cluster: Cluster, at: float) -> None:
+        """Open an incident if an inherited membership has lost the node of the control plane."""
+        spec = cluster.spec
+        if not (spec and spec.continuation and spec.is_lost_with_log(world)):
+            return
+        lost_at, node = self.incident.start, spec.continuation.lost_node
+        if world.mode == "ring":
+            incident = self._break_ring(at, spec.generation_base)
+        else:
+            incident = self._disrupt(at)
+        incident.label("node lost", describe_host_loss(node), node)
+        incident.start = incident.noticed = lost_at
+        incident.trace_name = trace_name(world.run, world.generation)
+        self.host_loss = incident
 
     def _on_node_judged(self, event: NodeJudged, cluster: Cluster, at: float) -> None:
         node = cluster.nodes.get(event.node)
@@ -289,6 +373,13 @@ class Timeline:
         self.runs.append(spec.run)
         self.has_lost_events |= spec.continuation is not None
         if not self.incidents:
+            self._is_continuation = spec.continuation is not None
+            self.lacks_start = spec.fails_over and (
+                self._is_continuation or spec.run != self.first_run
+            )
+            # A ring keeps training during a handover.
+            if spec.continuation and (spec.continuation.lost_node or spec.mode != "ring"):
+                at -= spec.continuation.outage_seconds
             self.startup = Incident(0, "start", at, at)
             self.incidents.append(self.startup)
             self.counts_steps = spec.mode == "ring"
@@ -299,7 +390,7 @@ class Timeline:
         incident.enter("startup", at)
         incident.generation = 0  # Any ring of the new run ends the incident.
         if incident.kind not in {"stop", "preemption", *_KEPT_ON_STOP}:
-            incident.label("preemption", "the job was submitted again")
+            incident.label("preemption", _SUBMITTED_AGAIN)
         self._agents.clear()
         self.ended = None
 
@@ -412,7 +503,7 @@ class Timeline:
                     recovery.label("rollback", describe_report(event), event.fault.node or "")
             case HistoryChanged() if event.request.rollback_to is not None:
                 self._on_rollback(
-                    attempt, range(event.request.rollback_to, event.previous_step), at
+                    attempt, StepSpan(event.request.rollback_to, event.previous_step), at
                 )
             case CheckpointCommitted() if attempt.saving_in_recovery is not None:
                 self._progress_at = at - event.seconds  # The ranks were training when it started.
@@ -473,7 +564,7 @@ class Timeline:
             incident.recovered_at = at
             attempt.saving_in_recovery = event.saving_seconds
 
-    def _on_rollback(self, attempt: _Attempt, steps: range, at: float) -> None:
+    def _on_rollback(self, attempt: _Attempt, steps: StepSpan, at: float) -> None:
         """Show an operator's rollback, without hiding a failure or a stop that has preceded it.
 
         An attempt applies the rollback while it restores its state, so it becomes the recovery::
@@ -600,7 +691,10 @@ class Timeline:
         for incident in reversed(self.incidents):
             if incident.generation <= generation:
                 break
-            incident.start = at  # The record is late, and shows that training continued until then.
+            # The record is late, and shows that training continued until then, unless it has waited
+            # for a new broker.
+            if incident is not self.host_loss:
+                incident.start = at
         step_seconds = self._step_seconds or 0.0
         incident.step_seconds = incident.step_seconds or self._step_seconds
         if not incident.has_first_step:

@@ -2,10 +2,23 @@
 
 from __future__ import annotations
 
-from reknit.events import JobScaled
+import msgspec
+
+from reknit.events import (
+    AgentJoined,
+    Continuation,
+    JobScaled,
+    JobSubmitted,
+    NodeFault,
+    NodeJudged,
+    NodeQuarantined,
+    RunRemembered,
+)
+from reknit.job.run.lifecycle import remember
 from reknit.services.membership.runs import GENERATIONS_PER_LOG
 from support.membership.fake_cluster import FakeCluster
 from support.membership.lost_log import lose_log
+from support.restart_cluster import Cluster
 
 
 def test_member_that_was_lost_with_the_log_is_removed_and_requests_stay_in_effect() -> None:
@@ -52,3 +65,43 @@ def test_membership_changes_continue_after_log_loss() -> None:
     assert sorted(cluster.members) == ["a-0", "b-0", "c-0"], (
         "a new worker must be able to join the survivors"
     )
+
+
+def test_quarantine_and_count_of_restarts_outlast_two_lost_logs() -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=3)
+    cluster.start_run("a-0", "b-0", "c-0")
+    for incarnation in (2, 3, 4):
+        cluster.run(3.0)
+        cluster.committed(10 * incarnation)
+        cluster.exited("c-0", code=-11)
+        cluster.run(1.0)
+        cluster.register("c-0", incarnation=incarnation)
+    (quarantine,) = (event for _, event, _ in cluster.log if isinstance(event, NodeQuarantined))
+    for _ in range(2):
+        lose_log(cluster, "abc")
+        cluster.run(5.0)
+        assert [e for _, e, _ in cluster.log if isinstance(e, NodeQuarantined)] == [quarantine]
+        assert sorted(cluster.members) == ["a-0", "b-0"]
+    cluster.run(quarantine.seconds)
+    assert sorted(cluster.members) == ["a-0", "b-0", "c-0"]
+    assert cluster.world.restarts == 3
+
+
+def test_bad_node_stays_excluded_in_a_new_log() -> None:
+    old = Cluster("ab")
+    fault = NodeFault("device", 0.0, "ECC error", 2, node="b")
+    world = msgspec.structs.replace(old.world, node_faults=(fault,), restarts=1)
+    evidence = "1 device error, most recently: ECC error"
+    verdict = NodeJudged("b", "r", "left", evidence, is_faulty=True, until=86400.0, number=1)
+    memory = RunRemembered(old.desk.events(JobSubmitted)[0], world)
+    memory = remember(memory, verdict)
+    cluster = Cluster("", min_nodes=2, max_nodes=2, continuation=Continuation(generation_base=1000))
+    cluster.desk.publish(memory)
+    cluster.desk.publish(*(AgentJoined(n, "r", n, 1, 2, is_reregistration=True) for n in "abc"))
+    cluster.alive += "abc"
+    cluster.wait(1)
+    assert cluster.desk.events(NodeJudged) == [verdict]
+    cluster.ready("abc")
+    cluster.wait(5)
+    assert (cluster.layout, cluster.world.restarts) == ("aacc", 1)
+    assert cluster.desk.events(NodeJudged) == [verdict]

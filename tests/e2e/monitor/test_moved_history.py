@@ -1,0 +1,190 @@
+"""A job's incidents, alerts, retention and lease results outlive the nodes of its control plane."""
+
+from __future__ import annotations
+
+import json
+import signal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from harness.checkpoints import carried_files, readable_checkpoints
+from harness.job import Job
+from harness.sandbox import WITH_TORCH, WITHOUT_TORCH, Sandbox
+from support.servers.collector import collector
+
+PASSWORD = "hunter2-hunter2"
+TRAINING = """
+import os, sys, time
+from pathlib import Path
+import torch, reknit
+
+def compute():
+    time.sleep(0.1)
+    Path("trains-" + os.environ["NODE"]).touch()
+    if os.environ["NODE"] == "b" and os.path.exists("raise"):
+        os.remove("raise")
+        raise ValueError(f"the server has rejected {sys.argv[2].partition('=')[2]}")
+
+model = torch.nn.Linear(8, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+state = reknit.State(model=model, optimizer=optimizer)
+if sys.argv[1] == "ring":
+    data = torch.utils.data.TensorDataset(torch.ones(240, 8))
+    with reknit.join(state) as ring:
+        for step in ring.steps(data, micro_batch=4, slots=2, epochs=100_000):
+            for (x,) in step:
+                compute()
+                step.backward(model(x).square().mean())
+            optimizer.step()
+else:
+    torch.distributed.init_process_group("gloo")
+    for index in state.loop(range(100_000)):
+        compute()
+        torch.distributed.barrier()
+"""
+LEASES = """
+import os, time
+from pathlib import Path
+import reknit
+
+def process(name, count):
+    work = reknit.lease(name, range(count))
+    for shard in work:
+        while name == "second" and shard[0] >= 10 and not os.path.exists("finish"):
+            Path("waits-" + os.environ["NODE"]).touch()
+            time.sleep(0.05)
+        with open("processed", "a") as file:
+            print(name, shard[0], file=file)
+        shard.result = shard[0] ** 2
+    return work
+
+first, second = process("first", 10), process("second", 20)
+print("results", first.results() + second.results())
+"""
+
+
+class SpotJob(Job):
+    """Nodes with their own disks and loopback addresses, which share only the checkpoints."""
+
+    def __init__(self, sandbox: Sandbox, *command: str | Path) -> None:
+        super().__init__(sandbox, "j")
+        self.root = sandbox.directory / "shared"
+        self.variables["REKNIT_SECRET"] = "5f0c7d1e9a3b48c6b2e1d4f7a8c90b36"
+        self._command = command
+
+    def home(self, node: str) -> Path:
+        return self.sandbox.directory / f"home-{node}"
+
+    def add(self, node: str) -> None:
+        address = f"127.0.0.{2 + len(self.launchers)}"
+        flags = ["--nnodes=1:2", "--nproc-per-node=1", "--checkpoint-dir=shared"]
+        self.launch(
+            *flags, "--local-addr", address, *self._command, node=node, variables={"NODE": node}
+        )
+
+    def read(self, node: str, *args: str) -> Any:
+        command = self.start_command(node, *args, "--job=j", "--json")
+        assert command.wait() == 0, command.shown
+        return json.loads("\n".join(command.out))
+
+    def wait_for_file(self, name: str) -> None:
+        self.wait_for((self.sandbox.directory / name).exists, name)
+
+    def stored(self, kind: str) -> bytes:
+        return b"".join(carried_files(self.root, "j", kind).values())
+
+    def describe(self) -> str:
+        return "\n".join(command.shown for command in self.launchers.values())
+
+
+@pytest.mark.parametrize("mode", ["ring", "restart"])
+def test_history_outlives_a_lost_host_and_a_handover(sandbox: Sandbox, mode: str) -> None:
+    traces = sandbox.cleanup.enter_context(collector())
+    flags = ["--checkpoint-every-seconds=1", "--keep=2", "--max-restarts=5"]
+    flags += ["--ring"] if mode == "ring" else []
+    job = SpotJob(
+        sandbox, *flags, sandbox.script("train.py", TRAINING), mode, f"--password={PASSWORD}"
+    )
+    notified = sandbox.directory / "notified"
+    notified.touch()
+    job.variables |= WITH_TORCH | {
+        "OTEL_EXPORTER_OTLP_ENDPOINT": traces.url,
+        "REKNIT_ALERT_COMMAND": f'echo "$1 $2" >> {notified}',
+    }
+
+    def checkpoints() -> set[Path]:
+        return {checkpoint.path for checkpoint in readable_checkpoints(job.root, "j")}
+
+    def wait_for_checkpoints() -> None:
+        """Wait until retention has deleted all current checkpoints."""
+        current = job.wait_for(checkpoints, "a checkpoint")
+        job.wait_for(lambda: current.isdisjoint(checkpoints()), "the deletion of checkpoints")
+
+    job.add("a")
+    job.wait_for_file("trains-a")
+    job.add("b")
+    job.wait_for_file("trains-b")
+    sandbox.open("raise")
+    job.wait_for(lambda: b"<argument>" in job.stored("incidents"), "the stored failure")
+    (sandbox.directory / "trains-b").unlink()
+    job.wait_for_file("trains-b")
+    wait_for_checkpoints()
+    assert PASSWORD.encode() not in job.stored("incidents")
+
+    job.kill_node("a")
+    job.wait_for(lambda: "which ran the control plane" in notified.read_text(), "a notification")
+    wait_for_checkpoints()
+    job.add("c")
+    job.wait_for_file("trains-c")
+    job.launchers["b"].signal(signal.SIGTERM)
+    job.launchers["b"].wait()
+    job.launchers["c"].until("taking over the control plane")
+    job.wait_for(lambda: 3 in carried_files(job.root, "j", "incidents"), "the third history")
+    wait_for_checkpoints()
+
+    report = job.read("c", "report")
+    failures = [each for each in report["incidents"] if each["kind"] in ("failure", "node lost")]
+    kinds = [(each["kind"], each["node"]) for each in failures]
+    assert kinds == [("failure", "b"), ("node lost", "a")], report["incidents"]
+    numbers = [each["number"] for each in report["incidents"]]
+    assert numbers == list(range(1, len(numbers) + 1))
+    assert not report["has_lost_events"]
+    assert job.read("c", "status")["world"]["restarts"] == 1
+
+    alerts = [row["event"] for row in job.read("c", "alerts", "--all")]
+    losses = [(each["subject"], each["state"]) for each in alerts if each["alert"] == "node-lost"]
+    assert losses == [("a", "raised"), ("a", "cleared")]
+    names = [span.name for span in traces.spans if span.trace == failures[1]["trace"]]
+    assert names.count("incident (node lost)") == names.count("raised node-lost") == 1
+
+    assert job.start_command("c", "stop", "--job=j").wait() == 0
+    job.launchers["c"].wait()
+    assert "% of " in job.launchers["c"].shown.partition("goodput: ")[2]
+    stored = job.read("laptop", "report", "--checkpoint-dir=shared")
+    assert stored["state"] == "stopped"
+    assert set(kinds) <= {(each["kind"], each["node"]) for each in stored["incidents"]}
+    assert job.start_command("c", "rm", "j", "--yes").wait() == 0
+    assert not job.stored("incidents")
+
+
+def test_lease_results_outlive_all_original_nodes(sandbox: Sandbox) -> None:
+    job = SpotJob(sandbox, "--ring", sandbox.script("work.py", LEASES))
+    job.variables |= WITHOUT_TORCH
+    job.add("a")
+    job.wait_for_file("waits-a")
+    job.wait_for(lambda: b"second" in job.stored("results"), "the stored results")
+    for old, new in ("ab", "bc"):
+        job.add(new)
+        job.wait_for_file(f"waits-{new}")
+        job.kill_node(old)
+        job.launchers[new].until("taking over the control plane")
+        job.wait_for(
+            lambda node=new: len(job.read(node, "shards", "ls")) == 2, "the restored leases"
+        )
+    sandbox.open("finish")
+    assert job.launchers["c"].wait() == 0, job.describe()
+    squares = [number**2 for number in (*range(10), *range(20))]
+    assert f"results {squares}" in job.launchers["c"].shown
+    assert (sandbox.directory / "processed").read_text().count("first") == 10

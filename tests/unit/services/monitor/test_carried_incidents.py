@@ -1,0 +1,87 @@
+"""Tests that the monitor of a new event log continues the incidents and alerts of the old one."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from reknit._utils import msgpack_codec
+from reknit.events import Alert, Continuation, IncidentsCarried, JobSubmitted
+from reknit.job.status import timeline
+from reknit.services.monitor.decide import CARRY_TIMEOUT, RecoveryTrace
+from support.services.history import member
+from support.services.watched import MonitoredJob
+
+
+def carried(job: MonitoredJob, run: str = "r1") -> IncidentsCarried:
+    data = msgpack_codec.encode(job.state.status.timeline.export())
+    return IncidentsCarried(run, data, tuple(job.state.alert_log))
+
+
+def successor(*workers: str, lost_node: str = "", **spec: Any) -> MonitoredJob:
+    continuation = Continuation(1000, lost_node=lost_node)
+    return MonitoredJob(*workers, fails_over=True, continuation=continuation, **spec)
+
+
+def job_with_failures(count: int) -> MonitoredJob:
+    job = MonitoredJob("a", "b", fails_over=True)
+    for _ in range(count):
+        job.advance(1)
+        job.change("a", "b", reason="a link broke")
+    job.advance(1)
+    return job
+
+
+def test_active_alert_is_not_raised_again_and_is_cleared_later() -> None:
+    old = MonitoredJob("a", "b", fails_over=True)
+    old.state_directory_problems = {member("a").node: "the disk is full"}
+    old.advance(5)
+    assert old.alert_log() == [("state-directory-failing", "j", "raised")]
+
+    new = successor("a", "b")
+    new.state_directory_problems = old.state_directory_problems
+    new.advance(CARRY_TIMEOUT - 1)
+    new.publish(carried(old))
+    new.advance(10)
+    assert not new.alert_log()
+    new.state_directory_problems = {}
+    new.advance(5)
+    (cleared,) = new.events(Alert)
+    assert (cleared.state, cleared.incident) == ("cleared", old.events(Alert)[0].incident)
+
+
+def test_alerts_do_not_wait_for_storage_that_hangs() -> None:
+    job = successor("a", "b")
+    job.state_directory_problems = {member("a").node: "the disk is full"}
+    job.advance(CARRY_TIMEOUT + 5)
+    assert job.alert_log() == [("state-directory-failing", "j", "raised")]
+    assert job.state.report()["has_lost_events"]
+
+
+def test_handover_adds_no_incident_and_repeats_no_trace(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(timeline, "MAX_INCIDENTS", 6)
+    old = job_with_failures(8)
+    new = successor("a", "b")
+    new.advance(20)
+    new.publish(carried(old), carried(old))
+    before, after = old.state.report(), new.state.report()
+    assert after["incident_count"] == 8
+    for key in ("incidents", "started", "runs", "has_lost_events"):
+        assert after[key] == before[key]
+    assert not new.alert_log()
+    assert not [action for action in new.done if isinstance(action, RecoveryTrace)]
+
+
+def test_new_run_reports_that_all_nodes_were_lost() -> None:
+    old = job_with_failures(1)
+    new = MonitoredJob("a")
+    new.log.clear()
+    new.restart_monitor()
+    new.tick(100)
+    new.publish(JobSubmitted(run="r2", script="t.py", first_run="r1", fails_over=True))
+    new.publish(carried(old, "r2"))
+    report = new.state.report()
+    assert [incident["kind"] for incident in report["incidents"]] == ["failure", "node lost"]
+    assert report["runs"] == ["r1", "r2"]
+    assert report["seconds_without_nodes"] == pytest.approx(98, abs=1)
