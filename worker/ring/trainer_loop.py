@@ -149,7 +149,7 @@ class TrainerLoop(StepLoop):
         for _ in step:
             assert self.slot is not None
             assert self.recorder is not None
-            with self._effects.recording(self.slot):
+            with self._effects.recording(self.slot, is_main=self.core.is_main):
                 loss, metrics = compute(self.slot)
             step.log(**{name: (value, 1) for name, value in metrics.items()})
             # With the weight of a full micro-batch, the ring does not scale the gradient.

@@ -82,6 +82,11 @@ class Rules:
         counts = {self._steps[pattern] for pattern in patterns}
         return any(count <= _EARLY_EXAMINATIONS or math.log(count, 4) % 1 == 0 for count in counts)
 
+    @property
+    def has_replays(self) -> bool:
+        """Whether any pattern is replayed."""
+        return any(rules[0] == "replayed" for rules in self._remaining.values())
+
     def rule(self, pattern: str) -> Rule:
         """Return the best remaining rule."""
         return self._remaining.get(pattern, RULES)[0]

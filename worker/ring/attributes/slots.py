@@ -63,14 +63,15 @@ class SlotEffects:
         self._attributes.poll(thorough=self._effects.is_thorough)
 
     @contextmanager
-    def recording(self, slot: int) -> Iterator[None]:
+    def recording(self, slot: int, *, is_main: bool) -> Iterator[None]:
         """Set `latest` to the effect of the slot that runs in this context, and undo that."""
         self._accept_foreign_changes()
         offsets = self._effects.advance_counters(self.rules.strides, slot)
         self._seed_generators(slot)
         yield
         effect = self._effects.take(offsets)
-        self.latest = pack(list(effect.items())) if effect else b""
+        is_needed = effect or (is_main and self.rules.has_replays)
+        self.latest = pack((is_main, list(effect.items()))) if is_needed else b""
 
     def _accept_foreign_changes(self) -> None:
         if self._was_loaded:
@@ -102,14 +103,25 @@ class SlotEffects:
             UsageError: If a slot's gradient depends on what an earlier slot has changed.
         """
         self._accept_foreign_changes()
-        if not packed:
-            return False
 
         def repeat(slot: int) -> torch.Tensor:
             self._seed_generators(slot)
             return compute(slot)
 
-        effects = {slot: dict(unpack(data)) for slot, data in packed.items()}
+        def replay() -> bool:
+            for slot in slots:
+                repeat(slot)
+            self._attributes.poll()
+            return True
+
+        recorded = {slot: unpack(data) for slot, data in packed.items()}
+        # A replayed update may occur only on the main process, which has no slot in a short step.
+        if self.rules.has_replays and not any(is_main for is_main, _ in recorded.values()):
+            return replay()
+        effects = {slot: dict(changes) for slot, (_, changes) in recorded.items() if changes}
+        if not effects:
+            return False
+
         updates = self._effects.collect(effects, slots[-1]) or []
         patterns = self.rules.count_step(updates, len(slots))
         needs_replay = not updates
@@ -125,10 +137,7 @@ class SlotEffects:
 
         rules = {address: self.rules.rule(pattern) for address, pattern in patterns.items()}
         if needs_replay or "replayed" in rules.values():
-            for slot in slots:
-                repeat(slot)
-            self._attributes.poll()
-            return True
+            return replay()
         if "derived" in rules.values():
             self._effects.write([update.until(slots[-1] - 1) for update in updates], rules)
             repeat(slots[-1])

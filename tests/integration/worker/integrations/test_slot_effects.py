@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 from pathlib import Path
@@ -16,6 +17,7 @@ from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, to_
 from reknit.worker.process import current_session
 from reknit.worker.ring import trainer_ring
 from reknit.worker.ring.api import Session
+from reknit.worker.ring.attributes.slots import SlotEffects
 
 pytestmark = pytest.mark.slow  # Importing transformers takes several seconds.
 
@@ -109,6 +111,29 @@ def test_batch_normalization_updates_its_statistics_once_per_slot(
     found, computed = train("nothing", in_ring=True, norm=norm)
     assert_close(found, expected)
     assert momentum is None or computed.count(STEPS - 2) == 4
+
+
+def test_guarded_update_is_replayed_in_a_step_without_a_slot_of_the_main_process(
+    train: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from support import slot_effects
+
+    role = SimpleNamespace(is_main=True)
+    original = SlotEffects.recording
+
+    @contextlib.contextmanager
+    def as_other_worker_in_step_5(effects, slot, **_):
+        role.is_main = effects._step != 5
+        with original(effects, slot, is_main=role.is_main):
+            yield
+        role.is_main = True
+
+    def guarded(*args):
+        if role.is_main:
+            slot_effects.growing_tensor(*args)
+
+    monkeypatch.setattr(SlotEffects, "recording", as_other_worker_in_step_5)
+    assert_close(train(guarded, in_ring=True)[0], train(guarded, in_ring=False)[0])
 
 
 def test_trainer_without_effects_computes_each_slot_once(train: Any) -> None:
