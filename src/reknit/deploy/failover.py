@@ -192,7 +192,7 @@ class Failover:
                     record = watch.record
                     if record and record != previous:
                         probes.start(probe(record))
-                    verdict = watch.verdict(contacts.get(record, "silent"))
+                    verdict = watch.verdict(contacts.get(record, "silent"), self._role.secret_tag)
                     if await self._apply(verdict, watch):
                         return verdict
                 except (ReknitError, OSError) as error:
@@ -258,6 +258,7 @@ class Failover:
             address=address,
             server_name=credentials.server_name,
             node=role.node,
+            secret_tag=role.secret_tag,
         )
         if not await in_thread(self._records.claim, record):
             return False

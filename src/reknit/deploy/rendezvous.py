@@ -74,6 +74,11 @@ class RendezvousRole:
     group: str = DIRECTORY_GROUP  # See `BrokerRecords`.
     port: int = 0  # For a broker that is not at the endpoint. 0 selects a free port.
 
+    @property
+    def secret_tag(self) -> str:
+        """See `BrokerRecord`."""
+        return derive(self.secret, self.job, "tag")[:4]
+
 
 def meet_in_directory(
     checkpoint_dir: str, job: str, *, secret: str, home: Home, local_address: str, port: int

@@ -41,12 +41,13 @@ Verdict = Literal["connect", "claim", "wait", "ended"]
 
 
 class BrokerRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """Where a job's broker runs. It contains nothing that is derived from the secret."""
+    """Where a job's broker runs. It contains nothing with which a reader could log in."""
 
     number: int
     address: str  # `host:port`
     server_name: str  # The name with which the broker greets its clients. It is unique.
     node: str
+    secret_tag: str = ""  # 16 bits of a hash, which are too few to confirm a guess of the secret.
     format: int = FIRST_FORMAT
 
 
@@ -70,6 +71,7 @@ class BrokerWatch:
         self._census_due_at = 0.0
         self._counted: Mapping[str, LauncherLease | None] = {}
         self._majorities = 0  # Consecutive censuses in which the broker's side was the smaller one.
+        self._is_deserted = False  # Whether the latest census has found no live node.
 
     def observe(self, record: BrokerRecord | None, lease: BrokerLease | None, now: float) -> None:
         """Apply one successful reading."""
@@ -78,6 +80,7 @@ class BrokerWatch:
             self._census_due_at = now + EXPIRY_IF_REFUSED
             self._counted = {}
             self._majorities = 0
+            self._is_deserted = False
         self.record, self.lease = record, lease
 
     def is_census_due(self, now: float) -> bool:
@@ -97,11 +100,21 @@ class BrokerWatch:
         # The broker's own node counts, even if it is leaving or has not entered the run yet.
         is_majority = excluded > max(states["running"], 1)
         self._majorities = self._majorities + 1 if is_majority else 0
+        self._is_deserted = not states and leases.keys() <= self._counted.keys()
         self._counted = leases
         self._census_due_at = now + CENSUS_SECONDS
 
-    def verdict(self, contact: Contact) -> Verdict:
+    def verdict(self, contact: Contact, secret_tag: str = "") -> Verdict:
         """Decide what the node does, given its latest attempt to reach the broker."""
+        verdict = self._verdict(contact)
+        if verdict != "claim" or self.record is None or self.record.secret_tag == secret_tag:
+            return verdict
+        # The surviving nodes could not log in to a broker with a different secret. Their next
+        # broker rejects this node instead.
+        has_finished = self.lease and self.lease.finished_run
+        return "claim" if has_finished or self._is_deserted else "wait"
+
+    def _verdict(self, contact: Contact) -> Verdict:
         if self.record is None:
             # A node in a run has seen a record, so the directory is unmounted or was deleted.
             return "wait" if self._run else "claim"
