@@ -38,7 +38,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.events.heartbeats import INTERVAL, RESTART_MODE_INTERVAL
-from reknit.job.run.lifecycle import is_stale_leave
+from reknit.job.run.lifecycle import is_stale_leave, suspect_after
 
 from . import runs
 from .observations import LocalObservations, node_key
@@ -198,6 +198,7 @@ def _start_run(state: MembershipState, spec: JobSubmitted) -> None:
     # log publishes its last membership again, which another run's generation would make stale.
     generation = 0 if spec.continuation else previous.generation
     state.log_state = LogState(spec, generation, previous.last_seqs, previous.clock)
+    state.log_state.suspect = suspect_after(None, spec)
     state.log_state.attempts.node_faults = tuple(
         replace(fault, at=previous.clock + fault.at) for fault in spec.node_faults
     )

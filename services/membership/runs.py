@@ -28,6 +28,7 @@ from reknit._utils.version import MISMATCH_HINT, describe_mismatch
 from reknit.bus.reducer_types import Publication
 from reknit.events import (
     AgentJoined,
+    CheckpointRequested,
     Continuation,
     Event,
     HostsListed,
@@ -85,7 +86,7 @@ def apply(state: MembershipState, event: Event, at: float) -> bool:
         case WorldChanged(status="running") | LeaseLoopChanged() if event.run == log_state.run:
             if log_state.open:
                 runs.last_started_run = event.run
-        case JobScaled() | HostsListed() | JobStopRequested():
+        case JobScaled() | HostsListed() | JobStopRequested() | CheckpointRequested():
             runs.standing_requests.add(type(event))
         case _:
             return False
@@ -168,6 +169,7 @@ def _continue_or_refuse(
         earlier_logs * GENERATIONS_PER_LOG,
         memory.checkpoint,
         first_term,
+        suspect=memory.suspect,
         inherits_world=memory.world is not None,
         lost_node=memory.host,
         outage_seconds=memory.outage_seconds,

@@ -12,14 +12,12 @@ from benchlib.job import NAME
 from benchlib.soak import object_store
 from benchlib.soak.cluster import Cluster
 from benchlib.soak.commands import wait_for
-from harness.hosts import LOCAL_ADDRESS
 from reknit.bus.bus import Bus
 from reknit.bus.url_file import UrlFile
-from reknit.checkpoint.broker_records import BrokerRecords
+from reknit.checkpoint.broker_records import DIRECTORY_GROUP, BrokerRecords
 from reknit.checkpoint.commit import RunRecords
 from reknit.config.child_process_env import Endpoint
-from reknit.config.home import Home
-from reknit.deploy.rendezvous import endpoint_at, meet_in_directory
+from reknit.deploy.rendezvous import endpoint_at
 from reknit.events import JobFinished
 
 _POLL_INTERVAL = 0.5
@@ -41,14 +39,6 @@ class RendezvousCluster(Cluster):
         self._secret = secrets.token_hex(32)
         super().__init__(*args)
         self._url_file = UrlFile()
-        self._role = meet_in_directory(
-            object_store.URL,
-            NAME,
-            secret=self._secret,
-            home=Home.at(str(self.sandbox.home)),
-            local_address=LOCAL_ADDRESS,
-            port=0,
-        )
 
     async def start(self) -> Bus:
         """Start the job, and return a connection that follows its broker."""
@@ -71,13 +61,13 @@ class RendezvousCluster(Cluster):
 
     def _locate_broker(self) -> Endpoint | None:
         """Direct the connection to the latest broker, and return its endpoint."""
-        record = BrokerRecords(object_store.URL, NAME, self._role.group).latest()
+        record = BrokerRecords(object_store.URL, NAME, DIRECTORY_GROUP).latest()
         if record is None:
             return None
         if record != self.broker:
             self._timeline.log(f"{record.node} runs broker {record.number} at {record.address}")
         self.broker = record
-        endpoint = endpoint_at(self._role, record.address, record.server_name)
+        endpoint = endpoint_at(self._secret, NAME, record.address, record.server_name)
         self._url_file.write(endpoint.url)
         return replace(endpoint, url_file=self._url_file.path)
 

@@ -41,6 +41,7 @@ from reknit.events import (
     WorkerUnreachable,
     WorldChanged,
 )
+from reknit.job.run.lifecycle import suspect_after
 from reknit.job.sampling.sample_order import known_schedule
 from reknit.job.status.incidents import trace_name
 from reknit.job.status.text import exit_line, failure_line
@@ -81,7 +82,7 @@ def apply(state: MembershipState, event: Event, seq: int) -> bool:  # noqa: C901
         case CheckpointRestored(run=log_state.run):
             _on_restored(log_state, event)
         case WorkerDiverged() if log_state.open and event.unverified_steps:
-            log_state.suspect = event
+            log_state.suspect = suspect_after(log_state.suspect, event)
         case RingBroken(generation=log_state.generation):
             return _on_ring_broken(state, event)
 
@@ -163,8 +164,7 @@ def _forget_rebuilds(log_state: LogState) -> None:
 
 def _on_restored(log_state: LogState, event: CheckpointRestored) -> None:
     log_state.committed = event.step
-    if log_state.suspect and event.step <= log_state.suspect.good_step:
-        log_state.suspect = None
+    log_state.suspect = suspect_after(log_state.suspect, event)
     if not log_state.has_committed:  # A later restore is a recovery.
         log_state.start_step = event.step
     # A state restored from memory was committed, even if the event log does not show that yet.

@@ -65,6 +65,10 @@ def rm(
         str, Argument(metavar="JOB", help="Name of the job; see `reknit status --all`.")
     ],
     *,
+    checkpoint_dir: Annotated[
+        str | None,
+        Option(metavar="DIR", help="The checkpoint directory of a job that ran on other machines."),
+    ] = None,
     yes: Annotated[bool, Option("--yes", "-y", help="Skip the confirmation prompt.")] = False,
 ) -> None:
     """Delete a finished job's checkpoints and logs.
@@ -73,9 +77,14 @@ def rm(
     a later release. It keeps files that you have stored next to the checkpoints, and does not
     follow symbolic links.
     """
-    home = Home.at(resolve_and_export_settings().control.home)
+    settings = resolve_and_export_settings(checkpoint_dir=checkpoint_dir)
+    home = Home.at(settings.control.home)
+    # A directory from the environment may have another user's job of the same name.
+    given = [str(storage_path(settings.checkpoint.checkpoint_dir))] if checkpoint_dir else []
+    if any(children(storage_path(root) / valid_name(name, "job")) for root in given):
+        home.job(name).make()
     job = local_job_directory(home, valid_name(name, "job"), strict=True)
-    roots = sorted({job.checkpoint_dir(), str(job.checkpoints), str(job.records)})
+    roots = sorted({*given, job.checkpoint_dir(), str(job.checkpoints), str(job.records)})
     if job.is_in_use:
         raise _running_error(name)
 
@@ -204,7 +213,8 @@ def _is_copy(path: StoragePath) -> bool:
 
 def _delete_state(job: JobDirectory) -> None:
     """Delete a job's event log, logs and other entries in the state directory."""
-    for directory in (job.store, job.logs, job.traces, job.path / "nodes"):
+    earlier_stores = job.path.glob(f"{job.store.name}-before-*")
+    for directory in (job.store, *earlier_stores, job.logs, job.traces, job.path / "nodes"):
         _delete_tree(directory)
     for pattern in _STATE_FILES:
         for file in job.path.glob(pattern):

@@ -41,7 +41,7 @@ from reknit.job.run.terms import LauncherLease
 
 from .broker_lookup import connected, store_directory
 from .greeting import contact, parse_greeting
-from .rendezvous import RendezvousRole, endpoint_at
+from .rendezvous import endpoint_at
 
 _POLL_INTERVAL = 0.5
 _STORAGE_TIMEOUT = 15.0
@@ -273,17 +273,7 @@ class BrokerFinder:
                 f"job {job!r} runs on node {record.node}, but this command lacks its secret",
                 hint=_LOGIN_HINT,
             )
-        role = RendezvousRole(
-            rendezvous=None,
-            job=job,
-            secret=secret,
-            may_host=False,
-            address="",
-            node="",
-            job_id=job,
-            resumes=True,
-        )
-        return endpoint_at(role, record.address, record.server_name)
+        return endpoint_at(secret, job, record.address, record.server_name)
 
 
 def _raise_if_hopeless(job: str, reading: _Reading, earlier: _Reading, waited: float) -> None:

@@ -235,7 +235,9 @@ class Failover:
         # The endpoint through which this node has first connected may be forwarded to the broker.
         if self.record or not (self._role.rendezvous and self._plane.has_endpoint):
             self._plane.use_broker(
-                rendezvous.endpoint_at(self._role, record.address, record.server_name)
+                rendezvous.endpoint_at(
+                    self._role.secret, self._role.job, record.address, record.server_name
+                )
             )
         if self.record:
             self._notify(f"node {record.node} now runs the control plane")
@@ -272,7 +274,9 @@ class Failover:
             if endpoint:
                 await rendezvous.select_broker(role, plane, credentials, keeps_log=keeps_log)
             else:
-                plane.use_broker(rendezvous.endpoint_at(role, address, record.server_name))
+                plane.use_broker(
+                    rendezvous.endpoint_at(role.secret, role.job, address, record.server_name)
+                )
                 plane.try_start_broker("run", role.address, port, credentials, keeps_log=keeps_log)
         except (ReknitError, OSError) as error:
             if self.record:

@@ -196,9 +196,9 @@ def credentials_of(role: RendezvousRole, address: str, group: str) -> BrokerCred
     return derive_credentials(role.secret, role.job, name)
 
 
-def endpoint_at(role: RendezvousRole, address: str, server_name: str) -> Endpoint:
+def endpoint_at(secret: str, job: str, address: str, server_name: str) -> Endpoint:
     """Return the endpoint of the job's broker with a given `host:port` and name."""
-    endpoint = derive_credentials(role.secret, role.job).endpoint(f"nats://{address}")
+    endpoint = derive_credentials(secret, job).endpoint(f"nats://{address}")
     # The job's local directory has an unused store with the same password if this node has lost
     # the race for the port, or hosted an earlier broker. With the real broker's name in the
     # endpoint, commands such as `reknit status` do not read that store.
@@ -217,11 +217,11 @@ async def select_broker(
     assert rendezvous
     address = join(role.address, rendezvous.port)
     credentials = credentials or credentials_of(role, address, role.group)
-    plane.use_broker(endpoint_at(role, str(rendezvous), credentials.server_name))
+    plane.use_broker(endpoint_at(role.secret, role.job, str(rendezvous), credentials.server_name))
     if role.may_host:
         await _start_broker(role, plane, credentials, keeps_log=keeps_log)
     if not plane.hosts_broker and (greeting := await _read_greeting(rendezvous)):
-        plane.use_broker(endpoint_at(role, str(rendezvous), greeting.server_name))
+        plane.use_broker(endpoint_at(role.secret, role.job, str(rendezvous), greeting.server_name))
 
 
 async def log_in(endpoint: Endpoint, source: str, timeout: float) -> Bus:

@@ -9,7 +9,8 @@ from reknit._utils.formatting import format_node_counts
 
 from .common import Event, GradientDtype, Mode, Record
 from .node import NodeJudged, NodeQuarantined
-from .state import CheckpointCommitted, History, HistoryRequest, NumericalFault
+from .state import CheckpointCommitted, CheckpointRequested, History, HistoryRequest, NumericalFault
+from .worker import WorkerDiverged
 from .world import NodeFault, WorldChanged
 
 JOIN_TIMEOUT = 600.0  # The default of torchrun, in seconds.
@@ -31,6 +32,8 @@ class Continuation(Record, frozen=True):
     lost_node: str = ""
     # The time from the last sign of life of the earlier broker to this submission.
     outage_seconds: float = 0.0
+    # Ring mode: a divergence whose steps no rollback has undone yet.
+    suspect: WorkerDiverged | None = None
 
 
 class JobSubmitted(Event, frozen=True, tag="job.submitted"):
@@ -310,8 +313,10 @@ class RunRemembered(Event, frozen=True, tag="job.remembered"):
     # The latest membership. In restart mode, the latest one that started ranks.
     world: WorldChanged | None = None
     checkpoint: CheckpointCommitted | None = None
-    # The latest request of each type.
-    requests: tuple[JobScaled | HostsListed | JobStopRequested, ...] = ()
+    # The latest request of each type, unless a commit has fulfilled it.
+    requests: tuple[JobScaled | HostsListed | JobStopRequested | CheckpointRequested, ...] = ()
+    # Ring mode: a divergence whose steps no rollback has undone yet.
+    suspect: WorkerDiverged | None = None
     # The latest quarantines and verdicts against nodes.
     exclusions: tuple[NodeQuarantined | NodeJudged, ...] = ()
     # The node that has run the control plane, unless that node has left the run.

@@ -118,6 +118,21 @@ def test_pin_unpin_and_rm(root: Path) -> None:
     assert [path.name for path in root.glob("saved/job/*")] == ["step-00000002-run-b-2"]
 
 
+def test_job_of_other_machines_is_deleted_only_with_the_flag(root: Path) -> None:
+    def remove(*flags: str, **env: str) -> int:
+        return CliRunner().invoke(application("rm"), ["rm", "job", "-y", *flags], env=env).exit_code
+
+    assert remove(REKNIT_CHECKPOINT_DIR="saved") == remove("--checkpoint-dir=mistyped") == 2
+    assert len(ids()) == 4
+    (root / "home/jobs/job/broker-before-20270101-000000").mkdir(parents=True)
+    assert remove("--checkpoint-dir=saved") == 0
+    assert not [*root.glob("saved/*"), *root.glob("home/jobs/*")]
+
+    save(root / "saved", 1)
+    assert remove("--checkpoint-dir=saved") == 0
+    assert not [*root.glob("saved/*"), *root.glob("home/jobs/*")]
+
+
 def test_rm_deletes_corrupt_checkpoint_but_not_foreign_files(root: Path) -> None:
     damaged = next(root.glob("saved/job/*-run-a-1"))
     (damaged / "manifest.json").write_text("{}")

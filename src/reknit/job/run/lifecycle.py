@@ -13,6 +13,8 @@ from reknit.events import (
     AgentJoined,
     AgentLeft,
     CheckpointCommitted,
+    CheckpointRequested,
+    CheckpointRestored,
     ControlPlaneHosted,
     Event,
     HistoryChanged,
@@ -30,6 +32,7 @@ from reknit.events import (
     NumericalFaultReported,
     RunRemembered,
     UsableSizesReported,
+    WorkerDiverged,
     WorldChanged,
 )
 
@@ -257,15 +260,33 @@ def remember(summary: RunRemembered, event: Event) -> RunRemembered:
             world = replace(world, size_limits=sizes.limits_after(limits, event, spec.run))
         case CheckpointCommitted():
             checkpoint = event
+            requests = tuple(each for each in requests if not _is_fulfilled(each, event))
         case JobRestartRequested() | HistoryChanged() | HistoryChangeRefused():
             spec = replace(spec, history=history.with_event(spec.history, spec.run, event))
             if isinstance(event, HistoryChanged) and event.target:
                 checkpoint = event.target  # A rollback abandons the later checkpoints.
-        case JobScaled() | HostsListed() | JobStopRequested():
+        case JobScaled() | HostsListed() | JobStopRequested() | CheckpointRequested():
             other_types = (request for request in requests if type(request) is not type(event))
             requests = (*other_types, event)
     summary = _remember_nodes(summary, event)
+    summary = replace(summary, suspect=suspect_after(summary.suspect, event))
     return replace(summary, spec=spec, world=world, checkpoint=checkpoint, requests=requests)
+
+
+def suspect_after(suspect: WorkerDiverged | None, event: Event) -> WorkerDiverged | None:
+    """Return the divergence whose steps a ring has yet to repeat after an event of its run."""
+    match event:
+        case JobSubmitted():
+            return event.continuation.suspect if event.continuation else None
+        case WorkerDiverged() if event.unverified_steps:
+            return event
+        case CheckpointRestored() if suspect and event.step <= suspect.good_step:
+            return None
+    return suspect
+
+
+def _is_fulfilled(request: Event, commit: CheckpointCommitted) -> bool:
+    return isinstance(request, CheckpointRequested) and commit.step >= request.at_step
 
 
 def _remember_nodes(summary: RunRemembered, event: Event) -> RunRemembered:

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import msgspec
+import pytest
 
 from reknit.events import (
     AgentJoined,
+    CheckpointCommitted,
+    CheckpointRequested,
+    CheckpointRestored,
     Continuation,
     JobScaled,
     JobSubmitted,
@@ -13,12 +17,14 @@ from reknit.events import (
     NodeJudged,
     NodeQuarantined,
     RunRemembered,
+    WorkerDiverged,
 )
 from reknit.job.run.lifecycle import remember
 from reknit.services.membership.runs import GENERATIONS_PER_LOG
 from support.membership.fake_cluster import FakeCluster
 from support.membership.lost_log import lose_log
 from support.restart_cluster import Cluster
+from support.samples import SAMPLES
 
 
 def test_member_that_was_lost_with_the_log_is_removed_and_requests_stay_in_effect() -> None:
@@ -105,3 +111,34 @@ def test_bad_node_stays_excluded_in_a_new_log() -> None:
     cluster.wait(5)
     assert (cluster.layout, cluster.world.restarts) == ("aacc", 1)
     assert cluster.desk.events(NodeJudged) == [verdict]
+
+
+@pytest.mark.parametrize(("restored_step", "outcome"), [(None, "failed"), (4, "completed")])
+def test_steps_stay_suspect_until_a_rollback(restored_step, outcome) -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=2)
+    cluster.start_run("a-0", "b-0")
+    cluster.publish(WorkerDiverged("b-0", 1, "b", 1, 7, "weights", 1, 2, unverified_steps=3))
+    lose_log(cluster, "ab")
+    cluster.run(1.0)
+    if restored_step:
+        cluster.publish(CheckpointRestored(cluster.world.run, "", restored_step, "a-0", 1))
+    lose_log(cluster, "ab")
+    cluster.run(1.0)
+    for worker in ("a-0", "b-0"):
+        cluster.finished(worker)
+    cluster.until(lambda: cluster.end is not None)
+    assert cluster.end.outcome == outcome
+
+
+@pytest.mark.parametrize(("committed_step", "repetitions"), [(4, 1), (5, 0)])
+def test_only_an_unfulfilled_request_for_a_checkpoint_is_repeated(
+    committed_step, repetitions
+) -> None:
+    cluster = FakeCluster(min_nodes=1, max_nodes=2)
+    cluster.start_run("a-0", "b-0")
+    cluster.publish(CheckpointRequested(5))
+    (commit,) = (event for event in SAMPLES if isinstance(event, CheckpointCommitted))
+    cluster.publish(msgspec.structs.replace(commit, step=committed_step))
+    lose_log(cluster, "ab")
+    cluster.run(3.0)
+    assert [event for _, event, _ in cluster.log].count(CheckpointRequested(5)) == repetitions
