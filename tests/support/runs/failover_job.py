@@ -29,7 +29,7 @@ import torch.distributed as dist
 mode, steps = sys.argv[1], int(sys.argv[2])
 model = torch.nn.Linear(1, 1, bias=False)
 torch.nn.init.zeros_(model.weight)
-data = torch.arange({SLOTS} * steps, dtype=torch.float32)
+data = torch.arange({SLOTS * STEPS}, dtype=torch.float32)
 state = reknit.State(model=model)
 
 def update(step, total):
@@ -49,7 +49,7 @@ if mode == "ring":
 else:
     dist.init_process_group("gloo")
     for step in state.loop(range(steps)):
-        total = data.view(steps, -1)[step, dist.get_rank() :: dist.get_world_size()].sum()
+        total = data.view(-1, {SLOTS})[step, dist.get_rank() :: dist.get_world_size()].sum()
         dist.all_reduce(total)
         update(step, total)
     dist.destroy_process_group()
