@@ -53,8 +53,11 @@ class TlsClient(MovingClient):
         return self._make_context()
 
     async def _connect_to_server(self, s: Srv) -> None:
-        self._transport = _TlsTransport()  # type: ignore[no-untyped-call]
+        # nats-py replaces a transport that is not connected yet with one of its own class.
+        self._transport = None
         await super()._connect_to_server(s)
+        assert isinstance(self._transport, TcpTransport)
+        self._transport = _TlsTransport(self._transport)
 
     async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
         # nats-py sends the password in plaintext unless the unauthenticated INFO requires TLS.
@@ -69,13 +72,14 @@ class _TlsTransport(TcpTransport):
     delays reconnecting. It also logs a warning whenever a broker closes the connection.
     """
 
-    _tcp: asyncio.WriteTransport | None = None
+    def __init__(self, connected: TcpTransport) -> None:
+        vars(self).update(vars(connected))
+        assert self._io_writer is not None
+        self._tcp = self._io_writer.transport
 
     async def connect_tls(
         self, uri: Any, ssl_context: ssl.SSLContext, _buffer: int, connect_timeout: int
     ) -> None:
-        assert self._io_writer is not None
-        self._tcp = self._io_writer.transport
         # The previous reader may hold plaintext that an attacker has appended to the INFO message.
         reader = asyncio.StreamReader()
         protocol = asyncio.StreamReaderProtocol(reader)
@@ -94,8 +98,7 @@ class _TlsTransport(TcpTransport):
         self._io_writer = asyncio.StreamWriter(transport, protocol, reader, loop)
 
     def close(self) -> None:
-        if self._tcp is not None:
-            self._tcp.close()
+        self._tcp.close()
 
     async def wait_closed(self) -> None:
         await asyncio.sleep(0)

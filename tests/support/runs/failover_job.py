@@ -214,6 +214,7 @@ class FailoverJob(Job):
             launcher = self.launchers[node]
             assert self.wait_for_exit(launcher) == 0, self.describe()
             assert re.findall(r"weight (\d+)", launcher.shown) == [expected], self.describe()
+            assert "eof_received" not in launcher.shown  # asyncio's warning about a TLS stream.
 
     def assert_no_step_was_repeated(self, *, ignoring: str = "") -> None:
         numbers: dict[str, list[int]] = {}
