@@ -188,7 +188,9 @@ class RestartTick:
             # collective would keep its node from becoming ready.
             busy = {member.node for member in attempt.members if member.worker not in attempt.exits}
             if busy.difference(ready) & nodes.live:
-                return self._world("paused", planned, planned=True)
+                # Without a peer, the ranks cannot save, and would only use up their grace period.
+                can_save = not any(map(nodes.is_replaced_host, attempt.nodes))
+                return self._world("paused", planned, planned=can_save)
         event = self._wait_or_start(attempt)
         if isinstance(event, WorldChanged) and event.status == "running":
             return replace(event, request=skip)

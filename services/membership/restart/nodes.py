@@ -174,12 +174,12 @@ class Nodes:
             if local.is_gone(node, min(timeout, _RECONNECT_SECONDS) if is_overdue else timeout):
                 detail = f"no heartbeat for at least {timeout:g} s"
                 evidence.append(make_evidence("heartbeat", node, "membership", detail))
-            elif self._is_replaced_host(node) and local.is_gone(node):
+            elif self.is_replaced_host(node) and local.is_gone(node):
                 detail = "another node has taken over its control plane"
                 evidence.append(make_evidence("heartbeat", node, "membership", detail))
         return tuple(evidence)
 
-    def _is_replaced_host(self, node: str) -> bool:
+    def is_replaced_host(self, node: str) -> bool:
         """Return whether a node ran the previous broker. If it is alive, it kills its ranks."""
         return node == self._state.previous_host and node not in self._log_state.nodes
 
@@ -302,7 +302,7 @@ class Nodes:
             return True
         # If the event log was replaced, nodes of the previous attempt may not have rejoined yet.
         absent = previous.nodes.difference(log_state.nodes)
-        known = reliable | {node for node in absent if not self._is_replaced_host(node)}
+        known = reliable | {node for node in absent if not self.is_replaced_host(node)}
         return is_last_call and len(ready) < min(maximum, len(known))
 
     # ------------------------------------------------------------------------------------ Snapshots

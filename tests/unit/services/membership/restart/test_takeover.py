@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.events import AgentLeft, Continuation, WorkerLeaving
+from reknit.events import AgentJoined, AgentLeft, Continuation, WorkerLeaving
 from support.restart_cluster import Cluster
 
 
@@ -53,6 +53,19 @@ def test_ranks_that_cannot_resume_do_not_wait_for_the_previous_host(
     cluster.alive += "bc"
     cluster.wait(10)
     assert ("node a was lost" in cluster.world.reason) is is_lost
+
+
+@pytest.mark.parametrize(("previous_host", "may_save"), [("a", False), ("spare", True)])
+def test_ranks_get_a_grace_period_only_if_the_previous_host_was_not_their_peer(
+    previous_host: str, may_save: bool
+) -> None:
+    cluster = take_over("", previous_host)
+    cluster.desk.publish(
+        AgentJoined(node="b", run="r", host="b", pid=1, nproc=2, is_reregistration=True)
+    )
+    cluster.alive.append("b")
+    cluster.wait(1)
+    assert (cluster.world.status, cluster.world.planned) == ("paused", may_save)
 
 
 def test_restart_is_left_to_the_successor_when_the_host_leaves() -> None:
