@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import socket
 
+import boto3
 import pytest
 
 from harness.checkpoints import broker_addresses, readable_checkpoints
@@ -12,6 +13,7 @@ from harness.clusters import free_ports
 from harness.sandbox import Sandbox
 from harness.waiting import TIMEOUT
 from support.runs.failover_job import SCRIPT, FailoverJob
+from support.servers.object_server import BUCKET, ObjectServer
 
 TERMINATED = 128 + signal.SIGTERM
 
@@ -84,15 +86,20 @@ def test_launchers_that_share_a_state_directory_take_over(sandbox: Sandbox) -> N
     job.assert_no_step_was_repeated()
 
 
-def test_storage_outage_moves_nothing(sandbox: Sandbox, storage) -> None:
+def test_storage_outage_moves_nothing(sandbox: Sandbox, monkeypatch) -> None:
+    server = ObjectServer()
+    sandbox.cleanup.callback(server.close)
+    for name, value in server.env.items():
+        monkeypatch.setenv(name, value)
+    boto3.client("s3").create_bucket(Bucket=BUCKET)
     job = FailoverJob(sandbox, "ring")
-    job.checkpoint_dir = str(storage.path)
-    job.wrap = storage.wrap
+    job.checkpoint_dir = f"s3://{BUCKET}/runs"
+    job.variables |= server.env
     job.start_with_host(*"ab")
-    for outage in storage.fail, storage.hang:
-        outage()
-        job.wait_until_training(*"ab", steps=12)
-        storage.heal()
+    server.unavailable = True
+    job.wait_until_training(*"ab", steps=12)  # The host's lease would expire after 10 s.
+    server.unavailable = False
+    job.wait_until_training(*"ab")
     job.complete(*"ab")
     assert not job.takeovers(), job.describe()
 

@@ -87,7 +87,6 @@ class FailoverJob(Job):
 
     Attributes:
         flags: Further flags for all nodes.
-        wrap: The prefix of the launchers on loopback addresses.
     """
 
     def __init__(
@@ -100,7 +99,6 @@ class FailoverJob(Job):
         self.flags = ["--nnodes=1:4", *(["--ring"] if mode == "ring" else [])]
         self.checkpoint_dir = str(sandbox.directory / "checkpoints")
         self.shares_home = False
-        self.wrap: Sequence[str] = ()
         self.variables = {"REKNIT_SECRET": "5f1c9be07a3d48c2b6e09d7f41a8c3e5"}
         if mode == "ring":
             self.variables[PRELOAD_VARIABLE] = ",".join(["torch", *RING_MODULES])
@@ -139,7 +137,6 @@ class FailoverJob(Job):
             str(self.step_count),
             node=node,
             variables={"NODE": node},
-            wrap=self.host_of[node].wrap if self.network else self.wrap,
         )
 
     def start_with_host(self, host: str, *others: str) -> None:
