@@ -54,7 +54,7 @@ class TlsClient(MovingClient):
 
     async def _connect_to_server(self, s: Srv) -> None:
         # nats-py replaces a transport that is not connected yet with one of its own class.
-        self._transport = None
+        self._transport = TcpTransport()  # type: ignore[no-untyped-call]
         await super()._connect_to_server(s)
         assert isinstance(self._transport, TcpTransport)
         self._transport = _TlsTransport(self._transport)
