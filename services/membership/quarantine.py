@@ -7,7 +7,6 @@ Running workers are not affected. In restart mode, `restart.bad_nodes` judges th
 
 from __future__ import annotations
 
-import math
 import signal
 from collections import defaultdict
 
@@ -79,13 +78,13 @@ class NodeFailureHistory(Struct):
         """Continue a period that a lost event log has started. Any other one is already known."""
         if period.cause == "flapping" and period.until > self.backoff_until:
             self.rejoins = period.count
-            self.flaps = FREE_FLAPS + _doublings(BACKOFF, period.seconds)
+            self.flaps = period.unforgiven
             self.flapped_at, self.backoff_until = period.until - period.seconds, period.until
         elif period.cause == "failing" and period.until > self.quarantined_until:
             self.total_failures = period.count
-            self.quarantines = _doublings(INITIAL_QUARANTINE, period.seconds)
+            self.quarantines = period.unforgiven
             self.quarantined_until = period.until
-            self.reason = period.reason.partition(": ")[2]
+            self.reason = period.evidence
 
     @property
     def _quarantine_seconds(self) -> float:
@@ -99,13 +98,23 @@ class NodeFailureHistory(Struct):
         if self.flapped_at - CLOCK_TOLERANCE <= at < until:
             seconds = until - self.flapped_at
             reason = f"rejoined {self.rejoins} times; backing off for {seconds:g} s"
-            period = NodeQuarantined(node, run, "flapping", until, seconds, self.rejoins, reason)
+            period = NodeQuarantined(
+                node, run, "flapping", until, seconds, self.rejoins, reason, unforgiven=self.flaps
+            )
 
         until, seconds = self.quarantined_until, self._quarantine_seconds
         if until - seconds - CLOCK_TOLERANCE <= at < until and (not period or until > period.until):
             reason = f"quarantined for {seconds:g} s: {self.reason}"
             return NodeQuarantined(
-                node, run, "failing", until, seconds, self.total_failures, reason
+                node,
+                run,
+                "failing",
+                until,
+                seconds,
+                self.total_failures,
+                reason,
+                unforgiven=self.quarantines,
+                evidence=self.reason,
             )
         return period
 
@@ -141,11 +150,6 @@ def is_external(event: WorkerExited) -> bool:
 
 def _decay(count: int, elapsed: float, period: float) -> int:
     return max(0, count - int(max(0.0, elapsed) // period))  # The clock may have been set back.
-
-
-def _doublings(first: float, seconds: float) -> int:
-    """Invert `_doubled`."""
-    return 1 + math.ceil(math.log2(max(1, round(seconds) / first)))
 
 
 def _doubled(first: float, number: int, limit: float) -> float:

@@ -8,75 +8,52 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import re
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
-from reknit._utils import log, msgpack_codec
-from reknit._utils.background_tasks import Tasks, wait_for_event
-from reknit._utils.errors import ReknitError, WireError
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import WireError
+from reknit._utils.redaction import name_error, redact
 from reknit.bus.bus import Bus
 from reknit.checkpoint.carried_records import CarriedRecords, StoredIncidents
+from reknit.checkpoint.keeper_loop import KeeperLoop
 from reknit.checkpoint.storage import in_thread
-from reknit.events import IncidentsCarried, JobSubmitted
+from reknit.events import Alert, IncidentsCarried, JobSubmitted
+from reknit.job.status.alerts import AlertType
 from reknit.job.status.goodput import summarize
 
 from .state import View
 
-_PAUSE = 1.0  # Google Cloud Storage permits one write per second to an object.
-_FLUSH_TIMEOUT = 2.0
-_MAX_TEXT = 500
-_MIN_SECRET_LENGTH = 8
-_log = log.get("monitor")
+_SUMMARIES = {
+    (kind.value.name, kind.value.variant): kind.value.description.partition(". ")[0].rstrip(".")
+    for kind in AlertType
+}
 
 
 class IncidentKeeper:
-    """Reads and writes the files on a task of its own, because the storage may hang."""
+    """Reads and writes the files of the jobs whose control plane can move."""
 
     def __init__(self) -> None:
-        self._is_due = asyncio.Event()
-        self._is_ending = asyncio.Event()
+        self._loop = KeeperLoop("the job's incidents")
         self._stored: dict[str, object] = {}  # The version of each job's latest file.
-        self._is_failing = False
 
     def notice(self, view: View) -> None:
         """Schedule a check of whether a job's file must be read or written."""
         if view.status.spec and view.status.spec.fails_over:
-            self._is_due.set()
+            self._loop.wake()
 
-    @contextlib.asynccontextmanager
-    async def running(
+    def running(
         self, bus: Bus, views: Callable[[], Mapping[str, View]]
-    ) -> AsyncIterator[None]:
-        """Work in the background, and store the latest changes on exit, as for a handover."""
-        async with Tasks() as tasks:
-            task = tasks.start(self._run(bus, views))
-            try:
-                yield
-            finally:
-                self._is_ending.set()
-                self._is_due.set()
-                await asyncio.wait({task}, timeout=_FLUSH_TIMEOUT)
+    ) -> contextlib.AbstractAsyncContextManager[None]:
+        """Return a context in which the files are read and written."""
 
-    async def _run(self, bus: Bus, views: Callable[[], Mapping[str, View]]) -> None:
-        is_last = False
-        while not is_last:
-            await self._is_due.wait()
-            self._is_due.clear()
-            is_last = self._is_ending.is_set()
-            try:
-                for view in views().values():
-                    await self._update(bus, view)
-                self._is_failing = False
-            except (ReknitError, OSError) as error:
-                if not self._is_failing:
-                    _log.warning("failed to keep the job's incidents; retrying", reason=str(error))
-                self._is_failing = True
-                self._is_due.set()
-            await wait_for_event(self._is_ending, _PAUSE)
+        async def update_all() -> None:
+            for view in list(views().values()):
+                await self._update(bus, view)
+
+        return self._loop.running(update_all)
 
     async def _update(self, bus: Bus, view: View) -> None:
         status = view.status
@@ -120,15 +97,13 @@ def _read(records: CarriedRecords, spec: JobSubmitted) -> IncidentsCarried:
 
 def _write(records: CarriedRecords, term: int, stored: StoredIncidents) -> None:
     records.write((term, 0), stored)
-    for key in records.keys():  # noqa: SIM118 - It is not a dictionary.
-        if key < (term, 0):
-            records.delete(key)
+    records.delete_before(term)
 
 
 def _export(view: View, spec: JobSubmitted) -> StoredIncidents:
-    status, redact = view.status, _redaction(spec.args)
+    status = view.status
     timeline = status.timeline.export()
-    for incident in timeline.incidents:
+    for incident in (timeline.startup, *timeline.incidents):
         incident.cause = redact(incident.cause)
     for node in timeline.bad_nodes:
         node["evidence"] = redact(node["evidence"])
@@ -136,7 +111,7 @@ def _export(view: View, spec: JobSubmitted) -> StoredIncidents:
     logged = {alert for _, alert in view.alert_log}
     old = [(status.raised_at[key], alert) for key, alert in status.alerts.items()]
     alerts = tuple(
-        (at, replace(alert, reason=redact(alert.reason), details=""))
+        (at, _redact_alert(alert))
         for at, alert in [entry for entry in old if entry[1] not in logged] + [*view.alert_log]
     )
     missing_nodes = {node: redact(reason) for node, reason in status.missing_nodes.items()}
@@ -153,14 +128,11 @@ def _export(view: View, spec: JobSubmitted) -> StoredIncidents:
     return StoredIncidents(timeline.first_run, carried, report)
 
 
-def _redaction(arguments: Sequence[str]) -> Callable[[str], str]:
-    """Return a function that shortens an error, and removes the arguments that may be secrets."""
-    values = {re.sub(r"^-[\w.-]*(=|$)|^[\w.+-]+=(?=[^=])", "", word) for word in arguments}
-    secrets = sorted((value for value in values if len(value) >= _MIN_SECRET_LENGTH), key=len)
-
-    def redact(text: str) -> str:
-        for secret in reversed(secrets):
-            text = text.replace(secret, "<argument>")
-        return text[:_MAX_TEXT]
-
-    return redact
+def _redact_alert(alert: Alert) -> Alert:
+    """Remove the details, and describe the alert's type instead of a reason that may quote."""
+    reason = alert.reason
+    if redact(reason) != reason:
+        summary = _SUMMARIES.get((alert.alert, alert.variant), alert.alert)
+        name = name_error(reason)
+        reason = f"{summary} ({name})" if name else summary
+    return replace(alert, reason=reason, details="")

@@ -10,6 +10,8 @@ import json
 from dataclasses import dataclass
 from pathlib import Path
 
+from reknit._utils import msgpack_codec
+from reknit.checkpoint.carried_records import CarriedRecords, StoredIncidents
 from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.directory import list_manifests, write_manifest
 from reknit.checkpoint.lineage import Listed
@@ -139,6 +141,13 @@ def broker_addresses(root: Path | str, job: str) -> list[str]:
     """Return the `host:port` of each broker that the job's nodes have elected, in that order."""
     records = sorted(Path(root, job).glob("run-records/brokers/*.json"))
     return [json.loads(record.read_text())["address"] for record in records]
+
+
+def stored_incidents(root: Path, job: str) -> str:
+    """Return a job's latest stored incidents as a text, including their compressed timeline."""
+    records = CarriedRecords(str(root), job, "incidents")
+    stored = records.read(records.keys()[-1], StoredIncidents)
+    return repr((stored, msgpack_codec.inflate(stored.carried.timeline)))
 
 
 def carried_files(root: Path, job: str, kind: str) -> dict[int, bytes]:

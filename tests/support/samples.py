@@ -144,8 +144,12 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         missing_nodes={"n2": "no heartbeat"},
     ),
     events.ShardsRestored(
-        opened=events.LeaseLoopChanged("n1-0", 1, "n1", "r1", "items"), done=((0, 4),), results=4
+        run="r1",
+        opened=events.LeaseLoopChanged("n1-0", 1, "n1", "r1", "items"),
+        done=((0, 4),),
+        results=4,
     ),
+    events.LeasesRestored(term=2),
     events.NodesRequested(
         run="r1", nodes=3, reason="6 workers need 3 nodes", decided_by="monitor-h-1"
     ),

@@ -53,6 +53,8 @@ _MAX_LISTED_SHARDS = 5
 
 # The job, run and name of each lease that this process has finished.
 _finished_leases: set[tuple[str, str, str]] = set()
+# These also include the leases that have ended with `ShardsFailed`.
+_ended_leases: set[tuple[str, str, str]] = set()
 # The first digest of each imported file. A later edit does not change what this process runs.
 _code: dict[str, str] = {}
 
@@ -172,6 +174,7 @@ class LeaseClient:
             reason = f"{error}; {error.hint}"
             self._bus.post(self._job, WorkerRefused(grant.worker, grant.incarnation, reason))
             raise error
+        _ended_leases.add(self._key)
         if grant.failed_count:
             hint = (
                 "run the same command with the same --job to retry only the failed shards, with "
@@ -354,7 +357,7 @@ def read_results(context: WorkerContext, name: str, shards: int) -> tuple[dict[i
                 _RESULTS_TIMEOUT,
             )
             results, finished = results_of(log, name)
-            if finished >= shards or (context.job, context.run, name) not in _finished_leases:
+            if finished >= shards or (context.job, context.run, name) not in _ended_leases:
                 return results, finished
         deadline = min(deadline, time.monotonic() + _RESTORE_TIMEOUT)
         time.sleep(_POLL_SECONDS)

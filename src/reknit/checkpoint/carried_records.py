@@ -2,7 +2,7 @@
 
     <checkpoint_dir>/<job>/run-records/
         incidents/<term>-<number>.msgpack   the monitor's incidents and alerts
-        results/<term>-<number>.msgpack     completed shards of `reknit.lease`
+        results/<term>-<number>.msgpack     the progress of `reknit.lease`
 
 Each event log has its own terms, so a replaced host cannot overwrite the files of its successor.
 """
@@ -17,9 +17,10 @@ import msgspec
 from reknit._utils import msgpack_codec
 from reknit._utils.formats import FIRST_FORMAT, refuse_newer
 from reknit.events import IncidentsCarried
+from reknit.job.run.terms import RunRecord
 
 from .directory import RUN_RECORDS
-from .storage import StoragePath, children, storage_path, write_record
+from .storage import StoragePath, call_with_retries, children, storage_path, write_record
 
 T = TypeVar("T")
 Key = tuple[int, int]  # The term and the number of a file.
@@ -66,10 +67,20 @@ class CarriedRecords:
         data = msgpack_codec.encode(_File(msgpack_codec.encode(content)))
         write_record(self._path(key), data, overwrite=True)
 
-    def delete(self, key: Key) -> None:
-        """Delete a file if it exists."""
-        self._path(key).unlink(missing_ok=True)
+    def delete_before(self, term: int) -> None:
+        """Delete the files of earlier terms."""
+        for key in self.keys():
+            if key < (term, 0):
+                self._path(key).unlink(missing_ok=True)
 
     def _path(self, key: Key) -> StoragePath:
         term, number = key
         return self._directory / f"{term:08d}-{number}.msgpack"
+
+
+def has_lease_results(checkpoint_dir: str, job: str, last: RunRecord | None) -> bool:
+    """Return whether the directory holds progress of the leases of the job's last run."""
+    if not (last and last.first_lease_term):
+        return False
+    keys = call_with_retries(CarriedRecords(checkpoint_dir, job, "results").keys, checkpoint_dir)
+    return any(term >= last.first_lease_term for term, _ in keys)

@@ -80,6 +80,7 @@ from .ring import (
     Grant,
     JobInexact,
     LeaseGranted,
+    LeasesRestored,
     OrderDrawn,
     Range,
     ReductionSelected,

@@ -193,6 +193,8 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     term: int | None = None
     # Whether another node can take over the control plane.
     fails_over: bool = False
+    # The first term whose stored results of `reknit.lease` this run continues. 0 if it stores none.
+    first_lease_term: int = 0
     # Set if the run continues after the loss of its event log.
     continuation: Continuation | None = None
     # Restart mode: the rollbacks and skips with which the run starts. It is internal.

@@ -178,3 +178,7 @@ class NodeQuarantined(Event, frozen=True, tag="node.quarantined"):
     # Number of rejoins or failures that caused the quarantine.
     count: int = 0
     reason: str = ""
+    # The rejoins or quarantines that still count, which determine the duration of the next one.
+    unforgiven: int = 0
+    # For `failing`, the part of `reason` that describes the failures.
+    evidence: str = ""

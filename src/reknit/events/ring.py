@@ -314,14 +314,23 @@ class ShardsReported(Event, frozen=True, tag="work.reported"):
 
 
 class ShardsRestored(Event, frozen=True, tag="work.restored"):
-    """Lists shards that were completed in an earlier event log of the run.
+    """Repeats a part of a lease's progress from an earlier event log.
 
-    Their results precede it in a `results.given` event without a worker.
+    The results precede it in a `results.given` event without a worker.
     """
 
+    run: str  # The run that has made this progress.
     opened: LeaseLoopChanged  # The lease, with the code that has computed the results.
-    done: Spans
+    done: Spans = ()
+    failed: tuple[FailedShard, ...] = ()  # They have no tries left.
     results: int = 0  # Their number.
+    is_reset: bool = False  # Whether the lease discards its earlier progress.
+
+
+class LeasesRestored(Event, frozen=True, tag="lease.restored"):
+    """Follows the last `work.restored` event of a term, so that shards can be granted."""
+
+    term: int
 
 
 class ShardsRequeued(Event, frozen=True, tag="work.requeued"):

@@ -25,6 +25,7 @@ from reknit._utils.errors import (
 )
 from reknit._utils.version import VERSION
 from reknit.bus.bus import Bus, Received
+from reknit.checkpoint.carried_records import has_lease_results
 from reknit.checkpoint.commit import RunRecords
 from reknit.checkpoint.lineage import RunSelection, candidates, readable_manifests
 from reknit.checkpoint.local_cache import list_within
@@ -48,6 +49,7 @@ from reknit.events import (
 )
 from reknit.job.leases.progress import progress_of, summary_lines
 from reknit.job.leases.state import LEASE_AREAS, Leases
+from reknit.job.leases.stored import first_lease_term
 from reknit.job.run.history import format_flags, has_same_options
 from reknit.job.run.join_policy import (
     ExitDecision,
@@ -278,7 +280,7 @@ class Submission:
             job,
             last,
             automatic=automatic,
-            has_leases=may_resume_leases and bool((await self._read_leases()).leases),
+            has_leases=may_resume_leases and await self._has_leases(last),
         )
         if spec.resume_run:
             spec, inherited = await in_thread(inherit_retention, spec, job, last, launch.settings)
@@ -295,7 +297,14 @@ class Submission:
 
         with contextlib.suppress(OSError):  # The renewal of the lease retries, and reports it.
             await in_thread(call_with_retries, mark, spec.checkpoint_dir)
-        return replace(spec, term=term), notice
+        spec = replace(spec, term=term)
+        return replace(spec, first_lease_term=first_lease_term(spec, last)), notice
+
+    async def _has_leases(self, last: RunRecord | None) -> bool:
+        spec, job = self.launch.spec, self.launch.job
+        if spec.fails_over and await in_thread(has_lease_results, spec.checkpoint_dir, job, last):
+            return True
+        return bool((await self._read_leases()).leases)
 
     async def _read_leases(self) -> Leases:
         leases = Leases()

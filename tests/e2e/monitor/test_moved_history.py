@@ -9,10 +9,11 @@ from typing import Any
 
 import pytest
 
-from harness.checkpoints import carried_files, readable_checkpoints
+from harness.checkpoints import carried_files, readable_checkpoints, stored_incidents
 from harness.job import Job
 from harness.sandbox import WITH_TORCH, WITHOUT_TORCH, Sandbox
 from support.servers.collector import collector
+from support.servers.webhook_receiver import receiving
 
 PASSWORD = "hunter2-hunter2"
 TRAINING = """
@@ -25,7 +26,7 @@ def compute():
     Path("trains-" + os.environ["NODE"]).touch()
     if os.environ["NODE"] == "b" and os.path.exists("raise"):
         os.remove("raise")
-        raise ValueError(f"the server has rejected {sys.argv[2].partition('=')[2]}")
+        raise ValueError(f"{os.environ['TOKEN']} was rejected by {os.environ['TOKEN']}")
 
 model = torch.nn.Linear(8, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
@@ -45,19 +46,22 @@ else:
         torch.distributed.barrier()
 """
 LEASES = """
-import os, time
+import contextlib, os, sys, time
 from pathlib import Path
 import reknit
 
 def process(name, count):
-    work = reknit.lease(name, range(count))
-    for shard in work:
-        while name == "second" and shard[0] >= 10 and not os.path.exists("finish"):
-            Path("waits-" + os.environ["NODE"]).touch()
-            time.sleep(0.05)
-        with open("processed", "a") as file:
-            print(name, shard[0], file=file)
-        shard.result = shard[0] ** 2
+    work = reknit.lease(name, range(count), tries=1)
+    with contextlib.suppress(reknit.errors.ShardsFailed):
+        for shard in work:
+            while name == "second" and shard[0] >= 10 and not os.path.exists("finish"):
+                Path("waits-" + os.environ["NODE"]).touch()
+                time.sleep(0.05)
+            with open("processed", "a") as file:
+                print(name, shard[0], file=file)
+            shard.result = shard[0] ** 2
+            if (name, shard[0]) == ("first", 9):
+                shard.fail(sys.argv[1])
     return work
 
 first, second = process("first", 10), process("second", 20)
@@ -77,9 +81,9 @@ class SpotJob(Job):
     def home(self, node: str) -> Path:
         return self.sandbox.directory / f"home-{node}"
 
-    def add(self, node: str) -> None:
+    def add(self, node: str, *more_flags: str) -> None:
         address = f"127.0.0.{2 + len(self.launchers)}"
-        flags = ["--nnodes=1:2", "--nproc-per-node=1", "--checkpoint-dir=shared"]
+        flags = ["--nnodes=1:2", "--nproc-per-node=1", "--checkpoint-dir=shared", *more_flags]
         self.launch(
             *flags, "--local-addr", address, *self._command, node=node, variables={"NODE": node}
         )
@@ -104,14 +108,12 @@ def test_history_outlives_a_lost_host_and_a_handover(sandbox: Sandbox, mode: str
     traces = sandbox.cleanup.enter_context(collector())
     flags = ["--checkpoint-every-seconds=1", "--keep=2", "--max-restarts=5"]
     flags += ["--ring"] if mode == "ring" else []
-    job = SpotJob(
-        sandbox, *flags, sandbox.script("train.py", TRAINING), mode, f"--password={PASSWORD}"
-    )
-    notified = sandbox.directory / "notified"
-    notified.touch()
+    job = SpotJob(sandbox, *flags, sandbox.script("train.py", TRAINING), mode)
+    webhook = sandbox.cleanup.enter_context(receiving())
     job.variables |= WITH_TORCH | {
         "OTEL_EXPORTER_OTLP_ENDPOINT": traces.url,
-        "REKNIT_ALERT_COMMAND": f'echo "$1 $2" >> {notified}',
+        "REKNIT_ALERT_WEBHOOK": webhook.url,
+        "TOKEN": PASSWORD,
     }
 
     def checkpoints() -> set[Path]:
@@ -127,14 +129,18 @@ def test_history_outlives_a_lost_host_and_a_handover(sandbox: Sandbox, mode: str
     job.add("b")
     job.wait_for_file("trains-b")
     sandbox.open("raise")
-    job.wait_for(lambda: b"<argument>" in job.stored("incidents"), "the stored failure")
+    job.wait_for(lambda: b"ValueError" in job.stored("incidents"), "the stored failure")
     (sandbox.directory / "trains-b").unlink()
     job.wait_for_file("trains-b")
     wait_for_checkpoints()
-    assert PASSWORD.encode() not in job.stored("incidents")
+    assert PASSWORD not in stored_incidents(job.root, "j")
 
+    follower = job.start_command(
+        "laptop", "alerts", "--follow", "--job=j", "--checkpoint-dir=shared"
+    )
+    follower.until("worker-failed")
     job.kill_node("a")
-    job.wait_for(lambda: "which ran the control plane" in notified.read_text(), "a notification")
+    follower.until("node a, which ran the control plane, was lost")
     wait_for_checkpoints()
     job.add("c")
     job.wait_for_file("trains-c")
@@ -162,6 +168,9 @@ def test_history_outlives_a_lost_host_and_a_handover(sandbox: Sandbox, mode: str
     assert job.start_command("c", "stop", "--job=j").wait() == 0
     job.launchers["c"].wait()
     assert "% of " in job.launchers["c"].shown.partition("goodput: ")[2]
+    posted = [body for body in webhook.bodies if body["alert"] == "node-lost"]
+    assert [(body["subject"], body["state"]) for body in posted] == losses
+    assert PASSWORD not in stored_incidents(job.root, "j")
     stored = job.read("laptop", "report", "--checkpoint-dir=shared")
     assert stored["state"] == "stopped"
     assert set(kinds) <= {(each["kind"], each["node"]) for each in stored["incidents"]}
@@ -169,12 +178,29 @@ def test_history_outlives_a_lost_host_and_a_handover(sandbox: Sandbox, mode: str
     assert not job.stored("incidents")
 
 
-def test_lease_results_outlive_all_original_nodes(sandbox: Sandbox) -> None:
-    job = SpotJob(sandbox, "--ring", sandbox.script("work.py", LEASES))
+def start_leases(sandbox: Sandbox) -> SpotJob:
+    """Return a job whose node `a` has stored its first lease, and waits in the second."""
+    job = SpotJob(sandbox, "--ring", sandbox.script("work.py", LEASES), PASSWORD)
     job.variables |= WITHOUT_TORCH
     job.add("a")
     job.wait_for_file("waits-a")
     job.wait_for(lambda: b"second" in job.stored("results"), "the stored results")
+    return job
+
+
+def finish_leases(job: SpotJob, node: str) -> list[str]:
+    """Check the results, and return the processed shards of the first lease."""
+    job.sandbox.open("finish")
+    assert job.launchers[node].wait() == 0, job.describe()
+    squares = [number**2 for number in range(20)]
+    assert f"results {[*squares[:9], None, *squares]}" in job.launchers[node].shown
+    assert PASSWORD.encode() not in job.stored("results")
+    lines = (job.sandbox.directory / "processed").read_text().splitlines()
+    return [line for line in lines if line.startswith("first")]
+
+
+def test_lease_results_outlive_all_original_nodes(sandbox: Sandbox) -> None:
+    job = start_leases(sandbox)
     for old, new in ("ab", "bc"):
         job.add(new)
         job.wait_for_file(f"waits-{new}")
@@ -183,8 +209,25 @@ def test_lease_results_outlive_all_original_nodes(sandbox: Sandbox) -> None:
         job.wait_for(
             lambda node=new: len(job.read(node, "shards", "ls")) == 2, "the restored leases"
         )
-    sandbox.open("finish")
-    assert job.launchers["c"].wait() == 0, job.describe()
-    squares = [number**2 for number in (*range(10), *range(20))]
-    assert f"results {squares}" in job.launchers["c"].shown
-    assert (sandbox.directory / "processed").read_text().count("first") == 10
+    assert len(finish_leases(job, "c")) == 10
+
+
+def test_new_machines_resume_the_leases_of_lost_ones(sandbox: Sandbox) -> None:
+    job = start_leases(sandbox)
+    job.kill_node("a")
+    sandbox.script("work.py", LEASES + "# An edit.\n")
+    job.add("b")
+    assert job.launchers["b"].wait() != 0
+    assert "would mix the results of different code" in job.launchers["b"].shown
+
+    job.add("c", "--resume=latest")
+    job.wait_for_file("waits-c")
+    job.wait_for(
+        lambda: b"an error" in carried_files(job.root, "j", "results").get(3, b""), "the retry"
+    )
+    job.kill_node("c")
+    job.add("d")
+    assert finish_leases(job, "d")[10:] == ["first 9", "first 9"]  # Each run retries that shard.
+
+    job.add("e", "--resume=never")
+    assert len(finish_leases(job, "e")) == 22

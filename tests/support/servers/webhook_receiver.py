@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
+import threading
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 
@@ -37,3 +41,34 @@ class WebhookReceiver:
         )
         await writer.drain()
         writer.close()
+
+
+class Webhook(ThreadingHTTPServer):
+    """An HTTP server that collects the JSON bodies that are posted to it."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            self.server.bodies.append(
+                json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            )
+            self.send_response(204)
+            self.end_headers()
+
+        def log_message(self, *_: object) -> None:
+            pass
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), self.Handler)
+        self.url = f"http://127.0.0.1:{self.server_port}/alerts"
+        self.bodies: list[dict[str, Any]] = []
+
+
+@contextlib.contextmanager
+def receiving() -> Iterator[Webhook]:
+    """Run a `Webhook` on a thread, for a synchronous test."""
+    with Webhook() as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        try:
+            yield server
+        finally:
+            server.shutdown()

@@ -9,6 +9,9 @@ receives shard 3 with token 8. If A later reports shard 3 as completed, the repo
 reports before the grant to B, A keeps the shard. Assignments have no timeout, because agents report
 the failures of their workers.
 
+If the control plane can move, the checkpoint directory holds a copy of the progress. A log that
+lacks it defers the workers' events until it is restored, so that their code is checked against it.
+
 Readers compare a state with its predecessor, so `apply_event` changes only copies.
 """
 
@@ -29,6 +32,7 @@ from reknit.events import (
     JobSubmitted,
     LeaseGranted,
     LeaseLoopChanged,
+    LeasesRestored,
     ProcessStateChanged,
     ShardsReported,
     ShardsRequeued,
@@ -173,20 +177,17 @@ class LeaseState:
             self.prefetching_workers.discard(holder)
 
     def restore(self, event: ShardsRestored) -> None:
-        """Complete the shards of an earlier event log, unless the lease now has other code."""
-        code, shards = event.opened.code, event.done
-        is_same = all(self.code.get(name, digest) == digest for name, digest in code.items())
-        if not is_same or _describe_mismatch(self.opened, event.opened):
-            return
-        self.code |= code
-        self._unassign(shards, lambda _held: True)
-        self.new_shards = subtract(self.new_shards, shards)
-        self.returned_shards = subtract(self.returned_shards, shards)
-        self.shards_to_retry = subtract(self.shards_to_retry, shards)
-        self.failed_shards = subtract(self.failed_shards, shards)
-        self.completed_shards = union(self.completed_shards, shards)
-        self._forget_failures(shards)
-        self.has_succeeded = True
+        """Apply the progress of an earlier event log. No worker holds a shard yet."""
+        self.opened, self.code = event.opened, dict(event.opened.code)
+        self.failures |= {shard.number: (shard.reason,) for shard in event.failed}
+        failed = union(self.failed_shards, from_numbers(shard.number for shard in event.failed))
+        self.completed_shards = union(self.completed_shards, event.done)
+        self.failed_shards = subtract(failed, self.completed_shards)
+        self._forget_failures(self.completed_shards)
+        finished = union(self.completed_shards, self.failed_shards)
+        self.new_shards = subtract(self.new_shards, finished)
+        self.returned_shards = subtract(self.returned_shards, finished)
+        self.has_succeeded |= bool(event.done)
 
     def count_failure(self, number: int, reason: str) -> None:
         """Use up a try of a shard. If another worker already holds it, that worker keeps it."""
@@ -267,6 +268,14 @@ class Leases:
     # only a later event shows whether it has failed, or whether the worker was preempted.
     interrupted_shards: dict[str, tuple[str, int]] = field(default_factory=dict)
 
+    # These three are from the run's submission.
+    term: int = 0
+    first_term: int = 0
+    accepts_other_code: bool = False
+    is_restoring: bool = False  # Whether `LeasesRestored` is still missing.
+    restored_run: str = ""  # The run of the latest `ShardsRestored`.
+    deferred: list[Event] = field(default_factory=list)  # From the first worker's loop onward.
+
     @property
     def current_leases(self) -> dict[str, LeaseState]:
         """The leases that workers have opened in the latest run."""
@@ -280,6 +289,8 @@ class Leases:
                 self._start_run(event)
             case JobFinished() if lifecycle.is_run_end(event, self.run, over=is_over):
                 self.outcome = event.outcome
+            case _ if self.is_restoring and not isinstance(event, LeaseGranted):
+                self._apply_while_restoring(event)
             # After the loss of the event log, no run is known, so the event's run is adopted.
             case LeaseLoopChanged(has_ended=False) if self.run in ("", event.run):
                 self._open(event)
@@ -295,13 +306,34 @@ class Leases:
                     self._edit(event.lease).report(event)
                     if event.left:
                         self._release(event.worker, event.incarnation, [event.lease])
-            case ShardsRestored(opened=opened) if opened.run == self.run:
-                self.leases.setdefault(opened.lease, _new_lease(opened))
-                self._edit(opened.lease).restore(event)
             case ShardsRequeued() if event.lease in self.leases:
                 self._edit(event.lease).retry_failed(event.shards)
             case _:
                 self._apply_liveness(event)
+
+    def _apply_while_restoring(self, event: Event) -> None:
+        match event:
+            case ShardsRestored(opened=opened):
+                self._enter_restored_run(event.run)
+                known = self.leases.setdefault(opened.lease, _new_lease(opened))
+                is_other = _describe_mismatch(known.opened, opened)
+                if event.is_reset or is_other:
+                    self.leases[opened.lease] = _new_lease(opened)
+                # Readers notice a reset by an empty lease, even if its file was damaged.
+                if event.is_reset or not is_other:
+                    self._edit(opened.lease).restore(event)
+            case LeasesRestored(term=self.term):
+                self._enter_restored_run(self.run)
+                deferred, self.deferred, self.is_restoring = self.deferred, [], False
+                for each in deferred:
+                    self.apply(each)
+            case _ if self.deferred or isinstance(event, LeaseLoopChanged):
+                self.deferred.append(event)
+
+    def _enter_restored_run(self, run: str) -> None:
+        if run != self.restored_run:
+            self.restored_run = run
+            self._resume()
 
     def _apply_liveness(self, event: Event) -> None:
         match event:
@@ -332,16 +364,29 @@ class Leases:
         return is_alive and run == self.run and lease in self.leases
 
     def _start_run(self, event: JobSubmitted) -> None:
-        """A resumed run keeps the completed shards, and retries the failed ones."""
-        resumes = event.resume or event.explicit_resume
-        if event.fresh or (self.outcome == "completed" and not resumes):
+        term, first_term = event.term or 0, event.first_lease_term
+        if first_term and (self.first_term or first_term < term):
+            # A machine may return with a log that has missed the terms of other machines.
+            is_current = (self.first_term, self.term) == (first_term, term - 1)
+            keeps_leases = is_current and not (event.continuation or self.is_restoring)
+        else:
+            keeps_leases = continues_leases(event, has_completed=self.outcome == "completed")
+        if not keeps_leases:
             self.leases = {}
+        self.is_restoring = not keeps_leases and 0 < first_term < term
+        self.deferred = []
+        self.term, self.first_term = term, first_term
+        self.accepts_other_code = event.explicit_resume
         self.run = event.run
         self.command = repr((lifecycle.script_name(event), event.args))
         self.outcome = ""
         self.nodes = {}
         self.dead_incarnations = {}
         self.interrupted_shards = {}
+        self._resume()
+
+    def _resume(self) -> None:
+        """A resumed run keeps the completed shards, and retries the failed ones."""
         for lease in map(self._edit, self.leases):
             # If an earlier run completed 95 shards and failed on 5 corrupt ones, even a correct
             # script can only fail now, so the new run inherits the success.
@@ -349,7 +394,7 @@ class Leases:
             lease.release(lambda *_: True)
             lease.retry_failed()
             lease.failures = {}
-            if event.explicit_resume:
+            if self.accepts_other_code:
                 lease.code = {}
 
     def _open(self, event: LeaseLoopChanged) -> None:
@@ -397,12 +442,17 @@ class Leases:
 
 def apply_event(state: Leases, event: Event) -> Leases:
     """Return a job's leases after one event, or the same object if the job does not use any."""
-    if state.leases or isinstance(
-        event, (JobSubmitted, JobFinished, LeaseLoopChanged, LeaseGranted, ShardsRestored)
-    ):
+    starts_use = isinstance(event, JobSubmitted | JobFinished | LeaseLoopChanged | LeaseGranted)
+    if state.leases or state.is_restoring or starts_use:
         state = _copy(state)
         state.apply(event)
     return state
+
+
+def continues_leases(spec: JobSubmitted, *, has_completed: bool) -> bool:
+    """Return whether a run keeps the leases of the previous one, which may have completed."""
+    resumes = spec.resume or spec.explicit_resume
+    return not spec.fresh and (resumes or not has_completed)
 
 
 def _new_lease(opened: LeaseLoopChanged) -> LeaseState:

@@ -220,7 +220,7 @@ class Timeline:
         return EarlierTimeline(
             self.first_run,
             self.runs,
-            self.startup,
+            replace(self.startup),
             [replace(incident) for incident in self.incidents],
             self.archive,
             self.ended or self.last_event_at,

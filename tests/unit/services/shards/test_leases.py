@@ -7,7 +7,6 @@ from __future__ import annotations
 import dataclasses
 import os
 import random
-from types import SimpleNamespace
 
 import pytest
 
@@ -26,7 +25,6 @@ from reknit.events import (
     ShardResult,
     ShardsReported,
     ShardsRequeued,
-    ShardsRestored,
     Taken,
     WorkerDying,
     WorkerExited,
@@ -501,23 +499,3 @@ def _random_action(
                 WorkerStarted(worker=name, incarnation=incarnation + 1, node=f"n{name}", pid=1)
             )
             log.publish(opens(name, incarnation + 1, shards=total, tries=1000))
-
-
-def test_restored_shard_keeps_its_result_although_a_worker_has_taken_it_again() -> None:
-    log = two_busy_workers()
-    log.publish(
-        ResultsPublished("r1", "l", "", 0, (ShardResult(0, 9, b"old"), ShardResult(8, 9, b"old"))),
-        ShardsRestored(opens("lost"), ranges.from_numbers([0, 8]), results=2),
-        ResultsPublished("r1", "l", "a", 1, (ShardResult(0, 1, b"new"), ShardResult(1, 1, b"new"))),
-        report("a", done=done(1, 0, 1), results=2),
-    )
-    assert_partitioned(lease(log))
-    logged = [SimpleNamespace(event=event) for event, _ in log.log]
-    assert results_of(logged, "l") == ({0: b"old", 1: b"new", 8: b"old"}, 3)
-
-
-@pytest.mark.parametrize("other", [{"code": {"t.py": "2"}}, {"shards": 11}, {"run": "r0"}])
-def test_shards_of_other_code_or_items_are_not_restored(other: dict[str, object]) -> None:
-    log = two_busy_workers(code={"t.py": "1"})
-    log.publish(ShardsRestored(opens("lost", **other), ranges.from_numbers([8])))
-    assert not lease(log).completed_shards
