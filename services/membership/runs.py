@@ -46,7 +46,7 @@ from reknit.events import (
     RunRequested,
     WorldChanged,
 )
-from reknit.job.run.lifecycle import generation_of
+from reknit.job.run.lifecycle import REPLACED, generation_of
 from reknit.job.run.sizes import is_usable
 
 from .attempts import Attempt
@@ -105,7 +105,7 @@ def propose(state: MembershipState) -> JobFinished | list[Publication]:
     if undecided := [memory for run, memory in runs.remembered.items() if run not in runs.decided]:
         return _continue_or_refuse(state, max(undecided, key=_recency))
     if runs.requested_run and state.local.broker_time - runs.requested_at < REQUEST_LIFETIME:
-        return _submit(state, runs.requested_run, "replaced by a new run")
+        return _submit(state, runs.requested_run, REPLACED)
     if log_state.open and (memory := runs.remembered.get(log_state.run)):
         return _restate(state, memory)
     return []

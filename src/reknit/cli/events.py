@@ -22,6 +22,7 @@ from reknit.config.value_types import Duration, InvalidValueError, convert
 from reknit.deploy.job_reader import JobReader, open_job, warn_of_missing_services
 from reknit.deploy.service_health import ServiceWatcher
 from reknit.events import AREAS, Alert, Event, IncidentsCarried, JobFinished, JobSubmitted, kind_of
+from reknit.job.run.lifecycle import REPLACED
 from reknit.job.status.model import Status
 
 from .app import (
@@ -190,9 +191,10 @@ async def _follow(reader: JobReader, show: Show, areas: Sequence[str] | None) ->
         area, _, _ = kind_of(received.event).partition(".")
         if areas is None or area in areas:
             show(received)
-        if isinstance(received.event, JobFinished):
+        event = received.event
+        if isinstance(event, JobFinished) and not (event.withdrawn or event.reason == REPLACED):
             finished.set()
-        elif is_replaying and isinstance(received.event, JobSubmitted):
+        elif is_replaying and isinstance(event, JobSubmitted):
             # The backlog contained the end of an earlier run.
             finished.clear()
 

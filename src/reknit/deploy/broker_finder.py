@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import math
 import time
 from collections.abc import AsyncIterator
 from functools import partial
@@ -46,6 +47,7 @@ from .rendezvous import endpoint_at
 _POLL_INTERVAL = 0.5
 _STORAGE_TIMEOUT = 15.0
 _TAKEOVER_TIMEOUT = 60.0
+_OUTAGE_NOTICE_DELAY = 30.0  # A takeover needs less time.
 _SUBMISSION_TIMEOUT = 15.0  # Seconds for a new broker to receive the run from the nodes.
 _LOGIN_HINT = "set REKNIT_SECRET or --secret-file to the secret of the job's nodes"
 
@@ -56,8 +58,8 @@ class JobNotRunning(ControlPlaneUnreachable):
     def __init__(self, job: str, checkpoint_dir: str, state: str) -> None:
         super().__init__(
             f"job {job!r} {state}",
-            hint=f"list its checkpoints with `reknit checkpoints ls --job {job} --checkpoint-dir "
-            f"{checkpoint_dir}`; if it has not completed, its `reknit run` command resumes it",
+            hint=f"`reknit report --job {job} --checkpoint-dir {checkpoint_dir}` shows its "
+            "outcome; if it has not completed, its `reknit run` command resumes it",
         )
         self.job = job
         self.checkpoint_dir = checkpoint_dir
@@ -181,7 +183,14 @@ class BrokerFinder:
         bus.add_connection_lost_callback(disconnected.set)
         while await disconnected.wait():
             disconnected.clear()
+            warn_at = time.monotonic() + _OUTAGE_NOTICE_DELAY
             while not bus.connected:
+                if time.monotonic() > warn_at:
+                    warn_at = math.inf
+                    output.warn(
+                        f"no node of job {self._directory.name} has replied for "
+                        f"{_OUTAGE_NOTICE_DELAY:g} s, so no alert can arrive; waiting for a node"
+                    )
                 with contextlib.suppress(ReknitError, OSError):  # The storage may return.
                     reading = await self._read()
                     if reading and (record := await reading.serving()):

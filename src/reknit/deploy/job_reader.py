@@ -111,6 +111,9 @@ async def open_job(settings: Settings, *, strict: bool = False) -> AsyncIterator
     home = Home.at(settings.control.home)
     control = settings.control
     name = settings.job.job
+    names_directory = settings.is_from_flag("checkpoint_dir")
+    if names_directory and not name and not home.jobs():
+        raise UsageError("--checkpoint-dir needs the name of the job", hint="add --job NAME")
     if not (control.nats or name or _is_remote_job(home, name)):
         name = local_job_directory(home, name, strict=strict).name
     if name and not control.nats:
@@ -119,6 +122,11 @@ async def open_job(settings: Settings, *, strict: bool = False) -> AsyncIterator
             async with finder.connected(found) as bus:
                 yield JobReader(bus, name, home.job(name), True, bus.endpoint, finder.ended)
             return
+        if names_directory and not (home.job(name).path.is_dir() or home.up.is_broker_locked):
+            raise UsageError(
+                f"no job {name!r} has met through {settings.checkpoint.checkpoint_dir}",
+                hint="pass the same --job and --checkpoint-dir as to its `reknit run` commands",
+            )
 
     if not control.nats and not _is_remote_job(home, name):
         directory = local_job_directory(home, name, strict=strict)

@@ -20,6 +20,7 @@ from reknit.job.status.text import describe_missing_service
 
 SERVICES = ("membership", "shards", "checkpoint", "monitor")
 ACTIVE_RUN = "_run"  # The request to which a job's launchers reply with the ID of the active run.
+SCRIPT_REQUEST = b"script"  # A ping to which a launcher replies with the digest of its script.
 LEAVING_REQUEST = b"leaving"  # A ping to which a launcher replies with itself if it is leaving.
 
 PING_TIMEOUT = 0.8

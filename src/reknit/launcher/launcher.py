@@ -34,6 +34,7 @@ from reknit._utils.errors import (
     UsageError,
 )
 from reknit.bus.bus import Bus
+from reknit.checkpoint.storage import in_thread
 from reknit.config.child_process_env import ROLE_OF_KEY, usable_cores
 from reknit.config.home import NodeRun, ProcessId
 from reknit.config.hosts import HostSource
@@ -52,6 +53,7 @@ from reknit.deploy.service_health import (
     ACTIVE_RUN,
     CHECK_SECONDS,
     LEAVING_REQUEST,
+    SCRIPT_REQUEST,
     ping,
     run_service,
 )
@@ -605,6 +607,8 @@ class Launcher:
     async def _reply_to_ping(self, request: bytes) -> bytes:
         """Reply with the run's ID, or with no data if this node will not continue the run."""
         run = self.run
+        if request == SCRIPT_REQUEST:
+            return (await in_thread(self._launch.script.digest)).encode()
         if request == LEAVING_REQUEST and self._is_leaving:
             return request
         if request == SUCCESSION_REQUEST and not (self._failover and self._failover.can_take_over):

@@ -23,6 +23,7 @@ from pathlib import Path
 from subprocess import DEVNULL, PIPE
 
 import msgspec
+import xxhash
 
 from reknit._utils import memfd, output
 from reknit._utils.errors import UsageError
@@ -59,6 +60,14 @@ class Script:
     def target(self) -> str:
         """The module name or absolute path."""
         return self.module or str(self.path)
+
+    def digest(self) -> str:
+        """Return a hash of the file as it is now, or an empty string if it cannot be read."""
+        try:
+            # Line endings can differ between the checkouts of the nodes.
+            return xxhash.xxh3_64_hexdigest(b"\n".join(self.path.read_bytes().splitlines()))
+        except OSError:
+            return ""
 
 
 def find(script: str, args: tuple[str, ...], *, module: bool, no_python: bool = False) -> Script:

@@ -13,7 +13,6 @@ import socket
 import time
 from pathlib import Path
 
-import xxhash
 from msgspec.structs import replace
 
 from reknit._utils import memfd, output
@@ -119,10 +118,8 @@ def build_launch_spec(
         spec = replace(spec, repetition=repetition)
     spec = replace(spec, fails_over=bool(rendezvous and rendezvous.checkpoint_dir))
     has_endpoint = bool(rendezvous and rendezvous.rendezvous)
-    if rendezvous and not has_endpoint and script.path.is_file():
-        # Line endings can differ between the checkouts of the nodes.
-        content = b"\n".join(script.path.read_bytes().splitlines())
-        spec = replace(spec, script_digest=xxhash.xxh3_64_hexdigest(content))
+    if rendezvous and not has_endpoint:
+        spec = replace(spec, script_digest=script.digest())
     if not has_endpoint and not has_slurm_claim:
         identity = scheduler_run_id(identity, os.environ, at_terminal=is_at_terminal())
     return LaunchSpec(

@@ -33,6 +33,7 @@ from reknit.checkpoint.storage import call_with_retries, call_within, in_thread
 from reknit.deploy.control_plane import Notify
 from reknit.deploy.service_health import (
     ACTIVE_RUN,
+    SCRIPT_REQUEST,
     check_service_versions,
     count_leaving_nodes,
     responding_nodes,
@@ -328,6 +329,8 @@ class Submission:
                 notify(self._starting_point_notice, warning=True)
             return ""
 
+        if spec.script_digest and launch.spec.script_digest and not decision.interrupted:
+            await self._check_script()
         if launch.secured:
             check_torch_connections(launch.settings.node, spec)
         fault = await in_thread(joining_checkpoint_fault, spec, job)
@@ -352,6 +355,22 @@ class Submission:
                 warning=True,
             )
         return fault
+
+    async def _check_script(self) -> None:
+        """Raise `UsageError` if this node's script differs from the file on a running node.
+
+        The submission's digest would refuse this node after an edit on a shared file system.
+        """
+        launch, job = self.launch, self.launch.job
+        digest = b""
+        with contextlib.suppress(ControlPlaneUnreachable):
+            digest = await self.bus.request(run_service(job), ACTIVE_RUN, SCRIPT_REQUEST)
+        if digest and digest.decode() != await in_thread(launch.script.digest):
+            raise UsageError(
+                f"{launch.script.typed} differs between this node and the running job {job!r}",
+                hint=f"copy the same file to all nodes; or run `reknit stop --job {job}`, and "
+                "start the nodes again with the new script",
+            )
 
     async def _holds_state(self, spec: JobSubmitted) -> bool:
         """Return whether the run's script has already given its state to reknit."""

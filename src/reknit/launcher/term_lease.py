@@ -113,10 +113,13 @@ async def wait_for_next_term(
             assert watch.renewed_lease
             if is_optional:
                 return None
+            hint = "choose another name with --job, or stop that run first"
+            if spec.max_nodes > 1:
+                hint = f"to join it, every node needs REKNIT_SECRET and the same flags; or {hint}"
             raise UsageError(
                 f"job {job!r} is already running on {watch.renewed_lease.node}, with checkpoints "
                 f"in {root}",
-                hint="choose another name with --job, or stop that run first",
+                hint=hint,
             )
         if waited >= _NOTICE_DELAY and not has_notified:
             has_notified = True

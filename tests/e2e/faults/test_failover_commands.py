@@ -56,6 +56,35 @@ def test_suspended_host_rejoins_and_later_takes_over_again(sandbox: Sandbox, mod
     job.complete("a")
 
 
+def test_node_needs_the_script_that_the_running_nodes_have_now(sandbox: Sandbox) -> None:
+    job = FailoverJob(sandbox, "restart")
+    job.start_with_host("a")
+    (sandbox.directory / "copy").mkdir()
+    edited = f"{SCRIPT}\n# An edit.\n"
+    sandbox.script("copy/train.py", edited)
+    job.script = "copy/train.py"
+    assert job.wait_for_exit(job.start("b")) == 2, job.describe()
+    assert "differs between this node and the running job" in job.launchers["b"].shown
+
+    sandbox.script("train.py", edited)
+    job.start("b")
+    job.wait_until_training(*"ab")
+
+
+def test_follower_outlasts_the_loss_of_all_nodes(sandbox: Sandbox) -> None:
+    job = FailoverJob(sandbox, "restart")
+    job.start_with_host("a")
+    flags = "--job", job.name, "--checkpoint-dir", job.checkpoint_dir
+    follower = job.start_command("laptop", "events", "--follow", *flags)
+    follower.until("world.changed")
+    job.kill_node("a")
+    job.start("a")
+    job.wait_until_training("a")
+    job.complete("a")
+    assert follower.wait() == 0, follower.shown
+    assert "outcome=completed" in follower.shown
+
+
 def test_returning_nodes_do_not_undo_a_stop(sandbox: Sandbox) -> None:
     """The former host and a follower are suspended while the job is stopped."""
     job = FailoverJob(sandbox, "ring")

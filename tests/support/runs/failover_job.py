@@ -99,6 +99,7 @@ class FailoverJob(Job):
         self.flags = ["--nnodes=1:4", *(["--ring"] if mode == "ring" else [])]
         self.checkpoint_dir = str(sandbox.directory / "checkpoints")
         self.shares_home = False
+        self.script = "train.py"
         self.variables = {"REKNIT_SECRET": "5f1c9be07a3d48c2b6e09d7f41a8c3e5"}
         if mode == "ring":
             self.variables[PRELOAD_VARIABLE] = ",".join(["torch", *RING_MODULES])
@@ -132,7 +133,7 @@ class FailoverJob(Job):
             f"--checkpoint-dir={self.checkpoint_dir}",
             *self.flags,
             *flags,
-            "train.py",
+            self.script,
             self.mode,
             str(self.step_count),
             node=node,

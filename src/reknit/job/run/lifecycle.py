@@ -39,6 +39,7 @@ from reknit.events import (
 from . import history, retries, sizes
 
 RETENTION_SECONDS = 14 * 24 * 3600.0  # For which the broker keeps a finished job.
+REPLACED = "replaced by a new run"  # The reason for the end of an interrupted run.
 _MAX_EXCLUSIONS = 200  # The nodes of a spot fleet keep arriving under new names.
 _HASH_ITERATIONS = 100_000  # Makes guessing a password among the arguments expensive.
 
