@@ -21,7 +21,7 @@ _NO_STEPS = "none"
 class CheckpointRequested(Event, frozen=True, tag="checkpoint.requested"):
     """A user requested a checkpoint. The workers agree among themselves on the step to save."""
 
-    at_step: int  # Minimum number of committed steps that the checkpoint must contain.
+    at_step: int = 0  # Minimum number of committed steps that the checkpoint must contain.
     reason: str = ""
 
 

@@ -55,6 +55,8 @@ def test_job_outlives_all_of_its_original_nodes(
     sandbox: Sandbox, network: Hosts, mode, storage, faults
 ) -> None:
     job = FailoverJob(sandbox, mode, network)
+    if mode == "restart":
+        job.flags.append("--snapshot-every=1")
     if storage == "s3":
         job.use_object_store()
     for node in "abc":
@@ -69,6 +71,8 @@ def test_job_outlives_all_of_its_original_nodes(
             survivors.add("d")
             job.start("d")
             job.wait_until_training("d")
+        # A snapshot of the current ranks must have reached a second node.
+        job.wait_until_training(*survivors, steps=3)
         fault(job, host)
         host = job.wait_for_takeover(*survivors)
 
