@@ -178,7 +178,7 @@ add("value", value_bytes.from_bytes, *(value_bytes.to_bytes(value, "") for value
 authority.create(DIRECTORY)
 KEY = key_file.key_path(DIRECTORY)
 TLS = mutual_tls.MutualTls(str(KEY), "j")
-((AUTHORITY, OWN_CREDENTIALS),) = TLS._credentials().items()
+((AUTHORITY, OWN_CREDENTIALS),) = TLS.credentials().items()
 OFFER = mutual_tls._Session(OWN_CREDENTIALS, server=False).step(b"")
 IDENTITY = listener.Identity("j", "b", "s")
 HELLO = peer_connection.Hello("j", "ring", 1, "a", 1, "b")

@@ -19,6 +19,8 @@ def test_follow_ends_if_other_events_come_after_the_end_of_the_run() -> None:
         for received in backlog:
             on_event(received)
 
-    reader: Any = SimpleNamespace(job="j", bus=SimpleNamespace(follow=replay))
+    reader: Any = SimpleNamespace(
+        job="j", bus=SimpleNamespace(follow=replay), wait_for=lambda arrival: arrival
+    )
     with pytest.raises(StopIteration):  # The coroutine returns without waiting.
         _follow(reader, lambda _received: None, None).send(None)

@@ -237,7 +237,7 @@ def test_host_advertises_external_address_when_its_name_resolves_to_loopback(
         Rendezvous("node0", 5),
         job_id="",
         choose_name=lambda: ("j", False),
-        secret="s",
+        secret="5f1c9be07a3d48c2b6e09d7f41a8c3e5",
         home=Home(tmp_path),
         local_address="",
     )
