@@ -118,10 +118,12 @@ def test_guards_hold_on_the_first_main_process_and_on_no_replacement(
     (main,) = [row for row in training.events("guards")[:3] if row["held"]]
     assert len(main["held"]) == main["count"]
     began_as_main = [row for row in training.events("on_train_begin") if row["is_main"]]
-    *killed, successor, last = pids(began_as_main)
-    assert killed == pids(training.events("fault"))
+    # The replacement has the role in between if it has joined before the last step.
+    first, successor, *_, last = pids(began_as_main)
+    assert [first, successor] == pids(training.events("fault"))
     # The script has read its guards, so a new main process runs the code after `train()`.
-    assert [last] == pids(training.events("saved")) != [successor]
+    assert [last] == pids(training.events("saved"))
+    assert pids([row for row in training.events("guards") if row["held"]]) == [first, last]
     assert began_as_main[0]["pid"] == main["pid"]
 
 
