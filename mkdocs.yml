@@ -68,7 +68,6 @@ nav:
       - Operations:
           - how-to/checkpoints.md
           - how-to/monitor-a-job.md
-          - how-to/alerts.md
       - Clusters:
           - how-to/spot-instances.md
           - how-to/multi-node.md

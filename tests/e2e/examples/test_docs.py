@@ -20,7 +20,7 @@ from harness.waiting import TIMEOUT, until
 from support.documentation import CodeBlock, code_blocks, program
 
 QUICKSTART = program("docs/quickstart.md", "train.py")
-SUBSCRIBER = program("docs/how-to/alerts.md", "watch_alerts.py")
+SUBSCRIBER = program("docs/how-to/monitor-a-job.md", "watch_alerts.py")
 # The secured job below runs the two programs above. A program that appears on several pages runs
 # only once. The tutorial has its own test.
 OTHER_PROGRAMS = {

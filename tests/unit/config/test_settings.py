@@ -208,7 +208,6 @@ def test_unknown_variables_are_detected() -> None:
     assert unknown_env(env) == [("REKNIT_SLOT", "REKNIT_SLOTS")]
 
 
-def test_variables_in_the_monitoring_guides_are_known_settings() -> None:
-    guides = Path(__file__).parents[3] / "docs/how-to"
-    text = (guides / "alerts.md").read_text() + (guides / "monitor-a-job.md").read_text()
+def test_variables_in_the_monitoring_guide_are_known_settings() -> None:
+    text = (Path(__file__).parents[3] / "docs/how-to/monitor-a-job.md").read_text()
     assert unknown_env(dict.fromkeys(re.findall(r"REKNIT_[A-Z_]+[A-Z]\b", text), "")) == []
