@@ -199,7 +199,7 @@ screenshot: setup  ## Regenerate the screenshot of the dashboard
 	REKNIT_SCREENSHOTS=build/screenshots $(BIN)/pytest -m '' tests/e2e/monitor/test_dashboard_report.py
 	cp build/screenshots/report.png docs/images/report.png
 
-trace-screenshot: setup  ## Regenerate the tutorial's screenshot of a trace, with a real job and a real Jaeger
+trace-screenshot: setup  ## Regenerate the quickstart's screenshot of a trace, with a real job and a real Jaeger
 	@command -v jaeger-all-in-one >/dev/null || { echo "This needs Jaeger 1's jaeger-all-in-one on the PATH." \
 		"To install it, run: conda install -c conda-forge jaeger-all-in-one" >&2; exit 1; }
 	mkdir -p build/screenshots && rm -f build/screenshots/trace.png

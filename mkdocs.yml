@@ -40,7 +40,6 @@ nav:
   - Get started:
       - Overview: index.md
       - quickstart.md
-      - tutorial.md
       - what-happens-when.md
       - troubleshooting.md
       - comparison.md

@@ -96,7 +96,7 @@ def reknit_commands() -> list[list[str]]:
 def test_quickstart_gives_the_weights_of_torchrun_after_a_kill_and_a_stop(
     installed: Sandbox,
 ) -> None:
-    doctor, run_state, status, report, dashboard, resume, export = reknit_commands()
+    doctor, run_state, status, report, dashboard, resume, export, *_ = reknit_commands()
     installed.script("train.py", program(PAGE, "train.py").code)
     print(call(installed, *doctor).shown)
 

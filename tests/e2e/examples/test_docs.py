@@ -22,11 +22,11 @@ from support.documentation import CodeBlock, code_blocks, program
 QUICKSTART = program("docs/quickstart.md", "train.py")
 SUBSCRIBER = program("docs/how-to/monitor-a-job.md", "watch_alerts.py")
 # The secured job below runs the two programs above. A program that appears on several pages runs
-# only once. The tutorial has its own test.
+# only once. test_tutorial.py runs the quickstart's subscriber.
 OTHER_PROGRAMS = {
     block.code: block
     for block in code_blocks("python")
-    if block.title and block not in (QUICKSTART, SUBSCRIBER) and block.page != "docs/tutorial.md"
+    if block.title and block not in (QUICKSTART, SUBSCRIBER) and block.page != QUICKSTART.page
 }
 
 

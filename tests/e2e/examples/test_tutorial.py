@@ -1,4 +1,4 @@
-"""Runs the commands of docs/tutorial.md in a shell, with a collector in place of Jaeger."""
+"""Runs the services as docs/quickstart.md does, with a collector in place of Jaeger."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from harness.sandbox import Sandbox, until_or_exit
 from support.documentation import ROOT, code_blocks, program
 from support.servers.collector import Collector, collector
 
-PAGE = "docs/tutorial.md"
+PAGE = "docs/quickstart.md"
 JAEGER = "http://127.0.0.1:4318"
 
 
@@ -48,14 +48,14 @@ def services_in_search_result(traces: Collector) -> set[str]:
 
 def test_killed_worker_appears_in_the_alerts_and_in_one_trace(sandbox: Sandbox) -> None:
     blocks = [block.code for block in code_blocks("bash") if block.page == PAGE]
-    *_, jaeger, up, train, status, kill, alerts, subscribe, clean_up = blocks
+    *_, jaeger, train, status, kill, alerts, subscribe, clean_up = blocks
     sandbox.script("subscribe.py", program(PAGE, "subscribe.py").code)
     (sandbox.directory / "examples").symlink_to(ROOT / "examples")
     traces = sandbox.cleanup.enter_context(collector())
     terminal = Terminal(sandbox)
     shell = terminal.shell
 
-    for commands in jaeger.replace(JAEGER, traces.url), up, train, subscribe:
+    for commands in jaeger.replace(JAEGER, traces.url), train, subscribe:
         terminal.call(commands)
     shell.until("Waiting for alerts.")
     log = sandbox.directory / "train.log"

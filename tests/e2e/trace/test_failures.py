@@ -142,7 +142,7 @@ def test_documented_search_finds_one_trace_that_explains_the_failure(
 @needs_jaeger
 @needs_chromium
 def test_jaeger_shows_the_story_without_a_click(sandbox: Sandbox) -> None:
-    """`make trace-screenshot` copies this test's screenshot into the tutorial."""
+    """`make trace-screenshot` copies this test's screenshot into the quickstart."""
     jaeger = Jaeger(sandbox)
 
     def search() -> list[dict[str, Any]]:
