@@ -68,6 +68,7 @@ BENCHMARKS = {
     "trainer_sleeping": Benchmark(
         "trainer_recovery.py --workload sleeping --repeats 1", tables.trainer
     ),
+    "whole_job": Benchmark("whole_job.py", tables.whole_job),
     "join": Benchmark("join.py --joins 3", tables.join),
     "throughput": Benchmark("throughput.py --workers 2 --once", tables.throughput),
     "throughput_tcp": Benchmark("throughput.py --workers 2 --once --tcp", tables.throughput),

@@ -332,6 +332,26 @@ def failover(report: Report) -> Rows:
     yield from rows.values()
 
 
+def whole_job(report: Report) -> Rows:
+    measures = {
+        "start_s": ("Start (s)", 1),
+        "training_s": ("In `train()` (s)", 1),
+        "after_training_s": ("After `train()` (s)", 1),
+        "exit_s": ("Exit (s)", 1),
+        "command_s": ("Whole command (s)", 1),
+        "loaded_samples": ("Loaded samples", 0),
+    }
+    for case in report["cases"]:
+        title = case["title"]
+        if "round_trip_ms" in case:
+            title += f", with a round trip of {case['round_trip_ms']:.1f} ms"
+        row = {"reknit / torchrun": title}
+        for key, (heading, digits) in measures.items():
+            own, peer = case["reknit"][key], case["torchrun"][key]
+            row[heading] = f"{own:,.{digits}f} / {peer:,.{digits}f} = {own / peer:.2f}"
+        yield row
+
+
 def soak(report: Report) -> Rows:
     yield {
         "Mode": report["mode"],
