@@ -15,7 +15,7 @@ from torch.optim import lr_scheduler
 import reknit
 from support.documentation import recipe
 
-PAGE = "docs/how-to/state-recipes.md"
+PAGE = "docs/how-to/change-a-run.md"
 SIMPLE = {
     "lambda": lambda optimizer, _: lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (1 + step)),
     "cosine": lambda optimizer, _: lr_scheduler.CosineAnnealingLR(optimizer, 20),
@@ -63,7 +63,7 @@ def test_on_resize_scales_all_later_rates(name: str) -> None:
 @pytest.mark.parametrize("name", SIMPLE)
 def test_new_base_rate_applies_to_all_later_steps(name: str) -> None:
     names: dict[str, Any] = {}
-    exec(recipe("docs/how-to/change-a-run.md", "Change the learning rate"), names)
+    exec(recipe(PAGE, "Change the learning rate"), names)
     training = Training(SIMPLE[name], 0.2)
     training.rates(5)
     for expected in Training(SIMPLE[name], 0.3).rates(15)[5:]:
