@@ -123,6 +123,7 @@ test-frameworks: $(FRAMEWORKS)/.ready $(LLAMAFACTORY)/.ready  ## Install further
 	PATH="$(CURDIR)/$(FRAMEWORKS)/bin:$$PATH" $(FRAMEWORKS)/bin/python -P -m pytest \
 		-m '' --no-skips $(BY_FILE) tests/e2e/frameworks \
 		tests/integration/worker/integrations/test_optional_frameworks.py \
+		tests/integration/worker/state/items/test_quantized.py \
 		tests/integration/worker/state/loops/test_data_order.py
 
 # This environment sees .venv only after torch is installed, so that it gets its own copies of NVIDIA's packages.

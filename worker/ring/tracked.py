@@ -6,6 +6,7 @@ import itertools
 import operator
 import weakref
 from collections.abc import Iterator
+from contextlib import ExitStack
 from typing import Any, Literal, NamedTuple
 
 import torch
@@ -15,9 +16,10 @@ from reknit._compat.torch_internals import is_persistent, own_buffers, own_modul
 from reknit._utils.errors import StateError, UsageError
 from reknit.checkpoint.codec import Encoder, check_tensor, dtype_name, leaves
 from reknit.worker.state.checks.settings import EditWatch, find_edits, read_settings
-from reknit.worker.state.items import optimizers
+from reknit.worker.state.items import optimizers, quantized
 from reknit.worker.state.items.items import Items, has_state_dict, is_rng, needs_object
 from reknit.worker.state.items.parameter_groups import ScheduleFunctions
+from reknit.worker.state.tensors.dtensors import packed_data
 
 ACCUMULATION_KEY = "reknit_rounds"  # The item that holds the schedule of gradient accumulation.
 
@@ -59,6 +61,7 @@ class Tracked:
         # An optimizer may keep a parameter after its layer was replaced.
         self._ever_tracked: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self._version = 0
+        self._bias_hooks = ExitStack()
         self.refresh()
 
     def refresh(self) -> None:
@@ -92,6 +95,8 @@ class Tracked:
         if accumulation is not None:
             self.items.replace(ACCUMULATION_KEY, accumulation)
             self.refresh()
+        # A worker that has computed nothing must have the same parameters as its peers.
+        self._bias_hooks = quantized.keep_bias_dtypes(self.modules.values())
         # A scaler initializes itself in `scale`, which a worker without slots never calls.
         device = next((parameter.device for _, parameter in self.parameters()), "cpu")
         for item in self.non_modules.values():
@@ -113,6 +118,7 @@ class Tracked:
     def end_training(self) -> None:
         """Return the ``State`` to the script."""
         self.items.is_frozen = False
+        self._bias_hooks.close()
         self.items.remove(ACCUMULATION_KEY)
         self.non_modules.pop(ACCUMULATION_KEY, None)
 
@@ -191,20 +197,23 @@ class Tracked:
         return list(first.values())
 
     def parameters(self) -> list[tuple[str, nn.Parameter]]:
-        """Return the distinct parameters with their names."""
-        return self._distinct("parameter")
+        """Return the distinct parameters with their names, and the scales of quantized ones."""
+        parameters = self._distinct("parameter")
+        for name, module in self.modules.items():
+            parameters += quantized.named_scales(module, name)
+        return parameters
 
     def buffers(self) -> list[tuple[str, torch.Tensor]]:
         """Return the distinct buffers with their names, including the non-persistent ones."""
         return self._distinct("buffer", "transient")
 
     def trained_or_frozen(self) -> list[tuple[str, nn.Parameter]]:
-        """Return the parameters, except for averaged copies, which keep ``requires_grad``."""
+        """Return the real parameters, except for averaged copies, which keep ``requires_grad``."""
         averaged: set[torch.Tensor] = set()
         for module in self.submodules().values():
             if isinstance(module, torch.optim.swa_utils.AveragedModel):
                 averaged.update(module.parameters())
-        return [(name, weight) for name, weight in self.parameters() if weight not in averaged]
+        return [each for each in self._distinct("parameter") if each[1] not in averaged]
 
     def trained(self) -> list[tuple[str, nn.Parameter]]:
         """Return those of `trained_or_frozen` that require a gradient."""
@@ -214,13 +223,7 @@ class Tracked:
         """Return each tensor's dtype and shape, or raise `StateError` if it cannot be saved."""
         signature = {}
         for name, tensor in (*self.parameters(), *self.buffers()):
-            if type(tensor).__module__.startswith("bitsandbytes."):
-                raise UsageError(
-                    f"ring mode does not support {name}, because bitsandbytes has quantized it "
-                    "and cannot load its scales from a peer",
-                    hint="load the base without quantization, or train QLoRA in restart mode",
-                )
-            check_tensor(tensor, name)
+            check_tensor(packed_data(tensor), name)
             signature[name] = _form(tensor)
         return signature
 
@@ -267,7 +270,7 @@ class Contents:
         self.problems: dict[str, str] = {}
 
         def add_tensor(tensor: torch.Tensor, path: str) -> int:
-            check_tensor(tensor, path)
+            check_tensor(packed_data(tensor), path)
             tensors[path] = tensor
             return 0  # The values are never decoded, so they need no index.
 

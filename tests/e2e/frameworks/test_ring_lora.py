@@ -10,7 +10,6 @@ from safetensors.torch import load_file
 from harness.checkpoints import saved_checkpoints
 from harness.job import Job
 from harness.sandbox import Sandbox
-from support.framework_jobs import require
 from support.ring_trainer import Training
 
 ARGUMENTS = {"max_steps": 8, "eval_strategy": "no", "load_best_model_at_end": False}
@@ -52,12 +51,3 @@ def test_join_and_checkpoints_omit_the_base(sandbox: Sandbox) -> None:
     assert len(saved_checkpoints(root, "lora")) >= 2
     assert base_bytes < size_of(root) <= 1.1 * base_bytes
     print(f"join: {received} of {with_moments}; checkpoints: {size_of(root)} of {base_bytes}")
-
-
-def test_qlora_is_refused_with_the_command_for_restart_mode(sandbox: Sandbox) -> None:
-    require("bitsandbytes")
-    training = Training(sandbox, "ring", "quantized", ARGUMENTS)
-    shown = training.run(2, code=1)
-    assert "bitsandbytes has quantized it" in shown
-    assert "reknit run --attach --nproc-per-node 2" in shown
-    assert not training.events("batch")

@@ -254,15 +254,27 @@ config.bos_token_id = config.eos_token_id = 0
 config.tie_word_embeddings = "without count" not in FEATURES
 if "lora" in FEATURES:  # This has the size of distilgpt2.
     config = transformers.GPT2Config(n_layer=6, resid_pdrop=0, embd_pdrop=0, attn_pdrop=0)
+if "quantized" in FEATURES:  # The blocks of bitsandbytes have 64 elements.
+    config.n_embd = 64
 if "classifier" in FEATURES:
     model = transformers.GPT2ForSequenceClassification(config)
 else:
     model = transformers.GPT2LMHeadModel(config)
 if "quantized" in FEATURES:
     model.save_pretrained(directory := f"{OUT}.{os.getpid()}")
-    quantization = transformers.BitsAndBytesConfig(load_in_4bit=True)
+    quantization = transformers.BitsAndBytesConfig(**json.loads(os.environ["QUANTIZATION"]))
     model = type(model).from_pretrained(directory, quantization_config=quantization)
-if "lora" in FEATURES or "quantized" in FEATURES:
+    for layer in model.modules():
+        if hasattr(layer, "support_avx512bf16_for_cpu"):
+            layer.support_avx512bf16_for_cpu = "avx512" in FEATURES
+
+    import peft
+
+    model = peft.prepare_model_for_kbit_training(model)
+    # An 8-bit optimizer quantizes only the moments of at least 4096 elements.
+    adapters = peft.LoraConfig(r=64, target_modules="all-linear", task_type="CAUSAL_LM")
+    model = peft.get_peft_model(model, adapters)
+if "lora" in FEATURES:
     import peft
 
     model = peft.get_peft_model(model, peft.LoraConfig(task_type="CAUSAL_LM"))

@@ -42,7 +42,7 @@ if "stream" in FEATURES:
     data = datasets.Dataset.from_dict({"input_ids": rows[:65]}).to_iterable_dataset(num_shards=3)
     data = data if "stateful" in FEATURES and "shuffled" not in FEATURES else data.shuffle(seed=0, buffer_size=8)
 
-size = dict(vocab_size=64, hidden_size=32, num_hidden_layers=2, num_attention_heads=2, bos_token_id=2, eos_token_id=2)
+size = dict(vocab_size=64, hidden_size=64 if "quantized" in FEATURES else 32, num_hidden_layers=2, num_attention_heads=2, bos_token_id=2, eos_token_id=2)
 if "mlm" in FEATURES:
     model = hf.BertForMaskedLM(hf.BertConfig(intermediate_size=64, **size))
 else:
@@ -53,6 +53,9 @@ if "quantized" in FEATURES:
     quantization = hf.BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4")
     model = hf.GPT2LMHeadModel.from_pretrained(OUT / "initial", quantization_config=quantization, device_map={"": "cpu"})
     assert any(parameter.dtype == torch.uint8 for parameter in model.parameters())
+    for layer in model.modules():
+        if hasattr(layer, "support_avx512bf16_for_cpu"):
+            layer.support_avx512bf16_for_cpu = "avx512" in FEATURES
 if "lora" in FEATURES:
     import peft
     model = peft.get_peft_model(model, peft.LoraConfig(r=4, lora_dropout=0.1, fan_in_fan_out=True, task_type="CAUSAL_LM"))
@@ -65,6 +68,7 @@ options = dict(
 )
 changes = {
     "fsdp": dict(fsdp="full_shard", fsdp_config={"version": 2, "fsdp_version": 2}),
+    "paged": dict(optim="paged_adamw_8bit"),
     "workers": dict(dataloader_num_workers=2),
     "persistent": dict(dataloader_persistent_workers=True),
     "grouped": dict(train_sampling_strategy="group_by_length"),

@@ -20,6 +20,7 @@ from torch import nn
 from torch.utils.data import Dataset, Sampler
 
 from reknit._compat.torch_internals import CHILDREN, DYNAMO_MODULE, own_modules
+from reknit.worker.state.items._bitsandbytes_compat import REPACKING_FLAG
 from reknit.worker.state.items.held_modules import is_from_script
 from reknit.worker.state.items.items import has_state_dict
 
@@ -94,7 +95,9 @@ def _search(name: str, root: Root, seen: set[int]) -> Iterator[tuple[str, Owner]
         if issubclass(kind, nn.Module):
             # A callback may replace a child, such as a loss or an activation.
             watched = {CHILDREN} if own_modules(owner.value) else set()
-            owner = Owner(owner.value, (MODULE_ATTRIBUTES - watched).union(owner.ignored))
+            # reknit clears the flag of bitsandbytes in each process, which a restore must not undo.
+            ignored = (MODULE_ATTRIBUTES - watched).union(owner.ignored, [REPACKING_FLAG])
+            owner = Owner(owner.value, ignored)
             for key, child in own_modules(owner.value).items():
                 if child is not None and id(child) not in seen:
                     seen.add(id(child))

@@ -14,6 +14,7 @@ import torch
 from reknit._compat.torch_internals import tensor_version
 from reknit.worker.state.checkpoints.frozen_base import is_worth_sharing
 from reknit.worker.state.items.items import Items
+from reknit.worker.state.items.quantized import named_scales
 from reknit.worker.state.tensors.dtensors import identity
 from reknit.worker.state.tensors.tensor_bytes import checksums, on_device
 
@@ -77,7 +78,7 @@ def _weights(items: Items) -> dict[str, tuple[torch.Tensor, bool]]:
     return {
         f"{path}.{name}": (shard, parameter.requires_grad)
         for path, module in items.modules().items()
-        for name, parameter in module.named_parameters()
+        for name, parameter in (*module.named_parameters(), *named_scales(module))
         if (shard := readable_shard(parameter)) is not None and shard.numel()
     }
 

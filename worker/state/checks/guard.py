@@ -30,6 +30,7 @@ from reknit.worker.state.group import Group, report
 from reknit.worker.state.items.items import Items, nested_tensors
 from reknit.worker.state.items.modules import ddp_models
 from reknit.worker.state.items.optimizers import parameters_of
+from reknit.worker.state.items.quantized import broadcast_scales
 from reknit.worker.state.loss_history import LossHistory
 from reknit.worker.state.snapshots.saved import SavedState
 from reknit.worker.state.tensors.dtensors import is_dtensor
@@ -102,6 +103,8 @@ class NumericalGuard:
         self._finite = FiniteCheck()
         self._replicas = ReplicaCheck()
         self._compares_replicas = not replicas_may_differ
+        for model in ddp_models(items.modules()).values():
+            broadcast_scales(model)
         self._flips: FlipCheck | None = None
         self._has_baseline = False
         self.update = range(0)

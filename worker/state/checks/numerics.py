@@ -23,13 +23,15 @@ from reknit.checkpoint.codec import has_plain_data
 from reknit.checkpoint.description import Description
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.state.group import Group
+from reknit.worker.state.items._bitsandbytes_compat import is_packed
 from reknit.worker.state.items._compat import is_partitioned, local_weights
 from reknit.worker.state.items.frameworks import EngineState
 from reknit.worker.state.items.held_modules import HeldModules
 from reknit.worker.state.items.items import Items, nested_tensors
 from reknit.worker.state.items.modules import ddp_models
 from reknit.worker.state.items.optimizers import is_zero_redundancy, parameters_of
-from reknit.worker.state.tensors.dtensors import identity, is_dtensor, local
+from reknit.worker.state.items.quantized import named_scales
+from reknit.worker.state.tensors.dtensors import identity, is_dtensor, local, packed_data
 from reknit.worker.state.tensors.tensor_bytes import checksums, on_device, to_host
 
 # The part of an 8-bit tensor that is converted at a time.
@@ -50,7 +52,9 @@ class Level(enum.IntEnum):
 
 def readable_shard(tensor: Tensor | None) -> Tensor | None:
     """Return this rank's part of a tensor, or None unless it has dense data in memory."""
-    if tensor is None or nn.parameter.is_lazy(tensor) or not has_plain_data(shard := local(tensor)):
+    if tensor is None or nn.parameter.is_lazy(tensor):
+        return None
+    if not has_plain_data(shard := packed_data(local(tensor))):
         return None
     # FSDP frees the storage of a gathered parameter, but the tensor keeps its shape.
     is_freed = shard.numel() > 0 and not shard.untyped_storage().nbytes()
@@ -73,7 +77,7 @@ def _measure(tensors: Iterable[tuple[Any, Tensor]]) -> dict[Any, Level]:
     floats = {}
     for key, tensor in tensors:
         shard = readable_shard(tensor)
-        if shard is None:
+        if shard is None or is_packed(tensor):
             continue
         levels[key] = Level.FINITE
         shard = shard.detach()
@@ -280,7 +284,7 @@ class ReplicaCheck:
 
             keys = {}
             missing = {}
-            for name, parameter in model.module.named_parameters():
+            for name, parameter in (*model.module.named_parameters(), *named_scales(model.module)):
                 shard = readable_shard(parameter)
                 if shard is not None and name not in model.parameters_to_ignore:
                     key = keys[name] = identity(shard)

@@ -10,4 +10,5 @@ An *engine* is a DeepSpeed engine.
 * ``capture.capture`` serializes them, and ``restore.Restorer`` loads them.
 * ``random_state`` and ``modules.BucketOrders`` save the state that a script does not declare.
 * ``held_modules.HeldModules`` is the item for a Trainer's additional modules.
+* ``quantized`` handles the layers of bitsandbytes.
 """

@@ -25,7 +25,7 @@ from reknit.checkpoint.codec import has_plain_data
 from reknit.worker.state.group import report
 from reknit.worker.state.tensors.dtensors import is_dtensor
 
-from . import frameworks, optimizers
+from . import frameworks, optimizers, quantized
 from .frameworks import EngineState, is_accelerator, unwrap_optimizer
 from .held_modules import HeldModules
 
@@ -248,6 +248,7 @@ class Items:
         self._scan(self.declared)
         self.reject_fsdp1()
         if saves:
+            quantized.keep_layout(self.modules().values())
             paths = {}
             for keys, part in walk(self.plain_values()):
                 is_array = isinstance(part, np.ndarray) and part.flags.writeable

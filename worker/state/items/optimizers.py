@@ -16,6 +16,7 @@ from reknit.checkpoint.codec import has_plain_data
 from reknit.checkpoint.description import SavedOptimizer
 from reknit.worker.state.tensors.dtensors import local
 
+from ._bitsandbytes_compat import is_paged, load_paged
 from .frameworks import is_engine, stand_in, unwrap_optimizer
 
 Hyperparameters = dict[str, list[str | None]]
@@ -102,7 +103,7 @@ def load_partition(optimizer: Any, state: dict[str, Any]) -> None:
 def can_free_state(item: Any) -> bool:
     """Return whether an item is an optimizer that is known to load without its current state."""
     kind = type(local_optimizer(item))
-    if not issubclass(kind, Optimizer):
+    if not issubclass(kind, Optimizer) or is_paged(local_optimizer(item)):
         return False
     # An override may copy into the existing state. That of bitsandbytes is known to replace it.
     method = kind.load_state_dict
@@ -118,6 +119,9 @@ def load(optimizer: Optimizer, state_dict: Any, *, moved: Collection[torch.Tenso
     would round the fp32 moments of a bf16 parameter, and move offloaded moments to the accelerator.
     Only the state of the parameters that have ``moved`` there from the CPU follows them.
     """
+    if is_paged(optimizer):
+        load_paged(optimizer, state_dict)
+        return
     entries = list(_saved_tensors(optimizer, state_dict))
     # torch's copies would be discarded, but could exhaust the device's memory first, so it gets
     # empty tensors. A custom method may need the values, and any method may read a scalar.

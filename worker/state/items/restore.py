@@ -53,7 +53,7 @@ from reknit.worker.state.tensors.dtensors import (
 )
 from reknit.worker.state.tensors.tensor_bytes import checksums, device_checksums, upload
 
-from . import _compat, modules, optimizers, random_state
+from . import _compat, modules, optimizers, quantized, random_state
 from .capture import EncodedItem
 from .frameworks import EngineState, unwrap_optimizer
 from .held_modules import HeldModules
@@ -268,7 +268,7 @@ class Restorer:
         return _LoadedModule(module, extras, buffers, in_place, bool(changed))
 
     def _module_targets(self, module: nn.Module, state: Any) -> _ByIndex:
-        """Return the parameters and buffers that ``load_state_dict()`` would overwrite anyway."""
+        """Return the parameters, buffers and scales that the load would overwrite anyway."""
         live = self._live_tensors(module.state_dict)
         # A new module may register one tensor as `mean` and as a non-persistent `initial_mean`,
         # although they differed when they were saved, so tied buffers are not targets.
@@ -277,6 +277,7 @@ class Restorer:
         )
         registered = {key for key in buffers if buffers[key] == 1}
         registered.update(map(shard_identity, module.parameters()))
+        registered.update(shard_identity(scale) for _, scale in quantized.named_scales(module))
         kept = _extra_state(state)
         targets = {}
         for index, tensor in self._reader.match(state, live).items():
@@ -752,11 +753,12 @@ def _has_standard_load(module: nn.Module) -> bool:
 
 
 def _load_weights(module: nn.Module, state: dict[str, Any]) -> None:
-    if not _has_standard_load(module):
-        module.load_state_dict(state)  # An override may not accept `strict` or return the keys.
-        return
-    missing, unexpected = module.load_state_dict(state, strict=False)
-    if unexpected:  # A quantized layer saves keys that it cannot load.
+    with quantized.loading_scales(module):
+        if not _has_standard_load(module):
+            module.load_state_dict(state)  # An override may not accept `strict` or return the keys.
+            return
+        missing, unexpected = module.load_state_dict(state, strict=False)
+    if unexpected:  # A layer may save keys that it cannot load.
         unexpected = sorted(set(unexpected) - module.state_dict().keys())
     problems = []
     for adjective, keys in (("Missing", missing), ("Unexpected", unexpected)):

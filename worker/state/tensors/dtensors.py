@@ -111,6 +111,11 @@ def sharding(tensor: Any) -> tuple[Any, Any] | None:
     return (tensor.device_mesh, tensor.placements) if is_dtensor(tensor) else None
 
 
+def packed_data(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a quantized parameter of bitsandbytes as a plain tensor, and any other unchanged."""
+    return tensor.detach() if type(tensor).__module__.startswith("bitsandbytes.") else tensor
+
+
 def identity(tensor: torch.Tensor) -> tuple[Any, ...]:
     """Return a key that is equal for tied tensors, even if they are distinct objects."""
     # Addresses would not do, because empty tensors and those of some devices have none.
@@ -127,7 +132,7 @@ def identity(tensor: torch.Tensor) -> tuple[Any, ...]:
 
 def shard_identity(tensor: torch.Tensor) -> tuple[Any, ...] | None:
     """Return the :func:`identity` of this rank's shard, or None if it has no plain data."""
-    shard = local(tensor)
+    shard = packed_data(local(tensor))
     return identity(shard) if has_plain_data(shard) else None
 
 
