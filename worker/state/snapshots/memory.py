@@ -35,6 +35,8 @@ _USABLE_MEMORY = 0.8  # The fraction of the free memory that snapshots may take 
 _RESERVE = 64 * MIB  # The memory that must remain free after a private allocation.
 _BYTES_PER_CALL = 64 * MIB  # CPU tensors are copied in batches, which each release the GIL once.
 _TEMPORARY_BYTES = 4 * MIB  # The part of a tensor that an accelerator makes contiguous at a time.
+_POPULATED_BYTES = 2 * MIB  # `mmap.madvise` holds the GIL, so other threads wait for each call.
+_MADV_POPULATE_WRITE = 23
 _PORTABLE = 1  # cudaHostRegisterPortable, which pins the memory for all CUDA contexts.
 _log = log.get("state")
 
@@ -98,7 +100,10 @@ class SnapshotFile:
         # This unpins the previous array, unless a view of it remains.
         self._data = np.frombuffer(self.mapping, np.uint8, capacity, DATA_OFFSET)
         self._has_tried_pinning = False
-        # Adding zero faults the pages in. NumPy releases the GIL, but `mmap.madvise` would not.
+        with suppress(OSError):  # It needs Linux 5.14, and only saves the cost of single faults.
+            for start in range(0, len(self.mapping), _POPULATED_BYTES):
+                self.mapping.madvise(_MADV_POPULATE_WRITE, start, _POPULATED_BYTES)
+        # Adding zero faults the remaining pages in. NumPy releases the GIL meanwhile.
         self._data[:: mmap.PAGESIZE] += 0
 
 
