@@ -165,3 +165,17 @@ def test_draw_from_a_replaced_numpy_generator_stops_the_recording(tmp_path: Path
 def test_import_keeps_the_setting_of_the_garbage_collector(tmp_path: Path, setting: str) -> None:
     script = f"import gc; gc.{setting}(); before = gc.isenabled(); import numpy\n"
     assert "numpy" in record(tmp_path, script + "assert gc.isenabled() == before")
+
+
+def test_only_the_import_of_a_framework_pauses_the_garbage_collector(tmp_path: Path) -> None:
+    source = "import gc; was_collecting = gc.isenabled()"
+    script = """
+import gc, other, transformers
+assert other.was_collecting and not transformers.was_collecting and gc.isenabled()
+try:
+    import peft
+except ValueError:
+    assert gc.isenabled()
+"""
+    recorded = record(tmp_path, script, other=source, transformers=source, peft="raise ValueError")
+    assert list(recorded) == ["other", "transformers"]

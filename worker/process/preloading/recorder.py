@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import ctypes
 import dataclasses
-import gc
 import os
 import random
 import socket
@@ -38,7 +37,7 @@ from reknit._compat import torch_internals
 from reknit._utils.processes import resident_bytes
 from reknit.worker.process.script_snapshot import is_user_file
 
-from . import channel
+from . import channel, collector
 from .record import SHARED, TORCH, Import
 
 # Each module has its own instance of these loaders, so `_patch_loader` affects no other module.
@@ -254,16 +253,11 @@ class _Recorder:
             self._script_changes.add(self._latest, before)
             modules_before = sys.modules.keys() - {name}
             resident = resident_bytes()
-            # As in a forkserver, these imports do not pause for garbage collections.
-            pauses_collector = name in SHARED and gc.isenabled()
             self.is_importing = True
             try:
-                if pauses_collector:
-                    gc.disable()
-                loader.exec_module(module)
+                with collector.paused_for(name):
+                    loader.exec_module(module)
             finally:
-                if pauses_collector:
-                    gc.enable()
                 self.is_importing = False
                 self._latest = self._read_state_or_stop()
             added_bytes = resident_bytes() - resident

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from reknit.worker.process import cpu_priority
 
-from . import channel
+from . import channel, collector
 from .record import Import
 
 _OOM_SCORE = Path("/proc/self/oom_score_adj")
@@ -99,7 +99,8 @@ def _repeat(entry: Import, script_directory: str, agent: socket.socket) -> None:
     _update_environment(entry.environment)
     sys.path[:] = path
     try:
-        importlib.import_module(entry.module)
+        with collector.paused_for(entry.module):
+            importlib.import_module(entry.module)
     except KeyboardInterrupt:  # A scheduler has sent SIGINT to all processes.
         os._exit(1)
     except BaseException as error:  # noqa: BLE001 - The process is in an unknown state, whatever was raised.
