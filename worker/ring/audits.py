@@ -17,6 +17,7 @@ import xxhash
 from .agreement import Attempt, Position, Report
 
 AUDIT_INTERVAL = 150  # This adds less than 1% of computation, even with one slot per worker.
+_SPARSE_DISTANCES = (0, 16)  # From a start or a join.
 _REPETITIONS = 3  # Of a contested slot. Two random results can be equal by chance.
 _MAX_SAMPLES_SHOWN = 8
 
@@ -51,12 +52,14 @@ class Audit:
     Attributes:
         required: How often this worker must compute each slot.
         compared: The number of slots that two workers compute.
+        is_sparse: Whether few audits follow a start or a join. See `is_scheduled`.
     """
 
     def __init__(self) -> None:
         self.attempts: list[Attempt] = []
         self.required: dict[int, int] = {}
         self.compared = 0
+        self.is_sparse = False
         # The errors that all workers have caught, and which the data therefore causes.
         self.accepted_errors: set[str | None] = {None}
 
@@ -95,28 +98,26 @@ class Audit:
             checksum ^= xxhash.xxh3_64_intdigest(repr(attempt).encode())
         return checksum
 
+    def is_scheduled(self, position: Position) -> bool:
+        """Return whether the step is audited, provided that the script is deterministic.
 
-def is_due(position: Position) -> bool:
-    """Return whether the step is audited.
+        After a start or a join, the interval doubles, because a difference in a script's untracked
+        state can take many steps to appear. A sparse schedule is for a Trainer, whose attributes
+        are transferred. Its audit of the last step finds a difference that has appeared late.
+        """
+        if position.step % AUDIT_INTERVAL == 0:
+            return True
+        elapsed = position.step - position.audits_since
+        if self.is_sparse:
+            return elapsed in _SPARSE_DISTANCES or position.step + 1 == position.total
+        return elapsed.bit_count() <= 1
 
-    After a start or a join, the interval doubles, because a difference in a script's untracked
-    state can take many steps to appear.
-    """
-    return _is_scheduled(position) and position.is_deterministic
+    def compares_base(self, position: Position) -> bool:
+        """Return whether the members compare their frozen base, which is too large for every step.
 
-
-def compares_base(position: Position) -> bool:
-    """Return whether the members compare their frozen base, which is too large for every step.
-
-    A saved state must not contain a flipped bit, and an audit must not blame a gradient for one.
-    """
-    is_copied = position.is_checkpointed or position.is_snapshotted
-    return is_copied or _is_scheduled(position)
-
-
-def _is_scheduled(position: Position) -> bool:
-    elapsed = position.step - position.audits_since
-    return elapsed.bit_count() <= 1 or position.step % AUDIT_INTERVAL == 0
+        A saved state must not have a flipped bit, and an audit must not blame a gradient for one.
+        """
+        return position.is_checkpointed or position.is_snapshotted or self.is_scheduled(position)
 
 
 class Cause(enum.Enum):

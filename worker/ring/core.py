@@ -15,7 +15,7 @@ import contextlib
 import dataclasses
 import functools
 from collections.abc import Callable, Generator, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final, NoReturn, cast
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import RefusedByJob, ReknitError, StateError, UsageError
@@ -39,6 +39,7 @@ from .agreement import (
     Sums,
 )
 from .audits import Audit, Cause
+from .transfer import Transfer
 
 if TYPE_CHECKING:
     from .data.batches import Batches
@@ -353,7 +354,8 @@ class RingCore:
         own = position.slots_of(self.job.worker, self._used_slots)
         self.job.slots = len(own)
         is_audited = (
-            audits.is_due(position)
+            self.audit.is_scheduled(position)
+            and position.is_deterministic
             and context.verify_weights
             and not context.alone
             and self.batches.auditable(position.step)
@@ -394,7 +396,7 @@ class RingCore:
         # Hashing after the last slot also detects weights that have changed between two slots.
         digests, nonfinite = self._hash_state(
             with_optimizer=position.is_checkpointed,
-            with_base=audits.compares_base(position) or self.replica.has_trained_base,
+            with_base=self.audit.compares_base(position) or self.replica.has_trained_base,
         )
         is_finite = not nonfinite and all(attempt.is_finite for attempt in self.audit.attempts)
         if not is_finite and not self._has_retried:
@@ -721,48 +723,21 @@ class RingCore:
             # A source has not yet run the script's lines before the micro-batch loop, which may
             # change the state. A receiver that is already past those lines would miss the changes.
             return
-        forwards = reports[(links.rank + 1) % links.size].worker not in sources
 
-        # Only the tensors that some receiver lacks are sent, so a frozen base usually is not.
-        self.job.set_phase("user")
-        held = {} if own.worker in sources else self.replica.held_tensors()
-        self.job.set_phase("recover")
-
-        def intersect(earlier: set[int] | None) -> set[int] | None:
-            if own.worker in sources:
-                return earlier
-            return set(held) if earlier is None else earlier.intersection(held)
-
-        omitted = links.fold(cast(Any, set[int] | None), intersect) or set()
-        self.job.set_phase("user")
-
-        # Between two pieces, the phase is "user", so that a hang in the script's `state_dict` or
-        # `load_state_dict` is attributed to this worker.
-        def send(piece: bytes | memoryview) -> None:
-            self.job.set_phase("recover")
-            links.send(piece)
-            links.flush()
-            self.job.set_phase("user")
-
-        def receive() -> bytes:
-            self.job.set_phase("recover")
-            piece = links.receive()
-            if forwards:
-                send(piece)
-            self.job.set_phase("user")
-            return piece
-
-        if own.worker in sources:
-            if forwards:
-                send(msgpack_codec.pack([self.ledger.export(), self.batches.export()]))
-                self.replica.send_state(send, omitted)
+        transfer = Transfer(self.job, links, sources)
+        held = {} if transfer.is_source else self.replica.held_tensors()
+        omitted = transfer.agree_on_omitted(held)
+        if transfer.is_source:
+            if transfer.forwards:
+                transfer.send(msgpack_codec.pack([self.ledger.export(), self.batches.export()]))
+                self.replica.send_state(transfer.send, omitted)
             return
 
         position = agreement.leader(reports).position
-        records, data_position = msgpack_codec.unpack(receive())
+        records, data_position = msgpack_codec.unpack(transfer.receive())
         try:
             own_copies = {key: held[key] for key in omitted}
-            differences = self.replica.load_state(receive, own_copies, compare=by_script)
+            differences = self.replica.load_state(transfer.receive, own_copies, compare=by_script)
         except StateError as error:
             subject = f"the run's state before step {position.step}"
             self.refuse(f"this worker cannot load {subject}: {error}", error.hint)
@@ -778,7 +753,7 @@ class RingCore:
         # If all sources are still in `start`, as after a restore, no script has run longer than
         # this one, so this worker does not count as a joining worker.
         self._is_proven = sending == {"start"}
-        if own.activity != "step" and "step" in sending:
+        if own.activity != "step" and "step" in sending and not self.replica.keeps_received:
             self._loaded_digest = self.replica.state_digest()
 
     def _discard_state(self) -> None:

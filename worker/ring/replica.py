@@ -16,7 +16,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import NEW_RUN_HINT, StateError
-from reknit._utils.large_buffers import Buffer
+from reknit._utils.large_buffers import Buffer, anonymous
 from reknit.checkpoint.codec import leaves, parse_dtype
 from reknit.checkpoint.description import Description, StoredTensor, aligned
 from reknit.worker.process import script_misuse
@@ -76,6 +76,9 @@ class Replica:
             comparison. This is equal on all members.
         base_seconds: How long the latest `base_digest` has taken.
         flipped: The parameters in which the latest `base_digest` has found a flipped bit.
+        keeps_received: Whether `load_state` keeps the state, so that it can be loaded again before
+            the script's first micro-batch.
+        received: That state, unless another one has been loaded since.
     """
 
     def __init__(
@@ -99,6 +102,8 @@ class Replica:
         self._fingerprints: dict[str, Fingerprint] = {}
         self.base_seconds = 0.0
         self.flipped: list[str] = []
+        self.keeps_received = False
+        self.received: ReceivedState | None = None
         self._version = (0, 0)  # That of the modules and the base, when `_parameters` was listed.
         self._parameters: list[torch.Tensor] = []  # Outside the base.
         # The results of `_on_host` for the digest in progress.
@@ -289,8 +294,12 @@ class Replica:
         description = replace(captured.description, tensors=tensors)
         return dataclasses.replace(captured, description=description)
 
-    def load(self, saved: RestoreSource) -> None:
-        """Load a captured state without changing ``.grad``, or raise `StateError`."""
+    def load(self, saved: RestoreSource, *, is_repeated: bool = False) -> None:
+        """Load a captured state without changing ``.grad``, or raise `StateError`.
+
+        With ``is_repeated``, only the tensors that differ from the captured ones are replaced.
+        """
+        self.received = None
         tracked = self.tracked
         description = saved.description
         if RING not in description.items:
@@ -303,6 +312,8 @@ class Replica:
         names = _names_to_load(tracked, description)
         restorer = Restorer(tracked.items, saved)
         metadata = restorer.decode_item(RING)
+        if is_repeated:
+            restorer.assume_restored(names)
         _check_parameters(tracked, metadata["signature"])
         for name in description.optimizers.keys() & tracked.optimizers():
             groups = description.optimizers[name].groups
@@ -332,14 +343,21 @@ class Replica:
         }
         self._version = (0, 0)
 
-    def held_tensors(self, *, only_base: bool = False) -> dict[int, torch.Tensor]:
+    def held_tensors(self) -> dict[int, torch.Tensor]:
         """Return the live tensors that a transfer can omit, by a digest of name and contents."""
         try:
             captured = self.capture()
         except Exception:  # noqa: BLE001 - A `state_dict()` may fail before the first step.
             return {}
         pairs = zip(captured.description.tensors, captured.tensors, strict=True)
-        return {_key(stored): live for stored, live in pairs if stored.in_base or not only_base}
+        return {_key(stored): live for stored, live in pairs}
+
+    def copy_state(self) -> ReceivedState:
+        """Copy the state to host memory, except for the frozen base, or raise `StateError`."""
+        captured = self.capture()
+        pairs = zip(captured.description.tensors, captured.tensors, strict=True)
+        base = {_key(stored): live for stored, live in pairs if stored.in_base}
+        return ReceivedState(_pieces(captured, base).__next__, base)
 
     def send_state(
         self, send: Callable[[bytes | memoryview], None], omitted: Collection[int] = ()
@@ -352,20 +370,15 @@ class Replica:
             self._notify(problem)
             send(msgpack_codec.encode(problem))
             return
-        description = bytearray(msgpack_codec.encode(captured.description))
-        send(msgpack_codec.encode(len(description)))
-        pairs = zip(captured.description.tensors, captured.tensors, strict=True)
-        sent = [(stored, live) for stored, live in pairs if _key(stored) not in omitted]
-        if replaced := [stored.path for stored, _ in sent if stored.in_base]:
+        base = [stored for stored in captured.description.tensors if stored.in_base]
+        if replaced := [stored.path for stored in base if _key(stored) not in omitted]:
             script_misuse.print_notice(
                 f"warning: this worker replaces the frozen {replaced[0]} of another worker, which "
                 "differs; unless the script changes it or initializes it randomly, the workers "
                 "have loaded different weights"
             )
-        tensors = [live for _, live in sent]
-        for tensor in (torch.frombuffer(description, dtype=torch.uint8), *tensors):
-            for start in range(0, tensor.nbytes, PIECE_BYTES):
-                send(raw(on_device(tensor, start, min(start + PIECE_BYTES, tensor.nbytes))).data)
+        for piece in _pieces(captured, omitted):
+            send(piece)
 
     def load_state(
         self,
@@ -378,6 +391,7 @@ class Replica:
 
         ``omitted`` has this worker's own copies of the tensors that the peer does not send.
         """
+        self.received = None
         received = ReceivedState(receive, omitted)
         differences = []
         own = Contents(self.tracked.other_items()).values if compare else {}
@@ -388,6 +402,8 @@ class Replica:
                 if not isinstance(ours, list | bytes) and str(ours) != str(theirs):
                     differences.append(f"{path} is {ours} here and {theirs} there")
         self.load(received)
+        if self.keeps_received:
+            self.received = received
         return differences
 
 
@@ -397,7 +413,7 @@ class ReceivedState:
     resized = False
 
     def __init__(
-        self, receive: Callable[[], bytes], omitted: Mapping[int, torch.Tensor] = {}
+        self, receive: Callable[[], bytes | memoryview], omitted: Mapping[int, torch.Tensor] = {}
     ) -> None:
         header = msgpack_codec.decode(receive(), int | str)
         if isinstance(header, str):
@@ -445,21 +461,33 @@ class ReceivedState:
             self.read_into(stored, target)
 
 
+def _pieces(captured: CapturedState, omitted: Collection[int]) -> Iterator[bytes | memoryview]:
+    """Yield the messages of a transfer."""
+    description = bytearray(msgpack_codec.encode(captured.description))
+    yield msgpack_codec.encode(len(description))
+    pairs = zip(captured.description.tensors, captured.tensors, strict=True)
+    tensors = [live for stored, live in pairs if _key(stored) not in omitted]
+    for tensor in (torch.frombuffer(description, dtype=torch.uint8), *tensors):
+        for start in range(0, tensor.nbytes, PIECE_BYTES):
+            yield raw(on_device(tensor, start, min(start + PIECE_BYTES, tensor.nbytes))).data
+
+
 def _key(stored: StoredTensor) -> int:
     return digest(stored.path, stored.dtype, stored.shape, stored.checksum)
 
 
 def _allocate(size: int) -> Buffer:
     try:
-        return np.empty(size, np.uint8)
-    except MemoryError as error:
+        # A loader process that inherited the memory would keep it allocated for a whole epoch.
+        return np.frombuffer(anonymous(size), np.uint8, size)
+    except (OSError, OverflowError) as error:
         raise StateError(
             f"failed to allocate {size} bytes of host memory for the state",
             hint="a joining worker needs free memory for one copy of the model and the optimizer",
         ) from error
 
 
-def _fill(buffer: Buffer, receive: Callable[[], bytes]) -> memoryview:
+def _fill(buffer: Buffer, receive: Callable[[], bytes | memoryview]) -> memoryview:
     for start in range(0, len(buffer), PIECE_BYTES):
         buffer.data[start : start + PIECE_BYTES] = receive()
     return buffer.data

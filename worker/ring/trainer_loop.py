@@ -8,7 +8,6 @@ makes the decisions for all workers. And only the main process runs the script a
 from __future__ import annotations
 
 import atexit
-import collections
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -64,7 +63,10 @@ class TrainerLoop(StepLoop):
         """Wait until this worker has the run's state. ``steps`` is the result of `steps`."""
         self.core.claims_main = claims_main
         self._steps = steps
+        # `undoing_changes` then needs no copy, and makes a second transfer unnecessary.
+        self.core.replica.keeps_received = True
         self._step = next(steps, None)
+        self.core.replica.keeps_received = False
 
     def use_attributes(self, effects: SlotEffects, sharing: SharedAttributes) -> None:
         """Name what keeps the script's attributes equal. Call it before the first `load_step`."""
@@ -116,6 +118,7 @@ class TrainerLoop(StepLoop):
             Interrupted: If the run has stopped before this step.
             UsageError: If the previous step has left a state that cannot be saved.
         """
+        self.core.replica.received = None  # A new run has nothing to undo.
         if self._step is not None and self._step.complete:
             self._restrict_saving()
             self._step = next(self._steps, None)
@@ -221,12 +224,11 @@ class TrainerLoop(StepLoop):
             StateError: If the frozen base has changed, which is too large to copy.
         """
         replica = self.core.replica
-        pieces = collections.deque[bytes]()
-        base = replica.held_tensors(only_base=True) if replica.base else {}
-        replica.send_state(lambda piece: pieces.append(bytes(piece)), base)
+        saved = replica.received or replica.copy_state()
+        replica.received = None
         with repeating_additions():
             yield
-        replica.load_state(pieces.popleft, base, compare=False)
+        replica.load(saved, is_repeated=True)
 
     def finish(self) -> None:
         """Save the final state, and return only on the main process or on its successor.

@@ -48,8 +48,13 @@ class TrainerRing(Ring):
             declared.assign(name, item, in_loop=False)
         return declared.values
 
-    def start(self, loader: ScriptLoader, *, claims_main: bool, **schedule: Any) -> None:
-        """Wait until this worker has the run's state. ``schedule`` is passed to `Ring.steps`."""
+    def start(
+        self, loader: ScriptLoader, *, claims_main: bool, stops_early: bool, **schedule: Any
+    ) -> None:
+        """Wait until this worker has the run's state. ``schedule`` is passed to `Ring.steps`.
+
+        A Trainer that ``stops_early`` needs more audits, because its last step is not known.
+        """
         # The size of a custom batch sampler's batches is only nominal, and 0.6.0 has saved another.
         is_nominal = type(loader.loader.batch_sampler) is not BatchSampler
         if is_nominal and (size := saved_micro_batch(self.context)):
@@ -57,6 +62,7 @@ class TrainerRing(Ring):
         steps = self.steps(loader, **schedule)
         assert isinstance(self._session.loop, TrainerLoop)
         self.loop = self._session.loop
+        self.loop.core.audit.is_sparse = not stops_early
         self.loop.start(steps, claims_main=claims_main)
 
     @property

@@ -21,6 +21,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from accelerate.utils import send_to_device
+from transformers import EarlyStoppingCallback
 
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.integrations import ring_role
@@ -161,9 +162,11 @@ class _RingTraining:
             raise unsupported("an optimizer that updates parameters outside the Trainer's model")
 
         own_directory = args.output_dir
+        callbacks = trainer.callback_handler.callbacks
         ring.start(
             script_loader(trainer),
             claims_main=ring_role.wait_for_turn(),
+            stops_early=any(isinstance(each, EarlyStoppingCallback) for each in callbacks),
             slots=args.gradient_accumulation_steps,
             seed=args.seed,
             steps=trainer.state.max_steps,

@@ -156,6 +156,12 @@ class Restorer:
         self._restored.update(names)
         self._reader = _Reader(self._items, self._saved, reader.checksums)  # Free unused tensors.
 
+    def assume_restored(self, names: Collection[str]) -> None:
+        """Let the next restore keep each live tensor that has its saved checksum."""
+        self._restored.update(names)
+        tensors = enumerate(self._saved.description.tensors)
+        self._reader.checksums |= {index: each.checksum for index, each in tensors if each.checksum}
+
     def restore_generators(self, names: Collection[str]) -> None:
         """Load those of the named items that are random number generators."""
         _for_each(self._of_kind(names, "generator"), self._load_object)

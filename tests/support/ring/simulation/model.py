@@ -132,6 +132,7 @@ class Replica:
         self._weights = b""
         self.base = {"base": None} if worker.base else {}
         self.has_trained_base = False
+        self.keeps_received = False
         self.flipped: list[str] = []
         self._accepted_base = worker.base
 

@@ -9,7 +9,7 @@ import pytest
 
 from reknit.job.sampling.micro_batch_assignment import split
 from reknit.worker.ring.agreement import Attempt, Position, Report
-from reknit.worker.ring.audits import AUDIT_INTERVAL, Audit, Cause, Verdict, is_due, judge
+from reknit.worker.ring.audits import AUDIT_INTERVAL, Audit, Cause, Verdict, judge
 
 
 def verdict_of(text: str, *, is_exact: bool = True, samples: Sequence[int] = (1, 2)) -> Verdict:
@@ -121,9 +121,16 @@ def test_attempts_that_are_not_pairs_need_a_handshake(contested_slot: int | None
     assert audit.checksum(position) is None
 
 
-def test_interval_doubles_after_a_join() -> None:
-    due = [step for step in range(100, 200) if is_due(Position(200, step, audits_since=100))]
-    assert due == [100, 101, 102, 104, 108, 116, 132, 150, 164]
+@pytest.mark.parametrize(
+    ("is_sparse", "expected"),
+    [(False, [100, 101, 102, 104, 108, 116, 132, 150, 164]), (True, [100, 116, 150, 199])],
+)
+def test_schedule_after_a_join(is_sparse: bool, expected: list[int]) -> None:
+    audit = Audit()
+    audit.is_sparse = is_sparse
+    positions = [Position(200, step, audits_since=100) for step in range(100, 200)]
+    assert [each.step for each in positions if audit.is_scheduled(each)] == expected
+    assert [each.step for each in positions if audit.compares_base(each)] == expected
 
 
 @pytest.mark.parametrize("size", range(2, 8))
