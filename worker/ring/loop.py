@@ -47,6 +47,7 @@ from .job import Job
 from .ledger import Ledger
 from .membership import Membership
 from .numerics import describe_run, has_deterministic_kernels
+from .preparation import prepare_join
 from .replica import Replica
 from .saving import Saving
 from .script_checks import ScriptChecks
@@ -164,6 +165,7 @@ class StepLoop:
             block_size=self._block_size,
             has_peers=self._job.bus is not None,
         )
+        prepare_join(self.core)
         address = ""
         if not context.alone:
             self._listener = Listener(context)

@@ -15,8 +15,10 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
+import mmap
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -33,6 +35,7 @@ from reknit.worker.process import script_misuse
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import one_line
 from reknit.worker.process.global_generators import preserve_rng
+from reknit.worker.process.memory import free_memory
 from reknit.worker.state.checkpoints.frozen_base import is_worth_sharing
 from reknit.worker.state.checks.flips import Fingerprint
 from reknit.worker.state.checks.numerics import Level, worst_level
@@ -41,6 +44,7 @@ from reknit.worker.state.items.optimizers import parameter_names
 from reknit.worker.state.items.parameter_groups import restore_groups
 from reknit.worker.state.items.restore import Restorer, RestoreSource
 from reknit.worker.state.snapshots.contents import CapturedState, digest
+from reknit.worker.state.snapshots.memory import headroom
 from reknit.worker.state.tensors.dtensors import shard_identity
 from reknit.worker.state.tensors.tensor_bytes import (
     checksums,
@@ -61,6 +65,7 @@ RING = "ring.steps"  # The item that holds what only ring mode needs in order to
 SKETCH_REGIONS = 8
 PIECE_BYTES = 2**20
 
+_ADAM_COPIES = 2
 _TRAINED = -1  # In place of the checksum of a parameter in the base that a step has trained.
 _REGION_BYTES = 64
 _SPREAD_PARTS = 7  # With a prime, the same tensor of several layers falls into different parts.
@@ -104,6 +109,7 @@ class Replica:
         self.flipped: list[str] = []
         self.keeps_received = False
         self.received: ReceivedState | None = None
+        self._reserved: Buffer | None = None  # For the next state that is received.
         self._version = (0, 0)  # That of the modules and the base, when `_parameters` was listed.
         self._parameters: list[torch.Tensor] = []  # Outside the base.
         # The results of `_on_host` for the digest in progress.
@@ -116,6 +122,7 @@ class Replica:
 
     def shrink_base(self, *, was_compared: bool) -> None:
         """After a commit, remove the parameters that a comparison has found to be changed."""
+        self._reserved = None  # This worker has needed no transfer.
         for name, checksum in self._base_checksums.items() if was_compared else ():
             if self.base[name] in (None, checksum):
                 self.base[name] = checksum
@@ -299,7 +306,7 @@ class Replica:
 
         With ``is_repeated``, only the tensors that differ from the captured ones are replaced.
         """
-        self.received = None
+        self.received = self._reserved = None
         tracked = self.tracked
         description = saved.description
         if RING not in description.items:
@@ -342,6 +349,32 @@ class Replica:
             name: Fingerprint(weight) for name, weight in tracked.parameters() if name in self.base
         }
         self._version = (0, 0)
+
+    def reserve_memory(self) -> None:
+        """Allocate the pages that a transfer will probably fill, which is slow."""
+        tracked = self.tracked
+        trained = [weight for _, weight in tracked.trained()]
+        size = sum(weight.nbytes for weight in self._select(in_base=False))
+        size += sum(buffer.nbytes for _, buffer in tracked.buffers())
+        optimizers = tracked.optimizers().values()
+        if any(isinstance(each, torch.optim.Adam | torch.optim.AdamW) for each in optimizers):
+            size += _ADAM_COPIES * sum(weight.nbytes for weight in trained)
+        size += headroom(size) + PIECE_BYTES
+        if 2 * size > free_memory():  # The estimate may be too high.
+            return
+        with suppress(StateError):
+            self._reserved = _allocate(size)
+            self._reserved[:: mmap.PAGESIZE] = 0
+        # The weights may be a private mapping of their file, whose pages a write copies.
+        for weight in trained:
+            if type(weight) is torch.nn.Parameter and weight.is_cpu and weight.is_contiguous():
+                raw(weight)[:: mmap.PAGESIZE] += 0
+
+    def _take_memory(self, size: int) -> Buffer:
+        if self._reserved is not None and len(self._reserved) < size:
+            self._reserved = None
+        reserved, self._reserved = self._reserved, None
+        return _allocate(size) if reserved is None else reserved
 
     def held_tensors(self) -> dict[int, torch.Tensor]:
         """Return the live tensors that a transfer can omit, by a digest of name and contents."""
@@ -392,7 +425,7 @@ class Replica:
         ``omitted`` has this worker's own copies of the tensors that the peer does not send.
         """
         self.received = None
-        received = ReceivedState(receive, omitted)
+        received = ReceivedState(receive, omitted, self._take_memory)
         differences = []
         own = Contents(self.tracked.other_items()).values if compare else {}
         for name, (_, state, *_) in received.description.items.items():
@@ -413,7 +446,10 @@ class ReceivedState:
     resized = False
 
     def __init__(
-        self, receive: Callable[[], bytes | memoryview], omitted: Mapping[int, torch.Tensor] = {}
+        self,
+        receive: Callable[[], bytes | memoryview],
+        omitted: Mapping[int, torch.Tensor] = {},
+        allocate: Callable[[int], Buffer] | None = None,
     ) -> None:
         header = msgpack_codec.decode(receive(), int | str)
         if isinstance(header, str):
@@ -430,7 +466,7 @@ class ReceivedState:
             else:
                 size += aligned(stored.size)
         self.description = replace(description, tensors=tuple(tensors))
-        self._memory = _allocate(size)
+        self._memory = (allocate or _allocate)(size)
         for stored in tensors:
             if _key(stored) not in omitted:
                 _fill(self._bytes_of(stored), receive)

@@ -18,8 +18,8 @@ from __future__ import annotations
 import dataclasses
 import random
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 
 import numpy as np
 import torch
@@ -111,6 +111,13 @@ class Batches:
         for name, generator in {**attributes, **tracked.generators}.items():
             # The seeds depend on this key, so it must not change.
             self._seeder.declared[f"script's {name} ({_generator_kind(generator)})"] = generator
+
+    def prepare(self, _step: int, _restart: Callable[[str], NoReturn], /) -> Generator[None]:
+        """Before a join, draw the epochs on which a step's order depends, and yield after each.
+
+        The worker must restart, for the given reason, if these draws later turn out to be wrong.
+        """
+        yield from ()
 
     def start(self, step: int) -> None:
         """Seed the generators for the code before the first micro-batch."""

@@ -15,9 +15,9 @@ import collections
 import copy
 import dataclasses
 import itertools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
-from typing import Any
+from typing import Any, NoReturn
 
 import msgspec
 from torch.utils.data import DataLoader, IterableDataset
@@ -26,7 +26,7 @@ from reknit._utils.errors import NEW_RUN_HINT, StateError
 from reknit.events import DatasetFingerprint
 from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
 from reknit.job.sampling.stream_position import LaneNote
-from reknit.worker.process.global_generators import seed_all
+from reknit.worker.process.global_generators import preserve_rng, seed_all
 from reknit.worker.process.script_misuse import warn_once
 from reknit.worker.state.attributes.descriptions import Place
 from reknit.worker.state.items.items import has_state_dict
@@ -132,6 +132,8 @@ class LiveBatches(Batches):
         self._loaded: list[Fetched] = []  # The micro-batches of the window's last step.
         self._order_digest = 0
         self._drawn_epochs = 0  # Those that this process's sampler has started.
+        # Until the first epoch is opened, if `prepare` has drawn any.
+        self._restart: Callable[[str], NoReturn] | None = None
         self._initial_state = self._read_state()
         self._has_loaded_state = False
         self._skips_to = 0  # The step of a state that has no position.
@@ -178,6 +180,18 @@ class LiveBatches(Batches):
         return self._loaded if done < self._position.loaded_steps else []
 
     # ----------------------------------------------------------------------------------- The ring
+
+    def prepare(self, step: int, restart: Callable[[str], NoReturn], /) -> Generator[None]:
+        """Draw a custom sampler's earlier epochs, although no callback has run yet."""
+        epochs = self._undrawn_epochs(step // self.schedule.steps_per_epoch)
+        if not epochs:
+            return
+        self._restart = restart
+        # The sampler may fail until a callback has completed its setup.
+        with preserve_rng(), self._find_attributes().preserved(), suppress(Exception):
+            for epoch in epochs:
+                self._draw_epoch(epoch)
+                yield
 
     def used_slots(self, step: int) -> int:
         """Return the number of slots, which includes empty ones unless the epochs are regular."""
@@ -333,6 +347,8 @@ class LiveBatches(Batches):
         position = self._position
         skips_to, self._skips_to = self._skips_to, 0
         self._seeder.search_again()
+        if self._restart and (skips_to or self._drawn_epochs > position.epoch):
+            self._restart("the run has returned to an earlier state")
         if skips_to:
             self._draw_earlier_epochs()
             self._skip(skips_to - position.first_step)
@@ -344,6 +360,7 @@ class LiveBatches(Batches):
             self._replay()
         else:
             self._begin()
+        self._restart = None
 
     def _begin(self) -> None:
         position = self._position
@@ -453,16 +470,22 @@ class LiveBatches(Batches):
 
     def _draw_earlier_epochs(self) -> None:
         """Advance what a sampler carries between epochs, such as a generator or an iterator."""
+        for epoch in self._undrawn_epochs(self._position.epoch):
+            self._draw_epoch(epoch)
+
+    def _undrawn_epochs(self, end: int) -> range:
+        is_independent = self._script.is_standard or self._is_stream
+        return range(0) if is_independent else range(self._drawn_epochs, end)
+
+    def _draw_epoch(self, epoch: int) -> None:
         script = self._script
-        if script.is_standard or self._is_stream:
-            return
         limit = script.length and script.length + script.lookahead
-        for epoch in range(self._drawn_epochs, self._position.epoch):
-            with script.at_step(epoch, epoch * self.schedule.steps_per_epoch, 0):
-                script.set_epoch(epoch)
-                seed_all(self.schedule.seed + epoch)
-                self._source.has_progressed.value = True
-                collections.deque(itertools.islice(index_sampler(script.loader), limit), maxlen=0)
+        with script.at_step(epoch, epoch * self.schedule.steps_per_epoch, 0):
+            script.set_epoch(epoch)
+            seed_all(self.schedule.seed + epoch)
+            self._source.has_progressed.value = True
+            collections.deque(itertools.islice(index_sampler(script.loader), limit), maxlen=0)
+        self._drawn_epochs = epoch + 1
 
     def _skip(self, steps: int) -> None:
         """Reach a step without a history, for example that of a Trainer's own checkpoint."""
@@ -497,6 +520,8 @@ class LiveBatches(Batches):
                 if self._follow(plan, saved, attributes):
                     break
         else:
+            if self._restart:
+                self._restart("the sampler's earlier epochs must be drawn after on_train_begin")
             self._report_difference(attributes)
         self._position = saved
         self._seeder.search_again()

@@ -14,10 +14,10 @@ import copy
 import functools
 import math
 import operator
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import chain, islice, pairwise, zip_longest
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 import torch
@@ -99,6 +99,15 @@ class SamplerBatches(LoaderBatches):
     def epoch_order(self, step: int, /) -> EpochOrder:
         """Return the order of the step's epoch, running the sampler if necessary."""
         return self._order_of(self.epoch_of(step))
+
+    def prepare(self, step: int, _restart: Callable[[str], NoReturn], /) -> Generator[None]:
+        """Advance the iterators of an infinite sampler. Other epochs are independent."""
+        if not self._infinite_size:
+            return
+        for epoch in range(self._next_epoch or 0, self.epoch_of(step)):
+            with preserve_rng():
+                self._draw_infinite(epoch, self._infinite_size)
+            yield
 
     def count(self, step: int) -> int:
         """Return the number of samples that the sampler has drawn for a step."""
@@ -196,14 +205,14 @@ class SamplerBatches(LoaderBatches):
 
     def _draw_infinite(self, epoch: int, size: int) -> list[list[Batch]]:
         """Take about the dataset's size. The sampler's own generators continue across epochs."""
-        if self._next_epoch != epoch:
+        if self._next_epoch is None or self._next_epoch > epoch:
             self._iterators = []
             for sampler in _copies_by_rank(self._sampler):
                 seed_all(self._epoch_seed(0))  # `__iter__` itself may shuffle.
                 self._iterators.append(iter(sampler))
             self._next_epoch = 0
-            for earlier in range(epoch):
-                self._draw_infinite(earlier, size)
+        for earlier in range(self._next_epoch, epoch):
+            self._draw_infinite(earlier, size)
 
         count = math.ceil(self._length / (size * len(self._iterators)))
         by_rank = []

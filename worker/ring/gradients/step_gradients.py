@@ -20,6 +20,7 @@ import dataclasses
 import functools
 import itertools
 import math
+import mmap
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
@@ -396,6 +397,13 @@ class StepGradients:
         for padding in self._gradients.padding:  # The digest of the total covers it.
             gradients.data[padding].zero_()
         return _Term(slots, host, gradients)
+
+    def reserve_buffers(self) -> None:
+        """Allocate the pages of one term and of the total, which would delay the first step."""
+        if not self._on_device:
+            self._free = [self._new_host_buffer() for _ in range(2)]
+            for host in self._free:
+                host.memory[:: mmap.PAGESIZE] = 0
 
     def _new_host_buffer(self) -> _HostBuffer:
         memory = self._allocate(self.shape.nbytes)

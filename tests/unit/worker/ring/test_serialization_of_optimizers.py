@@ -103,6 +103,38 @@ def test_loaded_optimizer_state_does_not_alias_source_memory() -> None:
     assert digest(a) == digest(b)
 
 
+def test_repeated_load_replaces_only_the_tensors_that_have_changed() -> None:
+    model = small(1)
+    optimizer = two_groups(model)
+    train(model, optimizer, 2)
+    tracked = Tracked(m=model, o=optimizer)
+    replica, expected = replica_of(tracked), digest(tracked)
+    saved = replica.copy_state()
+    state = optimizer.state[model[0].weight]
+    untouched = state["exp_avg_sq"]
+    state["exp_avg"].numpy()[0] += 1
+    model[3].bias.data.zero_()
+    del optimizer.state[model[0].bias]
+
+    replica.load(saved, is_repeated=True)
+    assert digest(tracked) == expected
+    assert optimizer.state[model[0].weight]["exp_avg_sq"] is untouched
+
+
+@pytest.mark.parametrize("further_bytes", [0, 2**22])
+def test_reserved_memory_need_not_suffice(further_bytes: int) -> None:
+    models = small(1), small(2)
+    theirs, ours = map(two_groups, models)
+    train(models[0], theirs, 2)
+    donor = Tracked(m=models[0], o=theirs, values=[torch.ones(further_bytes // 4)])
+    receiver = Tracked(m=models[1], o=ours, values=[])
+    replica, initial = replica_of(receiver), digest(receiver)
+    replica.reserve_memory()
+    assert digest(receiver) == initial
+    replica.load_state(iter(pieces_of(donor)).__next__, compare=False)
+    assert digest(receiver) == digest(donor)
+
+
 def test_optimizer_with_different_groups_is_rejected() -> None:
     donor, receiver = small(1), small(2)
     with pytest.raises(StateError, match="failed to restore o"):

@@ -258,6 +258,27 @@ def test_infinite_sampler_keeps_the_seed_of_its_generator() -> None:
     ]
 
 
+def test_joining_worker_advances_an_infinite_sampler_in_advance() -> None:
+    drawn = []
+
+    class Counting(Sampler[int]):
+        def __iter__(self) -> Iterator[int]:
+            while True:
+                drawn.append(random.randrange(len(ROWS)))
+                yield drawn[-1]
+
+    loader = DataLoader(ROWS, sampler=Counting())
+    member, joining = (
+        batches_of(loader, slots=len(ROWS), epochs=1, seed=0, steps=9) for _ in range(2)
+    )
+    expected = [member.epoch_order(step) for step in range(9)]
+    list(joining.prepare(7, pytest.fail))
+    drawn.clear()
+    assert joining.epoch_order(8) == expected[8]
+    assert len(drawn) == 2 * len(ROWS)
+    assert joining.epoch_order(3) == expected[3], "the run may return to an earlier state"
+
+
 def test_infinite_sampler_that_shuffles_eagerly_has_the_same_order_on_a_joining_worker() -> None:
     class Eager(Sampler[int]):
         def __iter__(self) -> Iterator[int]:
