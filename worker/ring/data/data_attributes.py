@@ -11,6 +11,8 @@ from reknit.worker.state.attributes.descriptions import ABSENT, SCALARS, Describ
 from reknit.worker.state.attributes.owners import Owner, Root, find_owners, is_watched, spread
 from reknit.worker.state.attributes.watch import Change, Watch
 
+from .row_digest import row_digest
+
 Values = dict[Place, bytes]
 """The packed descriptions of some attributes."""
 
@@ -18,9 +20,14 @@ _MAX_BYTES = 1 << 22
 _MAX_LOADED_BYTES = 1 << 18  # For an attribute that loading changes, possibly in each step.
 _MAX_INDEX_BYTES = 1 << 28  # For a sampler's flat list or array, which it may shuffle in place.
 _BYTES_PER_MEMBER = 32  # Describing a member of a container takes as long as copying these.
+_MIN_CACHED_BYTES = 1 << 14
 _SAMPLED_MEMBERS = 4
 _SAMPLED_DEPTH = 4
 _PACKED_ABSENT = descriptions.pack(ABSENT)
+
+# The latest packed value of each large, nested attribute, such as a dataset's rows, with its digest
+# and its limit. A join reads all attributes about ten times while the ring waits.
+_packed_rows: dict[Place, tuple[tuple[int, int], bytes | None]] = {}
 
 
 class DataAttributes:
@@ -151,6 +158,19 @@ class DataAttributes:
             max_bytes = _MAX_INDEX_BYTES if is_index else _MAX_BYTES
         if size > max_bytes:
             return None
+        if size < _MIN_CACHED_BYTES or size == self._estimate_bytes(value, 1):
+            return self._describe(place, value, max_bytes)
+        try:
+            digest = row_digest(value, self._describer, max_bytes)
+        except descriptions.TooLarge:
+            return None
+        if digest is None:
+            return self._describe(place, value, max_bytes)
+        if place not in _packed_rows or _packed_rows[place][0] != (digest, max_bytes):
+            _packed_rows[place] = (digest, max_bytes), self._describe(place, value, max_bytes)
+        return _packed_rows[place][1]
+
+    def _describe(self, place: Place, value: Any, max_bytes: int) -> bytes | None:
         self._describer.initial = {place: id(value)}
         try:
             description = self._describer.describe(value, place, max_bytes=max_bytes)
