@@ -184,8 +184,7 @@ class Batches:
                 # A bad sample fails on every worker, and the step that uses it reports the error.
                 return content_digest.digest(type(error).__name__)
 
-        cpu_deadline = time.thread_time() + seconds
-        wall_deadline = time.monotonic() + _WALL_TIME_FACTOR * seconds
+        cpu_start, wall_start = time.thread_time(), time.monotonic()
         length = self.schedule.samples
         order = IndexedSchedule(length, _SAMPLES_PER_SEED, slots=1, epochs=1, seed=0)
         indices = (i for step in range(order.steps) for i in order.slot_samples(step, 0).tolist())
@@ -199,9 +198,13 @@ class Batches:
                 return DatasetFingerprint()
             digests.append((index, digest))
             # Workers hash different numbers of samples, but can compare the sums at fixed counts.
-            if len(digests) in (*CHECKSUM_SAMPLE_COUNTS, length):
-                sums[str(len(digests))] = combine(digests, length)
-            if time.thread_time() > cpu_deadline or time.monotonic() > wall_deadline:
+            goal = count = len(digests)
+            if count in (*CHECKSUM_SAMPLE_COUNTS, length):
+                sums[str(count)] = combine(digests, length)
+                goal = min([length, *(each for each in CHECKSUM_SAMPLE_COUNTS if each > count)])
+            # Samples are useless if the next of these counts is out of reach.
+            waited = (time.monotonic() - wall_start) / _WALL_TIME_FACTOR
+            if max(time.thread_time() - cpu_start, waited) * goal / count > seconds:
                 break
         samples = {str(index): digest for index, digest in digests[:INDIVIDUAL_DIGESTS]}
         return DatasetFingerprint(samples=samples, sums=sums)
