@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from typing import Any
 
 import pytest
 
@@ -17,6 +18,7 @@ from reknit.events import (
     WorkerLeaving,
 )
 from reknit.worker.ring.agreement import Proposal
+from reknit.worker.ring.core import RingCore
 from support.ring.simulation import model
 from support.ring.simulation.run import Action, Run, join, restart, stop
 from support.ring.simulation.worker import Worker
@@ -579,6 +581,29 @@ def test_only_the_main_process_decides_and_runs_the_rest_of_the_script(seed: int
     run = Run(seed, steps=2, has_trainer=True).play()
     assert [name for _, name in run.decided] == ["a"] * 5
     assert run.outcomes == [FINISHED, "left", "left"]
+
+
+def test_trainer_needs_no_handshake_and_computes_each_batch_once(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    steps = []
+    handshake = RingCore._handshake
+
+    def record(core: RingCore, *args: Any, **details: Any) -> Any:
+        steps.append(core.position.step)
+        return handshake(core, *args, **details)
+
+    monkeypatch.setattr(RingCore, "_handshake", record)
+    assert not Run(seed, steps=4, has_trainer=True).play().recomputed
+    assert set(steps) == {0, 4}
+
+
+def test_death_in_an_evaluation_repeats_only_the_batches_of_that_worker() -> None:
+    for moments in range(1, 30):
+        run = Run(0, steps=1, has_trainer=True).after(1, "b", delayed(moments, Worker.kill)).play()
+        # A peer that has missed the last exchange with that worker computes that round again.
+        repeated = [names for names in run.recomputed if names[0] != "b"]
+        assert len(repeated) <= 1, run.recomputed
 
 
 def test_main_process_keeps_its_role_when_its_predecessor_returns(seed: int) -> None:

@@ -22,10 +22,13 @@ class Collator:
 
     offset = 0
     calls = 0
+    counts = True
 
     def __call__(self, samples: list[Any]) -> dict[str, torch.Tensor]:
-        self.calls += 1
+        if self.counts:
+            self.calls += 1
         numbers = [each["n"] if isinstance(each, dict) else each for each in samples]
+        COLLATED.append(numbers)
         return {"n": torch.tensor(numbers) + self.offset}
 
 
@@ -44,6 +47,22 @@ class Rows:
 
     def __getitem__(self, index: int) -> int:
         return self.rows[index] * self.scale
+
+
+class ProcessRows(Rows):
+    def __getitem__(self, index: int) -> int:
+        return index + 100 * (info.id if (info := get_worker_info()) else 0)
+
+
+class IteratedRows(Rows):
+    """Ignores the index."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.numbers = itertools.count()
+
+    def __getitem__(self, _index: int) -> int:
+        return next(self.numbers)
 
 
 class Mixture(IterableDataset[int]):
@@ -92,6 +111,7 @@ class Resumable(IterableDataset[int]):
 
 
 READS: list[int] = []
+COLLATED: list[list[int]] = []
 
 
 class Curriculum(Sampler[int]):
@@ -194,6 +214,10 @@ def _case(name: str) -> Case:  # noqa: C901
             case.before_epoch = lambda: setattr(
                 case.dataset, "rows", [row + 100 for row in case.dataset.rows]
             )
+        case "process number":
+            case.dataset = ProcessRows()
+        case "iterator":
+            case.dataset = IteratedRows()
         case "curriculum":
             case.sampler = Curriculum()
             case.after_step = lambda step: setattr(case.sampler, "limit", 10 + step // 2)

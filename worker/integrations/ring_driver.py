@@ -63,11 +63,15 @@ class Decisions:
         finally:
             self.is_local = was_local
 
-    def follow_main(self, kind: str, decide: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-        """Return the main process's result of ``decide``. See `RingCore.follow_main`."""
+    def key(self, kind: str) -> str:
+        """Return the key of the next wait of some kind."""
         # Each kind has its own count, because a subclass may log only on the main process.
         self._counts[kind] += 1
-        return self._ring.loop.follow_main(f"{self._period}/{kind}/{self._counts[kind]}", decide)
+        return f"{self._period}/{kind}/{self._counts[kind]}"
+
+    def follow_main(self, kind: str, decide: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+        """Return the main process's result of ``decide``. See `RingCore.follow_main`."""
+        return self._ring.loop.follow_main(self.key(kind), decide)
 
 
 def unsupported(feature: str) -> UsageError:

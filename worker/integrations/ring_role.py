@@ -57,12 +57,18 @@ def adapt_state(state_class: Any) -> None:
     wrapt.wrap_function_wrapper(dist, "barrier", _barrier)
 
 
+class _SingleProcess(wrapt.ObjectProxy):  # type: ignore[type-arg]
+    process_index = 0
+
+
 def adapt_accelerator(accelerator_class: Any) -> None:
     """Keep a stream's loader from waiting for a broadcast of the main process."""
 
-    def prepare(original: Callable[..., Any], accelerator: Any, args: Any, kwargs: Any) -> Any:
-        accelerator.dataloader_config.dispatch_batches = False
-        return original(*args, **kwargs)
+    def prepare(original: Callable[..., Any], _accelerator: Any, args: Any, kwargs: Any) -> Any:
+        loader = original(*args, **kwargs)
+        if hasattr(loader, "state"):  # Only a loader that dispatches its batches has one.
+            loader.state = _SingleProcess(loader.state)
+        return loader
 
     wrapt.wrap_function_wrapper(accelerator_class, "prepare_data_loader", prepare)
 

@@ -173,7 +173,7 @@ class SlotNote(NamedTuple):
 class Proposal(msgspec.Struct, array_like=True):
     """The digests, requests and outputs of the members that this message has passed.
 
-    Its size does not depend on their number. The default value requests a handshake.
+    In a step, its size does not depend on their number. The default value requests a handshake.
     """
 
     digests: Digests | None = None  # None unless all members have the same.
@@ -194,6 +194,8 @@ class Proposal(msgspec.Struct, array_like=True):
     nonfinite: list[tuple[int, tuple[int, ...]]] = []
     lanes: list[tuple[int, LaneNote]] = []
     effects: list[tuple[int, bytes]] = []
+
+    waiting: list[Report] = []  # The members that wait in an evaluation, instead of in a step.
 
     @property
     def is_agreed(self) -> bool:
@@ -216,6 +218,7 @@ class Proposal(msgspec.Struct, array_like=True):
         self.leaving += later.leaving
         self.saving = self.saving.merge(later.saving)
         self.ledger_stored = max(self.ledger_stored, later.ledger_stored)
+        self.waiting += later.waiting
         return self
 
     def add_slot(self, slot: int, note: SlotNote, *, is_finite: bool) -> None:
@@ -228,6 +231,20 @@ class Proposal(msgspec.Struct, array_like=True):
             self.effects.append((slot, note.effect))
         if not is_finite:
             self.nonfinite.append((slot, note.samples))
+
+
+class Contribution(msgspec.Struct, array_like=True):
+    """A member's part of a `Proposal`, with the number, note and finiteness of its slots."""
+
+    proposal: Proposal
+    slots: list[tuple[int, SlotNote, bool]] = []
+
+    def add_to(self, earlier: Proposal | None) -> Proposal:
+        """Return the proposal of this member and of those before it."""
+        merged = self.proposal if earlier is None else earlier.merge(self.proposal)
+        for slot, note, is_finite in self.slots:
+            merged.add_slot(slot, note, is_finite=is_finite)
+        return merged
 
 
 class Commit(msgspec.Struct):
@@ -385,7 +402,8 @@ class Report(msgspec.Struct, kw_only=True, omit_defaults=True):
     attempts: list[Attempt] = []
 
     evaluation: str | None = None
-    scores: dict[int, Sums] = {}  # The micro-batches of that evaluation that it knows.
+    parts: dict[int, Any] = {}  # Its results in that evaluation, by micro-batch.
+    next_part: int = 0  # The first one that it needs, if it receives them in order.
     results: dict[str, dict[str, Any]] = {}  # Of evaluations and decisions since the latest commit.
 
     @property

@@ -3,10 +3,10 @@
 A member votes only when it has the whole sum. If any member has committed a step, all members
 therefore hold its result, and a recovery resends nothing.
 
-The script waits for its peers in `start`, `run_step`, `evaluate`, `follow_main` and `finish`. Each
-of them starts its exchange by passing a proposal around the ring. Unless all members propose the
-same step with the same digests, a handshake follows, even if they wait in different methods. Each
-handshake repairs one kind of difference. When no difference remains, the ring is *settled*.
+The script waits for its peers in the methods from `start` to `finish`. Each of them starts its
+exchange by passing a proposal around the ring. Unless all members propose the same step with the
+same digests, or wait with the same key, a handshake follows. Each handshake repairs one kind of
+difference. When no difference remains, the ring is *settled*.
 """
 
 from __future__ import annotations
@@ -17,9 +17,12 @@ import functools
 from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final, NoReturn
 
+from msgspec.structs import replace
+
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import RefusedByJob, ReknitError, StateError, UsageError
 from reknit.events import CheckpointRestored, JobInexact, WorkerDiverged, WorkerRefused
+from reknit.job.sampling.micro_batch_assignment import split
 from reknit.network.links.ring_links import LinkBroken, RingLinks
 from reknit.worker.process.failure import Left
 from reknit.worker.process.script_misuse import print_notice
@@ -28,6 +31,7 @@ from . import agreement, audits
 from .agreement import (
     Activity,
     Commit,
+    Contribution,
     Digests,
     Diverged,
     Mismatch,
@@ -36,7 +40,6 @@ from .agreement import (
     Report,
     Rollback,
     SlotNote,
-    Sums,
 )
 from .audits import Audit, Cause
 from .transfer import Transfer
@@ -213,33 +216,45 @@ class RingCore:
                     return self._commit()
         return None
 
-    def evaluate(self, key: str, count: int, score: Callable[[int], Sums]) -> dict[str, float]:
-        """Share `count` micro-batches among the members that run this evaluation.
+    def share(
+        self, key: str, count: int, compute: Callable[[int], Any], own: Sequence[int] = ()
+    ) -> list[Any]:
+        """Divide `count` calls among the members that use this key, and return all results.
 
-        A member that misses the last exchange takes the result from a peer's next report.
+        This worker starts with the numbers in `own`. A member that misses the last exchange takes
+        the results from a peer's next report, so they must be small.
         """
-        scores: dict[int, Sums] = {}
+        parts: dict[int, Any] = {}
         while key not in self._results:
-            share: list[int] = []
+            parts |= {number: compute(number) for number in own}
+            own = ()
             with self._surviving_failures():
                 if self._connect("evaluate"):
-                    reports = self._recover("evaluate", evaluation=key, scores=scores)
-                else:  # Without a ring, this worker evaluates the rest alone.
-                    reports = [self._report("evaluate", evaluation=key, scores=scores)]
+                    reports = self._wait_at(key, parts=parts)
+                else:  # Without a ring, this worker computes the rest alone.
+                    reports = [self._report("evaluate", evaluation=key, parts=parts)]
                 peers = [report for report in reports if report.evaluation == key]
-                scores = {number: sums for peer in peers for number, sums in peer.scores.items()}
-                missing = [number for number in range(count) if number not in scores]
+                parts = {number: part for peer in peers for number, part in peer.parts.items()}
+                missing = [number for number in range(count) if number not in parts]
                 if known := [report.results[key] for report in reports if key in report.results]:
                     self._results[key] = known[0]
                 elif not missing:
-                    self._results[key] = agreement.ordered_means(scores[n] for n in range(count))
+                    self._results[key] = {"parts": [parts[number] for number in range(count)]}
                 elif not agreement.missed_commit(reports):
-                    # Members that have missed the commit will join the evaluation, so the division
-                    # of the micro-batches waits for them.
-                    place = [peer.worker for peer in peers].index(self.job.worker)
-                    share = missing[place :: len(peers)]
-            scores |= {number: score(number) for number in share}
-        return dict(self._results[key])
+                    # Members that have missed the commit will follow, so the division waits.
+                    workers = [peer.worker for peer in peers]
+                    mine = split(len(missing), workers)[workers.index(self.job.worker)]
+                    own = missing[mine.first : mine.end]
+        return list(self._results[key]["parts"])
+
+    def meet(self, key: str, **details: Any) -> list[Report]:
+        """Return the reports of the members that use this key, of which this worker keeps none."""
+        while True:
+            with self._surviving_failures():
+                self._require_ring()
+                reports = self._wait_at(key, **details)
+                if not agreement.missed_commit(reports):
+                    return [report for report in reports if report.evaluation == key]
 
     def follow_main(self, key: str, decide: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         """Call `decide` on the main process, and return its result on all members.
@@ -251,9 +266,8 @@ class RingCore:
             if self.is_main and key not in self._results:
                 self._results[key] = decide()
             with self._surviving_failures():
-                if not self._connect("evaluate"):
-                    self.membership.leave_now("it was evicted between two steps", restarts=True)
-                reports = self._recover("evaluate", evaluation=key)
+                self._require_ring()
+                reports = self._wait_at(key)
                 # A member that has missed an exchange may become the main process. It must not
                 # decide again what its peers have already acted on.
                 for report in reports:
@@ -276,7 +290,7 @@ class RingCore:
                 if not self._connect("evaluate"):  # The state of an evicted worker may be outdated.
                     is_next = self.membership.has_finished and key not in self._results
                     break
-                reports = self._recover("evaluate", evaluation=key)
+                reports = self._wait_at(key)
                 if any(key in report.results for report in reports):
                     self._results[key] = {}
                     break
@@ -321,6 +335,39 @@ class RingCore:
             self.saving.request_leave(self.position.step)
             self.membership.request_leave(reason, is_unsaved=self._has_unsaved_steps())
 
+    def expected_slots(self, step: int, used: int) -> set[int]:
+        """Return the slots that this worker will compute or audit, unless their owners change."""
+        position = replace(self.position, step=step, contested_slot=None)
+        audit = Audit()
+        audit.select(position, self.job.worker, used, is_due=self._is_audited(position))
+        return {*position.slots_of(self.job.worker, used), *audit.required}
+
+    def _require_ring(self) -> None:
+        if not self._connect("evaluate"):
+            self.membership.leave_now("it was evicted between two steps", restarts=True)
+
+    def _wait_at(self, key: str, **details: Any) -> list[Report]:
+        """Return all reports. A settled ring stays settled if all members use this key."""
+        links = self.membership.check()
+        self.job.on_waiting()
+        own = [self._report("evaluate", evaluation=key, **details)] if self._is_settled else []
+        reports = self._exchange(Contribution(Proposal(waiting=own))).waiting
+        if [report.evaluation for report in reports] == [key] * links.size:
+            return reports
+        return self._handshake("evaluate", evaluation=key, **details)
+
+    def _exchange(self, own: Contribution) -> Proposal:
+        """Merge the contributions of all members, in their order."""
+        links = self.membership.check()
+        if not self.membership.ends_with_main:
+            return links.fold(Proposal, own.add_to)
+        # A Trainer's step has three of these exchanges. Gathering takes half the hops of a fold.
+        first, *later = links.all_gather(Contribution, own)
+        proposal = first.add_to(None)
+        for contribution in later:
+            proposal = contribution.add_to(proposal)
+        return proposal
+
     def _has_unsaved_steps(self) -> bool:
         return self._is_intact and self.saving.waits_for_ring(self.position.step)
 
@@ -348,19 +395,12 @@ class RingCore:
 
     def _compute_missing_slots(self, compute: Compute) -> Generator[Any]:
         position = self.position
-        context = self.job.context
         links = self.membership.links
         assert links is not None
         own = position.slots_of(self.job.worker, self._used_slots)
         self.job.slots = len(own)
-        is_audited = (
-            self.audit.is_scheduled(position)
-            and position.is_deterministic
-            and context.verify_weights
-            and not context.alone
-            and self.batches.auditable(position.step)
-        )
-        self.audit.select(position, self.job.worker, self._used_slots, is_due=is_audited)
+        is_due = self._is_audited(position)
+        self.audit.select(position, self.job.worker, self._used_slots, is_due=is_due)
 
         # Skip the remaining slots if the links are aborted, because the peers await the recovery.
         for slot in own:
@@ -369,6 +409,16 @@ class RingCore:
         for slot in self.audit.missing_slots():
             if not links.is_aborted:
                 yield from compute(slot, True)
+
+    def _is_audited(self, position: Position) -> bool:
+        context = self.job.context
+        return (
+            self.audit.is_scheduled(position)
+            and position.is_deterministic
+            and context.verify_weights
+            and not context.alone
+            and self.batches.auditable(position.step)
+        )
 
     def _hash_state(self, *, with_optimizer: bool, with_base: bool) -> tuple[Digests, list[int]]:
         """Wait for the device, and return the digests and the slots that are not finite."""
@@ -428,14 +478,8 @@ class RingCore:
             saving=self.saving.status(position.step),
             ledger_stored=self.ledger.last_stored_step,
         )
-
-        def add_own(earlier: Proposal | None) -> Proposal:
-            merged = own if earlier is None else earlier.merge(own)
-            for slot in slots:
-                merged.add_slot(slot, self.notes[slot], is_finite=slot not in nonfinite)
-            return merged
-
-        proposal = links.fold(Proposal, add_own)
+        outputs = [(slot, self.notes[slot], slot not in nonfinite) for slot in slots]
+        proposal = self._exchange(Contribution(own, outputs))
         if not proposal.is_agreed:
             self._handshake("step", digests=digests, sample_order=sample_order)
             return None
@@ -535,7 +579,7 @@ class RingCore:
         self._connect(activity)
         self.job.on_waiting()
         # Peers may be proposing a step. An empty proposal makes them start the handshake too.
-        self.membership.check().fold(Proposal, lambda _: Proposal())
+        self._exchange(Contribution(Proposal()))
         return self._handshake(activity, **details)
 
     def _report(self, activity: Activity, **details: Any) -> Report:

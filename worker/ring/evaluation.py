@@ -1,7 +1,7 @@
 """Implements ``Ring.evaluate``, whose result is independent of the number of workers.
 
-Each micro-batch has its own seed, so its metrics are the same on any worker. `RingCore.evaluate`
-divides the micro-batches, and adds their metrics in order.
+Each micro-batch has its own seed, so its metrics are the same on any worker. `RingCore.share`
+divides the micro-batches, whose metrics are then added in order.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from reknit.events import EvaluationFinished, Event, JobSubmitted, WorkerFailed
 from reknit.worker.process.global_generators import seed_all
 from reknit.worker.process.script_misuse import warn_once
 
-from .agreement import Sums
+from .agreement import Sums, ordered_means
 from .data.batches import Collate, load_samples
 from .data.inputs import length_of
 from .gradients.buffers import preserve_buffers_and_rng
@@ -96,10 +96,11 @@ class Evaluator:
         started = time.monotonic()
         try:
             with preserve_buffers_and_rng(loop.tracked), torch.no_grad():
-                means = core.evaluate(self._key, math.ceil(samples / micro_batch), score)
+                scores = core.share(self._key, math.ceil(samples / micro_batch), score)
         finally:
             job.set_phase("finish" if core.membership.has_finished else "user")
         loop.failure_context = None, ()
+        means = ordered_means(scores)
         if core.membership.is_broken_permanently and not loop.is_main_process:
             warn_once(
                 "broken after the last step",

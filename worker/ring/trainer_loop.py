@@ -1,7 +1,7 @@
 """The steps of a framework's Trainer in a ring.
 
 A Trainer differs from a hand-written loop in four ways. It scales each loss for the whole step, so
-the gradients are summed. It needs all micro-batches of a step for that scale. Its main process
+the gradients are summed. It needs the counts of all micro-batches for that. Its main process
 makes the decisions for all workers. And only the main process runs the script after the training.
 """
 
@@ -31,8 +31,8 @@ from .gradients.layout import Sum, as_real
 from .loop import StepLoop
 from .step import SlotRecorder, Step
 
-Compute = Callable[[int], tuple[torch.Tensor, dict[str, Any]]]
-"""Runs the forward and backward passes of a slot, and returns its loss and further metrics."""
+Compute = Callable[[int, Any], tuple[torch.Tensor, dict[str, Any]]]
+"""Runs the passes of a slot and its micro-batch, and returns its loss and further metrics."""
 
 
 class TrainerLoop(StepLoop):
@@ -45,6 +45,10 @@ class TrainerLoop(StepLoop):
         super().__init__(*args, **kwargs, reduction="sum", ends_with_main=True)
         self._step: Step | None = None
         self._has_captured = False
+        self._has_loaded = False
+        self._batches.expected_slots = lambda step: self.core.expected_slots(
+            step, self._batches.used_slots(step)
+        )
         self._fence: Fence | None = None
         if self._job.bus is not None:
             self._fence = Fence(self._job, self.core.membership, lambda: self.core.is_main)
@@ -111,8 +115,8 @@ class TrainerLoop(StepLoop):
         assert isinstance(self._batches, LiveBatches)
         return self._batches
 
-    def load_step(self) -> dict[int, Any]:
-        """Start the next step, and return all its micro-batches by slot. Do not modify them.
+    def load_step(self) -> int:
+        """Start the next step, and return the number of its slots.
 
         Raises:
             Interrupted: If the run has stopped before this step.
@@ -126,9 +130,39 @@ class TrainerLoop(StepLoop):
         if self._step is None:  # The script's SIGINT handler has returned.
             raise Interrupted("the run was stopped")
         self._job.set_phase("evaluate")  # Loading has the same limit as a micro-batch.
-        fetched = self.data.load(self._step.index)
-        self.data.start(self._step.index)
-        return {slot: each.batch for slot, each in enumerate(fetched) if each.size}
+        return self.data.load(self._step.index)
+
+    def share_slots(self, used: int, inspect: Callable[[Any], Any]) -> list[Any]:
+        """After `load_step`, return a small result for each micro-batch, or None for an empty one.
+
+        ``inspect`` runs on the worker that loads the micro-batch, and must not modify it.
+        """
+        assert self._step is not None
+        index, data = self._step.index, self.data
+        if not used:  # The next epoch will load this step.
+            return []
+
+        def compute(slot: int) -> tuple[tuple[str, int] | None, Any]:
+            self._job.set_phase("evaluate")
+            if (fetched := data.inspect(index, slot)) is None:
+                return None, None
+            manner = data.loads.mode, data.samples_digest()
+            return manner, inspect(fetched.batch) if fetched.size else None
+
+        own = self.core.position.slots_of(self._job.worker, used)
+        parts = self.core.share(f"{index}/counts", used, compute, own)
+        manners = {manner and tuple(manner) for manner, _ in parts}
+        # Loading has had effects, or the samples of a stream differ until they are collated.
+        if None in manners or len(manners) > 1:
+            self._job.set_phase("evaluate")
+            data.load_in_order()
+            parts = self.core.share(f"{index}/counts in order", used, compute, own)
+        self._job.set_phase("evaluate")
+        if not self._has_loaded:  # What a first load creates must not count for a slot.
+            self._has_loaded = True
+            data.fetch(index, 0)
+        data.start(index)
+        return [result for _, result in parts]
 
     def _check_savable(self) -> None:
         """Fail now instead of at the next failure, which the run could not survive."""
@@ -149,11 +183,11 @@ class TrainerLoop(StepLoop):
         assert step is not None
         self.tracked.schedule_functions.check()
         self._effects.begin_step(step.index)
-        for _ in step:
+        for batch in step:
             assert self.slot is not None
             assert self.recorder is not None
             with self._effects.recording(self.slot, is_main=self.core.is_main):
-                loss, metrics = compute(self.slot)
+                loss, metrics = compute(self.slot, batch)
             step.log(**{name: (value, 1) for name, value in metrics.items()})
             # With the weight of a full micro-batch, the ring does not scale the gradient.
             self.recorder.add_loss(loss, self._batches.schedule.micro_batch)
@@ -177,8 +211,7 @@ class TrainerLoop(StepLoop):
             self._job.set_phase("evaluate")
             gradients = [(parameter, parameter.grad) for parameter in self._gradients.parameters]
             self._gradients.drop_gradients()
-            self._batches.fetch(index, slot)  # This seeds the generators.
-            loss, _ = compute(slot)
+            loss, _ = compute(slot, self._batches.fetch(index, slot).batch)
             summary = _summarize(
                 loss, [each.grad for each, _ in gradients if each.grad is not None]
             )

@@ -9,8 +9,8 @@ import importlib
 import inspect
 import operator
 import pkgutil
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from types import SimpleNamespace
 from typing import Any
 
@@ -48,7 +48,11 @@ _SIGNATURES: dict[str, set[str]] = {
     "transformers:Trainer.get_batch_samples": {"epoch_iterator", "num_batches", "device"},
     "transformers:Trainer.training_step": set(),
     "transformers:Trainer.evaluate": set(),
-    "transformers:Trainer.evaluation_loop": set(),
+    "transformers:Trainer.evaluation_loop": {"dataloader", "metric_key_prefix"},
+    "transformers:Trainer.prediction_step": set(),
+    "transformers:Trainer.floating_point_ops": set(),
+    "transformers:Trainer._get_num_items_in_batch": set(),
+    "transformers:Trainer._track_num_input_tokens": {"inputs"},
     "transformers:Trainer.get_total_train_batch_size": {"args"},
     "transformers:Trainer.get_tp_size": set(),
     "transformers:Trainer.get_cp_size": set(),
@@ -81,16 +85,16 @@ _SIGNATURES: dict[str, set[str]] = {
 # assignment to a renamed attribute would have no effect, and raise no error.
 _ATTRIBUTES = {
     "": """model model_wrapped optimizer lr_scheduler train_dataset data_collator hp_search_backend
-        is_fsdp_enabled is_deepspeed_enabled""",
+        is_fsdp_enabled is_deepspeed_enabled preprocess_logits_for_metrics""",
     "args": """gradient_accumulation_steps train_batch_size max_steps num_train_epochs seed device
         output_dir should_save process_index world_size eval_on_start eval_strategy save_strategy
         load_best_model_at_end logging_nan_inf_filter optim auto_find_batch_size ignore_data_skip
-        dataloader_persistent_workers""",
+        dataloader_persistent_workers include_for_metrics""",
     "state": """global_step max_steps num_train_epochs train_batch_size log_history trial_params
         logging_steps eval_steps save_steps best_global_step best_model_checkpoint
-        is_world_process_zero is_local_process_zero""",
+        is_world_process_zero is_local_process_zero num_input_tokens_seen""",
     "control": "should_training_stop",
-    "callback_handler": "callbacks train_dataloader",
+    "callback_handler": "callbacks train_dataloader eval_dataloader",
     "accelerator": "scaler sync_gradients split_batches use_stateful_dataloader",
     "accelerator.dataloader_config": "dispatch_batches",
     "accelerator.state": "process_index local_process_index",
@@ -131,6 +135,8 @@ _OWN_ATTRIBUTES = (
     "neftune_hook_handle",
     "objective",
     "optimizer",
+    "prediction_step",
+    "preprocess_logits_for_metrics",
     "push_in_progress",
     "training_step",
 )
@@ -239,6 +245,56 @@ def _call_by_name(
 def wrap_save(trainer: Any, wrapper: Callable[..., None]) -> None:
     """Wrap the method that writes a Trainer's checkpoint."""
     wrap(trainer, "_save_checkpoint", wrapper)
+
+
+def wrap_token_count(trainer: Any, wrapper: Callable[..., None]) -> None:
+    """Wrap the method that adds a micro-batch to ``num_input_tokens_seen``."""
+    wrap(trainer, "_track_num_input_tokens", wrapper)
+
+
+def count_input_tokens(trainer: Any, inputs: Any) -> int:
+    """Return what a micro-batch will add to ``num_input_tokens_seen``."""
+    before = trainer.state.num_input_tokens_seen
+    trainer._track_num_input_tokens(inputs)
+    count: int = trainer.state.num_input_tokens_seen - before
+    trainer.state.num_input_tokens_seen = before
+    return count
+
+
+def has_standard_counting(trainer: Any) -> bool:
+    """Return whether ``num_items_in_batch`` is known to be a sum over unchanged micro-batches."""
+    methods = (getattr(trainer, each) for each in ("get_batch_samples", "_get_num_items_in_batch"))
+    # Unlike `__module__`, this also reveals a replacement that uses `functools.wraps`.
+    return all(getattr(each, "__globals__", None) is vars(_TRAINER_MODULE) for each in methods)
+
+
+@contextmanager
+def wrapped_evaluation_loop(trainer: Any, wrapper: Callable[..., Any]) -> Iterator[None]:
+    """Call ``wrapper(original, loader, prefix)`` for the base class's loop, but not for others."""
+    original = transformers.Trainer.evaluation_loop
+
+    @functools.wraps(original)
+    def evaluation_loop(self: Any, *args: Any, **kwargs: Any) -> Any:
+        if self is not trainer:
+            return original(self, *args, **kwargs)
+        call = inspect.signature(original).bind(self, *args, **kwargs)
+
+        def run(loader: Any) -> Any:
+            call.arguments["dataloader"] = loader
+            return original(*call.args, **call.kwargs)
+
+        return wrapper(run, call.arguments["dataloader"], call.arguments.get("metric_key_prefix"))
+
+    transformers.Trainer.evaluation_loop = evaluation_loop
+    try:
+        yield
+    finally:
+        transformers.Trainer.evaluation_loop = original
+
+
+def metric_places(trainer: Any) -> list[tuple[str, str]]:
+    """Return the attributes to which TRL appends the metrics of each batch."""
+    return [("trainer", name) for name in _TRL_METRICS] if _trl_classes(trainer) else []
 
 
 def wrapped_rotation(wrapper: Callable[..., None]) -> AbstractContextManager[None]:

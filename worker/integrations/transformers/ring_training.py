@@ -7,7 +7,6 @@ and receives the sum of all gradients from the ring.
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import functools
 import json
@@ -20,7 +19,6 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from accelerate.utils import send_to_device
 from transformers import EarlyStoppingCallback
 
 from reknit._utils.errors import StateError, UsageError
@@ -30,6 +28,7 @@ from reknit.worker.integrations.trainers import wrap, wrapped
 from reknit.worker.process import current_session
 from reknit.worker.process.failure import Left
 from reknit.worker.process.script_misuse import print_notice
+from reknit.worker.ring.attributes.effects import BUFFERS
 from reknit.worker.ring.trainer_ring import TrainerRing
 from reknit.worker.state.api import State
 from reknit.worker.state.items.frameworks import unwrap_optimizer
@@ -39,8 +38,10 @@ from . import _compat, ring_slots
 from .checkpoint_files import NO_CHECKPOINT, CheckpointFiles, request_checkpoint
 from .items import Progress, check_not_replaced, stateful_attributes
 from .ring_additions import Additions, warn
+from .ring_batches import StepBatches, count_operations, count_tokens
 from .ring_callbacks import RingCallbacks
 from .ring_data import idle_loader, script_loader
+from .ring_evaluation import Evaluations
 
 _running: list[Any] = []  # The Trainer that is in `train`, if any.
 
@@ -70,9 +71,9 @@ class _RingTraining:
             _join                   Obtains the state and the role, before ``on_train_begin``.
         for each epoch:
             _run_epoch              Chooses the epoch's number and first step.
-                _get_batch_samples  Loads all micro-batches of a step.
+                _get_batch_samples  Loads this worker's micro-batches, and exchanges their counts.
                 _training_step      Computes this worker's slots.
-                _evaluate           Adopts the main process's metrics.
+                _evaluate           Runs `Evaluations`, and adopts the main process's metrics.
                 _save_checkpoint    Saves on the main process, while the others wait.
         _finalize                   Saves the final state, and continues on the main process.
     """
@@ -95,7 +96,10 @@ class _RingTraining:
         trainer.get_resumed_dataloader = lambda loader, _: loader
         wrap(trainer.callback_handler, "call_event", self._call_event)
         _compat.wrap_loop(trainer, self._run_epoch, self._finalize)
+        self._can_divide = _compat.has_standard_counting(trainer)
         wrap(trainer, "get_batch_samples", self._get_batch_samples)
+        wrap(trainer, "floating_point_ops", count_operations)
+        _compat.wrap_token_count(trainer, functools.partial(count_tokens, trainer))
         wrap(trainer, "evaluate", self._evaluate)
         _compat.wrap_save(trainer, self._save_checkpoint)
         self._until_train_ends.enter_context(wrapped(trainer, "training_step", self._training_step))
@@ -174,6 +178,7 @@ class _RingTraining:
         )
         ring_role.set_main_process(trainer, is_main=ring.is_main_process)
         ring.loop.use_attributes(additions.effects, additions.sharing)
+        self._divide_work()
         self._files = CheckpointFiles(trainer, print_notice)
         self._until_train_ends.enter_context(_compat.wrapped_rotation(self._files.rotate))
         if self._requested.is_withheld and self._requested.path and not trainer.state.global_step:
@@ -187,6 +192,16 @@ class _RingTraining:
             self._prepare_directory()
         if additions.stage != "new":
             self._resume()
+
+    def _divide_work(self) -> None:
+        trainer, loop, attributes = self._trainer, self._ring.loop, self._additions.attributes
+        self._batches = StepBatches(trainer, loop, self._decisions, can_divide=self._can_divide)
+        if self._can_divide:  # Comparing the model around each load would take too long.
+            loop.data.loads.watch(attributes, [*attributes.watches.keys() - {"model", BUFFERS}])
+        evaluations = Evaluations(trainer, loop, self._decisions, self._callbacks, attributes)
+        stack = self._until_train_ends
+        stack.callback(evaluations.close)
+        stack.enter_context(_compat.wrapped_evaluation_loop(trainer, evaluations.run))
 
     def _prepare_directory(self) -> None:
         self._files.remove_temporary_files()
@@ -252,15 +267,10 @@ class _RingTraining:
         if self._additions.stage == "new":
             self._additions.stage = "between steps"
         self._additions.hooks.compare()  # A state may precede the hooks of `on_step_begin`.
-        loaded = self._ring.loop.load_step()
-        with self._decisions.local():
-            batches, items = original(iter(copy.deepcopy([*loaded.values()])), len(loaded), device)
+        batches, items = self._batches.load(original, device)
         self._additions.attributes.poll("loading")
-        if len(batches) != len(loaded):
-            raise unsupported("a get_batch_samples that changes the number of micro-batches")
-        self._batches = dict(zip(loaded, batches, strict=True))
         self._remaining_calls = len(batches)
-        return send_to_device(batches, device), items
+        return batches, items
 
     def _training_step(
         self, original: Callable[..., Any], model: Any, _: object, *args: Any, **kwargs: Any
@@ -279,7 +289,8 @@ class _RingTraining:
             or self._additions.hooks.compare()
         ):
             self._ring.loop.refuse(reason, hint="the saved state is intact")
-        count = len(self._batches)
+        slots = self._batches.slots
+        count = len(slots)
         _compat.set_step_length(trainer, count)
         tokens = _compat.token_count(trainer)
         trainer.optimizer.train()  # A schedule-free optimizer changes the weights after evaluating.
@@ -288,10 +299,9 @@ class _RingTraining:
             original_backward(*args, **kwargs)
             self._ring.loop.after_backward()
 
-        def compute(slot: int) -> tuple[torch.Tensor, dict[str, Any]]:
-            accelerator.sync_gradients = slot == max(self._batches)
-            # An audit or a recovery may need the unmodified micro-batch again.
-            inputs = send_to_device(copy.deepcopy(self._batches[slot]), device)
+        def compute(slot: int, batch: Any) -> tuple[torch.Tensor, dict[str, Any]]:
+            accelerator.sync_gradients = slot == slots[-1]
+            inputs = self._batches.inputs(slot, batch)
             with self._callbacks.deferring_logs():
                 loss: torch.Tensor = original(model, inputs, *args, **kwargs)
             metrics: dict[str, Any] = {"tokens": _compat.token_count(trainer) - tokens}
@@ -309,7 +319,7 @@ class _RingTraining:
             step = loop.compute_step(compute)
             self._additions.stage = "between steps"
             follow_main = functools.partial(self._decisions.follow_main, "examination")
-            was_replayed = loop.apply_effects(list(self._batches), compute, follow_main)
+            was_replayed = loop.apply_effects(slots, compute, follow_main)
         if was_replayed:  # A slot may act differently on the main process.
             self._callbacks.decide("replay", lambda: None, trainer.control)
         self._callbacks.emit_slot_logs()
@@ -328,6 +338,8 @@ class _RingTraining:
         state = self._trainer.state
 
         def save() -> dict[str, Any]:
+            # The latest exchange may have completed with what the peers sent before an eviction.
+            self._ring.loop.confirm_role()
             self._callbacks.take_role()
             with self._decisions.local(), self._files.confirming_role(self._ring.loop.confirm_role):
                 original(*args, **kwargs)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import Any
+from io import IOBase
+from typing import Any, NamedTuple
 
 from reknit.worker.state.attributes import descriptions
 from reknit.worker.state.attributes.descriptions import ABSENT, SCALARS, Describer, Place
@@ -28,6 +29,13 @@ _PACKED_ABSENT = descriptions.pack(ABSENT)
 # The latest packed value of each large, nested attribute, such as a dataset's rows, with its digest
 # and its limit. A join reads all attributes about ten times while the ring waits.
 _packed_rows: dict[Place, tuple[tuple[int, int], bytes | None]] = {}
+
+
+class Moment(NamedTuple):
+    """The attributes at some time. A large one that is replaced later remains in ``objects``."""
+
+    values: Values
+    objects: dict[Place, Any]
 
 
 class DataAttributes:
@@ -127,6 +135,44 @@ class DataAttributes:
             watch.undo([change for change in changes if change.place not in kept])
             self.apply(found)
 
+    @property
+    def has_iterator(self) -> bool:
+        """Whether loading may advance an iterator, which no comparison would show."""
+        values = (each for place, each in self.moment().objects.items() if _is_loaded(place))
+        return any(
+            issubclass(type(v), Iterator) and not issubclass(type(v), IOBase) for v in values
+        )
+
+    def moment(self) -> Moment:
+        """Return the attributes as of the latest `poll`."""
+        places = {*self._initial_places, *self.changed}
+        owners = self._owners
+        objects = {p: descriptions.get(owners[p[0]].value, p[1]) for p in places if p[0] in owners}
+        return Moment(self.values, objects)
+
+    @contextmanager
+    def returned_to(self, earlier: Moment) -> Iterator[None]:
+        """Give the dataset and the collator their earlier attributes in this context."""
+        now = self.moment()
+        places = [
+            place
+            for place in self.changed.keys() & now.objects.keys()
+            if _is_loaded(place) and not descriptions.is_generator(now.objects[place])
+        ]
+
+        def adopt(moment: Moment) -> None:
+            for place in places:
+                value = moment.objects.get(place, ABSENT)
+                descriptions.put(self._owners[place[0]].value, place[1], value)
+            differing = [p for p in places if earlier.values.get(p) != now.values.get(p)]
+            self.apply({p: moment.values[p] for p in differing if p in moment.values})
+
+        adopt(earlier)
+        try:
+            yield
+        finally:
+            adopt(now)
+
     def label(self, place: Place) -> str:
         """Return the name of an attribute, for a message."""
         path, name = place
@@ -206,6 +252,11 @@ def watch_counters(roots: Mapping[str, Any]) -> Callable[[], None]:
         watch.undo([change for change in changes if change.place not in initialized])
 
     return undo
+
+
+def _is_loaded(place: Place) -> bool:
+    """Return whether a place belongs to what loads the samples, and not to what orders them."""
+    return not place[0].startswith(("sampler", "generator"))
 
 
 def _owners_of(roots: Mapping[str, Any], excluded: Iterable[object]) -> dict[str, Owner]:

@@ -7,6 +7,8 @@ A sampler or a stream is a running Python iterator, which cannot be saved. Anoth
 epoch's start, iterates again, and repeats each change that a callback has made in between. It skips
 all micro-batches except those of the *window*, which consists of the latest few steps, and whose
 digests it compares.
+
+Every worker draws all micro-batches, but `MicroBatchLoads` loads only those that it needs.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ import copy
 import dataclasses
 import itertools
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from typing import Any, NoReturn
 
 import msgspec
@@ -31,10 +33,10 @@ from reknit.worker.process.script_misuse import warn_once
 from reknit.worker.state.attributes.descriptions import Place
 from reknit.worker.state.items.items import has_state_dict
 from reknit.worker.state.loops.loaders import index_sampler
-from reknit.worker.state.tensors import content_digest
 
 from .batches import Batches, EpochOrder, Fetched, derive_seed
-from .data_attributes import DataAttributes, Values
+from .data_attributes import DataAttributes, Moment, Values
+from .live_division import Loading, MicroBatch, MicroBatchLoads
 from .live_sources import Item, LiveSource, Plan, Start
 from .loader import custom_collate
 from .stream import StreamBatches
@@ -82,7 +84,7 @@ class _Load(msgspec.Struct):
     index: int  # The micro-batches that had been taken.
     round: int  # The round of the last one.
     values: Values  # Before the load.
-    digests: list[tuple[int, int]] = []  # Of the keys and of the content.
+    digests: list[tuple[int, int]] = []  # Of the keys and of the content. An unknown one is 0.
 
 
 class _Position(msgspec.Struct):
@@ -91,6 +93,7 @@ class _Position(msgspec.Struct):
     epoch: int = 0
     first_step: int = 0
     has_ended: bool = False
+    loading: Loading = "untested"
     window: list[_Load] = []
     # The latest places at which a stream has returned its state. The last may be incomplete.
     starts: list[Start] = []
@@ -121,6 +124,11 @@ class LiveBatches(Batches):
         self._seeder.counts_once = not loader.num_workers
         self._script = script
         self._source = LiveSource(loader, self._seeder, schedule.seed, schedule.slots)
+        self.loads = MicroBatchLoads(self._source.demand, self._is_wanted, self._returned_to)
+        self.loads.digests_all = self._is_stream
+        self.loads.spacing = schedule.slots if script.is_standard else 1
+        self._expected: dict[int, set[int]] = {}  # A cache, by step.
+        self._fetched_slots = collections.deque([set[int]()] * 3, maxlen=3)  # Of recent steps.
         self._is_persistent = bool(loader.num_workers and loader.persistent_workers)
         self._window_steps = max(2, -(-_WINDOW_BATCHES // schedule.slots))
         self._position = _Position()
@@ -128,9 +136,8 @@ class LiveBatches(Batches):
         self._items: Iterator[Item] | None = None  # None until it has reached the position.
         self._history_bytes = 0
         self._taken = self._round = 0
-        self._ahead = collections.deque[tuple[Fetched, tuple[int, int]]]()
-        self._loaded: list[Fetched] = []  # The micro-batches of the window's last step.
-        self._order_digest = 0
+        self._ahead = collections.deque[MicroBatch]()
+        self._loaded: list[MicroBatch] = []  # The micro-batches of the window's last step.
         self._drawn_epochs = 0  # Those that this process's sampler has started.
         # Until the first epoch is opened, if `prepare` has drawn any.
         self._restart: Callable[[str], NoReturn] | None = None
@@ -145,6 +152,11 @@ class LiveBatches(Batches):
     def fills_steps(self) -> bool:
         """Whether an epoch's last step is full, because a partitioned stream starts again."""
         return self._partitions is not None
+
+    @property
+    def is_divisible(self) -> bool:
+        """Whether a worker can avoid loading some micro-batches."""
+        return not (self._partitions or (self._is_stream and self._script.loader.num_workers))
 
     def begin_epoch(self, step: int) -> tuple[int, int]:
         """Return the epoch of the next step, and the number of its completed steps."""
@@ -166,18 +178,35 @@ class LiveBatches(Batches):
             return (step - position.first_step) * self.schedule.slots >= length
         return position.has_ended and step - position.first_step >= position.loaded_steps
 
-    def load(self, step: int) -> list[Fetched]:
-        """Return the micro-batches of a step, which are none if the epoch has ended."""
+    def load(self, step: int) -> int:
+        """Start to load a step, and return the number of its slots, or 0 if the epoch has ended."""
         if self._partitions:
-            return self._partitions.fetch_all(step)
+            return len(self._partitions.fetch_all(step))
         done = step - self._position.first_step
         if self._items is None:
             self._open()
         if done >= self._position.loaded_steps:
             if self._position.has_ended:
-                return []
+                return 0
             self._load_next(done)
-        return self._loaded if done < self._position.loaded_steps else []
+        return len(self._loaded) if done < self._position.loaded_steps else 0
+
+    def inspect(self, step: int, slot: int) -> Fetched | None:
+        """Return a micro-batch for counting, or None if `load_in_order` must come first."""
+        self.load(step)
+        return self.loads.try_load(self._loaded[slot])
+
+    def samples_digest(self) -> int:
+        """Return what shows that the workers read the same stream, although they divide it."""
+        if not self._is_stream or self.loads.mode != "divided":
+            return 0
+        return derive_seed(str([each.item.keys_digest for each in self._loaded]))
+
+    def load_in_order(self) -> None:
+        """Load all micro-batches on this worker, from the latest step on."""
+        assert self._attributes is not None
+        self.loads.load_in_order()
+        self._attributes.poll(self._seeder.generators(), after_load=True)
 
     # ----------------------------------------------------------------------------------- The ring
 
@@ -206,8 +235,8 @@ class LiveBatches(Batches):
         if self._partitions:
             fetched = self._partitions.fetch(step, slot)
         else:
-            loaded = self.load(step)
-            fetched = loaded[slot] if slot < len(loaded) else _EMPTY
+            fetched = self.loads.get(self._loaded[slot]) if slot < self.load(step) else _EMPTY
+            self._fetched_slots[-1].add(slot)
         # Dropout must not repeat the numbers of the augmentations.
         self._seeder.seed(slot_seed(self.schedule.seed, step, slot) ^ 1)
         return fetched
@@ -217,13 +246,13 @@ class LiveBatches(Batches):
         if self._partitions:
             return self._partitions.samples(step, slot)
         is_latest = step + 1 == self._position.first_step + self._position.loaded_steps
-        return self._loaded[slot].samples if is_latest and slot < len(self._loaded) else ()
+        return self._loaded[slot].item.samples if is_latest and slot < len(self._loaded) else ()
 
     def count(self, step: int) -> int:
         """Return the number of samples in the step that was committed last."""
         if self._partitions:
             return self._partitions.count(step)
-        return sum(len(fetched.samples) for fetched in self._loaded)
+        return sum(len(each.item.samples) for each in self._loaded)
 
     def epoch_of(self, step: int) -> int:
         """Return the epoch of the current or the next step."""
@@ -238,8 +267,11 @@ class LiveBatches(Batches):
         return EpochOrder(range(self.schedule.batches), digest, samples, samples)
 
     def order_digest(self, _step: int, /) -> int:
-        """Return a digest of the latest step's keys, or of its content for a stream."""
-        return self._order_digest
+        """Return a digest of the latest step's keys, or of the content of an undivided stream."""
+        if not self._is_stream:
+            return derive_seed(str([each.item.keys_digest for each in self._loaded]))
+        digests = [each.content_digest for each in self._loaded]
+        return derive_seed(str(digests)) if self.loads.mode == "whole" and all(digests) else 0
 
     def fingerprint(self, seconds: float, /) -> DatasetFingerprint:
         """Hash samples, and leave the dataset's attributes as they are."""
@@ -286,7 +318,7 @@ class LiveBatches(Batches):
                 changed=attributes.changed,
                 lost=attributes.lost,
             )
-        return msgspec.msgpack.encode(position)
+        return msgspec.msgpack.encode(msgspec.structs.replace(position, loading=self.loads.mode))
 
     def restore(self, position: Any, step: int) -> None:
         """Adopt a position. The next `load` replays the epoch, unless this process is there."""
@@ -305,6 +337,7 @@ class LiveBatches(Batches):
             return
         self.close()
         self._position = received
+        self.loads.mode = received.loading
         self._history_bytes = sum(map(len, received.changes))
         if received.current:
             self._find_attributes().apply(received.current)
@@ -349,6 +382,8 @@ class LiveBatches(Batches):
         self._seeder.search_again()
         if self._restart and (skips_to or self._drawn_epochs > position.epoch):
             self._restart("the run has returned to an earlier state")
+        if not self.is_divisible:
+            self.loads.mode = "whole"
         if skips_to:
             self._draw_earlier_epochs()
             self._skip(skips_to - position.first_step)
@@ -396,6 +431,7 @@ class LiveBatches(Batches):
         """Add what the script has changed since the latest load to the history."""
         attributes, position = self._attributes, self._position
         assert attributes is not None
+        lost = len(attributes.lost)
         new, has_objects = attributes.poll(self._seeder.generators(), thorough=thorough)
         if has_objects:
             self._seeder.search_again()
@@ -406,13 +442,20 @@ class LiveBatches(Batches):
                 self._history_bytes += len(entry)
             else:
                 attributes.lost |= new.keys()
+        if len(attributes.lost) > lost:  # A later load could not return to the earlier values.
+            self.loads.mode = "whole"
         return attributes
 
     def _load_next(self, done: int) -> None:
         position = self._position
         attributes = self._record_changes()
         load = _Load(done, self._taken, self._round, attributes.values)
+        self._expected.clear()
+        self._fetched_slots.append(set())
         load.digests = self._take(done)
+        if self.loads.mode == "untested":
+            # The iterators of a stream determine its order, and every worker advances them.
+            self.loads.end_test(has_failed=not self._is_stream and attributes.has_iterator)
         attributes.poll(self._seeder.generators(), after_load=True)
         if self._loaded:
             position.window = [*position.window, load][-self._window_steps :]
@@ -426,7 +469,8 @@ class LiveBatches(Batches):
         if length is not None and end >= length:
             end, position.has_ended = length, True
 
-        digests = []
+        taken = []
+        moment = None
         while self._taken < end + self._script.lookahead:
             item = next(self._items, None)
             if item is None:
@@ -434,20 +478,47 @@ class LiveBatches(Batches):
                 break
             if item.state:
                 self._add_state(item)
+            # A sampler or a stream may configure the dataset or the collator for each micro-batch.
+            if self.loads.mode == "divided" and not (moment and self._script.is_standard):
+                moment = self._moment()
+            taken.append(MicroBatch(item, self._taken, done, moment))
             self._taken, self._round = self._taken + 1, item.round
-            fetched, pair = _EMPTY, (0, 0)
-            if item.fetched is not None:
-                fetched = item.fetched._replace(samples=tuple(item.fetched.samples))
-                pair = item.keys_digest, content_digest.digest(fetched.batch)
-            digests.append(pair)
-            self._ahead.append((fetched, pair))
+            self.loads.add(taken[-1], is_first=len(taken) == 1, is_replayed=not self._attributes)
 
         # A replay can start after the first micro-batches of its step.
+        self._ahead += taken
         count = len(self._ahead) - max(0, self._taken - end)
-        step = [self._ahead.popleft() for _ in range(count)]
-        self._loaded = [fetched for fetched, _ in step]
-        self._order_digest = derive_seed(str([pair[self._is_stream] for _, pair in step]))
-        return digests
+        self._loaded = [self._ahead.popleft() for _ in range(count)]
+        return [(each.item.keys_digest, each.content_digest) for each in taken]
+
+    def _moment(self) -> Moment | None:
+        if self._attributes is None:  # A replay is in progress.
+            return None
+        self._attributes.poll(self._seeder.generators(), after_load=True)
+        return self._attributes.moment()
+
+    @contextmanager
+    def _returned_to(self, batch: MicroBatch) -> Iterator[None]:
+        """Show the script's objects as they were when a micro-batch was drawn."""
+        position = self._position
+        with ExitStack() as stack:
+            if batch.moment:
+                stack.enter_context(self._record_changes().returned_to(batch.moment))
+            if batch.done + 1 < position.loaded_steps:
+                at_step = self._script.at_step(position.epoch, position.first_step, batch.done)
+                stack.enter_context(at_step)
+            yield
+
+    def _is_wanted(self, index: int) -> bool:
+        done, slot = divmod(index, self.schedule.slots)
+        if self._attributes is None:  # After this replay, the attributes have their latest values.
+            return self._is_stream or done + 1 >= self._position.loaded_steps
+        step = self._position.first_step + done
+        if step not in self._expected:
+            # A worker may have to repeat some slots of its peers in each step.
+            repeated = self._fetched_slots[0] & self._fetched_slots[1]
+            self._expected[step] = {*self.expected_slots(step), *repeated}
+        return slot in self._expected[step]
 
     def _add_state(self, item: Item) -> None:
         starts = self._position.starts
@@ -513,6 +584,7 @@ class LiveBatches(Batches):
         """Try the cheapest way to the position first, and leave the attributes as they are."""
         saved = self._position
         attributes = self._find_attributes()
+        self._attributes = None
         for plan in self._plans(saved):
             self._position = msgspec.structs.replace(saved, has_ended=False, starts=[])
             # A stream may fail to load its state.
@@ -591,15 +663,22 @@ class LiveBatches(Batches):
         return is_same
 
     def _are_same(self, digests: list[tuple[int, int]], load: _Load, plan: Plan) -> bool:
-        if plan.start.states and not all(content for _, content in digests):
-            return False  # A stream's state cannot be trusted without a comparison.
-        if self._is_stream:
-            return digests == load.digests
-        # Augmentations need not be reproducible, and a difference in a completed step is harmless.
-        is_last = load.done + 1 == self._position.loaded_steps
-        if self._position.lost and is_last and digests[-1:] != load.digests[-1:]:
+        has_same_keys = [keys for keys, _ in digests] == [keys for keys, _ in load.digests]
+        pairs = zip(digests, load.digests, strict=False)
+        contents = [own == saved for (_, own), (_, saved) in pairs if own and saved]
+        if not self._is_stream:
+            # Augmentations need not be reproducible, so only the lookahead's content counts.
+            is_last = load.done + 1 == self._position.loaded_steps
+            is_checked = self._position.lost and is_last and digests and digests[-1][1]
+            return has_same_keys and not (
+                is_checked and load.digests[-1][1] not in (0, digests[-1][1])
+            )
+        if len(digests) != len(load.digests) or not all(contents):
             return False
-        return [keys for keys, _ in digests] == [keys for keys, _ in load.digests]
+        if contents:  # A field that the collator drops, such as a path, may differ between nodes.
+            return True
+        # A stream's state cannot be trusted without a comparison.
+        return has_same_keys and (all(keys for keys, _ in digests) or not plan.start.states)
 
     def _report_difference(self, attributes: DataAttributes) -> None:
         position, loader = self._position, self._script.loader
@@ -628,4 +707,6 @@ class LiveBatches(Batches):
 
 
 def _progress(position: _Position) -> object:
-    return position.epoch, position.first_step, [load.digests for load in position.window]
+    # The workers know the content of different micro-batches.
+    digests = [[keys or content for keys, content in load.digests] for load in position.window]
+    return position.epoch, position.first_step, digests

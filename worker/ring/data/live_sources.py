@@ -23,7 +23,8 @@ from typing import Any, NamedTuple
 import msgspec
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, Dataset, IterableDataset, get_worker_info
+import xxhash
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from reknit._compat import torch_internals
 from reknit.job.sampling.sample_order import slot_seed
@@ -35,6 +36,7 @@ from reknit.worker.state.loops.loaders import index_sampler
 from reknit.worker.state.tensors import content_digest
 
 from .batches import Fetched, Seeder, derive_seed
+from .live_loads import Demand, Request, RequestQueue, Response, Responses
 from .loader import custom_collate, init_process, original_iter, read_keys
 from .stream import MAX_STATE_BYTES, collate_stream_samples
 
@@ -44,11 +46,17 @@ _IDLE = -1  # The number of an empty epoch.
 class Item(NamedTuple):
     """A micro-batch. A *lane* is the part of a stream that one loader process reads."""
 
-    fetched: Fetched | None  # None if it was skipped.
-    keys_digest: int = 0  # Of the sampler's keys.
+    samples: tuple[int, ...] = ()
+    keys_digest: int = 0  # Of the sampler's keys, or of a stream's samples before collation.
+    load: Callable[[], Response] | None = None
+    fetched: Fetched | None = None  # Instead of `load`, from a stream's loader process.
     lane: int = 0
     round: int = 0  # The index in its lane. A sampler has a single lane.
     state: bytes = b""  # Occasionally, the state of the stream before this micro-batch.
+
+    def read(self) -> Response:
+        """Load the micro-batch, which is empty if it was skipped."""
+        return self.load() if self.load else (self.fetched or Fetched(None, 0), False)
 
 
 class Start(msgspec.Struct):
@@ -73,30 +81,37 @@ class LiveSource:
 
     Attributes:
         has_progressed: A flag that each micro-batch sets, also in a loader process.
+        demand: Which micro-batches of a sampler the loader processes prefetch.
     """
 
     def __init__(self, loader: DataLoader[Any], seeder: Seeder, seed: int, slots: int) -> None:
         self.has_progressed = multiprocessing.RawValue("b")
+        self.demand = Demand()
+        self._queue = RequestQueue(self.demand)
         self._script_loader = loader
         self._seeder = seeder
         self._seed = seed
         self._slots = slots
         self._epoch = multiprocessing.RawValue("q")  # Persistent processes must see it.
         self._plan = Plan()
-        self._first_step = 0
         self._generator = torch.Generator()
         self._loader: DataLoader[Any] | None = None
         self._iterator: Iterator[Any] | None = None
 
     def open(self, epoch: int, first_step: int) -> Iterator[Item]:
-        """Return the micro-batches of an epoch."""
+        """Return the micro-batches of an epoch. Those of the previous one become unreadable."""
+        if not self._script_loader.persistent_workers:
+            self.reset(self._plan)
         self._epoch.value = epoch
-        self._first_step = first_step
         self._generator.manual_seed(derive_seed(f"loader/{self._seed}/{epoch}"))
         if self._loader is None:
             self._loader = self._new_loader()
-        self._iterator = original_iter(self._loader)
-        return self._iterator
+        if isinstance(self._script_loader.dataset, IterableDataset):
+            self._iterator = original_iter(self._loader)
+            return self._iterator
+        requests = self._queue.open(self._loader, self._draw(epoch, first_step))
+        self._iterator = self._queue.iterator
+        return map(self._item, requests)
 
     def start_processes(self) -> None:
         """Start the persistent loader processes, which copy the script's objects."""
@@ -130,7 +145,8 @@ class LiveSource:
             read = partial(
                 read_keys, loader.dataset, loader.collate_fn, self._seeder, is_batched=is_batched
             )
-            data = {"dataset": _Loads(read), "sampler": _Reiterable(self._requests)}
+            roots = {"dataset": loader.dataset, "collate": loader.collate_fn}
+            data = {"dataset": Responses(read, roots), "sampler": self._queue}
         return DataLoader(
             batch_size=None,
             collate_fn=_unchanged,
@@ -155,9 +171,7 @@ class LiveSource:
             self.has_progressed,
         )
 
-    def _requests(self) -> Iterator[tuple[int, int, Any]]:
-        """Yield the index, the seed and the keys of each micro-batch, in the worker's process."""
-        epoch = self._epoch.value
+    def _draw(self, epoch: int, first_step: int) -> Iterator[Request]:
         if epoch == _IDLE:
             return
         plan = self._plan if self._plan.epoch == epoch else Plan()
@@ -173,42 +187,43 @@ class LiveSource:
                 return
             keys = drawn if loader.batch_sampler is None else list(drawn[0])
             step, slot = divmod(index, self._slots)
-            seed = slot_seed(self._seed, self._first_step + step, slot)
-            yield index, seed, keys if index >= plan.first_loaded_round else None
+            seed = slot_seed(self._seed, first_step + step, slot)
+            yield Request(index, seed, keys if index >= plan.first_loaded_round else None)
 
-
-@dataclasses.dataclass
-class _Reiterable:
-    create: Callable[[], Iterator[Any]]
-
-    def __iter__(self) -> Iterator[Any]:
-        return self.create()
-
-
-def _unchanged(item: Any) -> Any:
-    return item
-
-
-@dataclasses.dataclass
-class _Loads(Dataset[Item]):
-    read: Callable[[int, Any], Fetched]
-
-    def __getitem__(self, request: tuple[int, int, Any]) -> Item:
-        index, seed, keys = request
+    def _item(self, request: Request) -> Item:
+        index, keys = request.index, request.keys
         if keys is None:
-            return Item(None, round=index)
+            return Item(round=index)
         try:
             samples = tuple(map(operator.index, keys))
             digest = content_digest.digest(np.array(samples))
         except TypeError:  # The keys may be names or (index, size) pairs.
             samples = tuple(range(index * len(keys), (index + 1) * len(keys)))
             digest = content_digest.digest(keys)
-        return Item(self.read(seed, keys)._replace(samples=samples), digest, round=index)
+        return Item(samples, digest, partial(self._queue.load, request), round=index)
+
+
+def _unchanged(item: Any) -> Any:
+    return item
+
+
+def _digest_samples(samples: list[Any]) -> int:
+    """Hash a stream's samples much faster than `content_digest`, which visits each token."""
+
+    def digest_object(value: Any) -> int:
+        if digest := content_digest.digest(value):
+            return digest
+        raise TypeError
+
+    try:
+        return xxhash.xxh3_64_intdigest(msgspec.msgpack.encode(samples, enc_hook=digest_object))
+    except (TypeError, ValueError, OverflowError, RecursionError):
+        return content_digest.UNREADABLE
 
 
 @dataclasses.dataclass(eq=False)
 class _Lane(IterableDataset[Item]):
-    """Batches and collates the part of a stream that this process reads."""
+    """Batches the part of a stream that this process reads. A loader process also collates it."""
 
     stream: Any
     collate: Any
@@ -253,19 +268,30 @@ class _Lane(IterableDataset[Item]):
                 return
             if number < plan.start.round:
                 continue
-            fetched = None
+            item = Item(lane=lane, round=number, state=packed)
             if number >= plan.first_loaded_round:
-                collate = partial(
-                    collate_stream_samples,
-                    items,
-                    self.collate,
-                    is_batched=self.size is None,
-                    copies=not self.seeder.has_loaded,
-                )
-                batch, count, warning = self.seeder.load(derive_seed(f"{key}/{number}"), collate)
                 start = (number * lanes + lane) * size
-                fetched = Fetched(batch, count, tuple(range(start, start + len(items))), warning)
-            yield Item(fetched, 0, lane, number, packed)
+                item = item._replace(samples=tuple(range(start, start + len(items))))
+                load = partial(self._collate, items, derive_seed(f"{key}/{number}"))
+                if info:  # It cannot know which worker will own the micro-batch.
+                    item = item._replace(fetched=load()[0])
+                else:
+                    item = item._replace(load=load, keys_digest=_digest_samples(items))
+            yield item
+
+    def _collate(self, items: list[Any], seed: int) -> Response:
+        def collate() -> tuple[Any, int, str | None]:
+            # A collator may remove keys, and may have to run again.
+            samples = [dict(each) if type(each) is dict else each for each in items]
+            return collate_stream_samples(
+                samples,
+                self.collate,
+                is_batched=self.size is None,
+                copies=not self.seeder.has_loaded,
+            )
+
+        batch, count, warning = self.seeder.load(seed, collate)
+        return Fetched(batch, count, (), warning), False
 
     def _pack_state(self, generators: _GlobalGenerators) -> bytes:
         try:

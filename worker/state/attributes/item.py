@@ -129,10 +129,14 @@ class ChangedAttributes:
             self._record_identities()
         return changed
 
-    def changes(self, *, thorough: bool) -> list[Change]:
+    def changes(
+        self, section: Section = "training", *, thorough: bool, roots: Iterable[str] | None = None
+    ) -> list[Change]:
         """Accept only the changes of the process, and return the others for `undo` or `poll`."""
         others = []
-        for changes, kinds in self._compare("training", thorough=thorough, may_swap=False):
+        for changes, kinds in self._compare(
+            section, thorough=thorough, roots=roots, may_swap=False
+        ):
             own = {place: kind for place, kind in kinds.items() if kind != "state"}
             self._accept(changes, own)
             others += [change for change in changes if change.place not in own]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import itertools
 import random
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -14,6 +14,7 @@ import torch
 
 from reknit._utils.errors import StateError
 from reknit.worker.ring.data.inputs import batches_of
+from reknit.worker.state.attributes.item import ChangedAttributes
 
 pytestmark = pytest.mark.slow  # Importing transformers takes several seconds.
 
@@ -82,7 +83,11 @@ def train_plainly(case: Any) -> Steps:
 class Worker:
     """Loads the steps of a case, and calls its callbacks as the Trainer would."""
 
-    def __init__(self, case: Any, saved: Saved | None = None) -> None:
+    def __init__(
+        self, case: Any, saved: Saved | None = None, own: Sequence[int] = (), read: Any = range(3)
+    ) -> None:
+        """With `own`, it expects only these slots, but it fetches those in `read`."""
+        from reknit.worker.integrations.transformers.items import attribute_roots
         from reknit.worker.integrations.transformers.ring_data import script_loader
 
         trainer = case.trainer
@@ -94,6 +99,11 @@ class Worker:
             script_loader(trainer), slots=3, epochs=1, seed=42, steps=case.steps
         )
         self.data.fingerprint(0.01)
+        self.own, self.read = own, read
+        if own:
+            self.data.expected_slots = lambda _step: own
+            attributes = ChangedAttributes(attribute_roots(trainer), (), print, can_undo=True)
+            self.data.loads.watch(attributes, [*attributes.watches])
         self.saves: list[Saved] = []
         self.is_resumed = saved is not None
         if saved:
@@ -137,12 +147,18 @@ class Worker:
                 return
             if saves:
                 self.save(step)
-            if loaded := self.data.load(step):
-                assert len(loaded) <= self.data.used_slots(step)
+            if used := self.data.load(step):
+                assert used <= self.data.used_slots(step)
+                if self.own and self.data.inspect(step, min(self.own[0], used - 1)) is None:
+                    self.data.load_in_order()
                 self.data.start(step)
                 if saves:
                     self.save(step)
-                yield [fetched.batch["n"].tolist() for fetched in loaded]
+                yield [
+                    self.data.fetch(step, n).batch["n"].tolist()
+                    for n in range(used)
+                    if n in self.read
+                ]
                 state.global_step += 1
                 self.case.after_step(state.global_step)
 
@@ -166,6 +182,75 @@ def test_worker_has_the_batches_of_the_trainer_wherever_it_joins(
         third = Worker(build(name, tmp_path, **arguments), latest := second.saves[-2])
         assert list(third.steps()) == expected[latest.step :], saved.step
         assert third.case.collator.calls == reference.collator.calls, saved.step
+
+
+def build_without_counter(name: str, directory: Path, **arguments: Any) -> Any:
+    case = build(name, directory, **arguments)
+    case.collator.counts = False
+    return case
+
+
+@pytest.mark.parametrize(("name", "arguments"), CASES)
+def test_slots_of_a_peer_are_loaded_as_they_were_drawn(
+    name: str, arguments: dict[str, Any], tmp_path: Path
+) -> None:
+    expected = train_plainly(build_without_counter(name, tmp_path, **arguments))
+    first = Worker(build_without_counter(name, tmp_path, **arguments), own=[1])
+    steps = []
+    for batches in first.steps(saves=True):
+        first.data._fetched_slots[-1].clear()  # Otherwise, it would soon expect all slots.
+        steps.append(batches)
+    assert steps == expected
+    assert first.data.loads.mode == ("divided" if first.data.is_divisible else "whole")
+
+    saved = first.saves[len(first.saves) // 2]
+    second = Worker(build_without_counter(name, tmp_path, **arguments), saved, own=[2])
+    assert list(second.steps()) == expected[saved.step :]
+
+
+@pytest.mark.parametrize("name", ["plain", "curriculum", "resumable"])
+def test_worker_loads_only_its_slots_after_the_first_step(name: str, tmp_path: Path) -> None:
+    from support.trainer_data import COLLATED
+
+    worker = Worker(build_without_counter(name, tmp_path), own=[1], read=[1])
+    steps = worker.steps()
+    next(steps)
+    COLLATED.clear()
+    assert [batch for step in steps for batch in step] == COLLATED
+
+
+@pytest.mark.parametrize("arguments", [{}, PROCESSES])
+def test_counting_collator_is_loaded_in_order(tmp_path: Path, arguments: dict[str, Any]) -> None:
+    reference = build("counting collator", tmp_path, **arguments)
+    expected = [step[1:2] for step in train_plainly(reference)]
+    worker = Worker(build("counting collator", tmp_path, **arguments), own=[1], read=[1])
+    assert list(worker.steps()) == expected
+    assert worker.case.collator.calls == reference.collator.calls
+
+
+def test_collator_that_starts_to_count_later_counts_each_call_once(tmp_path: Path) -> None:
+    def case() -> Any:
+        built = build_without_counter("counting collator", tmp_path)
+        built.after_step = lambda step: setattr(built.collator, "counts", step >= 5)
+        return built
+
+    reference = case()
+    expected = train_plainly(reference)
+    worker = Worker(case(), own=[1])
+    assert list(worker.steps()) == expected
+    assert worker.case.collator.calls == reference.collator.calls > 0
+
+
+def test_sample_may_depend_on_its_loader_process(tmp_path: Path) -> None:
+    expected = train_plainly(build_without_counter("process number", tmp_path, **PROCESSES))
+    case = build_without_counter("process number", tmp_path, **PROCESSES)
+    assert list(Worker(case, own=[1], read=[1]).steps()) == [step[1:2] for step in expected]
+
+
+def test_dataset_with_an_iterator_is_loaded_in_order(tmp_path: Path) -> None:
+    worker = Worker(build_without_counter("iterator", tmp_path), own=[1], read=[1])
+    firsts = [step[0][0] for step in itertools.islice(worker.steps(), 4)]
+    assert [number - firsts[0] for number in firsts] == [0, 6, 12, 18]
 
 
 @pytest.mark.parametrize("name", ["plain", "cycle", "skip"])

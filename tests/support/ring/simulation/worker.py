@@ -18,12 +18,13 @@ from reknit.events import Event, WorkerFinished
 from reknit.events.heartbeats import Phase
 from reknit.network.links.ring_links import LinkBroken, RingLinks
 from reknit.worker.process.failure import Left
-from reknit.worker.ring.agreement import Attempt, Commit, Diverged, SlotNote, Sums
+from reknit.worker.ring.agreement import Attempt, Commit, Diverged, SlotNote, Sums, ordered_means
 from reknit.worker.ring.core import RingCore
 from reknit.worker.ring.gradients.layout import Sum
 from reknit.worker.ring.job import Job
 from reknit.worker.ring.ledger import Ledger
 from reknit.worker.ring.membership import Membership
+from reknit.worker.ring.ordered_work import OrderedWork
 from reknit.worker.ring.transports import Transport, tcp
 
 from . import model
@@ -278,6 +279,10 @@ class Worker:
         index = core.position.step
         self.counter += self.run.counts_steps
         self._evaluate("before")
+        if self.run.has_trainer:
+            own = core.position.slots_of(self.name, model.SLOTS)
+            counts = core.share(f"{index}/counts", model.SLOTS, lambda slot: index + slot, own)
+            assert counts == list(range(index, index + model.SLOTS)), "wrong counts"
         core.begin_step()
         result = self._run_micro_batches()
         if result is None:
@@ -295,6 +300,8 @@ class Worker:
         self._apply_actions()
         self._evaluate("after")
         if self.run.has_trainer:
+            if core.position.step % 2:
+                self._evaluate_in_order()
             keys = [f"{core.position.step}/{kind}" for kind in ("log", "save")]
             self.followed[core.position.step] = [
                 core.follow_main(key, functools.partial(self._decide, key)) for key in keys
@@ -359,9 +366,26 @@ class Worker:
             self.run.computed[f"{stage}/{step}", batch].append(self.name)
             return {"score": (model.score(self.state, batch), 1.0)}
 
-        result = self.core.evaluate(f"{stage}/{step}", model.EVALUATION_BATCHES, score)
+        result = ordered_means(self.core.share(f"{stage}/{step}", model.EVALUATION_BATCHES, score))
         expected = model.mean_score(model.reference(step), model.EVALUATION_BATCHES)
         assert result == {"score": expected}, "wrong evaluation"
+
+    def _evaluate_in_order(self) -> None:
+        step = self.core.position.step
+        needed = 0
+
+        def score(batch: int) -> float | None:
+            assert batch >= needed, "the worker no longer has this batch"
+            if batch >= model.EVALUATION_BATCHES:
+                return None
+            self.job.set_phase("evaluate")
+            self.reach_moment()
+            self.run.computed[f"batches/{step}", batch].append(self.name)
+            return model.score(self.state, batch)
+
+        work = OrderedWork(self.core, f"{step}/batches", score)
+        for needed in range(model.EVALUATION_BATCHES):
+            assert work.result(needed) == model.score(model.reference(step), needed), "wrong batch"
 
     def on_state_replaced(self) -> None:
         is_correct = np.array_equal(self.state, model.reference(self.core.position.step))

@@ -1,0 +1,112 @@
+"""Gives a Trainer the counts of all micro-batches in a step, although a worker loads only some."""
+
+from __future__ import annotations
+
+import copy
+import functools
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import torch
+from accelerate.utils import send_to_device
+
+from reknit.checkpoint.codec import dtype_name, parse_dtype
+from reknit.worker.integrations.ring_driver import Decisions, unsupported
+from reknit.worker.ring.trainer_loop import TrainerLoop
+
+from . import _compat
+
+
+class _Counts(NamedTuple):
+    """What the Trainer's loop needs to know about a micro-batch."""
+
+    items: tuple[int, str] | None  # Its part of `num_items_in_batch`, and the dtype of that.
+    operations: float
+    tokens: int
+
+
+class _Placeholder(dict[str, Any]):
+    """The Trainer's loop receives this instead of a micro-batch."""
+
+    def __init__(self, counts: _Counts) -> None:
+        self.counts = counts
+
+
+class StepBatches:
+    """Replaces ``get_batch_samples``, and the two methods that count each micro-batch.
+
+    Args:
+        can_divide: Whether the Trainer counts the micro-batches independently.
+
+    Attributes:
+        slots: The slots of the latest step that have samples.
+    """
+
+    def __init__(
+        self, trainer: Any, loop: TrainerLoop, decisions: Decisions, *, can_divide: bool
+    ) -> None:
+        self.slots: list[int] = []
+        self._trainer = trainer
+        self._loop = loop
+        self._decisions = decisions
+        self._transformed: dict[int, Any] = {}  # What the script's own method has returned.
+        self._can_divide = can_divide
+
+    def load(self, original: Callable[..., Any], device: torch.device) -> tuple[list[Any], Any]:
+        """Start the next step, and return what ``original``, the Trainer's method, would."""
+        used = self._loop.load_step()
+        if self._can_divide and self._loop.data.is_divisible:
+            return self._exchange_counts(used, functools.partial(self._count, original, device))
+
+        loaded = [self._loop.data.fetch(self._trainer.state.global_step, n) for n in range(used)]
+        self.slots = [slot for slot, fetched in enumerate(loaded) if fetched.size]
+        self._loop.data.start(self._trainer.state.global_step)
+        copies = copy.deepcopy([loaded[slot].batch for slot in self.slots])
+        with self._decisions.local():
+            batches, items = original(iter(copies), len(copies), device)
+        if len(batches) != len(copies):
+            raise unsupported("a get_batch_samples that changes the number of micro-batches")
+        self._transformed = dict(zip(self.slots, batches, strict=True))
+        return send_to_device(batches, device), items
+
+    def inputs(self, slot: int, loaded: Any) -> Any:
+        """Return a copy for the script, because an audit or a recovery may need the original."""
+        batch = self._transformed.get(slot, loaded)
+        return send_to_device(copy.deepcopy(batch), self._trainer.args.device)
+
+    def _exchange_counts(
+        self, used: int, count: Callable[[Any], _Counts]
+    ) -> tuple[list[Any], torch.Tensor | None]:
+        parts = self._loop.share_slots(used, count)
+        self.slots = [slot for slot, part in enumerate(parts) if part is not None]
+        counts = [_Counts(*parts[slot]) for slot in self.slots]
+        items = [each.items for each in counts if each.items is not None]
+        total = None
+        if items and len(items) == len(counts):
+            total = torch.tensor(sum(number for number, _ in items))
+            total = total.to(self._trainer.args.device, parse_dtype(items[0][1]))
+        return [_Placeholder(each) for each in counts], total
+
+    def _count(self, original: Callable[..., Any], device: torch.device, batch: Any) -> _Counts:
+        trainer = self._trainer
+        with self._decisions.local():
+            _, items = original(iter([batch]), 1, device)
+            operations = float(trainer.floating_point_ops(batch))
+            tokens = _compat.count_input_tokens(trainer, batch)
+        if items is None:
+            return _Counts(None, operations, tokens)
+        items = torch.as_tensor(items)
+        return _Counts((int(items), dtype_name(items.dtype)), operations, tokens)
+
+
+def count_operations(original: Callable[..., Any], inputs: Any) -> Any:
+    """Wrap ``floating_point_ops``."""
+    return inputs.counts.operations if isinstance(inputs, _Placeholder) else original(inputs)
+
+
+def count_tokens(trainer: Any, original: Callable[..., None], inputs: Any) -> None:
+    """Wrap the method that updates ``num_input_tokens_seen``."""
+    if isinstance(inputs, _Placeholder):
+        trainer.state.num_input_tokens_seen += inputs.counts.tokens
+    else:
+        original(inputs)
