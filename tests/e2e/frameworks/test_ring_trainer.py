@@ -115,8 +115,9 @@ def test_ring_grows_and_shrinks(sandbox: Sandbox, random_reference: Training) ->
     job.call("scale", "4")
     job.wait_for(lambda: len(job.worlds()[-1]["members"]) == 4, "four members")
     training.open_gate(0)
-    training.wait_for_fault(command, 2)
-    job.call("drain", job.worlds()[0]["members"][0]["worker"])
+    pid = training.wait_for_fault(command, 2)["pid"]
+    (main,) = (member for member in job.worlds()[0]["members"] if member["pid"] == pid)
+    job.call("drain", main["worker"])
     job.wait_for_event("worker.leaving")
     training.open_gate(1)
     training.wait(command)
