@@ -10,6 +10,7 @@ import dataclasses
 import importlib
 import os
 import select
+import signal
 import socket
 import sys
 import threading
@@ -104,6 +105,8 @@ def _repeat(entry: Import, script_directory: str, agent: socket.socket) -> None:
     except KeyboardInterrupt:  # A scheduler has sent SIGINT to all processes.
         os._exit(1)
     except BaseException as error:  # noqa: BLE001 - The process is in an unknown state, whatever was raised.
+        if isinstance(error, SystemExit) and error.code == 128 + signal.SIGTERM:
+            os._exit(1)  # The standby was stopped, which is no fault of the module.
         summary = f"{type(error).__name__}: {error}"
         channel.send(agent, channel.ImportFailed(entry.module, summary[:_MAX_ERROR_CHARACTERS]))
         os._exit(1)
