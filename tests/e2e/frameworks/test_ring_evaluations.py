@@ -45,13 +45,15 @@ def test_each_batch_is_computed_once(
 
 
 def test_death_repeats_only_the_batch_in_progress(sandbox: Sandbox) -> None:
-    training = compare_with_python(sandbox, 3, "stream", {}, KILLS="1")
+    training = compare_with_python(sandbox, 3, "", {}, KILLS="1")
     assert len(training.events("fault")) == 2
     assert repetitions(training, 8)[:2] == [2, 1]
 
 
-@pytest.mark.parametrize("features", ["first examples", "late sum"])
-def test_effect_that_depends_on_earlier_batches_is_computed_everywhere(
+@pytest.mark.parametrize(
+    "features", ["first examples", "late sum", "main appends", "main evaluates", "appends,error"]
+)
+def test_evaluation_that_cannot_be_divided_has_the_same_result(
     sandbox: Sandbox, features: str
 ) -> None:
     compare_with_python(sandbox, 3, features, {})

@@ -74,7 +74,20 @@ class Collecting(Trainer):
             self.examples.append(int(inputs["number"][0]))
         if "late sum" in FEATURES and inputs["number"][0] % 1000 >= 20:
             self.total += loss.item()
+        if "main appends" in FEATURES and self.is_world_process_zero():
+            self.losses.append(loss.item())
+        if "error" in FEATURES and self.state.global_step == 12 and inputs["number"][0] == 1024:
+            raise ArithmeticError
         return loss, logits, labels
+
+    def evaluate(self, *args, **kwargs):
+        if "main evaluates" in FEATURES and self.is_world_process_zero() and not (args or kwargs.get("eval_dataset")):
+            other = self.get_eval_dataloader(Rows(3000, 49))
+            self.total += self.evaluation_loop(other, "", metric_key_prefix="eval_rows").metrics["eval_rows_loss"]
+        try:
+            return super().evaluate(*args, **kwargs)
+        except ArithmeticError:
+            return {}
 
 
 def metrics(result):

@@ -96,7 +96,6 @@ _ATTRIBUTES = {
     "control": "should_training_stop",
     "callback_handler": "callbacks train_dataloader eval_dataloader",
     "accelerator": "scaler sync_gradients split_batches use_stateful_dataloader",
-    "accelerator.dataloader_config": "dispatch_batches",
     "accelerator.state": "process_index local_process_index",
 }
 # The same for some classes of TRL and of trackers. One name of each tuple must exist.

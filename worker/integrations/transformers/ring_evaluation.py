@@ -6,20 +6,23 @@ The Trainer's own loop runs on every worker. It iterates over placeholders, and 
 
 from __future__ import annotations
 
-import dataclasses
+import copy
 import itertools
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
-from typing import Any
+from contextlib import ExitStack, suppress
+from typing import Any, NamedTuple
 
 import torch
 from accelerate.utils import send_to_device
+from torch import nn
 from torch.utils.data import DataLoader
+from transformers.trainer_pt_utils import find_batch_size
 
 from reknit.worker.integrations.ring_driver import Decisions
 from reknit.worker.integrations.trainers import wrapped
 from reknit.worker.process.global_generators import preserve_rng
 from reknit.worker.ring.attributes.appends import Appends
+from reknit.worker.ring.attributes.sharing import sample_digest
 from reknit.worker.ring.data.batches import Seeder, derive_seed
 from reknit.worker.ring.data.live_sources import Item, LiveSource, Plan
 from reknit.worker.ring.data.loader import custom_collate
@@ -27,27 +30,31 @@ from reknit.worker.ring.ordered_work import OrderedWork
 from reknit.worker.ring.trainer_loop import TrainerLoop
 from reknit.worker.state.attributes.descriptions import Place, pack, unpack
 from reknit.worker.state.attributes.item import ChangedAttributes
-from reknit.worker.state.loops.loaders import WithIterator, is_prepared
+from reknit.worker.state.items.items import accessors
+from reknit.worker.state.loops.loaders import WithIterator, is_dispatched, is_prepared
+from reknit.worker.state.tensors import content_digest
 
 from . import _compat
 from .ring_callbacks import RingCallbacks
 
 _MAX_OUTPUT_BYTES = 2**28  # Of a batch. Sending more would take longer than computing it.
 
+_Result = tuple[Any, dict[str, Any], int]
+"""The outputs of a batch, its inputs if the metrics need them, and its number of rows."""
 
-@dataclasses.dataclass
-class _Source:
-    """The batches of a loader."""
 
-    batches: LiveSource
-    seeder: Seeder
+class _Start(NamedTuple):
+    """The first batch of an evaluation that was safe to share, and the places that it changed."""
+
+    number: int
+    places: list[Place]
 
 
 class Evaluations:
     """What the evaluations of a training have in common.
 
     Attributes:
-        first_shared: For each evaluation set, the first batch that was safe to share last time.
+        starts: That of the latest evaluation, for each evaluation set and role of this worker.
     """
 
     def __init__(
@@ -63,8 +70,8 @@ class Evaluations:
         self.decisions = decisions
         self.callbacks = callbacks
         self.appends = Appends(attributes, _compat.metric_places(trainer))
-        self.first_shared: dict[str, int] = {}
-        self._persistent: dict[Any, _Source] = {}
+        self.starts: dict[tuple[str, bool], _Start] = {}
+        self._persistent: dict[Any, LiveSource] = {}
 
     def run(self, original: Callable[[Any], Any], loader: Any, name: str) -> Any:
         """Call ``original``, the Trainer's ``evaluation_loop``, for the evaluation set ``name``."""
@@ -78,19 +85,19 @@ class Evaluations:
             dataset = None if is_stream else base.dataset
             seeder = Seeder(dataset=dataset, collate=custom_collate(base))
             seeder.counts_once = not base.num_workers
-            source = _Source(LiveSource(base, seeder, self.trainer.args.seed, 1), seeder)
+            source = LiveSource(base, seeder, self.trainer.args.seed, 1)
         if loader in _compat.kept_evaluation_loaders(self.trainer).values():
             self._persistent[base] = source
         try:
-            return _Evaluation(self, source, name, is_prepared(loader)).run(original, loader)
+            return _Evaluation(self, loader, source, name).run(original)
         finally:
             if base not in self._persistent:
-                source.batches.reset(Plan())
+                source.reset(Plan())
 
     def close(self) -> None:
         """Stop the persistent loader processes."""
         for source in self._persistent.values():
-            source.batches.reset(Plan())
+            source.reset(Plan())
 
 
 class _Evaluation:
@@ -100,67 +107,67 @@ class _Evaluation:
     shows the opposite, every worker computes the rest. The results are the same either way.
     """
 
-    def __init__(self, common: Evaluations, source: _Source, name: str, prepares: bool) -> None:
+    def __init__(self, common: Evaluations, loader: Any, source: LiveSource, name: str) -> None:
         self._common = common
         self._trainer = common.trainer
+        self._loader = loader
         self._source = source
-        self._name = name
-        self._prepares = prepares
-        # Both the ring and a script that wants reproducible evaluations set this seed.
-        self._seed = derive_seed("evaluation", torch.initial_seed()) % 2**31
+        self._kind = name, common.loop.is_main_process
+        self._seed = _choose_seed(source.seeder)
         self._items: Iterator[Item] = iter(())
         self._drawn: dict[int, Item] = {}
         self._drawn_count = 0
+        self._first_digest = 0
         self._number = 0  # Of the batch that the Trainer's loop is processing.
         self._predict: Callable[[Any], Any] = lambda inputs: inputs
-        self._work = OrderedWork(common.loop.core, common.decisions.key("batches"), self._share)
+        self._work: OrderedWork | None = None
         self._is_shareable = len(common.loop.core.membership.members) > 1
-        self._first_shared = common.first_shared.pop(name, None)
+        self._start = common.starts.pop(self._kind, None)
         self._always_changed: set[Place] | None = None
 
-    def run(self, original: Callable[[Any], Any], loader: Any) -> Any:
-        demand = self._source.batches.demand
-        demand.is_wanted = lambda n: not self._is_shared(n) or self._work.is_expected(n)
+    def run(self, original: Callable[[Any], Any]) -> Any:
+        loader, demand = self._loader, self._source.demand
+        demand.is_wanted = self._is_wanted
         demand.spacing = len(self._common.loop.core.membership.members)
+        demand.watches = self._start is None
         with ExitStack() as stack:
             stack.enter_context(wrapped(self._trainer, "prediction_step", self._prediction_step))
             if self._trainer.preprocess_logits_for_metrics is not None:
                 name = "preprocess_logits_for_metrics"
                 stack.enter_context(wrapped(self._trainer, name, self._preprocess))
             # A prepared loader must run, because it marks its last batch for the Trainer.
-            if self._prepares:
+            if is_prepared(loader):
                 base = loader.base_dataloader
                 stack.callback(setattr, loader, "base_dataloader", base)
-                loader.base_dataloader = WithIterator(
-                    base, lambda: self._placeholders(loader, base)
-                )
+                loader.base_dataloader = WithIterator(base, lambda: self._placeholders(base))
                 output = original(loader)
             else:
-                output = original(WithIterator(loader, lambda: self._placeholders(loader, loader)))
+                output = original(WithIterator(loader, lambda: self._placeholders(loader)))
 
-        if self._is_shared(self._number):
-            assert self._first_shared is not None
-            self._common.first_shared[self._name] = self._first_shared
-        elif self._first_shared is None and self._number > 1:
+        if self._start and self._is_shareable:
+            self._common.starts[self._kind] = self._start
+        elif not self._start and self._number > 1:
             self._common.appends.trust(self._always_changed or ())
         with preserve_rng():  # The workers have used the data's generators for different batches.
             self._source.seeder.seed(self._seed)
         return output
 
     def _is_shared(self, number: int) -> bool:
-        first = self._first_shared
-        return self._is_shareable and first is not None and number >= first
+        return self._is_shareable and self._start is not None and number >= self._start.number
+
+    def _is_wanted(self, number: int) -> bool:
+        is_expected = self._work is not None and self._work.is_expected(number)
+        return is_expected or not number or not self._is_shared(number)
 
     # -------------------------------------------------------------------------- The Trainer's loop
 
-    def _placeholders(self, loader: Any, base: Any) -> Iterator[dict[str, torch.Tensor]]:
+    def _placeholders(self, base: Any) -> Iterator[dict[str, torch.Tensor]]:
         # A callback may iterate over the loader too.
-        self._trainer.callback_handler.eval_dataloader = loader
-        if self._prepares:
-            loader.base_dataloader = base
-        self._source.batches.demand.watches = self._first_shared is None
+        self._trainer.callback_handler.eval_dataloader = self._loader
+        if base is not self._loader:
+            self._loader.base_dataloader = base
         with preserve_rng():
-            self._items = self._source.batches.open(self._seed, self._seed)
+            self._items = self._source.open(self._seed, self._seed)
         for number in itertools.count():
             if (item := self._draw(number)) is None:
                 return
@@ -174,10 +181,14 @@ class _Evaluation:
             return original(model, inputs, *args, **kwargs)
         self._predict = lambda batch: original(model, batch, *args, **kwargs)
         number = self._number
-        result = self._receive(number) if self._is_shared(number) else None
-        outputs, real_inputs = result or self._compute_here(number)
+        if not number and self._is_shareable:
+            self._load_first()
+        result = self._receive(number, model) if self._is_shared(number) else None
+        outputs, real_inputs, rows = result or self._compute_here(number)
         inputs.clear()
         inputs.update(real_inputs)
+        if is_dispatched(self._loader) and self._loader.end_of_dataloader:
+            self._loader.remainder = rows  # Accelerate has counted those of the placeholder.
         del self._drawn[number]
         self._number += 1
         common.callbacks.emit_slot_logs()
@@ -187,7 +198,7 @@ class _Evaluation:
         """Pass the logits through in the Trainer's loop, because `_compute` has reduced them."""
         return original(logits, labels) if self._common.decisions.is_local else logits
 
-    # --------------------------------------------------------------------------------- The batches
+    # ---------------------------------------------------------------------------------- The batches
 
     def _draw(self, number: int) -> Item | None:
         while self._drawn_count <= number:
@@ -199,25 +210,35 @@ class _Evaluation:
             self._drawn_count += 1
         return self._drawn[number]
 
-    def _compute(self, number: int) -> tuple[Any, Any]:
-        """Return a batch's outputs, and its inputs if the metrics need them."""
+    def _load_first(self) -> None:
+        """Hash the first batch, which shows whether the workers evaluate the same data."""
+        item = self._drawn[0]
+        with preserve_rng():
+            fetched, has_effects = item.read()
+        self._is_shareable = not has_effects
+        self._first_digest = content_digest.digest(fetched.batch)
+        self._drawn[0] = item._replace(load=None, fetched=fetched)
+
+    def _compute(self, number: int) -> _Result:
         trainer, common = self._trainer, self._common
         common.loop.allow_long_pause()
         with preserve_rng(), common.decisions.local(), common.callbacks.deferring_logs():
-            fetched, has_effects = self._drawn[number].read()
-            self._is_shareable &= not has_effects
+            fetched, _ = self._drawn[number].read()
             inputs = fetched.batch
-            if self._prepares:
+            if is_prepared(self._loader):
                 inputs = send_to_device(inputs, trainer.args.device)
+            if isinstance(inputs, dict):  # The first batch may be computed again.
+                inputs = copy.copy(inputs)
+            rows = find_batch_size(inputs)
             self._source.seeder.seed(derive_seed(str(number), self._seed))
             loss, logits, labels = self._predict(inputs)
             if logits is not None and trainer.preprocess_logits_for_metrics is not None:
                 logits = trainer.preprocess_logits_for_metrics(logits, labels)
         needs_inputs = "inputs" in trainer.args.include_for_metrics
-        return (loss, logits, labels), dict(inputs) if needs_inputs else {}
+        return (loss, logits, labels), dict(inputs) if needs_inputs else {}, rows or 0
 
-    def _compute_here(self, number: int) -> tuple[Any, Any]:
-        if not self._is_shareable or self._first_shared is not None:
+    def _compute_here(self, number: int) -> _Result:
+        if not self._is_shareable or self._start:
             return self._compute(number)
         appends = self._common.appends
         appends.start()
@@ -227,8 +248,9 @@ class _Evaluation:
         earlier = self._always_changed
         self._always_changed = places if earlier is None else places & earlier
         if appends.describe(changes, result, _MAX_OUTPUT_BYTES):
-            self._first_shared = number
-            self._source.batches.demand.watches = False
+            appended = {change.place for change in changes if change.kind == "extended"}
+            self._start = _Start(number, sorted(appended))
+            self._source.demand.watches = False
         return result
 
     def _share(self, number: int) -> tuple[int, bytes] | None:
@@ -237,18 +259,33 @@ class _Evaluation:
             return None
         appends = self._common.appends
         appends.start()
-        result = self._compute(number)
+        result = None
+        with suppress(Exception):  # All workers then raise it, at the same point of their loops.
+            result = self._compute(number)
         changes = appends.changes(self._source.seeder.generators())
-        described = appends.describe(changes, result, _MAX_OUTPUT_BYTES)
+        described = result and appends.describe(changes, result, _MAX_OUTPUT_BYTES)
         packed = described and pack(described)
         appends.undo(changes)
         return (item.keys_digest, packed) if packed else None
 
-    def _receive(self, number: int) -> tuple[Any, Any] | None:
+    def _receive(self, number: int, model: nn.Module) -> _Result | None:
+        common = self._common
+        if self._work is None:
+            assert self._start is not None
+            # The main process alone may evaluate other data or weights, or collect more values.
+            task = self._kind[0], self._first_digest, sample_digest(model), self._start.places
+            key = common.decisions.key(f"batches/{derive_seed(repr(task))}")
+            self._work = OrderedWork(common.loop.core, key, self._share)
         part = self._work.result(number)
-        self._common.loop.allow_long_pause()
+        common.loop.allow_long_pause()
         if part is None or part[0] != self._drawn[number].keys_digest:
             self._is_shareable = False
             return None
-        result: tuple[Any, Any] = self._common.appends.apply(unpack(part[1]))
+        result: _Result = common.appends.apply(unpack(part[1]))
         return result
+
+
+def _choose_seed(seeder: Seeder) -> int:
+    """Derive a seed from the generators that a script would reset for reproducible evaluations."""
+    states = [accessors(generator).read() for generator in seeder.generators()]
+    return content_digest.digest(states or torch.initial_seed()) % 2**31

@@ -119,13 +119,8 @@ class SharedAttributes:
         return entry and pack(tuple(entry))
 
     def _digests(self) -> dict[Place, int]:
-        digests = {}
-        for place, module in self._modules().items():
-            weights = spread(list(module.parameters()), _SAMPLED_PARAMETERS)
-            samples = [weight.detach().flatten()[:_SAMPLED_ELEMENTS] for weight in weights]
-            if samples:
-                digests[place] = hash(tuple(checksums(samples)))
-        return digests
+        digests = {place: sample_digest(module) for place, module in self._modules().items()}
+        return {place: digest for place, digest in digests.items() if digest is not None}
 
     def state_dict(self) -> dict[str, Any]:
         """Return what a joining worker must know in order to judge the next decision."""
@@ -140,3 +135,11 @@ class SharedAttributes:
         self._attributes.recent = set(saved["recent"])
         self.missing = set(saved["missing"])
         self.has_large_values = bool(saved["has_large_values"])
+
+
+def sample_digest(module: nn.Module) -> int | None:
+    """Hash the first elements of some weights, or return None if there are none."""
+    trained = [weight for weight in module.parameters() if weight.requires_grad]
+    weights = spread(trained or list(module.parameters()), _SAMPLED_PARAMETERS)
+    samples = [weight.detach().flatten()[:_SAMPLED_ELEMENTS] for weight in weights]
+    return hash(tuple(checksums(samples))) if samples else None

@@ -46,7 +46,7 @@ class Request:
     seed: int
     keys: Any
     is_sent: bool = False
-    response: Response | None = None
+    response: Any = None  # A `Response`, which may have a wrapped exception instead.
 
 
 class RequestQueue:
@@ -81,7 +81,10 @@ class RequestQueue:
             self._advance()
         self._urgent = None
         response, request.response, request.is_sent = request.response, None, False
-        return response
+        fetched, has_effects = response
+        if not isinstance(fetched, Fetched):
+            fetched.reraise()
+        return fetched, has_effects
 
     def __iter__(self) -> Iterator[tuple[Any, ...]]:
         self._draw(self._depth)
@@ -118,13 +121,13 @@ class RequestQueue:
 
 
 @dataclasses.dataclass
-class Responses(Dataset[Response | None]):
+class Responses(Dataset[Any]):
     """The dataset of the ``DataLoader`` whose sampler is a `RequestQueue`."""
 
     read: Callable[[int, Any], Fetched]
     roots: Mapping[str, Any]
 
-    def __getitem__(self, request: tuple[Any, ...]) -> Response | None:
+    def __getitem__(self, request: tuple[Any, ...]) -> Any:
         if not request:
             return None
         index, seed, keys, watches = request
@@ -141,8 +144,11 @@ class Responses(Dataset[Response | None]):
         usual = copy.copy(info)
         object.__setattr__(usual, "id", number)  # WorkerInfo is frozen.
         object.__setattr__(usual, "seed", info.seed - info.id + number)
-        with torch_internals.worker_info(usual):
-            fetched = self.read(seed, keys)
+        try:
+            with torch_internals.worker_info(usual):
+                fetched = self.read(seed, keys)
+        except Exception:  # noqa: BLE001 - The worker may never need this micro-batch.
+            return torch_internals.exception_wrapper()(where=f"in loader process {info.id}"), False
         return fetched, bool(attributes and loading_effects(attributes))
 
 

@@ -13,7 +13,6 @@ import dataclasses
 import itertools
 import multiprocessing
 import operator
-import os
 import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -37,7 +36,7 @@ from reknit.worker.state.tensors import content_digest
 
 from .batches import Fetched, Seeder, derive_seed
 from .live_loads import Demand, Request, RequestQueue, Response, Responses
-from .loader import custom_collate, init_process, original_iter, read_keys
+from .loader import custom_collate, original_iter, process_arguments, read_keys
 from .stream import MAX_STATE_BYTES, collate_stream_samples
 
 _IDLE = -1  # The number of an empty epoch.
@@ -89,7 +88,7 @@ class LiveSource:
         self.demand = Demand()
         self._queue = RequestQueue(self.demand)
         self._script_loader = loader
-        self._seeder = seeder
+        self.seeder = seeder
         self._seed = seed
         self._slots = slots
         self._epoch = multiprocessing.RawValue("q")  # Persistent processes must see it.
@@ -126,24 +125,14 @@ class LiveSource:
 
     def _new_loader(self) -> DataLoader[Any]:
         loader = self._script_loader
-        # See `LoaderBatches` for the choice of the start method.
-        start_method = multiprocessing.get_start_method(allow_none=True) or "fork"
-        init = partial(init_process, os.getpid(), loader.dataset, loader.worker_init_fn)
-        processes: dict[str, Any] = {
-            "num_workers": loader.num_workers,
-            "prefetch_factor": loader.prefetch_factor,
-            "persistent_workers": loader.persistent_workers,
-            "timeout": loader.timeout,
-            "worker_init_fn": init,
-            "multiprocessing_context": loader.multiprocessing_context or start_method,
-        }
+        init = loader.worker_init_fn
         data: dict[str, Any]
         if isinstance(loader.dataset, IterableDataset):
             data = {"dataset": self._new_lane()}
         else:
             is_batched = loader.batch_sampler is None
             read = partial(
-                read_keys, loader.dataset, loader.collate_fn, self._seeder, is_batched=is_batched
+                read_keys, loader.dataset, loader.collate_fn, self.seeder, is_batched=is_batched
             )
             roots = {"dataset": loader.dataset, "collate": loader.collate_fn}
             data = {"dataset": Responses(read, roots), "sampler": self._queue}
@@ -153,7 +142,7 @@ class LiveSource:
             pin_memory=loader.pin_memory and torch.accelerator.is_available(),
             generator=loader.generator or self._generator,
             **data,
-            **(processes if loader.num_workers else {}),
+            **process_arguments(loader, init, is_persistent=loader.persistent_workers),
         )
 
     def _new_lane(self) -> _Lane:
@@ -163,7 +152,7 @@ class LiveSource:
             custom_collate(loader),
             loader.batch_size,
             loader.drop_last,
-            self._seeder,
+            self.seeder,
             self._seed,
             SNAPSHOT_INTERVAL * self._slots,
             self._epoch,

@@ -80,17 +80,6 @@ class LoaderBatches(Batches):
 
         # A stream calls `worker_init_fn` for each of its lanes instead.
         script_init = None if schedule.order == Order.STREAM else loader.worker_init_fn
-        # Only forked processes run the worker's copy of the source code, and survive a SIGTERM to
-        # all processes of a node.
-        start_method = multiprocessing.get_start_method(allow_none=True) or "fork"
-        processes: dict[str, Any] = {
-            "num_workers": loader.num_workers,
-            "prefetch_factor": loader.prefetch_factor,
-            "persistent_workers": True,
-            "timeout": loader.timeout,
-            "worker_init_fn": partial(init_process, os.getpid(), dataset, script_init),
-            "multiprocessing_context": loader.multiprocessing_context or start_method,
-        }
         self._loader = DataLoader(
             _Responses(self._read),
             batch_size=None,
@@ -100,7 +89,7 @@ class LoaderBatches(Batches):
             pin_memory=loader.pin_memory and torch.accelerator.is_available(),
             # Leave the script's generator and the global one unchanged.
             generator=torch.Generator().manual_seed(0),
-            **(processes if loader.num_workers else {}),
+            **process_arguments(loader, script_init, is_persistent=True),
         )
 
     def fetch(self, step: int, slot: int) -> Fetched:
@@ -184,6 +173,25 @@ class LoaderBatches(Batches):
             for slot in self.expected_slots(step):
                 if (key := _Key(needed.epoch, step, slot)) > needed:
                     yield key
+
+
+def process_arguments(
+    loader: DataLoader[Any], script_init: Callable[[int], None] | None, *, is_persistent: bool
+) -> dict[str, Any]:
+    """Return the arguments that give another ``DataLoader`` the processes of the script's."""
+    if not loader.num_workers:
+        return {}
+    # Only forked processes run the worker's copy of the source code, and survive a SIGTERM to
+    # all processes of a node.
+    start_method = multiprocessing.get_start_method(allow_none=True) or "fork"
+    return {
+        "num_workers": loader.num_workers,
+        "prefetch_factor": loader.prefetch_factor,
+        "persistent_workers": is_persistent,
+        "timeout": loader.timeout,
+        "worker_init_fn": partial(init_process, os.getpid(), loader.dataset, script_init),
+        "multiprocessing_context": loader.multiprocessing_context or start_method,
+    }
 
 
 def custom_collate(loader: DataLoader[Any]) -> Collate | None:

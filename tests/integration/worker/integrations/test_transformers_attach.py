@@ -197,6 +197,6 @@ def test_probes_name_an_attribute_whose_assignment_would_have_no_effect(tmp_path
     trainer.train()
     _compat.set_step_length(trainer, 3)
     assert trainer.current_gradient_accumulation_steps == 3
-    trainer.accelerator.dataloader_config = object()
-    with pytest.raises(UsageError, match=r"has no .*dataloader_config\.dispatch_batches"):
+    del trainer.callback_handler.eval_dataloader
+    with pytest.raises(UsageError, match=r"has no .*callback_handler\.eval_dataloader"):
         _compat.probe_attributes(trainer)
