@@ -23,7 +23,7 @@ class OrderedWork:
 
     def __init__(self, core: RingCore, key: str, compute: Callable[[int], Any]) -> None:
         self._core = core
-        self._key = key
+        self.key = key
         self._compute = compute
         self._task: int | None = None
         self._width = 1
@@ -40,7 +40,7 @@ class OrderedWork:
             self._received = {}
             if self._task is not None:
                 self._own[self._task] = self._compute(self._task)
-            peers = self._core.meet(self._key, parts=self._own, next_part=number)
+            peers = self._core.meet(self.key, parts=self._own, next_part=number)
             parts = {each: part for peer in peers for each, part in peer.parts.items()}
             self._received = {n: parts[n] for n in range(number, _first_missing(number, parts))}
             first, tasks = assign(peers)

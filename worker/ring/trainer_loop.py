@@ -193,6 +193,11 @@ class TrainerLoop(StepLoop):
             self.recorder.add_loss(loss, self._batches.schedule.micro_batch)
         return step
 
+    def _fetch(self, index: int, slot: int) -> tuple[Any, SlotRecorder]:
+        if slot == self.core.position.contested_slot:  # An augmentation may be unseeded.
+            self.data.forget(slot)
+        return super()._fetch(index, slot)
+
     def _slot_effect(self, recorder: SlotRecorder) -> bytes:
         return self._effects.latest if recorder.size else b""
 

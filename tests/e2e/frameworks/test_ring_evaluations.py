@@ -59,6 +59,16 @@ def test_evaluation_that_cannot_be_divided_has_the_same_result(
     compare_with_python(sandbox, 3, features, {})
 
 
+def test_metric_from_a_global_variable_is_computed_again(sandbox: Sandbox) -> None:
+    compare_with_python(sandbox, 2, "global list", {})
+
+
+def test_unseeded_augmentation_evicts_no_worker(sandbox: Sandbox) -> None:
+    training = Training(sandbox, "ring", "unseeded", {}, SOURCE)
+    assert "micro-batches are not reproducible" in training.run(2)
+    assert len({row["pid"] for row in training.events("batch") if row["step"] == 12}) == 2
+
+
 def test_generation_is_divided(sandbox: Sandbox) -> None:
     counting = (
         "class Seq2SeqTrainer(Seq2SeqTrainer):\n"

@@ -16,6 +16,7 @@ from transformers import Trainer, TrainingArguments, set_seed
 
 OUT = os.environ["OUT"]
 FEATURES = os.environ.get("FEATURES", "").split(",")
+collected = []
 
 
 def record(event, **fields):
@@ -34,7 +35,8 @@ class Rows(torch.utils.data.Dataset):
 
     def __getitem__(self, index):
         label = int(self.x[index, :3].argmax())
-        return {"input_ids": self.x[index], "number": self.first + index, "labels": label}
+        noise = np.random.default_rng().random() if "unseeded" in FEATURES else 0
+        return {"input_ids": self.x[index] + noise, "number": self.first + index, "labels": label}
 
 
 class Stream(torch.utils.data.IterableDataset):
@@ -74,6 +76,8 @@ class Collecting(Trainer):
             self.examples.append(int(inputs["number"][0]))
         if "late sum" in FEATURES and inputs["number"][0] % 1000 >= 20:
             self.total += loss.item()
+        if "global list" in FEATURES:
+            collected.append(loss.item())
         if "main appends" in FEATURES and self.is_world_process_zero():
             self.losses.append(loss.item())
         if "error" in FEATURES and self.state.global_step == 12 and inputs["number"][0] == 1024:
@@ -92,7 +96,9 @@ class Collecting(Trainer):
 
 def metrics(result):
     order = np.arange(len(result.label_ids))
+    total, collected[:] = sum(collected), []
     return {
+        "collected": total,
         "weighted": float(((result.predictions == result.label_ids) * order).sum()),
         "inputs": float(result.inputs[:, 0] @ order),
         "losses": float(result.losses @ order),

@@ -8,20 +8,25 @@ from __future__ import annotations
 
 import copy
 import itertools
-from collections.abc import Callable, Iterator
+import numbers
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from accelerate.utils import send_to_device
 from torch import nn
 from torch.utils.data import DataLoader
 from transformers.trainer_pt_utils import find_batch_size
 
+from reknit._utils.formatting import format_names
 from reknit.worker.integrations.ring_driver import Decisions
 from reknit.worker.integrations.trainers import wrapped
 from reknit.worker.process.global_generators import preserve_rng
+from reknit.worker.process.script_misuse import warn_once
 from reknit.worker.ring.attributes.appends import Appends
+from reknit.worker.ring.attributes.effects import name_places
 from reknit.worker.ring.attributes.sharing import sample_digest
 from reknit.worker.ring.data.batches import Seeder, derive_seed
 from reknit.worker.ring.data.live_sources import Item, LiveSource, Plan
@@ -71,6 +76,7 @@ class Evaluations:
         self.callbacks = callbacks
         self.appends = Appends(attributes, _compat.metric_places(trainer))
         self.starts: dict[tuple[str, bool], _Start] = {}
+        self._undivided: set[str] = set()  # The evaluation sets whose metrics have differed.
         self._persistent: dict[Any, LiveSource] = {}
 
     def run(self, original: Callable[[Any], Any], loader: Any, name: str) -> Any:
@@ -89,10 +95,24 @@ class Evaluations:
         if loader in _compat.kept_evaluation_loaders(self.trainer).values():
             self._persistent[base] = source
         try:
-            return _Evaluation(self, loader, source, name).run(original)
+            is_shareable = len(self.loop.core.membership.members) > 1
+            if is_shareable and name not in self._undivided:
+                evaluation = _Evaluation(self, loader, source, name, is_shareable=True)
+                output = evaluation.run(original)
+                if not (differing := evaluation.compare_metrics(output.metrics)):
+                    return output
+                self._undivided.add(name)
+                self.appends.revert()
+                self.notify(f"{format_names(differing, 3)} depends on the worker that computes it")
+            return _Evaluation(self, loader, source, name, is_shareable=False).run(original)
         finally:
             if base not in self._persistent:
                 source.reset(Plan())
+
+    def notify(self, reason: str) -> None:
+        """Explain once why an evaluation is slow."""
+        if self.loop.is_main_process:
+            warn_once(reason, f"every worker computes the whole evaluation, because {reason}")
 
     def close(self) -> None:
         """Stop the persistent loader processes."""
@@ -107,7 +127,9 @@ class _Evaluation:
     shows the opposite, every worker computes the rest. The results are the same either way.
     """
 
-    def __init__(self, common: Evaluations, loader: Any, source: LiveSource, name: str) -> None:
+    def __init__(
+        self, common: Evaluations, loader: Any, source: LiveSource, name: str, *, is_shareable: bool
+    ) -> None:
         self._common = common
         self._trainer = common.trainer
         self._loader = loader
@@ -121,9 +143,11 @@ class _Evaluation:
         self._number = 0  # Of the batch that the Trainer's loop is processing.
         self._predict: Callable[[Any], Any] = lambda inputs: inputs
         self._work: OrderedWork | None = None
-        self._is_shareable = len(common.loop.core.membership.members) > 1
+        self._is_shareable = is_shareable
         self._start = common.starts.pop(self._kind, None)
         self._always_changed: set[Place] | None = None
+        self._obstacles: set[Place] = set()
+        common.appends.forget()
 
     def run(self, original: Callable[[Any], Any]) -> Any:
         loader, demand = self._loader, self._source.demand
@@ -148,9 +172,33 @@ class _Evaluation:
             self._common.starts[self._kind] = self._start
         elif not self._start and self._number > 1:
             self._common.appends.trust(self._always_changed or ())
+            if self._obstacles:
+                self._common.notify(f"its batches change {name_places(self._obstacles)}")
         with preserve_rng():  # The workers have used the data's generators for different batches.
             self._source.seeder.seed(self._seed)
         return output
+
+    def compare_metrics(self, metrics: Mapping[str, Any]) -> list[str]:
+        """Return the metrics that differ between the workers, although they had the same outputs.
+
+        Such a metric may read a global variable, in which each has collected only its own batches.
+        """
+        if self._work is None:
+            return []
+        own = {
+            name: float(value)
+            for name, value in metrics.items()
+            if isinstance(value, numbers.Real) and not name.endswith("model_preparation_time")
+        }
+        peers = self._common.loop.core.meet(f"{self._work.key}/metrics", parts={0: own})
+        self._common.loop.allow_long_pause()
+        return [
+            name
+            for name, value in own.items()
+            if not np.allclose(
+                [peer.parts[0].get(name, value) for peer in peers], value, atol=0, equal_nan=True
+            )
+        ]
 
     def _is_shared(self, number: int) -> bool:
         return self._is_shareable and self._start is not None and number >= self._start.number
@@ -247,8 +295,9 @@ class _Evaluation:
         places = {change.place for change in changes}
         earlier = self._always_changed
         self._always_changed = places if earlier is None else places & earlier
+        appended = {change.place for change in changes if change.kind == "extended"}
+        self._obstacles = places - appended
         if appends.describe(changes, result, _MAX_OUTPUT_BYTES):
-            appended = {change.place for change in changes if change.kind == "extended"}
             self._start = _Start(number, sorted(appended))
             self._source.demand.watches = False
         return result

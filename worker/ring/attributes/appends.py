@@ -9,7 +9,14 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Any
 
-from reknit.worker.state.attributes.descriptions import Description, Place, TooLarge, pack
+from reknit.worker.state.attributes.descriptions import (
+    ABSENT,
+    Address,
+    Description,
+    Place,
+    TooLarge,
+    pack,
+)
 from reknit.worker.state.attributes.item import ChangedAttributes
 from reknit.worker.state.attributes.watch import Change
 
@@ -25,10 +32,21 @@ class Appends:
         self._attributes = attributes
         self._describer = attributes.describer
         self._trusted = set(trusted)
+        self._lengths: dict[Address, int] = {}  # Of the lists, before the evaluation's appends.
 
     def trust(self, places: Iterable[Place]) -> None:
         """Add the places that each batch of an evaluation has changed."""
         self._trusted.update(places)
+
+    def forget(self) -> None:
+        """Start an evaluation."""
+        self._lengths = {}
+
+    def revert(self) -> None:
+        """Remove what the batches have appended since `forget`, before they are repeated."""
+        for address, length in self._lengths.items():
+            if type(members := self._attributes.value(address)) is list:
+                del members[length:]
 
     def start(self) -> None:
         """Accept what other code has changed."""
@@ -38,6 +56,11 @@ class Appends:
         """Return the batch's changes, except for the generators that each batch seeds."""
         ignored = set(map(id, seeded))
         changes = self._attributes.changes(thorough=False)
+        for address, kind, new, old in changes:
+            if kind == "extended":
+                self._lengths.setdefault(address, len(self._attributes.value(address)) - len(new))
+            elif old is ABSENT and len(address) > 2:  # For example, a `defaultdict` has a new list.
+                self._lengths.setdefault(address, 0)
         return [change for change in changes if id(change.new) not in ignored]
 
     def describe(self, changes: Iterable[Change], result: Any, max_bytes: int) -> Description:
@@ -65,7 +88,9 @@ class Appends:
         addresses, values = described
         members, result = self._describer.restore(values)
         for address, added in zip(addresses, members, strict=True):
-            self._attributes.value(self._describer.restore_address(address)).extend(added)
+            live = self._attributes.value(restored := self._describer.restore_address(address))
+            self._lengths.setdefault(restored, len(live))
+            live.extend(added)
         return result
 
     def _has_no_effect(self, change: Change) -> bool:

@@ -202,6 +202,11 @@ class LiveBatches(Batches):
             return 0
         return derive_seed(str([each.item.keys_digest for each in self._loaded]))
 
+    def forget(self, slot: int) -> None:
+        """Make `fetch` load a micro-batch of the latest step again, if that has no effects."""
+        if self.loads.mode == "divided" and slot < len(self._loaded):
+            self._loaded[slot].fetched = None
+
     def load_in_order(self) -> None:
         """Load all micro-batches on this worker, from the latest step on."""
         assert self._attributes is not None
