@@ -261,7 +261,10 @@ class Saving:
         self._awaited = step
 
     def waits_for_ring(self, step: int) -> bool:
-        return self.saved_steps < step
+        # No node returns to a job that has paused during its stop, so the grace period runs out.
+        service = self._worker.run.service
+        has_expired = service.is_stopping and service.world.status == "paused"
+        return self.saved_steps < step and not has_expired
 
     def save_final(
         self,
