@@ -168,6 +168,7 @@ class RingCore:
         self._is_proven = True
         self._entry_step = 0
         self._latest_contribution = -1
+        self._state_generation = 0  # In which the state was last committed, received or restored.
         self._initial_digest = self.replica.state_digest()
         self._restorable_steps = self.saving.restorable_step()
         # The digest of a state that was just received, until `begin_step` has compared it.
@@ -524,6 +525,7 @@ class RingCore:
         commit, work = self._voted
         self._voted = None
         self._results.clear()
+        self._state_generation = commit.generation
         if commit.compared and self.audit.attempts:
             self._is_proven = True
         if any(owner.worker == self.job.worker for owner in commit.owners):
@@ -728,6 +730,13 @@ class RingCore:
     def _restore(self, links: RingLinks, activity: Activity) -> None:
         """Provide the state for a ring in which no member is up to date."""
         step = self.position.step
+        fault = self.membership.latest_fault
+        if fault and fault.generation >= self._state_generation and self._is_intact:
+            # The peers have rolled back while this worker was evicted.
+            rollback = Rollback(fault.step - fault.unverified_steps, f"{fault.worker} was faulty")
+            if step > rollback.good_step:
+                self.saving.abandon_after(rollback.good_step, fault.generation)
+                self._leave_after(rollback)
         # While this worker was evicted, its peers may have saved further steps.
         if self._is_intact and step > 0 and step >= self.saving.restorable_step():
             restored = CheckpointRestored(
@@ -813,6 +822,7 @@ class RingCore:
             self._entry_step = position.step
         self.position = position
         self._is_intact = True
+        self._state_generation = self.job.generation
         self.job.on_state_loaded(position.step)
         if activity == "step" and not position.is_at_end:
             self.begin_step()

@@ -80,6 +80,7 @@ class Membership:
         self._create_links = create_links
         self._latest = WorldChanged(generation=0, run=job.context.run, status="paused")
         self._flip: WorkerDiverged | None = None  # The job's latest, if no peer has confirmed it.
+        self.latest_fault: WorkerDiverged | None = None  # It has made committed steps suspect.
         self._was_admitted = False
         self._is_partitioned = False
         self._is_released = False
@@ -109,8 +110,11 @@ class Membership:
                 owners = nonempty(event.ranges)
                 digest = xxhash.xxh3_64_intdigest(repr(owners).encode())
                 self.plan = Plan(event.generation, owners, digest)
-            case WorkerDiverged(attribution="checksum"):
-                self._flip = event
+            case WorkerDiverged():
+                if event.attribution == "checksum":
+                    self._flip = event
+                if event.unverified_steps:
+                    self.latest_fault = event
             case JobStopRequested():
                 self.is_stopping = True
             case WorkerRefused(worker=job.worker, incarnation=job.incarnation):

@@ -18,6 +18,7 @@ from reknit.events import (
     JobStopRequested,
     ShardsPlanned,
     StepsCommitted,
+    WorkerDiverged,
     WorkerFinished,
     WorkerRefused,
     WorldChanged,
@@ -34,7 +35,14 @@ from .worker import Worker
 E = TypeVar("E", bound=Event)
 Action = Callable[[Worker], object]
 
-_FOR_WORKERS = WorldChanged | ShardsPlanned | JobStopRequested | WorkerFinished | WorkerRefused
+_FOR_WORKERS = (
+    WorldChanged
+    | ShardsPlanned
+    | JobStopRequested
+    | WorkerFinished
+    | WorkerRefused
+    | WorkerDiverged
+)
 _MAX_WORKERS = 50
 
 
