@@ -196,8 +196,9 @@ class _RingTraining:
     def _divide_work(self) -> None:
         trainer, loop, attributes = self._trainer, self._ring.loop, self._additions.attributes
         self._batches = StepBatches(trainer, loop, self._decisions, can_divide=self._can_divide)
-        if self._can_divide:  # Comparing the model around each load would take too long.
-            loop.data.loads.watch(attributes, [*attributes.watches.keys() - {"model", BUFFERS}])
+        if self._can_divide:  # Comparing large objects around each load would take too long.
+            unrelated = {"model", BUFFERS, "eval_dataset", "sampler"}
+            loop.data.loads.watch(attributes, [*attributes.watches.keys() - unrelated])
         evaluations = Evaluations(trainer, loop, self._decisions, self._callbacks, attributes)
         stack = self._until_train_ends
         stack.callback(evaluations.close)

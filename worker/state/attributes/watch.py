@@ -257,6 +257,9 @@ class Watch:
         """Return what has changed. `accept` or `undo` must follow, for all or some places."""
         summary = self._summary
         is_quick = not thorough and summary.has_same_short_containers()
+        if is_quick and not (summary.long or summary.contents):
+            self._changed_nodes = []
+            return []
         containers = [
             node
             for node in (summary.long if is_quick else summary.containers)
