@@ -100,3 +100,6 @@ trainer.evaluate()
 trainer.predict(Images("test", options.held_out - 8))  # The workers get unequal shares of it.
 trainer.save_model()
 record("end")
+if torch.distributed.is_initialized():  # Otherwise, gloo sometimes aborts a rank at its exit.
+    torch.distributed.barrier()
+    torch.distributed.destroy_process_group()
