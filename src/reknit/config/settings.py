@@ -472,7 +472,7 @@ class NodeSettings:
     preempt_url: str = _setting(
         "",
         "Metadata service to poll for preemption notices: aws, gcp, azure or a URL. After a "
-        "notice, this node leaves the job gracefully.",
+        "notice, this node leaves the job gracefully. With gcp or azure, --grace defaults to 25.",
         metavar="URL",
     )
     preempt_file: LocalPath = _setting(

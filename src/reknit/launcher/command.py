@@ -22,6 +22,7 @@ from .console import Console
 from .job_name import JobNamer, rendezvous_name
 from .late_node import AlreadyCompleted, skip_if_completed
 from .launcher import Launcher
+from .preemption import fit_grace_to_notice
 from .preflight import apply_accelerate_config, find
 from .repetitions import Repetitions
 from .run_spec import (
@@ -102,7 +103,7 @@ def _launch(
     rejoined_run: str = "",
 ) -> tuple[int, Launcher]:
     is_quiet = bool(slurm and not slurm.is_first)  # Slurm writes all nodes' output to one file.
-    settings = apply_accelerate_config(settings)
+    settings = fit_grace_to_notice(apply_accelerate_config(settings))
     flags = interpret(settings, unique_id=str(uuid.uuid4()))
     for note in () if is_quiet else flags.notes:
         output.note(note)

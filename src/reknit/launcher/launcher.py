@@ -127,7 +127,9 @@ class Launcher:
             role = dataclasses.replace(launch.rendezvous, node=launch.node)
             self._failover = Failover(role, self._plane, console.notify, lambda: self._is_leaving)
             self._failover.run = launch.rejoined_run
-        self._preemption = PreemptionWatcher(node.preempt_file, node.preempt_url, console.notify)
+        self._preemption = PreemptionWatcher(
+            node.preempt_file, node.preempt_url, console.notify, node.grace
+        )
         self._bus: Bus | None = None
         self._name_lock = contextlib.ExitStack()
         self._broker_failures = 0

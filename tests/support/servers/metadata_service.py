@@ -22,6 +22,8 @@ class MetadataService:
     def __init__(self) -> None:
         self.instance_action = ""  # The AWS response. An empty string results in HTTP 404.
         self.preempted = "FALSE"  # The Google Cloud response.
+        self.maintenance = "NONE"
+        self.issues_tokens = self.requires_token = True  # As AWS does.
         self.events: list[dict[str, object]] = []  # The Azure scheduled events.
         self.plain = ""  # The response at /plain.
         self.url = ""
@@ -29,20 +31,24 @@ class MetadataService:
     def respond(self, method: str, path: str, headers: dict[str, str]) -> tuple[int, str]:
         """Return the HTTP status and body for a request."""
         match method, path.partition("?")[0]:
-            case "PUT", "/latest/api/token":
+            case "PUT", "/latest/api/token" if self.issues_tokens:
                 return (
                     (200, TOKEN)
                     if headers.get("x-aws-ec2-metadata-token-ttl-seconds")
                     else (400, "")
                 )
             case "GET", "/latest/meta-data/spot/instance-action":
-                if headers.get("x-aws-ec2-metadata-token") != TOKEN:
+                if self.requires_token and headers.get("x-aws-ec2-metadata-token") != TOKEN:
                     return 401, "Unauthorized"
                 return (
                     (200, self.instance_action)
                     if self.instance_action
                     else (404, "<html>Not Found</html>")
                 )
+            case "GET", "/latest/meta-data/instance-id" if not self.requires_token:
+                return 200, "i-0123"
+            case "GET", "/computeMetadata/v1/instance/maintenance-event":
+                return 200, self.maintenance
             case "GET", "/computeMetadata/v1/instance/preempted":
                 return (
                     (200, self.preempted)
