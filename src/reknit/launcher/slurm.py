@@ -28,6 +28,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import takewhile
 from typing import Any, Literal
 
 import msgspec
@@ -231,7 +232,7 @@ class Allocation:
 
         self._job = _show("job", self._id)
         script = _retry("scontrol", "write", "batch_script", self._id, "-") or ""
-        options = " ".join(re.findall(r"^#SBATCH([^#\n]*)", script, re.MULTILINE))
+        options = _read_directives(script)
         first = first_host(self._hosts)
         facts = _JobFacts(
             self._job,
@@ -368,7 +369,7 @@ class Allocation:
             yield (
                 "this job will not be requeued to replace a bad node; that needs a further working "
                 f"node of the same kind, fewer than {MAX_EXCLUSIONS} earlier exclusions, and "
-                "neither --nodelist nor --node"
+                "neither --nodelist, --node nor a heterogeneous job"
             )
         if not self._is_batch:
             return
@@ -570,7 +571,9 @@ class Allocation:
             count += 1
 
         bad, faults = list(previous.bad_nodes), previous.node_faults
-        if status.spec and status.mode == "restart":
+        # The components of a heterogeneous job need different nodes, so an exclusion could leave
+        # one of them without any.
+        if status.spec and status.mode == "restart" and "HetJobId" not in self._job:
             end, now = status.finished, time.time()
             if latest := end if end and end.bad_nodes else status.world:
                 faults = tuple(replace(each, at=each.at - now) for each in latest.node_faults)
@@ -605,7 +608,7 @@ class Allocation:
         bad_nodes = self._previous.bad_nodes
         if not self._job or len(bad_nodes) >= MAX_EXCLUSIONS or self._settings.given("node"):
             return False
-        is_free_to_choose = not _expand(self._job["ReqNodeList"])
+        is_free_to_choose = "HetJobId" not in self._job and not _expand(self._job["ReqNodeList"])
         return is_free_to_choose and len(self._candidates().difference(bad_nodes)) > self._size
 
     def _exclusions(self, bad_nodes: Sequence[str]) -> list[str]:
@@ -674,6 +677,12 @@ class Allocation:
         return self._read() == record
 
 
+def _read_directives(script: str) -> str:
+    """Return the options of the `#SBATCH` lines that precede the first command, as sbatch does."""
+    header = takewhile(lambda line: line.strip()[:1] in ("", "#"), script.split("\n"))
+    return " ".join(re.findall(r"^#SBATCH([^#\n]*)", "\n".join(header), re.MULTILINE))
+
+
 def parse_notice(options: str, variable: str | None) -> int:
     """Return the seconds before the time limit at which the tasks get SIGTERM; 0 if they do not."""
     *_, value = "", *re.findall(r"--signal[= ]+['\"]?([\w:@]+)", options)
@@ -694,8 +703,19 @@ def _expand(hosts: str) -> set[str]:
 
 def _show(entity: str, name: str, pauses: Sequence[float] = _COMMAND_PAUSES) -> dict[str, str]:
     """Return the fields of a job, node or reservation; empty if Slurm does not reply."""
-    reply = _retry("scontrol", "show", entity, name, pauses=pauses)
-    fields = re.findall(r"(?<!\S)(\w+)=(\S*)", reply or "")
+    reply = _retry("scontrol", "show", entity, name, pauses=pauses) or ""
+    fields = _parse_fields(reply)
+    if "HetJobId" in fields:  # A heterogeneous job has one record for each component.
+        records = re.split(r"\n(?=JobId=\d+ HetJobId=)", reply)
+        components = [_parse_fields(record) for record in records]
+        fields["NodeList"] = ",".join(each["NodeList"] for each in components)
+        # A pending component has a range of sizes.
+        fields["NumNodes"] = str(sum(int(each["NumNodes"].split("-")[0]) for each in components))
+    return fields
+
+
+def _parse_fields(record: str) -> dict[str, str]:
+    fields = re.findall(r"(?<!\S)(\w+)=(\S*)", record)
     # The first occurrence of a key counts, because the job's command follows the other fields, and
     # may contain text that looks like a field.
     return dict(reversed(fields))

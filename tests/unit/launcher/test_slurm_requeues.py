@@ -263,7 +263,7 @@ def test_requeue_does_not_wait_for_the_leases_of_its_own_job(
 def site(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     """Reply to Slurm's commands for a running job, and count its requeues."""
     site = SimpleNamespace(nodes=20, down="", fields="", timeouts=0, sinfo_timeouts=0, requeues=0)
-    site.script, site.commands = "", []
+    site.script, site.components, site.commands = "", "", []
 
     def run(*command: str) -> str | None:
         if command[1:3] == ("show", "hostnames"):  # This does not contact the controller.
@@ -278,7 +278,7 @@ def site(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
                 reply = (
                     f"{site.fields} JobState=RUNNING Restarts={site.requeues} BatchFlag=1 "
                     "Requeue=1 PreemptTime=None Partition=p NodeList=n[1-3] ReqNodeList=(null) "
-                    "ExcNodeList=(null)"
+                    f"ExcNodeList=(null){site.components}"
                 )
             case "scontrol", "show", "node", "n1":
                 reply = "NodeAddr=10.0.0.1"
@@ -637,3 +637,25 @@ def test_record_of_a_later_release_is_refused(
     record.write_text('{"format": 2}')
     with pytest.raises(UnsupportedFormat, match="has format 2"):
         container()
+
+
+@pytest.mark.parametrize(("line", "is_read"), [("set -e", False), ("", True), ("  # Note", True)])
+def test_directives_end_at_the_first_command(
+    container: Any, site: Any, capsys: Any, line: str, is_read: bool
+) -> None:
+    site.script = f"#!/bin/bash\n#SBATCH -N3\n{line}\n#SBATCH --signal=TERM@120\nsrun reknit\n"
+    assert container().configure().node.grace == (110 if is_read else 30)
+    assert ("not be requeued at its time limit" in capsys.readouterr().err) != is_read
+
+
+@pytest.mark.parametrize(("nodes", "cause"), [("n2,n3", "time limit"), ("n3", "lost node")])
+def test_heterogeneous_job_has_the_nodes_of_all_components(
+    container: Any, site: Any, capsys: Any, nodes: str, cause: str
+) -> None:
+    site.fields = "JobId=7 HetJobId=7 NodeList=n1 NumNodes=1"
+    site.components = "\n\nJobId=8 HetJobId=7 NodeList=n2,n3 NumNodes=2"
+    allocation = container()
+    assert not allocation.configure().job.exit_on_bad_node
+    site.components = site.components.replace("n2,n3", nodes)
+    finish_after_signal(allocation, 5)
+    assert f"requeueing Slurm job 7 (cause: {cause})" in capsys.readouterr().err
