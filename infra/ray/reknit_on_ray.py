@@ -3,8 +3,8 @@
 Usage: python reknit_on_ray.py --job NAME --nnodes 1:4 -- [RUN FLAGS] train.py [ARGS]
 
 This process runs the control plane and creates one actor per node, up to the job's maximum. Pending
-actors make Ray's autoscaler add machines. An actor whose machine is drained or lost is replaced.
-See docs/how-to/multi-node.md.
+actors make Ray's autoscaler add machines. An actor whose machine is drained, lost or out of memory
+is replaced. See docs/how-to/multi-node.md.
 """
 
 from __future__ import annotations
@@ -105,6 +105,9 @@ def train(args: argparse.Namespace, endpoint: bytes, secret: str, stop: threadin
             except ray.exceptions.RayActorError as error:
                 if error.actor_init_failed:
                     raise
+                code, preempted = 1, True
+            except ray.exceptions.OutOfMemoryError as error:  # This is not a `RayActorError`.
+                print(f"replacing a node that Ray has killed: {error}", file=sys.stderr)  # noqa: T201
                 code, preempted = 1, True
             if code is None:
                 placed.add(actor)
