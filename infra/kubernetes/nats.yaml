@@ -21,6 +21,7 @@ spec:
     metadata:
       labels: { app: nats }
     spec:
+      enableServiceLinks: false
       containers:
         - name: nats
           image: nats:2.15.1-alpine

@@ -36,6 +36,7 @@ spec:
               labelSelector:
                 matchExpressions:
                   - { key: app, operator: In, values: [digits, digits-reduction] }
+      enableServiceLinks: false
       containers:
         - name: server
           image: reknit:0.6

@@ -13,6 +13,7 @@ spec:
     metadata:
       labels: { app: membership }
     spec:
+      enableServiceLinks: false
       containers:
         - name: membership
           image: reknit:0.6
@@ -45,6 +46,7 @@ spec:
     metadata:
       labels: { app: shards }
     spec:
+      enableServiceLinks: false
       containers:
         - name: shards
           image: reknit:0.6
@@ -90,6 +92,7 @@ spec:
     spec:
       # Use the same group as the workers. Otherwise the volume is owned by root.
       securityContext: { runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch }
+      enableServiceLinks: false
       containers:
         - name: checkpoint
           image: reknit:0.6
@@ -127,6 +130,7 @@ spec:
     metadata:
       labels: { app: monitor }
     spec:
+      enableServiceLinks: false
       containers:
         - name: monitor
           image: reknit:0.6

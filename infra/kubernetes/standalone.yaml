@@ -28,6 +28,7 @@ spec:
       subdomain: standalone
       terminationGracePeriodSeconds: 75
       securityContext: { runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch }
+      enableServiceLinks: false
       containers:
         - name: trainer
           image: reknit:0.6

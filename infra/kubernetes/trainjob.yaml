@@ -28,6 +28,7 @@ spec:
                   restartPolicy: Never
                   terminationGracePeriodSeconds: 75
                   securityContext: { runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch }
+                  enableServiceLinks: false
                   containers:
                     - name: node
                       image: reknit:0.6

@@ -30,6 +30,7 @@ spec:
       terminationGracePeriodSeconds: 75
       # Run as the image's user, and give its group access to the volumes, which are otherwise owned by root.
       securityContext: { runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch }
+      enableServiceLinks: false
       containers:
         - name: node
           image: reknit:0.6

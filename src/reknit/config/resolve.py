@@ -38,6 +38,9 @@ FILE = "reknit.toml"
 PYPROJECT = "pyproject.toml"
 # Text with null characters is probably UTF-16, which would hide the table.
 _MAY_CONFIGURE_REKNIT = re.compile(r"tool\W+reknit|\0")
+# Kubernetes defines variables such as `NAME_PORT=tcp://10.0.0.1:80` for each Service, whose name
+# may start with "reknit".
+_SERVICE_LINK = re.compile(r"\w+_(PORT=(tcp|udp|sctp)://|PORT_\d+_|SERVICE_(HOST|PORT))")
 
 # The file to which the monitor writes the dashboard's port.
 MONITOR_PORT_FILE = "REKNIT_MONITOR_PORT_FILE"
@@ -153,7 +156,7 @@ def unknown_env(env: Mapping[str, str]) -> list[tuple[str, str]]:
     valid_names = [variable for name in NAMES for variable in env_names(name)] + list(INTERNAL_ENV)
     return [
         (variable, closest_match(variable, valid_names))
-        for variable in sorted(env)
+        for variable in sorted(_without_service_links(env))
         if variable.startswith("REKNIT_") and variable not in valid_names
     ]
 
@@ -174,7 +177,12 @@ def _build(group: type[G], given: _Given) -> G:
     return group(**{name: parse_setting(name, *given[name]) for name in names if name in given})
 
 
+def _without_service_links(env: Mapping[str, str]) -> dict[str, str]:
+    return {name: text for name, text in env.items() if not _SERVICE_LINK.match(f"{name}={text}")}
+
+
 def _given_in_environment(env: Mapping[str, str]) -> _Given:
+    env = _without_service_links(env)
     given: _Given = {}
     for name in NAMES:
         for variable in env_names(name):

@@ -171,6 +171,12 @@ def test_kubernetes_selectors_find_their_pods() -> None:
         assert any(service["spec"]["selector"].items() <= labels.items() for labels in pods)
 
 
+def test_kubernetes_pods_receive_no_variables_of_services() -> None:
+    for file in (INFRA / "kubernetes").glob("*.yaml"):
+        text = file.read_text()
+        assert text.count(" enableServiceLinks: false") == text.count(" containers:"), file
+
+
 def test_kubernetes_mounts_are_volumes_and_claims_exist() -> None:
     for document in documents():
         if "template" not in document.get("spec", {}):

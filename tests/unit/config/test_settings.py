@@ -208,6 +208,14 @@ def test_unknown_variables_are_detected() -> None:
     assert unknown_env(env) == [("REKNIT_SLOT", "REKNIT_SLOTS")]
 
 
+def test_variables_of_kubernetes_services_are_not_settings(tmp_path: Path) -> None:
+    env = dict.fromkeys(("REKNIT_PORT", "REKNIT_WEB_PORT", "REKNIT_PORT_80_TCP"), "tcp://a:80")
+    env |= {"REKNIT_MONITOR_PORT": "udp://a:80", "REKNIT_SERVICE_HOST": "a"}
+    settings = resolve({}, env | {"REKNIT_HEALTH_PORT": "81"}, tmp_path)
+    assert [name for name in settings.sources if settings.given(name)] == ["health_port"]
+    assert unknown_env(env) == []
+
+
 def test_variables_in_the_monitoring_guide_are_known_settings() -> None:
     text = (Path(__file__).parents[3] / "docs/how-to/monitor-a-job.md").read_text()
     assert unknown_env(dict.fromkeys(re.findall(r"REKNIT_[A-Z_]+[A-Z]\b", text), "")) == []
