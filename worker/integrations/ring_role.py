@@ -88,6 +88,17 @@ def adapt_arguments(arguments_class: Any) -> None:
     arguments_class.main_process_first = main_process_first
 
 
+def call_as_main(original: Callable[..., Any], _: object, args: Any, kwargs: Any) -> Any:
+    """Wrap code in which the main process writes a file that may be private to each process."""
+    role = _role()
+    before = role.is_main, role.is_in_setup
+    role.is_main, role.is_in_setup = True, False  # Its barriers must neither wait nor count.
+    try:
+        return original(*args, **kwargs)
+    finally:
+        role.is_main, role.is_in_setup = before
+
+
 def _init_state(original: Callable[..., None], state: Any, args: Any, kwargs: Any) -> None:
     original(*args, **kwargs)
     _describe_role(state)

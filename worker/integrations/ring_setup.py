@@ -19,6 +19,8 @@ def install() -> None:
     wrapt.register_post_import_hook(_adapt_state, "accelerate.state")
     wrapt.register_post_import_hook(_adapt_accelerator, "accelerate.accelerator")
     wrapt.register_post_import_hook(_adapt_arguments, "transformers.training_args")
+    for method in ("dpo", "kto"):
+        wrapt.register_post_import_hook(_adapt_precomputation, f"trl.trainer.{method}_trainer")
 
 
 def _adapt_state(module: ModuleType) -> None:
@@ -32,6 +34,10 @@ def _adapt_accelerator(module: ModuleType) -> None:
 def _adapt_arguments(module: ModuleType) -> None:
     _adapter("ring_role").adapt_arguments(module.TrainingArguments)
     _adapter("transformers.ring_slots").apply_on_creation(module.TrainingArguments)
+
+
+def _adapt_precomputation(module: ModuleType) -> None:
+    _adapter("transformers._compat").wrap_precomputation(module, _adapter("ring_role").call_as_main)
 
 
 def _adapter(name: str) -> ModuleType:

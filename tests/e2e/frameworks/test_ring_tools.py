@@ -13,6 +13,7 @@ import pytest
 from harness.job import reknit_run
 from harness.sandbox import Sandbox
 from support.framework_jobs import require, run_source, script_source, without_reknit
+from support.ring_trainer import Training
 from support.training_tools.inputs import STEPS, llamafactory_settings, trl_settings, write_inputs
 from support.training_tools.tool_job import CONFIG, ToolJob, in_ring
 
@@ -164,3 +165,37 @@ def test_deepspeed_is_refused_with_the_command_for_restart_mode(sandbox: Sandbox
     config = {"train_micro_batch_size_per_gpu": "auto", "zero_optimization": {"stage": 1}}
     arguments = json.dumps({"deepspeed": config})
     assert_refused(sandbox, script_source("ring_trainer"), "DeepSpeed", ARGUMENTS=arguments)
+
+
+PRECOMPUTING = """
+import json, os, pathlib
+import datasets, tokenizers, transformers, trl
+
+words = ["<pad>", "<eos>", *"abcdef"]
+vocabulary = tokenizers.models.WordLevel({word: n for n, word in enumerate(words)}, "<pad>")
+backend = tokenizers.Tokenizer(vocabulary)
+backend.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
+tokenizer = transformers.PreTrainedTokenizerFast(
+    tokenizer_object=backend, pad_token="<pad>", eos_token="<eos>"
+)
+transformers.set_seed(0)
+config = transformers.GPT2Config(vocab_size=8, n_embd=8, n_layer=1, n_head=1, eos_token_id=1)
+models = [transformers.GPT2LMHeadModel(config) for _ in range(2)]
+rows = {"prompt": ["a b"] * 16, "chosen": [" c d", " e"] * 8, "rejected": [" f"] * 16}
+arguments = trl.DPOConfig(
+    os.environ["OUT"], precompute_ref_log_probs=True, max_steps=3, per_device_train_batch_size=2,
+    gradient_accumulation_steps=4, learning_rate=0.01, bf16=False, use_cpu=True, report_to="none",
+)
+data = datasets.Dataset.from_dict(rows)
+trl.DPOTrainer(*models, args=arguments, train_dataset=data, processing_class=tokenizer).train()
+result = json.dumps(models[0].transformer.wte.weight.tolist())
+pathlib.Path(os.environ["OUT"], "result.json").write_text(result)
+"""
+
+
+def test_each_worker_precomputes_the_reference_of_dpo(sandbox: Sandbox) -> None:
+    require("trl")
+    expected = Training(sandbox, "python", source=PRECOMPUTING).run_with_python()
+    training = Training(sandbox, "ring", source=PRECOMPUTING)
+    assert "FileNotFoundError" not in training.run(2)
+    assert training.result == expected.result

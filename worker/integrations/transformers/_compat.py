@@ -16,6 +16,7 @@ from typing import Any
 
 import accelerate
 import transformers
+import wrapt
 from packaging.version import Version
 
 from reknit._utils.errors import UsageError
@@ -289,6 +290,13 @@ def wrapped_evaluation_loop(trainer: Any, wrapper: Callable[..., Any]) -> Iterat
         yield
     finally:
         transformers.Trainer.evaluation_loop = original
+
+
+def wrap_precomputation(module: Any, wrapper: Callable[..., Any]) -> None:
+    """Wrap the method that caches the reference's log probabilities, in a TRL that has one."""
+    for name in ("DPOTrainer", "KTOTrainer"):
+        if hasattr(kind := getattr(module, name, None), "_precompute_ref_logps"):
+            wrapt.wrap_function_wrapper(kind, "_precompute_ref_logps", wrapper)
 
 
 def metric_places(trainer: Any) -> list[tuple[str, str]]:
