@@ -102,6 +102,8 @@ def _apply_event(view: View, event: Event, item: ReducerInput) -> tuple[object, 
         # The takeover's incident may end before this monitor has started. Its trace therefore waits
         # for `IncidentsCarried`, which the monitor receives live.
         ended = range(0)
+    if status.deaths.awaited:  # A ring can recover before the cause of a death is known.
+        ended = range(0)
     view.traced_incidents += len(ended)
     if ended and item.live:
         actions += [

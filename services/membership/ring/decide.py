@@ -83,7 +83,7 @@ _WAKEUP_MARGIN = 0.001  # Keeps rounding from waking the service before a deadli
 
 _GROUP_SUMMARIES = {
     "exit": "processes exited or scripts raised exceptions",
-    "dying": "processes are exiting",
+    "dying": "processes have ended",
     "refused": "connections refused",
     "leave": "agents left",
     "verification": "rejected by the job",

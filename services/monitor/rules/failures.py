@@ -5,6 +5,7 @@ from __future__ import annotations
 from reknit.config.hosts import HostIndex
 from reknit.job.run import sizes
 from reknit.job.status.alerts import AlertType
+from reknit.job.status.deaths import CAUSE_SECONDS
 from reknit.job.status.model import Status
 from reknit.job.status.text import (
     ADD_WORKERS_HINT,
@@ -141,7 +142,8 @@ def _lost_workers(view: View) -> Findings:
                 "automatically",
             )
         else:
-            yield Finding(AlertType.WORKER_LOST, name, reason, hint)
+            hold = CAUSE_SECONDS if name in status.deaths.awaited else 0.0
+            yield Finding(AlertType.WORKER_LOST, name, reason, hint, hold)
 
 
 def _is_lost(view: View, name: str) -> bool:

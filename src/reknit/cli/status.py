@@ -236,6 +236,7 @@ def _show_history(
             [
                 {
                     **output.plain(world),
+                    "reason": record.reason,
                     "time": record.wall,
                     "recovered_seconds": record.recovery_seconds,
                 }
@@ -250,7 +251,7 @@ def _show_history(
         spares = count_spares(world.members, slots)
         seconds = record.recovery_seconds
         recovery = "" if seconds is None else f"{seconds * 1000:.0f} ms"
-        reason = f"{world.reason}; waiting for {world.awaiting}" if world.awaiting else world.reason
+        reason = record.reason + (f"; waiting for {world.awaiting}" if world.awaiting else "")
         rows.append(
             (world.generation, clock, state, record.size - spares, spares, recovery, reason)
         )

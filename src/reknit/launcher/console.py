@@ -70,6 +70,7 @@ class Console(Screen):
         self._grace = grace
         self._has_shown_mode = self._has_shown_throughput = False
         self._have_workers_started = self._has_trained = self._was_save_slow = False
+        self._is_eviction_deferred = False  # Its line waits for the cause of the death.
         self._awaited = self._dashboard = ""
         self._awaited_at = self._next_dashboard_check = 0.0
         self._progress: object = None
@@ -101,6 +102,11 @@ class Console(Screen):
         if self.checkpoint_warning and (spec.mode == "ring" or isinstance(event, MilestoneReached)):
             self.warn(self.checkpoint_warning)
             self.checkpoint_warning = ""
+        is_change = isinstance(event, WorldChanged)
+        if self._is_eviction_deferred and (is_change or not status.deaths.awaited):
+            self._is_eviction_deferred = False
+            if world := (before if is_change else status).world:
+                self._show_ring(world, status.slots)
         match event:
             # An earlier generation predates the loss of the event log.
             case WorldChanged() if event.generation >= spec.generation_base:
@@ -136,8 +142,10 @@ class Console(Screen):
             self._have_workers_started = world.status == "running"
             if spec.max_nodes == 1 and not world.removed and not world.restarts:
                 return  # A single-node job is starting without failures.
-        if world.mode == "ring":
-            self._show_ring(world, status.slots)
+        if any(name in status.deaths.awaited for name in world.removed):
+            self._is_eviction_deferred = True
+        elif world.mode == "ring":  # The model may have completed the reason.
+            self._show_ring(status.world or world, status.slots)
         elif world.awaiting and self.is_leaving:
             return
         elif world.status == "running":

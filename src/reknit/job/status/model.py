@@ -80,6 +80,7 @@ from reknit.job.run.history import describe_report
 from reknit.job.sampling.sample_order import known_schedule
 
 from .cluster import GONE, Cluster, NodeStatus, ServerStatus, WorkerEvent
+from .deaths import Deaths, Eviction
 from .failures import Failures
 from .timeline import EarlierTimeline, Timeline
 
@@ -255,6 +256,7 @@ class Status(Cluster):
 
     timeline: Timeline = field(default_factory=Timeline, compare=False)
     failures: Failures = field(default_factory=Failures, compare=False)
+    deaths: Deaths = field(default_factory=Deaths, compare=False)
     saving: SavingStatus = field(default_factory=SavingStatus)
     # The step of the run's checkpoint for export. A launcher sets it, because no event does.
     final_weights_step: int | None = None
@@ -312,7 +314,11 @@ class Status(Cluster):
         self.leases = lease_state.apply_event(self.leases, event)
         if not self._admit(event, now):
             return False
+        if explained := self.deaths.apply(event, stored):
+            self._complete_reason(*explained)
         if isinstance(event, WorldChanged):
+            if event.mode == "ring" and event.removed:
+                event = structs.replace(event, reason=self.deaths.explain(event, self, stored))
             self._record_world(event, wall, stored, self.completed_steps or 0, trace)
         self.history = history.with_event(self.history, self.run, event)
         self.size_limits = sizes.limits_after(self.size_limits, event, self.run)
@@ -331,6 +337,21 @@ class Status(Cluster):
         self.failures.apply(event, self)
         self.timeline.apply(event, self, stored)
         return is_new
+
+    def _complete_reason(self, eviction: Eviction, previous: str) -> None:
+        """Update each copy of the reason for an eviction."""
+        reason = eviction.reason
+        if self.world and self.world.generation == eviction.generation:
+            self.world = structs.replace(self.world, reason=reason)
+        for record in self.worlds:
+            if record.generation == eviction.generation:
+                record.reason = reason
+        for reasons in (self.lost, self.missing_nodes):
+            reasons.update({name: reason for name, text in reasons.items() if text == previous})
+        for incident in reversed(self.timeline.incidents):
+            if incident.cause == previous:
+                incident.cause = reason
+                break
 
     def _admit(self, event: Event, now: float) -> bool:
         """Return whether an event belongs to the current run, which it may start."""
