@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
+import re
 import signal
 import subprocess
 import time
@@ -22,6 +24,7 @@ from .decision.supervisor import Supervisor
 
 _MAX_OUTPUT_BYTES = 2000
 _REQUEST_TIMEOUT = 5.0
+_GPU_ID = re.compile(r"\s*(\d|GPU-|MIG-)")
 
 
 class HealthCheck:
@@ -121,9 +124,14 @@ async def open_liveness_port(host: str) -> str:
     return join(*server.sockets[0].getsockname()[:2])
 
 
-def worker_capacity(threads: int) -> int:
-    """Return how many workers fit on the node: one per GPU, or else one per `threads` cores."""
-    return len(list(Path("/dev").glob("nvidia[0-9]*"))) or max(1, usable_cores() // threads)
+def worker_capacity(threads: int, devices: Path = Path("/dev")) -> int:
+    """Return how many workers fit on the node: one per visible GPU or per `threads` cores."""
+    gpu_count = len(list(devices.glob("nvidia[0-9]*")))
+    if (visible := os.environ.get("CUDA_VISIBLE_DEVICES")) is not None:
+        # CUDA ignores the entries from the first invalid one on, such as -1.
+        valid = itertools.takewhile(_GPU_ID.match, visible.split(","))
+        gpu_count = min(gpu_count, len(list(valid)))
+    return gpu_count or max(1, usable_cores() // threads)
 
 
 def pressure(directory: str = "/proc/pressure") -> dict[str, float]:

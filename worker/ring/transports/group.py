@@ -223,6 +223,11 @@ class GroupTransport:
             if self._unexplained_failures < MAX_FAILURES:
                 # The failed peer is unknown, but the error must name a side.
                 raise LinkBroken("previous", f"process group: {reason}") from error
+            if "Duplicate GPU detected" in str(error):  # NCCL has no error code for this cause.
+                raise ProcessGroupUnusable(
+                    "transport nccl needs one GPU for each worker, but two workers share a GPU",
+                    hint="run at most one worker for each visible GPU, or use --transport tcp",
+                ) from error
             raise ProcessGroupUnusable(
                 f"the process group failed {MAX_FAILURES} times in a row although the ring is "
                 f"connected: {reason}",

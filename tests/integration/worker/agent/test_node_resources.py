@@ -6,6 +6,8 @@ import os
 from pathlib import Path
 from unittest import mock
 
+import pytest
+
 from reknit.worker.agent.health import pressure, worker_capacity
 from reknit.worker.agent.processes import Processes
 from reknit.worker.process.memory import free_memory
@@ -65,3 +67,15 @@ def test_worker_capacity_depends_on_cores_and_threads() -> None:
     cores = len(os.sched_getaffinity(0))
     assert worker_capacity(1) >= 1
     assert worker_capacity(10 * cores) == 1 or Path("/dev/nvidia0").exists()
+
+
+@pytest.mark.parametrize(
+    ("visible", "capacity"), [(None, 8), ("3", 1), ("GPU-a, 5", 2), ("0,1,-1,2", 2), ("", 1)]
+)
+def test_worker_capacity_counts_only_visible_gpus(tmp_path, monkeypatch, visible, capacity):
+    for name in (*range(8), "ctl"):
+        (tmp_path / f"nvidia{name}").touch()
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    if visible is not None:
+        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
+    assert worker_capacity(10_000, tmp_path) == capacity

@@ -110,6 +110,21 @@ def test_group_becomes_unusable_after_repeated_failures_with_healthy_links(
         assert "firewall" in error.hint
 
 
+def test_shared_gpu_is_named_as_the_cause(stack, monkeypatch):
+    def fail(*_):
+        raise RuntimeError(
+            "NCCL error: invalid usage\nLast error:\n"
+            "Duplicate GPU detected : rank 0 and rank 1 both on CUDA device 1000"
+        )
+
+    monkeypatch.setattr(GlooGroup, "__init__", fail)
+    monkeypatch.setattr(group, "MAX_FAILURES", 1)
+    monkeypatch.setattr(group, "DIAGNOSIS_TIMEOUT", 0.01)
+    for error in Ring(stack).errors():
+        assert "two workers share a GPU" in str(error)
+        assert "firewall" not in error.hint
+
+
 def test_stalled_exchange_times_out(
     stack: contextlib.ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
