@@ -11,7 +11,7 @@ import os
 import shlex
 import sys
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -19,6 +19,9 @@ TIMEOUT = 30.0
 FAULT_PREFIX = "reknit device fault: "  # The output may also have a warning or a traceback.
 ANSWER_LINE = "reknit device check: a GPU has answered"
 _PORT_RECOVERY_SECONDS = 15  # A link that flaps needs some seconds to return.
+# NVML's GPU_RESET, NODE_REBOOT, BUS_RESET and SYSTEM_REBOOT, of which older bindings lack the last
+# two. The actions that only drain a GPU leave it usable.
+_FATAL_ACTIONS = (1, 2, 6, 7)
 
 
 class Devices:
@@ -50,11 +53,33 @@ def _state(port: Path) -> str:
         return ""
 
 
-def _gpu_fault(gpus: Iterable[str], *, has_answered: bool = False) -> str | None:
+def _identifiable(gpus: Sequence[str]) -> Sequence[str]:
+    """Omit the indexes if NVML could resolve them to the GPUs of another job.
+
+    NVML orders the GPUs by their PCI bus. CUDA does so too, but puts faster models first. Only CUDA
+    knows that order, and it cannot be initialized next to a lost GPU.
+    """
+    import pynvml  # noqa: PLC0415
+
+    if os.environ.get("CUDA_DEVICE_ORDER") == "PCI_BUS_ID":
+        return gpus
+    count, models = 0, set()
+    with suppress(pynvml.NVMLError):
+        pynvml.nvmlInit()
+        count = pynvml.nvmlDeviceGetCount()
+    for index in range(count):
+        with suppress(pynvml.NVMLError):
+            models.add(pynvml.nvmlDeviceGetName(pynvml.nvmlDeviceGetHandleByIndex(index)))
+    if len(models) > 1 and len(gpus) < count:
+        return [gpu for gpu in gpus if not gpu.isdigit()]
+    return gpus
+
+
+def _gpu_fault(gpus: Sequence[str], *, has_answered: bool = False) -> str | None:
     import pynvml  # noqa: PLC0415 - It would delay the start of each agent.
 
     answered, unknown = [], None
-    for gpu in gpus:
+    for gpu in _identifiable(gpus):
         name = f"GPU {gpu}"
         try:
             pynvml.nvmlInit()
@@ -69,11 +94,7 @@ def _gpu_fault(gpus: Iterable[str], *, has_answered: bool = False) -> str | None
             print(ANSWER_LINE, flush=True)  # noqa: T201
             query = [pynvml.NVML_FI_DEV_GET_GPU_RECOVERY_ACTION]
             (action,) = pynvml.nvmlDeviceGetFieldValues(handle, query)
-            # The actions that only drain a GPU leave it usable.
-            if action.nvmlReturn == pynvml.NVML_SUCCESS and action.value.uiVal in (
-                pynvml.NVML_GPU_RECOVERY_ACTION_GPU_RESET,
-                pynvml.NVML_GPU_RECOVERY_ACTION_NODE_REBOOT,
-            ):
+            if action.nvmlReturn == pynvml.NVML_SUCCESS and action.value.uiVal in _FATAL_ACTIONS:
                 return f"{name}: the driver requests a reset or a reboot"
         except pynvml.NVMLError as error:
             if error.value in (pynvml.NVML_ERROR_GPU_IS_LOST, pynvml.NVML_ERROR_RESET_REQUIRED):

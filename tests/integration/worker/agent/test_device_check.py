@@ -80,3 +80,36 @@ def test_unknown_error_fails_only_if_nvml_is_known_to_work(
     monkeypatch.setattr(pynvml, "nvmlDeviceGetMemoryInfo", str)
     monkeypatch.setattr(pynvml, "nvmlDeviceGetFieldValues", lambda *_: [unsupported])
     assert device_check._gpu_fault(gpus, has_answered=has_answered) == fault
+
+
+def request_action(monkeypatch, action, models=("A100", "A100")):
+    """Make NVML's GPU 0 request a recovery action."""
+
+    def fields(handle, _query):
+        value = SimpleNamespace(uiVal=action if handle == 0 else 0)
+        return [SimpleNamespace(nvmlReturn=pynvml.NVML_SUCCESS, value=value)]
+
+    monkeypatch.setattr(pynvml, "nvmlInit", lambda: None)
+    monkeypatch.setattr(pynvml, "nvmlDeviceGetCount", lambda: len(models))
+    monkeypatch.setattr(pynvml, "nvmlDeviceGetHandleByIndex", int)
+    monkeypatch.setattr(pynvml, "nvmlDeviceGetName", models.__getitem__)
+    monkeypatch.setattr(pynvml, "nvmlDeviceGetUUID", str)
+    monkeypatch.setattr(pynvml, "nvmlDeviceGetMemoryInfo", str)
+    monkeypatch.setattr(pynvml, "nvmlDeviceGetFieldValues", fields)
+
+
+@pytest.mark.parametrize("name", [name for name in vars(pynvml) if "_GPU_RECOVERY_ACTION_" in name])
+def test_only_immediate_reset_or_reboot_fails(monkeypatch, name):
+    request_action(monkeypatch, getattr(pynvml, name))
+    is_fatal = name.endswith(("RESET", "REBOOT")) and "DRAIN" not in name
+    assert bool(device_check._gpu_fault(["0"])) == is_fatal
+
+
+@pytest.mark.parametrize(
+    ("order", "gpus", "fails"),
+    [("FASTEST_FIRST", "0", False), ("FASTEST_FIRST", "01", True), ("PCI_BUS_ID", "0", True)],
+)
+def test_fault_counts_only_if_gpu_belongs_to_the_job(monkeypatch, order, gpus, fails):
+    monkeypatch.setenv("CUDA_DEVICE_ORDER", order)
+    request_action(monkeypatch, pynvml.NVML_GPU_RECOVERY_ACTION_GPU_RESET, ("T400", "A100"))
+    assert bool(device_check._gpu_fault(gpus)) == fails
