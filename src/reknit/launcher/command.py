@@ -107,6 +107,11 @@ def _launch(
     flags = interpret(settings, unique_id=str(uuid.uuid4()))
     for note in () if is_quiet else flags.notes:
         output.note(note)
+    if os.environ.get("TORCHELASTIC_ENABLE_FILE_TIMER") == "1" and not is_quiet:
+        output.note(
+            "TORCHELASTIC_ENABLE_FILE_TIMER has no effect: reknit starts no timer server and does "
+            "not set TORCHELASTIC_TIMER_FILE; use --stuck-after to restart hung workers"
+        )
     script = find(command[0], command[1:], module=flags.module, no_python=flags.ranks.no_python)
     check_socket_directory()
     secret = take_secret(settings)

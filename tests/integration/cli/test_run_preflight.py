@@ -125,3 +125,9 @@ def test_package_is_executable_as_a_module() -> None:
     assert subprocess.check_output(
         [sys.executable, "-m", "reknit", "--version"], text=True
     ).startswith("reknit ")
+
+
+@pytest.mark.slow
+def test_run_notes_that_the_file_timer_has_no_effect(sandbox: Sandbox) -> None:
+    sandbox.env["TORCHELASTIC_ENABLE_FILE_TIMER"] = "1"
+    assert "FILE_TIMER has no effect" in rejected(sandbox, "--preempt-file", "s.py")
