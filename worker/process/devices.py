@@ -14,8 +14,6 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
-_VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
-
 
 def make_current(lease: int) -> None:
     """Make the leased device the current one, so that ``.cuda()`` uses it.
@@ -26,7 +24,7 @@ def make_current(lease: int) -> None:
 
 
 def hide_other_gpus(lease: int) -> None:
-    """Make the leased GPU the only one that CUDA sees. This takes effect once torch is imported.
+    """Make the leased GPU the only visible one. This takes effect once torch is imported.
 
     Some libraries ignore the current device, and use either the first visible GPU or all of them.
     """
@@ -50,13 +48,25 @@ def _make_current(lease: int, torch: ModuleType) -> None:
 
 
 def _hide_other_gpus(lease: int, torch: ModuleType) -> None:
-    count = torch.cuda.device_count()  # This call queries NVML and does not initialize CUDA.
-    if count < 2 or torch.cuda.is_initialized():
+    if torch.version.xpu:
+        backend, variables = torch.xpu, ["ZE_AFFINITY_MASK"]
+    elif torch.version.hip:  # Both index into ROCR_VISIBLE_DEVICES, and the first has precedence.
+        backend, variables = torch.cuda, ["HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES"]
+    else:
+        backend, variables = torch.cuda, ["CUDA_VISIBLE_DEVICES"]
+    count = backend.device_count()  # This call queries a management library, such as NVML.
+    if count < 2 or backend.is_initialized():
         return
     gpus = [str(index) for index in range(count)]
-    if visible := os.environ.get(_VISIBLE_GPUS):
+    if visible := next(filter(None, map(os.environ.get, variables)), None):
         gpus = visible.split(",")[:count]
-    os.environ[_VISIBLE_GPUS] = gpus[lease % len(gpus)].strip()
+    os.environ.update(dict.fromkeys(variables, gpus[lease % len(gpus)].strip()))
+
+
+def is_ambiguous(device: Any, local_workers: int) -> bool:
+    """Return whether a node's workers would share a device that a library has selected itself."""
+    torch = sys.modules["torch"]
+    return local_workers > 1 and device.type != "cpu" and torch.accelerator.device_count() > 1
 
 
 def current_stream(device: Any) -> Any:

@@ -303,6 +303,7 @@ from types import SimpleNamespace
 def device_count():
     return len(os.environ["CUDA_VISIBLE_DEVICES"].split(","))
 
+version = SimpleNamespace(hip=None, xpu=None)
 accelerator = cuda = SimpleNamespace(
     device_count=device_count,
     is_available=lambda: True,

@@ -98,3 +98,24 @@ def test_other_gpus_are_hidden_without_initializing_cuda(
     assert os.environ[VISIBLE] == expected
     assert not gpus.is_initialized()
     assert ring_device(lease) == torch.device("cuda", 0)
+
+
+@pytest.mark.parametrize(
+    ("build", "backend", "variable"),
+    [("hip", torch.cuda, "HIP_VISIBLE_DEVICES"), ("xpu", torch.xpu, "ZE_AFFINITY_MASK")],
+)
+def test_gpus_of_other_vendors_are_hidden(gpus, monkeypatch, build, backend, variable):
+    monkeypatch.setattr(torch.version, build, "1")
+    monkeypatch.setenv(variable, "4,6")
+    monkeypatch.setattr(backend, "device_count", lambda: len(os.environ[variable].split(",")))
+    devices.hide_other_gpus(1)
+    assert os.environ[variable] == "6"
+
+
+def test_device_is_ambiguous_only_while_several_workers_see_several_devices(gpus):
+    gpu = torch.device("cuda", 0)
+    assert devices.is_ambiguous(gpu, 2)
+    assert not devices.is_ambiguous(gpu, 1)
+    assert not devices.is_ambiguous(torch.device("cpu"), 2)
+    devices.hide_other_gpus(1)
+    assert not devices.is_ambiguous(gpu, 2)
