@@ -83,12 +83,28 @@ class PlainServer(Broker):
         return json.dumps(config)
 
 
+@contextlib.contextmanager
+def limited_broker(store: Path, account: dict | None = None, **server: object):
+    """Yield the endpoint of a broker with other settings for the server or the account."""
+
+    def make(config) -> None:
+        config.update(server)
+        config["accounts"]["REKNIT"].update(account or {})
+
+    broker = PlainServer(store, make)
+    try:
+        yield broker.start()
+    finally:
+        broker.stop()
+
+
 __all__ = [
     "Broker",
     "PlainServer",
     "assert_times_out",
     "binary",
     "joined",
+    "limited_broker",
     "numbered",
     "numbers",
     "until",

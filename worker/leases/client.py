@@ -38,12 +38,13 @@ from reknit.worker.process.current_session import BROKER_TIMEOUT, ActiveSession,
 from reknit.worker.process.failure import Left, failure
 from reknit.worker.process.preloading import recorder
 
-from .shard_queue import REPORT_INTERVAL, ShardProgress, ShardQueue
+from .shard_queue import REPORT_INTERVAL, LeasedShard, ShardProgress, ShardQueue
 
 _POLL_SECONDS = 0.5
 # After this many seconds a request is repeated, because the broker may have lost its data.
 _REQUEST_TIMEOUT = 30.0
 _RESULT_BATCH_BYTES = 1024 * 1024
+_MAX_ERROR_LENGTH = 2000  # The errors of a thousand shards must fit into one report.
 # Seconds after `close` in which a failure of the script still counts against its shard.
 _RELEASE_DELAY = REPORT_INTERVAL
 _FLUSH_TIMEOUT = 10.0
@@ -185,7 +186,13 @@ class LeaseClient:
     def finish(self, value: bytes | None, error: str) -> None:
         """Finish the current shard with its serialized result, if any, or with an error."""
         self._report_imports()
+        if len(error) > _MAX_ERROR_LENGTH:
+            half = _MAX_ERROR_LENGTH // 2
+            error = f"{error[:half]} … {error[-half:]}"
         with self._condition:
+            if value is not None and len(value) > _RESULT_BATCH_BYTES:
+                # If the broker rejects this result, the earlier ones must not fail with it.
+                self._publish(self._queue.report(time.monotonic(), flush=True))
             token, number = self._queue.finish(time.monotonic(), error)
             if value is not None:
                 self._results.append(ShardResult(number=number, token=token, value=value))
@@ -230,10 +237,19 @@ class LeaseClient:
 
         results = tuple(self._results)
         self._results = []
+
+        def reported(rejection: str) -> ShardsReported:
+            progress, count = report, len(results)
+            if rejection:
+                shards = [LeasedShard(result.token, result.number) for result in results]
+                progress = report.with_failed(shards, f"failed to store the result: {rejection}")
+                count = 0
+            return ShardsReported(*self._sender, results=count, left=left, **progress._asdict())
+
         if results:
-            self._bus.post(self._job, ResultsPublished(*self._sender, results))
-        event = ShardsReported(*self._sender, results=len(results), left=left, **report._asdict())
-        self._bus.post(self._job, event)
+            self._bus.post_and_report(self._job, ResultsPublished(*self._sender, results), reported)
+        else:
+            self._bus.post(self._job, reported(""))
 
     def _tick(self) -> None:
         """Report progress periodically, and release unfinished shards shortly after `close`."""

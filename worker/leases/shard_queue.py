@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import collections
 import math
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from reknit.events import FailedShard, Spans, Taken
@@ -37,6 +37,17 @@ class ShardProgress(NamedTuple):
     failed: tuple[FailedShard, ...] = ()
     returned: tuple[Taken, ...] = ()
     want: int = 0
+
+    def with_failed(self, shards: Sequence[LeasedShard], reason: str) -> ShardProgress:
+        """Return this report with some of its completed shards marked as failed."""
+        done = {
+            LeasedShard(part.token, number)
+            for part in self.done
+            for number in ranges.numbers(part.shards)
+        }
+        failed = tuple(FailedShard(number, reason, token) for token, number in shards)
+        remaining = _by_token(sorted(done.difference(shards)))
+        return self._replace(done=remaining, failed=self.failed + failed)
 
 
 class ShardQueue:

@@ -35,6 +35,11 @@ class MovingClient(Client):
             s.uri = urlparse(self.locate())
         await super()._connect_to_server(s)
 
+    async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
+        # nats-py ignores an account's limit, which the broker announces only after the login.
+        self._max_payload = info.get("max_payload", self._max_payload)
+        await super()._process_info(info, initial_connection)
+
 
 class TlsClient(MovingClient):
     """A client that always uses TLS, with a context for each attempt, and without a TLS shutdown.

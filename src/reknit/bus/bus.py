@@ -20,7 +20,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from nats.aio.msg import Msg
@@ -84,6 +84,7 @@ from .streams import EVENT_LOG, LEDGER, Stream
 __all__ = ["Bus", "FollowFrom", "Received", "sender_of"]
 
 OUTBOX_CAPACITY = 100_000
+_MIN_PAYLOAD = 8_000_000  # nats-server reads `8M` as this number, and `8MB` as 8 MiB.
 _AREAS = [area for area in AREAS if area != "heartbeat"]
 _SELECTORS = {*_AREAS, *map(kind_of, Event.__subclasses__())}
 _ERROR_HEADER = "reknit-error"  # Carries the error message of a request's handler.
@@ -101,6 +102,13 @@ class FollowFrom(enum.IntEnum):
     BEGINNING = 1  # All stored events and ledger records, and then the new ones.
 
 
+class _Queued(NamedTuple):
+    """A message in the outbox."""
+
+    message: Message
+    report: Callable[[str], Message] | None = None  # See `Bus.post_and_report`.
+
+
 class Bus:
     """A client of the broker that reconnects automatically. End it with `flush` and `close`."""
 
@@ -114,7 +122,7 @@ class Bus:
         self._event_log = Stream(connection, EVENT_LOG, endpoint.replicas)
         self._ledger = Stream(connection, LEDGER, endpoint.replicas)
         self._subscriptions: list[LogSubscription] = []
-        self._outbox: deque[Message] = deque()
+        self._outbox: deque[_Queued] = deque()
         self._flushed = asyncio.Event()  # Clear while `_send_outbox` is running.
         self._flushed.set()
         self._tasks = Tasks()
@@ -131,11 +139,19 @@ class Bus:
         Raises:
             ControlPlaneUnreachable: If no broker responds within `timeout` seconds.
             Unauthorized: If the broker rejects the credentials. This is not retried.
+            UsageError: If the broker's configuration or limits do not suffice.
         """
         deadline = time.monotonic() + timeout
         connection = await Connection.open(endpoint, name=source, timeout=timeout)
         bus = cls(connection, endpoint, source)
         try:
+            if connection.max_payload < _MIN_PAYLOAD:
+                raise UsageError(
+                    f"the broker at {connection.url} limits messages to {connection.max_payload} "
+                    "bytes, but 8 MB are required",
+                    hint="set `max_payload: 8MB` in the configuration of nats-server, and in the "
+                    "account's limits if it has any",
+                )
             if connection.clustered:
                 with suppress(Forbidden):  # It is logged, and the periodic replays remain.
                     await connection.subscribe(
@@ -297,7 +313,22 @@ class Bus:
         if self.unsent >= OUTBOX_CAPACITY:
             self._count_drop(message, "full", f"the outbox already holds {self.unsent} events")
             return
-        self._outbox.append(message)
+        self._queue(_Queued(message))
+
+    def post_and_report(self, job: str, event: Event, report: Callable[[str], Event]) -> None:
+        """Queue an event, directly followed by a report that depends on whether it was stored.
+
+        `report` receives the reason why the broker has rejected the event, or an empty string.
+        Unlike other events, this one does not wait for space in a full event log.
+        """
+
+        def encode(each: Event) -> Message:
+            return encode_event(job, each, self.source, None, "")
+
+        self._queue(_Queued(encode(event), lambda reason: encode(report(reason))))
+
+    def _queue(self, queued: _Queued) -> None:
+        self._outbox.append(queued)
         if self._flushed.is_set():
             self._flushed.clear()
             self._tasks.start(self._send_outbox())
@@ -325,11 +356,13 @@ class Bus:
 
     async def _send_outbox(self) -> None:
         while self._outbox:
-            message = self._outbox[0]
+            message, report = queued = self._outbox[0]
+            reason = ""
             try:
-                await self._append(message, None, math.inf)
+                await self._append(message, None, math.inf, waits_for_space=report is None)
             except Forbidden as error:
-                self._count_drop(message, "forbidden", str(error))
+                reason = str(error)
+                self._count_drop(message, "forbidden", reason)
             except LogReplaced:
                 continue
             except ControlPlaneUnreachable as error:
@@ -337,9 +370,12 @@ class Bus:
                 await asyncio.sleep(_OUTAGE_PAUSE)
                 continue
             except Exception as error:  # noqa: BLE001 - one message must not block the queue
-                self._count_drop(message, "refused", describe_error(error))
-            if self._outbox and self._outbox[0] is message:  # It may have been discarded.
+                reason = describe_error(error)
+                self._count_drop(message, "refused", reason)
+            if self._outbox and self._outbox[0] is queued:  # It may have been discarded.
                 self._outbox.popleft()
+                if report:
+                    self._outbox.appendleft(_Queued(report(reason)))
         self._flushed.set()
 
     def _count_drop(self, message: Message, cause: str, reason: str) -> None:
@@ -349,13 +385,21 @@ class Bus:
                 "event dropped", subject=message.subject, cause=cause, dropped=count, reason=reason
             )
 
-    async def _append(self, message: Message, expect_last: int | None, deadline: float) -> int:
+    async def _append(
+        self,
+        message: Message,
+        expect_last: int | None,
+        deadline: float,
+        *,
+        waits_for_space: bool = True,
+    ) -> int:
         stream = self._stream_of(message.subject)
         if stream is self._ledger:  # Readers derive the order of the streams from these headers.
             await self._event_log.verify(deadline)
             message.headers[LOG_NAME] = self.event_log_id
             message.headers[LOG_SEQUENCE] = str(self._event_log.last_seen_seq)
-        return await stream.append(message, expect_last, deadline)
+            waits_for_space = False  # A record may be lost, and must not delay the events.
+        return await stream.append(message, expect_last, deadline, waits_for_space=waits_for_space)
 
     def _stream_of(self, subject: str) -> Stream:
         return self._ledger if subject.endswith(LEDGER_KIND) else self._event_log

@@ -97,6 +97,10 @@ class BusThread:
         """See `Bus.post`. Events from the same thread keep their order."""
         self._call_soon(lambda bus: bus.post(job, event, id=id, trace=trace))
 
+    def post_and_report(self, job: str, event: Event, report: Callable[[str], Event]) -> None:
+        """See `Bus.post_and_report`."""
+        self._call_soon(lambda bus: bus.post_and_report(job, event, report))
+
     def send_heartbeat(self, job: str, heartbeat: Heartbeat) -> None:
         """See `Bus.send_heartbeat`."""
         self._call_soon(lambda bus: self._tasks.start(bus.send_heartbeat(job, heartbeat)))

@@ -26,6 +26,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Literal
+from urllib.parse import unquote, urlsplit
 
 import nats.errors
 from nats.aio.client import Client, Server
@@ -190,6 +191,11 @@ class Connection:
         """Whether the connected broker is part of a cluster."""
         return bool(self.server.get("cluster"))
 
+    @property
+    def max_payload(self) -> int:
+        """The bytes that the broker and the account allow in a message, including its headers."""
+        return self._client.max_payload
+
     async def wait_connected(self, deadline: float) -> None:
         """Wait for the connection. Raise if the deadline passes or the login is rejected."""
         while not self.connected:
@@ -219,14 +225,16 @@ class Connection:
         headers: dict[str, str] | None = None,
     ) -> None:
         """Publish a message without waiting for an acknowledgment."""
+        # nats-py does not count the headers, and the broker disconnects a client that sends more.
+        size = len(payload) + _header_bytes(headers)
+        if size > self.max_payload:
+            raise ReknitError(
+                f"a message of {size} bytes on {subject} exceeds the broker's limit of "
+                f"{self.max_payload} bytes"
+            )
         try:
             # Copy the headers, because nats-py may modify them.
             await self._client.publish(subject, payload, reply, dict(headers) if headers else None)
-        except nats.errors.MaxPayloadError as error:
-            raise ReknitError(
-                f"a message of {len(payload)} bytes on {subject} exceeds the broker's limit of "
-                f"{self._client.max_payload} bytes"
-            ) from error
         except nats.errors.Error as error:
             raise RequestError(f"the connection to {self.url} is down: {error}") from error
 
@@ -363,11 +371,13 @@ class Connection:
 
             return call
 
+        urls = [url.strip() for url in self._endpoint.url.split(",")]
+        in_url = urlsplit(urls[0])  # nats-py would send these credentials without decoding them.
         await client.connect(
-            [url.strip() for url in self._endpoint.url.split(",")],
+            urls,
             name=self._name,
-            user=self._endpoint.user or None,
-            password=self._endpoint.password or None,
+            user=self._endpoint.user or unquote(in_url.username or "") or None,
+            password=self._endpoint.password or unquote(in_url.password or "") or None,
             tls_hostname=BROKER_NAME if self.login or self._endpoint.certificate else None,
             error_cb=if_current(self._on_error),
             disconnected_cb=if_current(self._on_disconnected),
@@ -501,6 +511,13 @@ class Connection:
 async def _close_client(client: Client) -> None:
     with suppress(Exception):  # nats-py fails an assertion if the client has never connected.
         await asyncio.wait_for(client.close(), timeout=2.0)
+
+
+def _header_bytes(headers: dict[str, str] | None) -> int:
+    if not headers:
+        return 0
+    lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+    return len(f"NATS/1.0\r\n{lines}\r\n".encode())
 
 
 def choose_server(servers: list[Server], _info: dict[str, Any]) -> tuple[Server | None, float]:

@@ -36,8 +36,14 @@ WRONG_STREAM = 10060  # The message expects another stream than the one that sto
 IN_USE = (10058, 10065)  # A different stream has this name, or these subjects.
 NO_JETSTREAM = (10039, 10076)  # JetStream is not enabled for the account, or for the broker.
 NO_STORAGE = 10047  # The broker or the account cannot reserve the size limit of a stream.
+SIZE_TOO_LARGE = 10122  # The size limit of a stream exceeds the account's limit per stream.
+SIZE_REQUIRED = 10113  # The account allows no stream without a size limit.
+TOO_MANY_STREAMS = 10027
 NO_PEERS = 10005  # The cluster currently has fewer brokers than the requested replicas.
+_ACCOUNT_FULL = 10002
+_STORE_FAILED = 10077  # Only its description distinguishes a full stream from a failing disk.
 _TRANSIENT = (
+    _ACCOUNT_FULL,  # An operator may raise the limit, or an old job may expire.
     NO_PEERS,  # The missing brokers may still be starting.
     10026,  # The stream is at its consumer limit.
     # A stream could not be created. After the deletion of the last stream, the broker removes their
@@ -66,6 +72,8 @@ class JetStreamError(ReknitError):
         super().__init__(str(error.get("description", error)))
         self.code = error.get("err_code")
         self.transient = error.get("code") == _UNAVAILABLE_STATUS or self.code in _TRANSIENT
+        is_stream_full = self.code == _STORE_FAILED and "maximum bytes exceeded" in str(self)
+        self.is_full = is_stream_full or self.code == _ACCOUNT_FULL
 
 
 async def call(connection: Connection, operation: str, body: Json | None = None) -> Json:

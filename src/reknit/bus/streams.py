@@ -34,7 +34,7 @@ from reknit._utils.errors import (
 from reknit._utils.formats import FIRST_FORMAT, refuse_newer
 from reknit.events.subjects import LEDGER_SUBJECT, LIVE, ROOT, STORED_SUBJECTS
 
-from .connection import Connection, RequestError
+from .connection import Connection, RequestError, is_worth_logging
 from .envelope import MSG_ID, Message, Sink, StoredMessage, parse_timestamp
 from .jetstream import (
     IN_USE,
@@ -43,7 +43,10 @@ from .jetstream import (
     NO_STORAGE,
     NO_STREAM,
     SECOND,
+    SIZE_REQUIRED,
+    SIZE_TOO_LARGE,
     STALE,
+    TOO_MANY_STREAMS,
     WRONG_STREAM,
     JetStreamError,
     Json,
@@ -63,6 +66,9 @@ _CLUSTER_REPLICAS = 3  # The default, which tolerates the loss of one broker.
 _REPLICAS_KEY = "reknit-replicas"  # In a stream's metadata: the creator's request, or `auto`.
 _FORMAT_KEY = "reknit-format"  # In a stream's metadata. It also covers the stream's messages.
 _UNLIMITED = (-1,)
+_MIN_BYTES = 1 << 20
+# These replace `_UNLIMITED` if the account requires a size. They range from 16 GiB to 16 MiB.
+_REQUIRED_LIMITS = tuple(1 << bits for bits in range(34, 23, -1))
 
 _log = log.get("event_log")
 T = TypeVar("T")
@@ -93,7 +99,7 @@ LEDGER = StreamSpec(
     lookup_subject=LEDGER_SUBJECT,
     # Workers would otherwise queue records without limit, and the job would show no progress.
     discard="old",
-    byte_limits=(4 << 30, 256 << 20, 16 << 20, 1 << 20),
+    byte_limits=(4 << 30, 256 << 20, 16 << 20, _MIN_BYTES),
 )
 
 
@@ -121,12 +127,18 @@ class Stream:
         self._checking = asyncio.Lock()
         self._witness: StoredMessage | None = None  # A message that an outdated copy would lack.
         self._outdated_name = ""  # An outdated copy that this client could not replace.
+        self._rejections_when_full = 0
         connection.on_lost.append(self.mark_for_check)
 
     # Writing and reading
 
     async def append(  # noqa: C901 - the attempts share their variables
-        self, message: Message, expect_last: int | None = None, deadline: float = math.inf
+        self,
+        message: Message,
+        expect_last: int | None = None,
+        deadline: float = math.inf,
+        *,
+        waits_for_space: bool = True,
     ) -> int:
         """Store a message exactly once, and return its sequence number. See `Bus.publish`."""
         if not self.name:
@@ -169,6 +181,8 @@ class Stream:
                     may_be_stored = True
                 raise
             except JetStreamError as refused:
+                if refused.is_full:
+                    self._report_full(refused, waits=waits_for_space)
                 if refused.code not in STALE:
                     raise
                 # The broker compares before it deduplicates. If an acknowledgment was lost, it
@@ -184,6 +198,17 @@ class Stream:
         if name == self.name:
             self.last_seen_seq = max(self.last_seen_seq, seq)
         return seq
+
+    def _report_full(self, refused: JetStreamError, *, waits: bool) -> None:
+        problem = (
+            f"the stream {self.name} at {self.connection.url} is full ({refused}); raise the limit "
+            "of the stream or its account"
+        )
+        if not waits:
+            raise ReknitError(problem) from refused
+        self._rejections_when_full += 1
+        if is_worth_logging(self._rejections_when_full):
+            _log.warning(problem)
 
     async def purge(self, subject: str, through: int, name: str) -> None:
         """Delete the messages of `subject` in incarnation `name`, up to a sequence number."""
@@ -416,6 +441,12 @@ class Stream:
                 "is required"
             )
         if isinstance(error, JetStreamError):
+            if error.code in (TOO_MANY_STREAMS, SIZE_TOO_LARGE, NO_STORAGE):
+                raise UsageError(
+                    f"the limits of the broker at {connection.url} do not allow the stream "
+                    f"{self._spec.prefix}: {error}",
+                    hint="allow the account three streams, and more file storage",
+                )
             is_disabled = error.code in NO_JETSTREAM
         else:
             is_disabled = not connection.server.get("jetstream")
@@ -458,7 +489,8 @@ class Stream:
         spec = self._spec
         proposal = f"{spec.prefix}-NEXT"
         candidate = f"{spec.prefix}-{secrets.token_hex(8)}"
-        await self._create_stream(proposal, {"description": candidate}, _UNLIMITED)
+        # A required size of the proposal also keeps the event log from taking the ledger's space.
+        await self._create_stream(proposal, {"description": candidate}, _UNLIMITED, [_MIN_BYTES])
         if not (agreed := await self._info(proposal)):
             raise RequestError("another client has just created the event log")
         name = agreed["config"]["description"]
@@ -478,7 +510,7 @@ class Stream:
                     _REPLICAS_KEY: str(self._requested_replicas or "auto"),
                 },
             }
-            await self._create_stream(name, config, spec.byte_limits)
+            await self._create_stream(name, config, spec.byte_limits, _REQUIRED_LIMITS)
         # From now on, the broker rejects any other name, because the subjects are in use.
         with suppress(JetStreamError):
             await self._call(f"DELETE.{proposal}")
@@ -486,7 +518,9 @@ class Stream:
             return info
         raise RequestError("another stream stores some subjects of the event log")
 
-    async def _create_stream(self, name: str, config: Json, byte_limits: Sequence[int]) -> None:
+    async def _create_stream(
+        self, name: str, config: Json, byte_limits: Sequence[int], if_required: Sequence[int] = ()
+    ) -> None:
         """Create a stream with the first size that fits, unless its name or subjects are in use."""
         # Unless a count was requested, one replica suffices until `_add_replicas` succeeds.
         sizes = [
@@ -498,8 +532,11 @@ class Stream:
             try:
                 await self._call(f"CREATE.{name}", config | size)
             except JetStreamError as refused:
+                if refused.code == SIZE_REQUIRED and if_required:
+                    await self._create_stream(name, config, if_required)
+                    return
                 # A cluster without enough storage also reports missing peers.
-                if refused.code in (NO_PEERS, NO_STORAGE) and size is not sizes[-1]:
+                if refused.code in (NO_PEERS, NO_STORAGE, SIZE_TOO_LARGE) and size is not sizes[-1]:
                     continue
                 # No error matters if a concurrent client has created the log in the meantime.
                 if refused.code not in IN_USE and not await self._find():

@@ -19,6 +19,7 @@ async def test_client_has_the_private_attributes(endpoint: Endpoint) -> None:
     client = await nats.connect(endpoint.url, user=endpoint.user, password=endpoint.password)
     try:
         assert server_info(client).keys() >= {"server_id", "version", "jetstream"}
+        assert client._max_payload == client.max_payload
         assert isinstance(client._transport, TcpTransport)
         assert client._transport._io_writer is not None
     finally:

@@ -84,7 +84,8 @@ def results_of(log: Iterable[Logged], name: str) -> tuple[dict[int, bytes], int]
             if completion.lacks_results:
                 raise StateError(
                     f"cannot collect the results of reknit.lease({name!r}): some results of "
-                    "completed shards are missing from the event log"
+                    "completed shards are missing from the event log",
+                    hint="add --resume never to process all shards again",
                 )
             results |= {result.number: result.value for result in completion.results}
     lease = matcher.state.leases.get(name)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from reknit.events import FailedShard, Taken
-from reknit.worker.leases.shard_queue import ShardProgress, ShardQueue
+from reknit.worker.leases.shard_queue import LeasedShard, ShardProgress, ShardQueue
 
 
 def warmed_up_queue(seconds: float, count: int = 1) -> tuple[ShardQueue, float]:
@@ -62,4 +62,13 @@ def test_finished_shard_is_reported_while_next_one_runs() -> None:
     assert queue.report(now + 0.15) is None
     assert queue.report(now + 0.25) == ShardProgress(
         failed=(FailedShard(number=1, reason="no", token=2),)
+    )
+
+
+def test_only_the_given_shards_of_a_report_are_marked_as_failed() -> None:
+    earlier = FailedShard(9, "odd", 1)
+    report = ShardProgress(done=(Taken(1, ((0, 3),)), Taken(2, ((5, 6),))), failed=(earlier,))
+    assert report.with_failed([LeasedShard(1, 1), LeasedShard(2, 5)], "full") == ShardProgress(
+        done=(Taken(1, ((0, 1), (2, 3))),),
+        failed=(earlier, FailedShard(1, "full", 1), FailedShard(5, "full", 2)),
     )
