@@ -8,7 +8,7 @@ READY  := $(VENV)/.ready
 STAMP  := $(VENV)/.stamp
 CPU_TORCH := https://download.pytorch.org/whl/cpu
 
-.PHONY: help setup demo demo-stack test test-slow test-all test-gpu test-cuda test-nccl2 test-frameworks test-tensorflow test-schedulers test-docker test-wheel test-versions lint format reference docs screenshot trace-screenshot bench bench-peers soak coverage fuzz lock audit dist sbom clean
+.PHONY: help setup demo demo-stack test test-slow test-all test-gpu test-cuda test-nccl2 test-frameworks test-stores test-tensorflow test-schedulers test-docker test-wheel test-versions lint format reference docs screenshot trace-screenshot bench bench-peers soak coverage fuzz lock audit dist sbom clean
 .DEFAULT_GOAL := help
 
 help:  ## List the targets
@@ -125,6 +125,18 @@ test-frameworks: $(FRAMEWORKS)/.ready $(LLAMAFACTORY)/.ready  ## Install further
 		tests/integration/worker/integrations/test_optional_frameworks.py \
 		tests/integration/worker/state/items/test_quantized.py \
 		tests/integration/worker/state/loops/test_data_order.py
+
+# gcsfs is not in .venv, where a test needs its absence.
+STORES := build/stores
+$(STORES)/.ready: $(STAMP)
+	$(BIN)/python -m venv --clear --without-pip $(STORES)
+	$(call share-packages,$(STORES))
+	$(STORES)/bin/python -m pip install -q --disable-pip-version-check -c constraints.txt gcsfs
+	@touch $@
+
+test-stores: $(STORES)/.ready  ## Install gcsfs under build/, and test it and MinIO, which must be on the PATH
+	$(STORES)/bin/python -P -m pytest -m '' --no-skips \
+		$(addprefix tests/integration/checkpoint/test_,conditional_writes.py store_errors.py)
 
 # This environment sees .venv only after torch is installed, so that it gets its own copies of NVIDIA's packages.
 CUDA_VENV := build/cuda

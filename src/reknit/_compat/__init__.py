@@ -1,4 +1,4 @@
-"""The private APIs of torch and of the standard library that reknit uses.
+"""The private APIs of torch, of other libraries and of Python that reknit uses.
 
 `torch_internals` and `flight_recorder` wrap those of torch, and `torch_features` probes them in the
 installed version. `stdlib_internals` wraps those of Python. Importing these modules does not import

@@ -15,13 +15,13 @@ import concurrent.futures
 import contextlib
 import dataclasses
 import errno
+import functools
 import os
 import random
 import secrets
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from http import HTTPStatus
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
@@ -29,6 +29,7 @@ from reknit._utils import log
 from reknit._utils.atomic_file import DurableFile, make_directory, sync_directory
 from reknit._utils.background_writer import resolve
 from reknit._utils.errors import CheckpointError, StoreUnreachable, UsageError
+from reknit.checkpoint.store_clients import Failure, classify, client_for, discard_clients
 
 T = TypeVar("T")
 
@@ -49,6 +50,15 @@ CHECKPOINT_DIR_HINT = (
 )
 OUTAGE_HINT = "check that the checkpoint storage is available on this node"
 _URL_HINT = "use a local directory or an s3:// or gs:// URL"
+_STORE_HINTS = {
+    Failure.NO_BUCKET: "create the bucket or correct its name",
+    Failure.UNSUPPORTED: "use a local directory, or a store that supports this operation",
+    Failure.CREDENTIALS: "provide or renew the credentials as for the store's own tools, with a "
+    "role, a configuration file or environment variables, and check the region",
+    Failure.DENIED: "the credentials need permission to list, read, write and delete objects at "
+    "this address, and must not have expired",
+    Failure.OUTAGE: "check that the store is available and that its address and region are correct",
+}
 
 # The errors with which NFS, Lustre and FUSE report that their server is unavailable.
 _OUTAGE_ERRORS = frozenset(
@@ -66,7 +76,6 @@ _OUTAGE_ERRORS = frozenset(
 _NO_LINK_ERRORS = frozenset({errno.EPERM, errno.ENOSYS, errno.EOPNOTSUPP})
 # The permitted URL schemes, each with the extra that installs its library.
 _EXTRAS = {"s3": "s3", "s3a": "s3", "gs": "gcs", "gcs": "gcs"}
-_S3_CONFIG = {"connect_timeout": 10, "read_timeout": 60, "retries": {"max_attempts": 1}}
 _log = log.get("checkpoint")
 
 
@@ -85,7 +94,7 @@ class ObjectPath:
     """
 
     address: str
-    filesystem: Any = dataclasses.field(compare=False)
+    connect: Callable[[], Any] = dataclasses.field(compare=False)
     key: str  # The URL without its scheme, as fsspec expects it.
     timeout: float = dataclasses.field(compare=False)
     cached_size: int | None = dataclasses.field(default=None, compare=False)
@@ -98,32 +107,25 @@ class ObjectPath:
         check_url(address)
         scheme = address.partition("://")[0]
         address = address.rstrip("/")
-        options = {}
-        if scheme in ("s3", "s3a"):
-            # An explicit argument replaces the user's configured value, so merge the two.
-            configured = fsspec.config.conf.get("s3", {}).get("config_kwargs")
-            inherited = configured if isinstance(configured, dict) else {}
-            options["config_kwargs"] = {**inherited, **_S3_CONFIG}
         try:
-            filesystem, path = fsspec.url_to_fs(address, use_listings_cache=False, **options)
+            key = fsspec.core.strip_protocol(address)
         except ImportError as error:
             raise UsageError(
                 f"storing checkpoints in {address} requires a library that is not installed",
                 hint=f"pip install 'reknit[{_EXTRAS[scheme]}]'",
             ) from error
-        except ValueError as error:
-            raise UsageError(
-                f"invalid object store URL {address}: {error}", hint=_URL_HINT
-            ) from error
-        # This class retries. Nested retries would hide an outage for minutes.
-        filesystem.retries = 1
-        return cls(address, filesystem, path, timeout)
+        return cls(address, functools.partial(client_for, address), key, timeout)
 
     def __str__(self) -> str:
         return self.address
 
     def __truediv__(self, name: str, /) -> ObjectPath:
-        return ObjectPath(f"{self}/{name}", self.filesystem, f"{self.key}/{name}", self.timeout)
+        return ObjectPath(f"{self}/{name}", self.connect, f"{self.key}/{name}", self.timeout)
+
+    @property
+    def filesystem(self) -> Any:
+        """The store's current client, which is replaced if its credentials are rejected."""
+        return self.connect()
 
     @property
     def name(self) -> str:
@@ -134,7 +136,7 @@ class ObjectPath:
     def parent(self) -> ObjectPath:
         """The path without its last component."""
         address = self.address.rpartition("/")[0]
-        return ObjectPath(address, self.filesystem, self.key.rpartition("/")[0], self.timeout)
+        return ObjectPath(address, self.connect, self.key.rpartition("/")[0], self.timeout)
 
     def stat(self) -> ObjectStat:
         """Return the object's size. It is cached until this instance changes the object."""
@@ -210,20 +212,26 @@ class ObjectPath:
         """Call an fsspec method on this path, and retry transient errors until the timeout."""
         started = time.monotonic()
         pause = _FIRST_PAUSE
-        has_warned = False
+        has_warned = has_reconnected = False
         while True:
             try:
                 return getattr(self.filesystem, method)(self.key, *args, **kwargs)
             except Exception as error:
                 text = " ".join(str(error).split()) or type(error).__name__
-                if permanent := self._permanent_error(error, text, is_conditional="mode" in kwargs):
+                failure = classify(error, bucket=self.key.partition("/")[0])
+                # In the reply to a HEAD request, expired keys can look like a missing permission.
+                if failure in (Failure.CREDENTIALS, Failure.DENIED):
+                    discard_clients(self.address)
+                    if not has_reconnected:
+                        has_reconnected = True
+                        continue
+                if permanent := self._permanent_error(failure, text, method, "mode" in kwargs):
                     raise permanent from error
                 elapsed = time.monotonic() - started
                 if elapsed >= self.timeout:
                     raise StoreUnreachable(
                         f"{self} cannot be reached: {text}",
-                        hint="check that the store is available and that its address and region "
-                        "are correct",
+                        hint=_STORE_HINTS.get(failure, _STORE_HINTS[Failure.OUTAGE]),
                     ) from error
             if elapsed > _WARN_AFTER and not has_warned:
                 has_warned = True
@@ -234,45 +242,24 @@ class ObjectPath:
             pause = min(2 * pause, _MAX_PAUSE)
 
     def _permanent_error(
-        self, error: Exception, text: str, *, is_conditional: bool
+        self, failure: Failure, text: str, method: str, is_conditional: bool
     ) -> Exception | None:
-        """Convert a store's exception to a common type, or return None if a retry may succeed."""
-        is_unsupported = isinstance(error, TypeError | NotImplementedError)
-        if is_unsupported or getattr(error, "errno", None) == errno.ENOSYS:
-            if is_conditional:
+        """Return the exception for a failure, or None if a retry may succeed."""
+        match failure:
+            case Failure.CONFLICT if is_conditional:
+                return FileExistsError(text)
+            case Failure.UNSUPPORTED if is_conditional:
                 return NotImplementedError(text)
-            return StoreUnreachable(
-                f"the object store at {self} does not support a required operation: {text}",
-                hint=_URL_HINT,
-            )
-        if isinstance(error, FileNotFoundError):
-            # Only the message distinguishes a missing bucket from a missing object.
-            if "bucket does not exist" not in text.lower():
+            # A write reports this if the store has lost an unfinished upload.
+            case Failure.NO_OBJECT if method != "pipe_file":
                 return FileNotFoundError(errno.ENOENT, "no such object", self.address)
-            hint = "create the bucket or correct its name"
-        elif "Credential" in type(error).__name__:  # For example, NoCredentialsError.
-            hint = (
-                "provide credentials as for the store's own tools: environment variables "
-                "such as AWS_ACCESS_KEY_ID, a configuration file, or a role"
-            )
-        elif isinstance(error, PermissionError):
-            hint = (
-                "the credentials need permission to list, read, write and delete objects at "
-                "this address"
-            )
-        else:
-            return FileExistsError(text) if is_conditional and _is_conflict(error) else None
-        return StoreUnreachable(f"failed to access {self}: {text}", hint=hint)
-
-
-def _is_conflict(error: BaseException) -> bool:
-    """Return whether a conditional write has failed because the object exists."""
-    # s3fs recognizes only Amazon's form of this response, and wraps botocore's error otherwise.
-    response = getattr(error.__cause__, "response", None) or {}
-    status = response.get("ResponseMetadata", {}).get("HTTPStatusCode")
-    # gcsfs has the status in `code`.
-    codes = status, getattr(error, "code", None)
-    return isinstance(error, FileExistsError) or HTTPStatus.PRECONDITION_FAILED in codes
+            case Failure.NO_BUCKET:
+                text = "the bucket does not exist"
+            case Failure.UNSUPPORTED | Failure.DENIED:
+                pass
+            case _:
+                return None
+        return StoreUnreachable(f"failed to access {self}: {text}", hint=_STORE_HINTS[failure])
 
 
 StoragePath: TypeAlias = Path | ObjectPath

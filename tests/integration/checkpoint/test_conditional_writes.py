@@ -44,7 +44,7 @@ def store_that_fails(code: str, status: int, message: str) -> ObjectPath:
         pipe_file=Mock(side_effect=s3fs.errors.translate_boto_error(ClientError(response, "Put"))),
         cat_file=Mock(return_value=b"theirs"),
     )
-    return ObjectPath("s3://b/o", files, "b/o", timeout=0.0)
+    return ObjectPath("s3://b/o", lambda: files, "b/o", timeout=0.0)
 
 
 def test_lost_race_is_recognized_by_its_status() -> None:
@@ -57,7 +57,7 @@ def test_lost_race_is_recognized_by_its_status() -> None:
 @pytest.mark.parametrize("outcome", [None, [None, NotImplementedError]])
 def test_store_without_conditional_writes_is_detected(outcome: object) -> None:
     files = Mock(pipe_file=Mock(side_effect=outcome))
-    assert not creates_exclusively(ObjectPath("s3://b/o", files, "b/o", timeout=0.0))
+    assert not creates_exclusively(ObjectPath("s3://b/o", lambda: files, "b/o", timeout=0.0))
 
 
 def test_control_plane_moves_only_through_a_directory_with_hard_links(
@@ -136,3 +136,23 @@ def test_one_of_many_claims_wins_on_minio(minio: str) -> None:
 
         assert count_winners(claim_broker) == 1
         assert count_winners(claim_term) == 1
+
+
+@pytest.mark.slow
+def test_errors_of_minio_are_recognized(minio: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    missing = ObjectPath.at("s3://nowhere/a", timeout=5.0)
+    for call in missing.exists, missing.read_bytes, lambda: list(missing.iterdir()):
+        with pytest.raises(StoreUnreachable, match="the bucket does not exist"):
+            call()
+
+    path = ObjectPath.at(minio, timeout=0.0) / "a"
+    assert not path.exists()
+    for call in lambda: path.write_bytes(b"x"), path.stat:
+        monkeypatch.setenv("AWS_ACCESS_KEY_ID", "revoked")
+        s3fs.S3FileSystem.clear_instance_cache()
+        with pytest.raises(StoreUnreachable):
+            call()
+        path.filesystem.connect()  # This client keeps the revoked key.
+        monkeypatch.setenv("AWS_ACCESS_KEY_ID", "minioadmin")
+        call()
+    assert path.read_bytes() == b"x"

@@ -14,7 +14,7 @@ from reknit.checkpoint.storage import ObjectPath, check_url, storage_path
 
 
 def test_range_covers_an_object_that_has_grown(tmp_path: Path) -> None:
-    path = ObjectPath("s3://b/o", fsspec.filesystem("file"), f"{tmp_path}/o", timeout=0.0)
+    path = ObjectPath("s3://b/o", lambda: fsspec.filesystem("file"), f"{tmp_path}/o", timeout=0.0)
     for data in (b"a", b"abc"):
         path.write_bytes(data)
         assert path.read_range(0, 10) == data
@@ -22,7 +22,8 @@ def test_range_covers_an_object_that_has_grown(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("error", [OSError(errno.ENOSYS, "unsupported"), OSError("precondition")])
 def test_failed_read_is_not_mistaken_for_a_conditional_write(error: OSError) -> None:
-    path = ObjectPath("s3://b/o", Mock(cat_file=Mock(side_effect=error)), "b/o", timeout=0.0)
+    files = Mock(cat_file=Mock(side_effect=error))
+    path = ObjectPath("s3://b/o", lambda: files, "b/o", timeout=0.0)
     with pytest.raises(StoreUnreachable):
         path.read_bytes()
 
