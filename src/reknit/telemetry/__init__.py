@@ -15,12 +15,12 @@ Each span is appended to a JSON Lines file as soon as it ends, regardless of sam
 
 from __future__ import annotations
 
+import atexit
 import importlib.util
 import json
 import os
 import re
 import secrets
-import threading
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -64,6 +64,7 @@ class _Recorder:
             self.exporters = Exporters(
                 names, _protocol(os.environ), service, instance or name, _prefixed(attributes)
             )
+            atexit.register(flush)
 
     def record(self, span: dict[str, Any], parent: str = "") -> None:
         if self._file:
@@ -125,7 +126,7 @@ class Root:
         """Record the span and export it now, so that it arrives before its children."""
         self.end()
         if _recorder and _recorder.exporters:
-            threading.Thread(target=flush, name="trace", daemon=True).start()
+            _recorder.exporters.start_flush()
 
     def end(self, at: int = 0) -> None:
         """Record the span, to be exported with the next batch. Without `at`, it has no duration."""
@@ -160,10 +161,10 @@ def same(first: str, second: str) -> bool:
 
 
 def flush(timeout: float = 2.0) -> None:
-    """Wait until the recorded spans are exported and written."""
+    """Wait at most `timeout` seconds each for the recorded spans to be exported and written."""
     if _recorder:
-        if _recorder.exporters:
-            _recorder.exporters.provider.force_flush(int(timeout * 1000))
+        if _recorder.exporters and _recorder.pid == os.getpid():  # A fork has no flushing thread.
+            _recorder.exporters.flush(timeout)
         state_files.writer.flush(timeout)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.metadata
 import os
+import queue
 import socket
 import threading
 from collections.abc import Callable, Mapping
@@ -26,7 +27,10 @@ from reknit._utils.version import VERSION
 from ._compat import isolate_exporter_randomness
 
 _OTLP_EXPORTERS = {"grpc": "otlp_proto_grpc", "http/protobuf": "otlp_proto_http"}
-_OTLP_TIMEOUT_VARIABLES = {"OTEL_EXPORTER_OTLP_TIMEOUT", "OTEL_EXPORTER_OTLP_TRACES_TIMEOUT"}
+_DEFAULT_OTLP_TIMEOUT = 2.0
+# OpenTelemetry specifies the timeout in milliseconds, but its Python exporters read seconds. With
+# the specified default of 10000, one request could block all exports for hours.
+_MAX_OTLP_TIMEOUT = 30.0
 
 
 class _RecordedIds(IdGenerator, threading.local):
@@ -56,7 +60,10 @@ class Exporters:
         resource = _resource(service, instance, attributes)
         self._processors = SynchronousMultiSpanProcessor()  # type: ignore[no-untyped-call,unused-ignore]
         self.provider = TracerProvider(
-            resource=resource, active_span_processor=self._processors, id_generator=self._ids
+            resource=resource,
+            shutdown_on_exit=False,  # The shutdown would wait 30 s for a hanging collector.
+            active_span_processor=self._processors,
+            id_generator=self._ids,
         )
         self._tracers = {"": self.provider.get_tracer("reknit")}  # By the service of a span.
         for name in names:
@@ -75,6 +82,29 @@ class Exporters:
                     reason=str(error),
                 )
         isolate_exporter_randomness()
+        # The SDK ignores the timeout of a flush. The thread starts now, because Python 3.12 cannot
+        # start one in an exit handler.
+        self._flushes: queue.SimpleQueue[threading.Event] = queue.SimpleQueue()
+        self._overdue: threading.Event | None = None
+        threading.Thread(target=self._flush_on_request, name="trace", daemon=True).start()
+
+    def start_flush(self) -> threading.Event:
+        """Export the queued spans in the background, and return an event that marks the end."""
+        done = threading.Event()
+        self._flushes.put(done)
+        return done
+
+    def flush(self, timeout: float) -> None:
+        """Wait for the export of the queued spans, unless an earlier flush still hangs."""
+        if self._overdue is None or self._overdue.is_set():
+            done = self.start_flush()
+            self._overdue = None if done.wait(timeout) else done
+
+    def _flush_on_request(self) -> None:
+        while True:
+            done = self._flushes.get()
+            self.provider.force_flush()
+            done.set()
 
     def samples(self, trace_id: str, name: str) -> bool:
         """Return whether `OTEL_TRACES_SAMPLER` selects a new trace."""
@@ -108,9 +138,10 @@ def _exporter(name: str, env: Mapping[str, str]) -> SpanExporter:
     if name not in entries.names:
         raise LookupError(f"no exporter {name!r} is installed")
     create: Callable[..., SpanExporter] = entries[name].load()
-    if name.startswith("otlp") and _OTLP_TIMEOUT_VARIABLES.isdisjoint(env):
-        return create(timeout=2)
-    return create()
+    if not name.startswith("otlp"):
+        return create()
+    timeout = env.get("OTEL_EXPORTER_OTLP_TRACES_TIMEOUT") or env.get("OTEL_EXPORTER_OTLP_TIMEOUT")
+    return create(timeout=min(float(timeout or _DEFAULT_OTLP_TIMEOUT), _MAX_OTLP_TIMEOUT))
 
 
 def _resource(service: str, instance: str, attributes: Mapping[str, Any]) -> Resource:

@@ -267,6 +267,30 @@ def test_unavailable_collector_does_not_block_exit(tmp_path: Path) -> None:
     assert done.returncode == 0
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("last_line", ["telemetry.flush()", "pass"])
+def test_process_exits_while_its_export_still_hangs(last_line: str) -> None:
+    code = f"""
+from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
+from reknit import telemetry
+export = OTLPSpanExporter.export
+OTLPSpanExporter.export = lambda *args: (export(*args), print("export ended", flush=True))[0]
+OTLPSpanExporter.shutdown = lambda *_: print("waited for the shutdown", flush=True)
+telemetry.setup("t")
+telemetry.Root("x").end()
+{last_line}
+"""
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        env = {
+            "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{silent.getsockname()[1]}",
+            "OTEL_EXPORTER_OTLP_TIMEOUT": "10000",
+            "PYTHONPATH": str(Path(telemetry.__file__).parents[2]),
+        }
+        assert subprocess.check_output([sys.executable, "-c", code], env=env, timeout=60) == b""
+        silent.setblocking(False)
+        silent.accept()[0].close()  # The export has started.
+
+
 _FORK = """
 import os
 from opentelemetry import trace

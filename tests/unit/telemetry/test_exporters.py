@@ -8,16 +8,15 @@ from reknit.telemetry import exporters
 
 
 @pytest.mark.parametrize(
-    ("env", "options"),
+    ("env", "seconds"),
     [
-        ({}, {"timeout": 2}),
-        ({"OTEL_EXPORTER_OTLP_TIMEOUT": "9"}, {}),
-        ({"OTEL_EXPORTER_OTLP_TRACES_TIMEOUT": "9"}, {}),
+        ({}, 2),
+        ({"OTEL_EXPORTER_OTLP_TIMEOUT": "9"}, 9),
+        ({"OTEL_EXPORTER_OTLP_TIMEOUT": "5", "OTEL_EXPORTER_OTLP_TRACES_TIMEOUT": "9"}, 9),
+        ({"OTEL_EXPORTER_OTLP_TIMEOUT": "10000"}, 30),
     ],
 )
-def test_default_timeout_does_not_override_the_environment(
-    env: dict[str, str], options: dict[str, int]
-) -> None:
+def test_timeout_follows_the_environment_up_to_a_limit(env: dict[str, str], seconds: int) -> None:
     with mock.patch("importlib.metadata.EntryPoint.load") as load:
         exporters._exporter("otlp_proto_http", env)
-    load.return_value.assert_called_once_with(**options)
+    load.return_value.assert_called_once_with(timeout=seconds)
