@@ -78,16 +78,33 @@ def send_json(
     *,
     timeout: float,
     context: ssl.SSLContext | None = None,
+    use_proxy: bool = False,
 ) -> None:
-    """Send a blocking request to a URL whose scheme the caller has validated."""
+    """Send a blocking request to a URL whose scheme the caller has validated.
+
+    Any status other than 2xx raises `HTTPError`. No error message contains the URL, which may be a
+    secret.
+    """
     # The start of a job does not need these modules.
     from http.client import HTTPException  # noqa: PLC0415
-    from urllib.request import Request, urlopen  # noqa: PLC0415
+    from urllib import request as http  # noqa: PLC0415
 
+    # The default opener would follow a redirect with a GET that has no body.
+    opener = http.OpenerDirector()
+    for handler in (
+        http.ProxyHandler(None if use_proxy else {}),
+        http.HTTPHandler(),
+        http.HTTPSHandler(context=context),
+        http.UnknownHandler(),
+        http.HTTPErrorProcessor(),
+        http.HTTPDefaultErrorHandler(),
+    ):
+        opener.add_handler(handler)
     headers = {"Content-Type": "application/json"} | headers
     try:
-        request = Request(url, json.dumps(body).encode(), headers, method=method)  # noqa: S310
-        with urlopen(request, timeout=timeout, context=context) as response:  # noqa: S310
-            response.read()
+        request = http.Request(url, json.dumps(body).encode(), headers, method=method)  # noqa: S310
+        opener.open(request, timeout=timeout).close()
+    except ConnectionError:  # `RemoteDisconnected` is also an `HTTPException`.
+        raise
     except (HTTPException, ValueError) as error:
-        raise OSError(f"invalid URL or HTTP response: {error!r}") from error
+        raise OSError(f"invalid URL or HTTP response ({type(error).__name__})") from None

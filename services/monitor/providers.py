@@ -217,25 +217,29 @@ async def _slurm(*argv: str) -> str:
 class Kubernetes:
     """The providers `kubernetes:job/NAME` and `kubernetes:statefulset/NAME`, with a pod per node.
 
-    Outside a pod, `@` and the address of `kubectl proxy` must follow the name.
+    NAME may start with `NAMESPACE/`. Outside a pod, it must do so, and `@` and the address of
+    `kubectl proxy` must follow it.
     """
 
     def __init__(self, spec: str, account: Path = ACCOUNT) -> None:
         resource, _, server = spec.partition("@")
-        self._kind, _, self._name = resource.partition("/")
-        if self._kind not in ("job", "statefulset") or not self._name:
+        parts = re.fullmatch(r"(job|statefulset)/(?:([^/]+)/)?([^/]+)", resource)
+        if not parts:
             raise UsageError(
                 f"invalid Kubernetes resource {spec!r}",
-                hint="use kubernetes:job/NAME or kubernetes:statefulset/NAME; {job} in NAME is "
-                "replaced with the job name",
+                hint="use kubernetes:job/[NAMESPACE/]NAME or "
+                "kubernetes:statefulset/[NAMESPACE/]NAME; {job} in NAME is replaced with the job "
+                "name",
             )
+        self._kind, namespace, self._name = parts.groups()
         if not server:
             host = os.getenv("KUBERNETES_SERVICE_HOST")
             if not host:
                 raise UsageError(
                     "cannot find the Kubernetes API server because the monitor is not running in "
                     "a pod",
-                    hint="run `kubectl proxy` and use kubernetes:job/NAME@http://127.0.0.1:8001",
+                    hint="run `kubectl proxy` and use "
+                    "kubernetes:job/NAMESPACE/NAME@http://127.0.0.1:8001",
                 )
             server = "https://" + join(host, int(os.getenv("KUBERNETES_SERVICE_PORT", "443")))
         if not server.startswith(("http://", "https://")):
@@ -245,6 +249,12 @@ class Kubernetes:
             )
         self._server = server.rstrip("/")
         self._account = account
+        self._namespace = namespace or self._read("namespace")
+        if not self._namespace:
+            raise UsageError(
+                f"the namespace of {resource} is unknown without a service account",
+                hint=f"use kubernetes:{self._kind}/NAMESPACE/{self._name}@{server}",
+            )
 
     async def provide(self, request: ProviderRequest) -> tuple[str, ...]:
         """Set the number of pods. Kubernetes terminates those with the highest indexes."""
@@ -254,18 +264,19 @@ class Kubernetes:
         return ()
 
     def _scale(self, name: str, pods: int) -> None:
-        namespace = self._read("namespace") or "default"
         if self._kind == "job":
-            path = f"/apis/batch/v1/namespaces/{namespace}/jobs/{name}"
+            path = f"/apis/batch/v1/namespaces/{self._namespace}/jobs/{name}"
             spec = {"parallelism": pods, "completions": pods}  # They can change only together.
         else:
-            path = f"/apis/apps/v1/namespaces/{namespace}/statefulsets/{name}/scale"
+            path = f"/apis/apps/v1/namespaces/{self._namespace}/statefulsets/{name}/scale"
             spec = {"replicas": pods}
         headers = {"Content-Type": "application/merge-patch+json", "Accept": "application/json"}
         if token := self._read("token"):  # Kubernetes rotates the token.
             headers["Authorization"] = f"Bearer {token}"
         authority = self._account / "ca.crt"
         context = ssl.create_default_context(cafile=authority if authority.exists() else None)
+        # Python 3.13 sets this flag, which rejects the certificate authority of older clusters.
+        context.verify_flags &= ~ssl.VERIFY_X509_STRICT
         try:
             url = self._server + path
             send_json("PATCH", url, {"spec": spec}, headers, timeout=15.0, context=context)

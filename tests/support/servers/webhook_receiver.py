@@ -6,15 +6,18 @@ import asyncio
 import contextlib
 import json
 import threading
+import time
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
 
 class WebhookReceiver:
-    """Records webhook requests, and responds to the first `refuse` requests with HTTP 503."""
+    """Records webhook requests, and responds to the first `refuse` requests with `refusal`."""
 
-    def __init__(self, refuse: int = 0) -> None:
+    def __init__(self, refuse: int = 0, refusal: str = "503 Busy") -> None:
+        self.refusal = refusal  # A status, which header lines may follow.
+        self.times: list[float] = []
         self.refuse = refuse
         self.tries: list[str] = []
         self.bodies: list[dict[str, Any]] = []
@@ -30,12 +33,13 @@ class WebhookReceiver:
     async def _handle(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         head = (await reader.readuntil(b"\r\n\r\n")).decode()
         fields = dict(line.lower().split(": ", 1) for line in head.splitlines()[1:] if ": " in line)
-        body = await reader.readexactly(int(fields["content-length"]))
+        body = await reader.readexactly(int(fields.get("content-length", 0)))
+        self.times.append(time.time())
         self.tries.append(fields.get("idempotency-key", ""))
         ok = len(self.tries) > self.refuse
         if ok:
-            self.bodies.append(json.loads(body))
-        status = "204 No Content" if ok else "503 Busy"
+            self.bodies.append(json.loads(body or "{}"))
+        status = "204 No Content" if ok else self.refusal
         writer.write(
             f"HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n".encode()
         )

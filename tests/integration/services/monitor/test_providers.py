@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import ssl
+import subprocess
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -22,6 +25,7 @@ from reknit.services.monitor.providers import (
     local_command,
 )
 from support.servers.api_server import TOKEN, ApiServer
+from support.servers.webhook_receiver import Webhook, WebhookReceiver
 
 SPEC = JobSubmitted(
     run="r1", script="/w/train.py", args=("--lr", "1"), min_nodes=1, max_nodes=4, nproc_per_node=2
@@ -72,6 +76,59 @@ async def test_kubernetes_api_error_is_reported(
     (account / "token").write_text(token)
     with pytest.raises(OSError, match=message):
         await Kubernetes(f"{target}@{api.url}", account).provide(wanted(2))
+
+
+async def test_namespace_is_required_without_a_service_account(
+    api: ApiServer, account: Path
+) -> None:
+    (account / "namespace").unlink()
+    with pytest.raises(UsageError, match="namespace of job/digits is unknown"):
+        Kubernetes(f"job/digits@{api.url}", account)
+    await Kubernetes(f"job/train/digits@{api.url}", account).provide(wanted(4))
+    assert api.job["parallelism"] == 4
+
+
+async def test_api_server_is_reached_without_the_proxy(
+    api: ApiServer, account: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with WebhookReceiver() as proxy:
+        monkeypatch.setenv("http_proxy", proxy.url.removesuffix("/hook"))
+        monkeypatch.setenv("no_proxy", "")
+        await Kubernetes(f"job/digits@{api.url}", account).provide(wanted(4))
+    assert (proxy.tries, api.job["parallelism"]) == ([], 4)
+
+
+async def test_authority_of_an_older_cluster_is_accepted(
+    account: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The authority lacks the key usage extension, which Python 3.13 requires by default."""
+    create = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes"
+    for arguments in (
+        "-subj /CN=ca -keyout ca.key -out ca.crt",
+        (
+            "-subj /CN=api -keyout api.key -out api.crt -CA ca.crt -CAkey ca.key "
+            "-addext subjectAltName=IP:127.0.0.1"
+        ),
+    ):
+        argv = f"{create} {arguments}".split()
+        await asyncio.to_thread(subprocess.run, argv, cwd=account, check=True, capture_output=True)
+    default_context = ssl.create_default_context
+
+    def strict_context(**options) -> ssl.SSLContext:
+        context = default_context(**options)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    monkeypatch.setattr(ssl, "create_default_context", strict_context)
+    monkeypatch.setattr(Webhook.Handler, "do_PATCH", Webhook.Handler.do_POST, raising=False)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(account / "api.crt", account / "api.key")
+    with Webhook() as server:
+        server.socket = tls.wrap_socket(server.socket, server_side=True)
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        provider = Kubernetes(f"statefulset/x@https://127.0.0.1:{server.server_port}", account)
+        await provider.provide(wanted(2))
+    assert server.bodies == [{"spec": {"replicas": 2}}]
 
 
 async def test_command_receives_job_and_node_count(tmp_path: Path) -> None:
@@ -167,5 +224,5 @@ def test_kubernetes_provider_requires_address_outside_pod(monkeypatch: pytest.Mo
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
     with pytest.raises(UsageError, match="not running in a pod"):
         create_provider("kubernetes:job/digits")
-    assert isinstance(create_provider("kubernetes:job/digits@http://127.0.0.1:8001"), Kubernetes)
+    assert isinstance(create_provider("kubernetes:job/a/digits@http://127.0.0.1:8001"), Kubernetes)
     assert create_provider("") is None
