@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import os
 import secrets
 import socket
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from functools import partial
 
 from reknit import telemetry
 from reknit._utils.background_tasks import Tasks
-from reknit._utils.errors import UsageError
+from reknit._utils.errors import ReknitError, UsageError
 from reknit.bus.bus import Bus
 from reknit.bus.reducer_types import Decision, ReducerInput
 from reknit.bus.service import HistoryHooks, Runner, Service, run_process, run_service
@@ -31,12 +32,14 @@ from .dashboard.server import serving
 from .decide import RecoveryTrace, decide
 from .incident_keeper import IncidentKeeper
 from .metrics import Sources
-from .notifications import notify, recipients
+from .notifications import Sender, notify, recipients
 from .providers import create_provider, scale_nodes
+from .rules.deliveries import failed_deliveries
 from .state import View
 
 # The spans of the agents and the workers show these phases in more detail.
 _OMITTED_PHASES = {"restart": ("stopping",), "ring": ("stopping", "detection", "restoring")}
+_LAST_REPORT_TIMEOUT = 1.0
 
 
 def main() -> None:
@@ -61,6 +64,7 @@ async def _run() -> None:
         )
         dashboard = serving(sources, settings, runner.ping_fields, secured=bool(bus.endpoint.key))
         async with contextlib.AsyncExitStack() as deliveries, tasks, dashboard:
+            deliveries.push_async_callback(_report_last_failures, bus, runner, senders)
             for sender in senders:
                 await deliveries.enter_async_context(sender.sending())
             await deliveries.enter_async_context(keeper.running(bus, lambda: runner.states))
@@ -70,6 +74,7 @@ async def _run() -> None:
 
     def decide_with_health(view: View, item: ReducerInput) -> Decision[View]:
         view.status.services = watcher.health
+        view.delivery_failures = _delivery_failures(senders, view.job)
         decision = decide(view, item)
         if item.live and (isinstance(item.event, Event) or view.status.timeline.lacks_start):
             keeper.notice(view)
@@ -99,6 +104,23 @@ async def _run() -> None:
         quiet_tick=1.2,
     )
     await run_service(service)
+
+
+def _delivery_failures(senders: Sequence[Sender], job: str) -> dict[str, str]:
+    return {each.recipient: each.failures[job] for each in senders if job in each.failures}
+
+
+async def _report_last_failures(bus: Bus, runner: Runner[View], senders: Sequence[Sender]) -> None:
+    """Raise the alerts about deliveries that have failed after the rules were last evaluated."""
+    with contextlib.suppress(ReknitError, TimeoutError):  # The log has the failures as well.
+        async with asyncio.timeout(_LAST_REPORT_TIMEOUT):
+            for job, view in list(runner.states.items()):
+                view.delivery_failures = _delivery_failures(senders, job)
+                for finding in failed_deliveries(view) or ():
+                    key = finding.alert.value.name, finding.subject
+                    if key not in view.status.alerts:
+                        number = view.status.alert_numbers.get(key, 0) + 1
+                        await bus.publish(job, finding.to_alert(number))
 
 
 async def _reply_with_status(runner: Runner[View], request: bytes) -> bytes:

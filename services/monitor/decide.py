@@ -21,7 +21,7 @@ from . import autoscaler
 from .alerting import Finding, Notification
 
 # Importing a module of rules adds them to `RULES`.
-from .rules import RULES, failures, nodes, numerics, progress, stragglers  # noqa: F401
+from .rules import RULES, deliveries, failures, nodes, numerics, progress, stragglers  # noqa: F401
 from .state import View
 
 # The intervals at which the rules are evaluated while no events arrive.

@@ -6,16 +6,20 @@ import asyncio
 import contextlib
 import importlib
 import json
+import re
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
+from http import HTTPStatus
 from typing import Any
+from urllib.error import HTTPError, URLError
 from urllib.parse import urlsplit
 
 from reknit._utils import log
 from reknit._utils.background_tasks import Tasks
 from reknit._utils.formatting import format_count
 from reknit.config.settings import MonitorSettings
-from reknit.job.status.alerts import AlertGroup, group_alerts
+from reknit.job.status.alerts import AlertGroup, AlertType, group_alerts
 
 from .alerting import Notification
 from .external import run_command, send_json
@@ -24,6 +28,11 @@ SEVERITIES = ("info", "warning", "critical")
 MAX_QUEUED = 1000
 GROUP_SECONDS = 5.0  # Alerts within this time share one message, except in the JSON format.
 _FLUSH_TIMEOUT = 2.0
+# After this many attempts, a failure is reported, and only an outage is retried further.
+_QUICK_ATTEMPTS = 5
+_MAX_ATTEMPTS = 20  # These take about 11 minutes.
+_MAX_BACKOFF = 60.0
+_MAX_RETRY_AFTER = 3600.0
 _COLORS = {"info": "#5b7fa6", "warning": "warning", "critical": "danger"}
 _JSON_FIELDS = (
     "alert",
@@ -49,6 +58,9 @@ class Sender:
     ) -> None:
         self.recipient = recipient
         self.sent = self.dropped = 0
+        self.failures: dict[str, str] = {}  # The cause for each job, until a delivery succeeds.
+        self._unsent: list[Notification] = []  # Taken from the queue, but not sent or dropped.
+        self._latest_error = ""
         self._deliver = deliver
         self._groups = groups
         self._queue: asyncio.Queue[Notification] = asyncio.Queue(MAX_QUEUED)
@@ -56,10 +68,16 @@ class Sender:
 
     def put(self, notification: Notification) -> None:
         """Queue a notification without blocking."""
+        alert = notification.alert
+        if (alert.alert, alert.subject) == (
+            AlertType.NOTIFICATION_FAILED.value.name,
+            self.recipient,
+        ):
+            return
         try:
             self._queue.put_nowait(notification)
         except asyncio.QueueFull:
-            self._drop(1, "the queue is full")
+            self._drop([notification], "the queue is full")
 
     @contextlib.asynccontextmanager
     async def sending(self) -> AsyncIterator[None]:
@@ -73,41 +91,94 @@ class Sender:
                 self._ending.set()
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._queue.join(), _FLUSH_TIMEOUT)
+                self._take_queued()
+                for batch in _by_job(self._unsent):
+                    cause = self._latest_error or "no response"
+                    self._drop(batch, f"{cause}, and the monitor has stopped")
+
+    def _take_queued(self) -> None:
+        while not self._queue.empty():
+            self._unsent.append(self._queue.get_nowait())
 
     async def _send_all(self) -> None:
         while True:
-            queued = [await self._queue.get()]
+            self._unsent = [await self._queue.get()]
             if self._groups:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._ending.wait(), GROUP_SECONDS)
-                while not self._queue.empty():
-                    queued.append(self._queue.get_nowait())
-            for job in sorted({item.job for item in queued}):
-                await self._send([item for item in queued if item.job == job])
-            for _ in queued:
-                self._queue.task_done()
+                self._take_queued()
+            for batch in _by_job(self._unsent):
+                await self._send(batch)
+                for item in batch:
+                    self._unsent.remove(item)
+                    self._queue.task_done()
 
     async def _send(self, batch: Batch) -> None:
         import stamina  # noqa: PLC0415 - Only a job with recipients needs it.
 
-        def log_retry(details: stamina.instrumentation.RetryDetails) -> None:
-            _log.warning("retrying an alert notification", reason=str(details.caused_by))
+        def should_retry(error: Exception) -> bool:
+            return isinstance(error, OSError) and (attempts < _QUICK_ATTEMPTS or _is_outage(error))
 
-        stamina.instrumentation.set_on_retry_hooks([log_retry])
+        attempts = 0
+        stamina.instrumentation.set_on_retry_hooks([])  # The default hook would log the raw error.
         try:
             async for attempt in stamina.retry_context(
-                on=OSError, attempts=5, timeout=60.0, wait_max=10.0
+                on=should_retry, attempts=_MAX_ATTEMPTS, timeout=None, wait_max=_MAX_BACKOFF
             ):
+                attempts = attempt.num
                 with attempt:
-                    await self._deliver(batch)
+                    await self._attempt(batch, attempts)
+        except OSError:
+            self._drop(batch, self._latest_error)
+        else:
             self.sent += len(batch)
-        except OSError as error:
-            self._drop(len(batch), str(error))
+            self.failures.pop(batch[0].job, None)
+            self._latest_error = ""
 
-    def _drop(self, count: int, reason: str) -> None:
-        self.dropped += count
+    async def _attempt(self, batch: Batch, number: int) -> None:
+        try:
+            await self._deliver(batch)
+        except OSError as error:
+            # A command's error output may quote the secret URL to which the command posts.
+            reason = self._latest_error = re.sub(r"https?://\S+", "<URL>", str(error))
+            _log.warning("an attempt to send an alert failed", to=self.recipient, reason=reason)
+            delay = _retry_after(error)
+            if number >= _QUICK_ATTEMPTS or delay > _MAX_BACKOFF:
+                self.failures[batch[0].job] = reason
+            await asyncio.sleep(delay)
+            raise
+
+    def _drop(self, batch: Batch, reason: str) -> None:
+        self.dropped += len(batch)
+        self.failures[batch[0].job] = reason
         message = "failed to send an alert notification"
         _log.warning(message, to=self.recipient, dropped=self.dropped, reason=reason)
+
+
+def _by_job(notifications: Sequence[Notification]) -> list[Batch]:
+    jobs = sorted({item.job for item in notifications})
+    return [[item for item in notifications if item.job == job] for job in jobs]
+
+
+def _is_outage(error: OSError) -> bool:
+    """Return whether a webhook may accept the same request later."""
+    if isinstance(error, HTTPError):
+        is_busy = error.code in (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
+        return is_busy or error.code >= HTTPStatus.INTERNAL_SERVER_ERROR
+    return isinstance(error, URLError | ConnectionError | TimeoutError)
+
+
+def _retry_after(error: OSError) -> float:
+    """Return the delay from a response's `Retry-After`, which is a number of seconds or a date."""
+    from email.utils import mktime_tz, parsedate_tz  # noqa: PLC0415 - Only a failure needs them.
+
+    value = error.headers.get("Retry-After", "") if isinstance(error, HTTPError) else ""
+    try:
+        date = parsedate_tz(value)
+        seconds = mktime_tz(date) - time.time() if date else float(value)
+    except (ValueError, OverflowError):
+        return 0.0
+    return min(seconds, _MAX_RETRY_AFTER) if seconds > 0 else 0.0
 
 
 def recipients(settings: MonitorSettings) -> list[Sender]:
@@ -141,7 +212,8 @@ def notify(notification: Notification, senders: Sequence[Sender], min_severity: 
 async def _post(url: str, format_name: str, batch: Batch) -> None:
     body = slack(batch) if format_name == "slack" else _to_json(batch[0])
     headers = {"User-Agent": "reknit-monitor", "Idempotency-Key": batch[0].id}
-    await asyncio.to_thread(send_json, "POST", url, body, headers, timeout=5.0)
+    is_remote = urlsplit(url).hostname not in ("localhost", "127.0.0.1", "::1")
+    await asyncio.to_thread(send_json, "POST", url, body, headers, timeout=5.0, use_proxy=is_remote)
 
 
 async def _run(command: str, batch: Batch) -> None:
@@ -158,8 +230,9 @@ async def _run(command: str, batch: Batch) -> None:
 def format_for(url: str) -> str:
     """Infer the format of a webhook's payload from its URL."""
     parts = urlsplit(url)
-    is_discord = parts.hostname == "discord.com" and parts.path.endswith("/slack")
-    return "slack" if is_discord or parts.hostname == "hooks.slack.com" else "json"
+    if parts.hostname in ("discord.com", "discordapp.com") and parts.path.endswith("/slack"):
+        return "slack"
+    return "slack" if parts.hostname in ("hooks.slack.com", "hooks.slack-gov.com") else "json"
 
 
 def _to_json(notification: Notification) -> dict[str, Any]:
@@ -200,4 +273,7 @@ def _title(group: AlertGroup) -> str:
 
 
 def _escaped(text: str) -> str:
+    # Mattermost and Discord find mentions in plain text. Unlike a code block, which the text could
+    # close, a zero-width space always breaks them.
+    text = text.replace("@", "@\N{ZERO WIDTH SPACE}")
     return text.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;")

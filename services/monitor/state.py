@@ -84,6 +84,7 @@ class View:
         self.instance_id = instance_id
         self.history = History()
         self.timers = AlertTimers()
+        self.delivery_failures: dict[str, str] = {}  # The cause for each recipient of alerts.
         self.traced_incidents = 0
         # The latest raised and cleared alerts with their Unix times, for a later event log.
         self.alert_log: deque[tuple[float, Alert]] = deque(maxlen=MAX_CARRIED_ALERTS)

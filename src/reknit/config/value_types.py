@@ -268,7 +268,13 @@ Names = Annotated[str, Meta(description="a list of names"), _comma_separated]
 Verbatim = Annotated[str, Meta(description="a string")]
 LocalPath = Annotated[str, Meta(description="a path"), _local_path]
 Directory = Annotated[str, Meta(description="a path or a URL"), _path_or_url]
-HttpUrl = Annotated[str, _matching(r"|https?://.+", "a URL that starts with http:// or https://")]
+HttpUrl = Annotated[
+    str,
+    _matching(
+        r"|https?://[^\s/?#@]+(?:[/?#]\S*)?",
+        "a URL that starts with http:// or https://, without spaces or a user name",
+    ),
+]
 Labels = Annotated[str, Meta(description="a list of KEY=VALUE"), _labels]
 DiscoverySource = Annotated[str, Meta(description="script:PATH or file:PATH"), _host_source]
 ScalingGoal = Annotated[str, Meta(description="a goal such as efficiency=0.8"), _scaling_goal]

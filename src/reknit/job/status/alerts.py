@@ -159,6 +159,15 @@ class AlertType(enum.Enum):
         ),
         action="Check the service's log, and start it with `reknit service NAME` or `reknit up`.",
     )
+    NOTIFICATION_FAILED = AlertDefinition(
+        "notification-failed",
+        "warning",
+        description="An alert could not be delivered to the alert webhook or command.",
+        action=(
+            "Check `REKNIT_ALERT_WEBHOOK` or `REKNIT_ALERT_COMMAND`, and read the missed alerts "
+            "with `reknit alerts --all`."
+        ),
+    )
     REDUCTION_SERVER_LOST = AlertDefinition(
         "heartbeats-missed",
         "warning",

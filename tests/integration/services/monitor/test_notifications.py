@@ -5,8 +5,13 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import json
+import re
 import socket
+import subprocess
+import time
+from email.utils import formatdate
 from pathlib import Path
+from types import SimpleNamespace
 from typing import get_args, get_type_hints
 
 import pytest
@@ -14,9 +19,10 @@ import stamina
 from msgspec import structs
 
 from harness.waiting import TIMEOUT
-from reknit._utils.errors import ControlPlaneUnreachable
+from reknit._utils.errors import ControlPlaneUnreachable, UsageError
 from reknit.bus.bus import Received
 from reknit.config.child_process_env import Endpoint
+from reknit.config.resolve import from_environment
 from reknit.config.settings import MonitorSettings
 from reknit.events import Alert, JobFinished
 from reknit.services.monitor import notifications
@@ -74,6 +80,8 @@ def test_url_selects_the_format_and_settings_list_all_choices() -> None:
     for url, name in (
         ("https://hooks.slack.com/services/T/B/x", "slack"),
         ("https://discord.com/api/webhooks/1/x/slack", "slack"),
+        ("https://hooks.slack-gov.com/services/T/B/x", "slack"),
+        ("https://discordapp.com/api/webhooks/1/x/slack", "slack"),
         ("https://example.org/hook", "json"),
     ):
         assert notifications.format_for(url) == name
@@ -84,6 +92,10 @@ def test_url_selects_the_format_and_settings_list_all_choices() -> None:
 
 
 # ----------------------------------------------------------------------------------------- webhooks
+
+
+def alerts(received: list[Received], name: str) -> list[Alert]:
+    return [r.event for r in received if isinstance(r.event, Alert) and r.event.alert == name]
 
 
 async def test_webhook_delivery_is_retried_and_not_duplicated(endpoint: Endpoint) -> None:
@@ -111,7 +123,7 @@ async def test_unavailable_webhook_does_not_delay_alerts(endpoint: Endpoint) -> 
                 await submit_job(bus)
                 for n in range(1, 4):
                     await bus.publish("j", STUCK if n % 2 else RUNS)
-                    await until(lambda n=n: len(received) == n, "the alert")
+                    await until(lambda n=n: len(alerts(received, "worker-stuck")) == n, "the alert")
 
 
 async def test_invalid_webhook_url_exits_with_usage_error(
@@ -205,3 +217,136 @@ async def test_undeliverable_notification_is_dropped_and_next_is_delivered(
             await until(lambda: sender.dropped == 1, "the first notification to be dropped")
             sender.put(LOST[1])
             await until((tmp_path / "notified").exists, "the second notification")
+
+
+# -------------------------------------------------------------------------------- failed deliveries
+
+
+async def deliver(**settings: str) -> notifications.Sender:
+    """Return the sender once it has sent or dropped one notification."""
+    (sender,) = recipients(MonitorSettings(**settings))
+    async with sender.sending():
+        sender.put(LOST[0])
+        await until(lambda: sender.sent or sender.dropped, "the end of the delivery")
+    return sender
+
+
+@pytest.fixture
+def no_backoff(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(notifications, "GROUP_SECONDS", 0)
+    with stamina.set_testing(True, attempts=100, cap=True):
+        yield
+
+
+@pytest.mark.usefixtures("no_backoff")
+@pytest.mark.parametrize("status", [301, 302, 303, 307, 308])
+async def test_redirect_is_not_a_delivery(status: int) -> None:
+    async with WebhookReceiver() as login:
+        async with WebhookReceiver(100, f"{status} Moved\r\nLocation: {login.url}") as receiver:
+            sender = await deliver(alert_webhook=receiver.url)
+        assert (sender.sent, sender.dropped, login.tries) == (0, 1, [])
+        assert str(status) in sender.failures["digits"]
+
+
+@pytest.mark.usefixtures("no_backoff")
+@pytest.mark.parametrize(
+    ("refusal", "sent"),
+    [("503 Busy", 1), ("429 Busy\r\nRetry-After: nan", 1), ("400 Bad Request", 0)],
+)
+async def test_only_an_outage_is_retried_for_long(refusal: str, sent: int) -> None:
+    async with WebhookReceiver(10, refusal) as receiver:
+        sender = await deliver(alert_webhook=receiver.url)
+    assert sender.sent == sent
+    assert bool(sender.failures) == (not sent)
+
+
+@pytest.mark.usefixtures("no_backoff")
+@pytest.mark.parametrize("as_date", [False, pytest.param(True, marks=pytest.mark.slow)])
+async def test_retry_waits_for_retry_after(as_date: bool) -> None:
+    date = int(time.time()) + 2
+    value = formatdate(date, usegmt=True) if as_date else "0.3"
+    async with WebhookReceiver(1, f"429 Busy\r\nRetry-After: {value}") as receiver:
+        assert (await deliver(alert_webhook=receiver.url)).sent == 1
+    first, second = receiver.times
+    assert second >= (date if as_date else first + 0.3) - 0.01
+
+
+@pytest.mark.usefixtures("no_backoff")
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"alert_webhook": "http://127.0.0.1:1/hook?sig=hunter2&name=my job"},
+        {"alert_webhook": "http://127.0.0.1:1/hunter2/\N{SNOWMAN}"},
+        {"alert_command": "echo cannot post to http://127.0.0.1:1/hunter2 >&2; false"},
+    ],
+)
+async def test_failure_does_not_reveal_the_url(
+    settings: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lines = []
+    monkeypatch.setattr(
+        notifications, "_log", SimpleNamespace(warning=lambda *a, **k: lines.append((a, k)))
+    )
+    sender = await deliver(**settings)
+    assert lines
+    assert "hunter2" not in f"{lines} {sender.failures}"
+
+
+@pytest.mark.parametrize("url", ["http://127.0.0.1/hunter2 x", "http://me:hunter2@127.0.0.1:1/"])
+def test_unusable_webhook_url_is_refused_without_showing_it(url: str) -> None:
+    with pytest.raises(UsageError, match="without spaces or a user name") as refusal:
+        from_environment(MonitorSettings, {"REKNIT_ALERT_WEBHOOK": url})
+    assert "hunter2" not in str(refusal.value)
+
+
+async def test_only_a_remote_webhook_uses_the_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with WebhookReceiver() as proxy, WebhookReceiver() as receiver:
+        monkeypatch.setenv("http_proxy", proxy.url.removesuffix("/hook"))
+        monkeypatch.setenv("no_proxy", "")
+        await deliver(alert_webhook=receiver.url)
+        assert (len(proxy.bodies), len(receiver.bodies)) == (0, 1)
+        await deliver(alert_webhook="http://127.0.0.2:1/hook")
+        assert len(proxy.bodies) == 1
+
+
+def test_documented_command_keeps_backslashes() -> None:
+    guide = Path(__file__).parents[4] / "docs/how-to/monitor-a-job.md"
+    (command,) = re.findall(r"REKNIT_ALERT_COMMAND='(.*) \| mail", guide.read_text())
+    text = r"'data\new\cache.bin' is missing"
+    argv = ["/bin/sh", "-c", command, "reknit-alert", "headline", text]
+    assert subprocess.check_output(argv, text=True) == text + "\n"
+
+
+@pytest.mark.slow
+async def test_failed_delivery_raises_an_alert_until_one_succeeds(endpoint: Endpoint) -> None:
+    received: list[Received] = []
+    async with WebhookReceiver(5, "404 Not Found") as receiver, joined(endpoint) as bus:
+        await bus.follow(received.append, job="j", areas=["monitor"])
+        with ServiceProcess("monitor", endpoint, REKNIT_ALERT_WEBHOOK=receiver.url) as monitor:
+            await ready(bus, "monitor", monitor.pid)
+            await submit_job(bus)
+            await bus.publish("j", STUCK)
+            await until(lambda: alerts(received, "notification-failed"), "the alert")
+            await bus.publish("j", RUNS)
+            await until(lambda: len(alerts(received, "notification-failed")) == 2, "its end")
+    raised, cleared = alerts(received, "notification-failed")
+    assert raised.reason == "failed to send an alert to the webhook: HTTP Error 404: Not Found"
+    assert cleared.state == "cleared"
+    assert "notification-failed" not in [body["alert"] for body in receiver.bodies]
+
+
+@pytest.mark.slow
+async def test_notification_lost_at_exit_raises_an_alert(endpoint: Endpoint) -> None:
+    received: list[Received] = []
+    refusal = "429 Busy\r\nRetry-After: 60"
+    async with WebhookReceiver(100, refusal) as receiver, joined(endpoint) as bus:
+        await bus.follow(received.append, job="j", areas=["monitor"])
+        with ServiceProcess("monitor", endpoint, REKNIT_ALERT_WEBHOOK=receiver.url) as monitor:
+            await ready(bus, "monitor", monitor.pid)
+            await submit_job(bus)
+            await bus.publish("j", JobFinished(run="r1", outcome="failed", reason="boom"))
+            await until(lambda: receiver.tries, "the first attempt")
+            assert await asyncio.to_thread(monitor.terminate) == 0
+        await until(lambda: alerts(received, "notification-failed"), "the alert")
+    (alert,) = alerts(received, "notification-failed")
+    assert alert.reason.endswith("429: Busy, and the monitor has stopped")
