@@ -14,12 +14,14 @@ from itertools import chain, groupby
 from typing import Any, NamedTuple
 
 from reknit.events import (
+    AgentLeft,
     Alert,
     CheckpointCommitted,
     CheckpointDeleted,
     CheckpointFailed,
     EvaluationFinished,
     Event,
+    MilestoneReached,
     NodeProgress,
     RingRecovered,
     StepsCommitted,
@@ -36,6 +38,7 @@ BURST_SECONDS = 0.1  # Values within this time form one point, as after a member
 MAX_CURVES = 64  # Applies separately to the logged metrics and to the evaluations.
 MAX_RUNS = 20
 MAX_CHECKPOINTS = 100
+MAX_FAILURES = 100
 FINISHED_RUN_POINTS = 400
 SUMMARY_POINTS = 300
 
@@ -135,6 +138,9 @@ class History:
 
     def _reset(self, time: float) -> None:
         self.started = self.latest = time
+        # The last sign of life of the run's nodes. Other events arrive long after a run has ended.
+        self.active_until = time
+        self.failure_output: dict[str, str] = {}  # The latest traceback or stderr, by worker.
         self.training_started = 0.0
         self.verified_slots = 0
         self._samples = 0  # Counts micro-batches if their size is unknown. A restore keeps it.
@@ -157,6 +163,7 @@ class History:
     def apply(self, event: Event, status: Status, committed_before: int, time: float) -> None:
         """Record an event that `status` has accepted."""
         self.latest = max(self.latest, time)
+        self.active_until = max(self.active_until, time if _is_sign_of_life(event) else 0.0)
         match event:
             case StepsCommitted():
                 self._add_steps(event, status, committed_before, time)
@@ -172,6 +179,7 @@ class History:
                 self.totals[
                     "worker_failures", "out_of_memory" if event.out_of_memory else cause
                 ] += 1
+                self._add_failure_output(event)
             case Alert(state="raised"):
                 self.totals["alerts_raised", event.alert, event.severity] += 1
             case EvaluationFinished():
@@ -191,6 +199,13 @@ class History:
             case CheckpointFailed():
                 self.totals[("checkpoint_failures",)] += 1
 
+    def _add_failure_output(self, event: WorkerExited) -> None:
+        if text := event.error.traceback if event.error else event.stderr_tail:
+            self.failure_output.pop(event.worker, None)
+            self.failure_output[event.worker] = text
+            if len(self.failure_output) > MAX_FAILURES:
+                del self.failure_output[next(iter(self.failure_output))]
+
     def _add_world(self, world: WorldChanged, status: Status, time: float) -> None:
         size = len(world.members) if world.status == "running" else 0
         # In restart mode, only a restart counts as a change.
@@ -209,7 +224,10 @@ class History:
         if event.loss is not None:
             self.curves["loss"].add(time, step, event.loss)
         for name, value in event.metrics.items():
-            _add_to(self.logged, name, time, step, value)
+            is_duplicate = name == "loss" and event.loss is not None
+            is_uncounted = name == "tokens" and not value  # By default, a Trainer counts none.
+            if not is_duplicate and not is_uncounted:
+                _add_to(self.logged, name, time, step, value)
         self.verified_slots += event.compared
 
         # Another worker may have reported some of the steps. A record does not attribute its
@@ -226,6 +244,7 @@ class History:
         """Record the new values that a script in restart mode has reported."""
         before, self._progress = self._progress, progress
         self.latest = max(self.latest, time)
+        self.active_until = max(self.active_until, time)
         for name, metric in progress.metrics.items():
             if metric != before.metrics.get(name):
                 curves = self.curves if name == "loss" else self.logged
@@ -248,7 +267,7 @@ class History:
             loss.append(point)
         row = {
             "started": self.started,
-            "ended": self.latest,
+            "ended": self.active_until,
             "outcome": status.finished.outcome if status.finished else "interrupted",
             "steps": status.completed_steps,
             "samples": self._samples or None,
@@ -257,6 +276,17 @@ class History:
             "loss": loss[-1].mean if loss else None,
         }
         return [*self._earlier_runs, (status.run, RunSummary(row, loss))]
+
+
+def _is_sign_of_life(event: Event) -> bool:
+    match event:
+        case StepsCommitted() | MilestoneReached() | CheckpointCommitted() | WorkerExited():
+            return True
+        case WorldChanged():
+            return event.status == "running"
+        case AgentLeft():
+            return not event.is_third_party_report
+    return False
 
 
 def _add_to(curves: dict[str, Series], name: str, time: float, step: int, value: float) -> None:

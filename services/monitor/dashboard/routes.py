@@ -37,6 +37,7 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from reknit._utils.errors import MALFORMED, ReknitError, UsageError
+from reknit._utils.formatting import format_count
 from reknit._utils.state_files import read_tail, service_of
 from reknit.config.home import Home
 from reknit.events import Event, JobStopRequested
@@ -50,7 +51,7 @@ from .snapshot import Json, charts, columns, patch, snapshot, state_of
 
 UPDATE_INTERVAL = 0.25
 MAX_CPU_FRACTION = 0.05  # Limits the time spent on snapshots, so large jobs update less often.
-KEEP_ALIVE = 15.0
+KEEP_ALIVE = 3.0  # The page regards a stream as lost after four times this long without data.
 AGENT_TIMEOUT = 1.5
 
 _STATIC = Path(__file__).with_name("static")
@@ -121,7 +122,6 @@ class _Handlers:
 
     def __init__(self, sources: Sources) -> None:
         self._sources = sources
-        self._is_live = sources.bus is not None
         self._snapshots: dict[str, Json] = {}  # The browsers that display a job share its snapshot.
         self._files = {
             str(file.relative_to(_STATIC)): file.read_bytes() for file in _STATIC.rglob("*.*")
@@ -139,8 +139,11 @@ class _Handlers:
             return view
         raise HTTPException(404, "job not found")
 
+    def _now(self) -> float | None:
+        return None if self._sources.bus is None else self._sources.clock()
+
     def _state(self, view: View) -> str:
-        return state_of(view.status, has_heartbeats=self._is_live)
+        return state_of(view, self._now())[0]
 
     async def file(self, request: Request) -> Response:
         name = request.path_params.get("name", "index.html")
@@ -174,7 +177,7 @@ class _Handlers:
         started = time.perf_counter()
         fields = {"jobs": {name: self._state(view) for name, view in self._sources.views().items()}}
         if view := self._find(job):
-            fields |= snapshot(view, self._sources.clock() if self._is_live else None)
+            fields |= snapshot(view, self._now())
         self._snapshots[job] = fields
         lifetime = max(UPDATE_INTERVAL, (time.perf_counter() - started) / MAX_CPU_FRACTION)
         asyncio.get_running_loop().call_later(lifetime, self._snapshots.pop, job)
@@ -224,6 +227,10 @@ class _Handlers:
             text = output.decode(errors="replace")
         elif exited := worker.exit:
             text = exited.error.traceback if exited.error else exited.stderr_tail
+        # The output of a replacement may have displaced the traceback.
+        failure = view.history.failure_output.get(name, "")
+        if any(line not in text for line in failure.splitlines()):
+            text = f"--- The latest failure ---\n{failure}\n--- The latest output ---\n{text}"
         return PlainTextResponse(text, headers=_UNCACHED)
 
     async def act(self, request: Request) -> Response:
@@ -231,11 +238,14 @@ class _Handlers:
             return _json(
                 {"error": "the dashboard is read-only because the job is not running"}, 409
             )
+        if not self._sources.is_ready():  # The views may still show an earlier run.
+            problem = "the monitor has lost the broker, or is still reading the event log"
+            return _json({"error": problem, "hint": "try again in a moment"}, 503)
         try:
             action = read_action(await request.body())
             view = self._sources.views().get(action.job)
             if not view:
-                raise HTTPException(404, "job not found")
+                return _json({"error": f"the monitor knows no job {action.job!r}"}, 404)
             event, message = _to_event(action, view.status)
             await self._sources.bus.publish(action.job, event)
         except ReknitError as error:
@@ -262,6 +272,7 @@ class ActionRequest(msgspec.Struct):
     """The JSON body of a request for an action."""
 
     job: str
+    run: str  # The run that the user was looking at.
     action: str
     target: str = ""  # The node or worker to drain.
     workers: int = 0  # The number of workers to scale to.
@@ -277,18 +288,29 @@ def read_action(body: bytes) -> ActionRequest:
 
 def _to_event(request: ActionRequest, status: Status) -> tuple[Event, str]:
     """Return the event that carries out an action, and a confirmation for the user."""
+    if request.run != status.run:
+        raise UsageError(
+            f"that run of job {status.job!r} has ended, and another run has started",
+            hint="nothing was changed; repeat the request if you intend it for the new run",
+        )
     if status.finished:
         raise UsageError(f"job {status.job!r} has already finished: {status.finished.outcome}")
     if not status.spec or status.interrupted:
         raise UsageError(f"job {status.job!r} is not running")
     reason = "requested on the dashboard"
     match request.action:
+        case "drain" if requests.is_last_node(status, request.target):
+            raise UsageError(
+                f"cannot drain {request.target}: it is the last node of job {status.job}",
+                hint="to end the training, use Stop",
+            )
         case "drain":
             return requests.drain(status, request.target, reason), f"Draining {request.target}."
         case "scale":
-            return requests.scale(status, request.workers), f"Scaling to {request.workers} workers."
+            workers = format_count(request.workers, "worker")
+            return requests.scale(status, request.workers), f"Scaling to {workers}."
         case "checkpoint":
             return requests.checkpoint(status, reason), "Checkpoint requested."
         case "stop":
-            return JobStopRequested(reason=reason), "Stopping the run after a final checkpoint."
+            return JobStopRequested(reason=reason), f"Stopping {status.job}."
     raise UsageError(f"unknown dashboard action {request.action!r}")

@@ -10,9 +10,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from reknit._utils.formatting import format_names
-from reknit.job.status.cluster import MembershipRecord, NodeStatus
+from reknit.job.status.cluster import GONE, MembershipRecord, NodeStatus
 from reknit.job.status.json_report import report
-from reknit.job.status.model import Status
 from reknit.services.monitor.history import History, Point, Series
 from reknit.services.monitor.state import View
 
@@ -21,30 +20,42 @@ Json = dict[str, Any]
 MIN_DISPLAY_SECONDS = 2.0  # A shorter routine phase or heartbeat gap would flicker.
 MIN_RATE_INTERVAL = 0.5
 MAX_POINTS = 2000
+MAX_SILENCE = 5.0  # Seconds without a heartbeat from any node, after which the state is unknown.
 
 
-def state_of(status: Status, *, has_heartbeats: bool) -> str:
-    """Return the job's state. A stored event log cannot show whether nodes are still running."""
-    is_open = status.spec and not status.finished and not status.interrupted
-    return "unknown" if is_open and not has_heartbeats else status.state
+def state_of(view: View, now: float | None) -> tuple[str, str]:
+    """Return the job's state, and the reason if it differs from the state in the event log.
+
+    A killed node cannot log its exit, so only heartbeats show that a job is still running.
+    """
+    status = view.status
+    if status.spec and not status.finished and not status.interrupted:
+        if now is None:
+            return "unknown", ""
+        is_training = status.state in ("running", "degraded", "stopping")
+        if is_training and now - view.last_heartbeat > MAX_SILENCE:
+            return "unknown", "no heartbeat arrives from any node"
+    return status.state, ""
 
 
 def snapshot(view: View, now: float | None) -> Json:
     """Return a job's snapshot. `now` is None if only its stored event log is available."""
     status, history = view.status, view.history
     details = report(status, now)
-    state = state_of(status, has_heartbeats=now is not None)
-    is_open = now is not None and not status.finished
+    state, reason = state_of(view, now)
+    is_over = status.finished is not None
+    is_live = now is not None and not is_over and not status.interrupted
 
     progress = details["progress"]
     runs = {run: summary.row for run, summary in history.runs(status)}
     if status.run:
-        runs[status.run].update(outcome=state, ended=0.0 if is_open else history.latest)
+        runs[status.run].update(outcome=state, ended=0.0 if is_live else history.active_until)
     fields = {
         **_select(details, "job run script mode root_worker state_hash services"),
         "state": state,
-        "reason": details["reason"] if state == details["state"] else "",
-        "live": is_open and not status.interrupted,
+        "reason": details["reason"] if state == details["state"] else reason,
+        "live": is_live,
+        "is_copy": now is None,
         "resume": details["resume"]["mismatch"] or details["resume"]["test"],
         "rollbacks": details["numerical_faults"]["rollbacks"],
         "started": history.started,
@@ -60,8 +71,10 @@ def snapshot(view: View, now: float | None) -> Json:
         "world": _select(details["world"], "generation status size spares awaiting restarts"),
         "slots": status.slots,
         "ring": details["world"]["members"],
-        "workers": {worker["worker"]: _worker(worker) for worker in details["workers"]},
-        "nodes": {name: _node(node, now) for name, node in status.nodes.items()},
+        "workers": {
+            worker["worker"]: _worker(worker, is_over=is_over) for worker in details["workers"]
+        },
+        "nodes": {name: _node(node, now, is_over=is_over) for name, node in status.nodes.items()},
         "leases": {lease["lease"]: lease for lease in details["leases"]},
         "servers": {server["server"]: server for server in details["reduction"]["servers"]},
         "reduction": details["reduction"]["reason"],
@@ -79,26 +92,31 @@ def snapshot(view: View, now: float | None) -> Json:
     return _without_none(fields)
 
 
-def _worker(worker: Json) -> Json:
+def _worker(worker: Json, *, is_over: bool) -> Json:
     row = {name: worker[name] for name in ("node", "state", "pid", "stuck", "note") if worker[name]}
     if "rank" in worker:
         row.setdefault("note", f"rank {worker['rank']}")
+    has_left = worker["state"] in {*GONE, "refused"}
+    if is_over and not has_left:
+        row["state"] = "run ended"
     if phase := worker.get("phase"):
-        if phase not in ("compute", "reduce", "user", "trainer") or _if_long(worker["in_phase"]):
-            row.update(phase=phase, in_phase=int(worker["in_phase"]))
         row.update(
             slots=worker["slots"],
             slot_seconds=_rounded(worker["compute_seconds"]),
             memory=_rounded(worker["rss"]),
-            silent=_if_long(worker["silent"]),
         )
+        if is_over or has_left:
+            return row
+        row["silent"] = _if_long(worker["silent"])
+        if phase not in ("compute", "reduce", "user", "trainer") or _if_long(worker["in_phase"]):
+            row.update(phase=phase, in_phase=int(worker["in_phase"]))
     return row
 
 
-def _node(node: NodeStatus, now: float | None) -> Json:
+def _node(node: NodeStatus, now: float | None, *, is_over: bool) -> Json:
     row: Json = {
         "host": node.host,
-        "up": node.up,
+        "up": node.up and not is_over,
         "restarts": node.restarts,
         "left": node.leave_reason or None,
         "labels": node.labels or None,
@@ -109,7 +127,7 @@ def _node(node: NodeStatus, now: float | None) -> Json:
             memory_free=_rounded(heartbeat.memory_free),
             workers=len(heartbeat.workers),
         )
-    if node.up and node.last_heartbeat and now:
+    if row["up"] and node.last_heartbeat and now:
         row["silent"] = _if_long(now - node.last_heartbeat)
     return row
 

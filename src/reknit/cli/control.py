@@ -362,6 +362,8 @@ async def drain(
         )
     condition = " after its replacement has joined" if replace else ""
     output.note(f"requested that {target} leave job {status.job}{condition}")
+    if requests.is_last_node(status, target):
+        output.warn(f"{target} is the last node of job {status.job}, so the training ends")
 
 
 @command(JOB, chaos)

@@ -65,6 +65,7 @@ async def _find_or_serve(settings: Settings, directory: Path) -> int:
         # the server to the next broker.
         if not reader.live:
             await connection.aclose()
+            output.note("the page is a fixed copy; if the job runs again, repeat this command")
         output.note("serving the dashboard; press Ctrl-C to stop")
         while process.poll() is None:
             if await wait_for_event(stopped, _EXIT_CHECK_INTERVAL):

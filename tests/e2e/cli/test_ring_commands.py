@@ -85,7 +85,7 @@ def test_draining_the_last_node_stops_the_job_with_a_checkpoint(
 ) -> None:
     follow = sandbox.start("events", "--follow", "--json", "--area", "world,shards", "--job", "t")
     follow.until("world.changed")
-    sandbox.call("drain", "n", "--job", "t")
+    assert "the training ends" in sandbox.call("drain", "n", "--job", "t").shown
     assert run.wait(TIMEOUT) == 143, run.shown
     assert latest_checkpoint_step(sandbox, "t") == committed_steps(sandbox, "t") > 0
 

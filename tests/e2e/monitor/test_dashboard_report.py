@@ -57,7 +57,7 @@ for step in state.loop(range(100_000)):
 """
 
 
-def capture(driver: webdriver.Chrome, width: int, name: str, last: str = "footer") -> None:
+def capture(driver: webdriver.Chrome, width: int, name: str, last: str = "main") -> None:
     """Check that the page fits a screen width, and save a screenshot that ends with the element
     `last`.
     """

@@ -1,6 +1,6 @@
 // The job's active alerts, its latest checkpoints, and the summary of its sample ledger.
 
-import { $, bytes, clock, count, syncChildren, make, number, setText } from "./elements.js";
+import { $, bytes, clock, count, syncChildren, make, number, setText, withCode } from "./elements.js";
 import { job, on } from "./job_state.js";
 
 const SEVERITY_CLASSES = { critical: "lost", warning: "warn" };
@@ -9,9 +9,11 @@ const MAX_CHECKPOINTS = 5;
 function alerts() {
   const raised = Object.entries(job.alerts ?? {});
   const list = raised.length ? raised : [["", null]];
-  syncChildren($("alerts"), list, ([key]) => key, ([, alert]) => JSON.stringify([alert, job.services?.monitor]), ([, alert]) => alert ? make("li", {},
-    make("b", { class: SEVERITY_CLASSES[alert.severity] }, alert.alert), alert.subject && alert.subject !== job.job ? ` ${alert.subject}: ` : ": ", alert.reason,
-    alert.suggestion ? make("small", {}, alert.suggestion) : null) : make("li", { class: "soft" }, job.services?.monitor === false ? "Unknown, because the monitor is missing." : "No active alerts."));
+  const none = job.services?.monitor === false ? "Unknown, because the monitor is missing." :
+    (job.state ?? "unknown") === "unknown" ? "Unknown, because the job's state is unknown." : "No active alerts.";
+  syncChildren($("alerts"), list, ([key]) => key, ([, alert]) => JSON.stringify(alert ?? none), ([, alert]) => alert ? make("li", {},
+    make("b", { class: SEVERITY_CLASSES[alert.severity] }, alert.alert), alert.subject && alert.subject !== job.job ? ` ${alert.subject}: ` : ": ", ...withCode(alert.reason),
+    alert.suggestion ? make("small", {}, ...withCode(alert.suggestion)) : null) : make("li", { class: "soft" }, none));
 }
 
 function checkpoints() {
@@ -34,6 +36,6 @@ function ledger() {
   setText($("ledger"), committed ? `${count(committed, "step")} recorded, ${count(recomputed, "slot")} recomputed after failures${verified}. To check the ledger, run reknit ledger verify.` : "");
 }
 
-on(["alerts", "services"], alerts);
+on(["alerts", "services", "state"], alerts);
 on(["checkpoints", "checkpoint", "live"], checkpoints);
 on(["progress", "compared"], ledger);

@@ -77,7 +77,7 @@ export class Chart {
     const axisStyle = { stroke: () => color("soft"), font: "12px system-ui, sans-serif", ticks: { show: false } };
     this.plot = new uPlot({
       width: this.area.clientWidth, height, series: [{}, ...series.slice(0, this.columns)], legend: { show: false },
-      padding: [8, 8, axis ? null : 4, 0],
+      padding: [8, 30, axis ? null : 4, 0], // Half of the last label of the x axis can extend to the right.
       bands: !lines && this.columns === 3 ? [{ series: [3, 2], fill: () => color("accent") + "26" }] : [],
       scales: {
         x: { time: x === "time", range: window ? (_u, low, high) => window() ?? [low, high] : undefined },

@@ -26,6 +26,9 @@ export function set(element, attributes) {
   }
 }
 
+/** Split a message into children for `make`, in which each part between backticks is a code element. */
+export const withCode = text => text.split(/`([^`]+)`/).map((part, i) => i % 2 ? make("code", {}, part) : part);
+
 /** Set an element's text only if it differs, which preserves the selection and avoids repeated screen reader announcements. */
 export function setText(element, text) {
   if (element.textContent !== text) element.textContent = text;
@@ -36,7 +39,7 @@ export function setText(element, text) {
  * `key(item)` identifies an item, and `build(item)` creates its element, again whenever `signatureOf(item)` changes.
  */
 export function syncChildren(parent, items, key, signatureOf, build) {
-  const cache = parent.kept ??= new Map();
+  const cache = parent.kept ??= new Map(), focused = document.activeElement;
   const wanted = new Set(items.map(key));
   for (const [name, old] of cache) if (!wanted.has(name)) { old.element.remove(); cache.delete(name); }
   let place = parent.firstElementChild;
@@ -56,6 +59,7 @@ export function syncChildren(parent, items, key, signatureOf, build) {
     if (entry.element === place) place = place.nextElementSibling;
     else parent.insertBefore(entry.element, place);
   }
+  if (focused !== document.activeElement && parent.contains(focused)) focused.focus({ preventScroll: true }); // A moved element loses the focus.
 }
 
 /** Update a table in place. A column is [header, cell(item), class?], and a cell is text, an element or [text, class]. */

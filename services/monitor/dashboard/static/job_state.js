@@ -5,7 +5,11 @@ import { fetchWithToken } from "./token.js";
 export const job = {}; // See services/monitor/dashboard/snapshot.py for the fields.
 const subscribers = [];
 const RETRY_DELAY = 3000; // Milliseconds.
+const MAX_SILENCE = 12000; // Milliseconds. The monitor sends a keep-alive comment every 3 seconds.
 let controller = null, changed = new Set(), frameRequest = 0, receivedAt = 0, retryTimer = 0;
+
+/** Return whether the job is known to be running, so that its speeds describe the present. */
+export const isCurrent = () => Boolean(job.live) && job.state !== "unknown";
 
 /** Call `draw` whenever one of these top-level fields of the job changes. */
 export function on(parts, draw) {
@@ -34,48 +38,67 @@ function scheduleRender() {
 }
 
 /** Yield the type and data of each server-sent event. EventSource cannot be used, because it cannot send the token. */
-async function* events(response) {
+async function* events(response, onData) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let incomplete = "";
   for (let chunk = await reader.read(); !chunk.done; chunk = await reader.read()) {
+    onData();
     const messages = (incomplete + chunk.value).split("\n\n");
     incomplete = messages.pop();
     for (const message of messages) {
       const match = /^event: (\w+)\ndata: (.*)$/s.exec(message); // Keep-alive comments do not match.
-      if (match) yield match.slice(1);
+      if (match) yield [match[1], JSON.parse(match[2])];
     }
   }
 }
 
-function update(type, text) {
+function update(type, data) {
   if (!frameRequest) receivedAt = performance.now();
-  const data = JSON.parse(text);
   if (type === "whole") for (const part of Object.keys(job)) { delete job[part]; changed.add(part); }
   merge(job, data);
   for (const part of Object.keys(data)) changed.add(part);
   scheduleRender();
 }
 
-/** Stream the named job, or the latest one if `name` is empty. `onConnection` receives "connected", "lost" or "unauthorized". */
+/** Replace everything that describes the present, because no updates arrive. The next snapshot restores it. */
+function markUnknown() {
+  const unknown = Object.keys(job.jobs ?? {}).map(name => [name, "unknown"]);
+  update("patch", { jobs: Object.fromEntries(unknown) });
+  if (!job.live) return;
+  update("patch", { state: "unknown", reason: "", services: null, runs: job.run ? { [job.run]: { outcome: "unknown" } } : {} });
+}
+
+/**
+ * Stream the named job, or the latest one if `name` is empty.
+ * `onConnection` receives "connected", "lost", "missing" or "unauthorized".
+ */
 export async function connect(name, onConnection) {
   clearTimeout(retryTimer);
   controller?.abort();
-  controller = new AbortController();
-  const { signal } = controller;
+  const own = controller = new AbortController();
+  if (name && name !== job.job) update("whole", { job: name, jobs: job.jobs ?? {} }); // The buttons must not act on the previous job.
+  // A frozen monitor or a broken tunnel does not close the connection.
+  let watchdog = 0, problem = "lost";
+  const restartWatchdog = () => { clearTimeout(watchdog); watchdog = setTimeout(() => own.abort(), MAX_SILENCE); };
   try {
-    const response = await fetchWithToken(`stream?${new URLSearchParams({ job: name })}`, { signal });
-    if (response.status === 401) return onConnection("unauthorized");
-    for await (const [type, text] of events(response)) {
-      if (signal.aborted) return;
-      update(type, text);
+    restartWatchdog();
+    const response = await fetchWithToken(`stream?${new URLSearchParams({ job: name })}`, { signal: own.signal });
+    if (response.status === 401) problem = "unauthorized";
+    if (response.status === 404) problem = "missing";
+    for await (const [type, data] of events(response, restartWatchdog)) {
+      if (own !== controller) return;
+      update(type, data);
       if (type === "whole") onConnection("connected");
     }
   } catch (error) {
-    if (!signal.aborted) console.warn("The stream of updates failed:", error);
+    if (own === controller) console.warn("The stream of updates failed:", error);
+  } finally {
+    clearTimeout(watchdog);
   }
-  if (signal.aborted) return;
-  onConnection("lost");
-  retryTimer = setTimeout(() => connect(name, onConnection), RETRY_DELAY);
+  if (own !== controller) return;
+  markUnknown();
+  onConnection(problem);
+  if (problem !== "unauthorized") retryTimer = setTimeout(() => connect(name, onConnection), RETRY_DELAY);
 }
 
 /** Fetch JSON data about the current job from the monitor. */

@@ -8,12 +8,13 @@ import "./timeline.js";
 import "./workers.js";
 import { fetchOrPrompt } from "./actions.js";
 import { $, bytes, syncChildren, make, number, setText, seconds, short } from "./elements.js";
-import { job, connect, on } from "./job_state.js";
+import { job, connect, isCurrent, on } from "./job_state.js";
 
 function header() {
   const { state, reason } = job;
   $("state").dataset.state = state ?? "";
-  setText($("state"), state ? state + (reason ? `: ${reason}` : "") : "no job yet");
+  setText($("state"), state ? state + (reason ? `: ${reason}` : "") : job.job ? "unknown" : "no job yet");
+  $("copy").hidden = !job.is_copy;
   document.title = state ? `${job.job}: ${state} · reknit` : "reknit";
 }
 
@@ -25,7 +26,7 @@ function services() {
 }
 
 function jobs() {
-  const names = Object.entries(job.jobs ?? {});
+  const names = Object.entries({ ...(job.job && { [job.job]: "unknown" }), ...job.jobs });
   syncChildren($("jobs"), names, ([name]) => name, ([name, state]) => state, ([name, state]) =>
     make("option", { value: name, label: names.length > 1 ? `${name} (${state})` : name }, name));
   $("jobs").value = job.job ?? "";
@@ -36,12 +37,12 @@ function stats() {
   const leases = Object.values(job.leases ?? {}), sum = part => leases.reduce((all, lease) => all + lease[part], 0);
   const of = (value, total) => [value, total ? `of ${total}` : ""];
   const loss = ["loss", progress.loss_finite === false ? "not finite" : short(progress.loss)];
-  const stepTime = ["step time", live ? seconds(progress.step_seconds) : ""];
+  const stepTime = ["step time", isCurrent() ? seconds(progress.step_seconds) : ""];
   const shown = mode !== "ring" ? [
     ["step", number(progress.committed) || "unknown"],
     loss,
     stepTime,
-    ["collectives/s", progress.committed === undefined ? short(progress.collective_rate, 3) : ""],
+    ["collectives/s", isCurrent() && progress.committed === undefined ? short(progress.collective_rate, 3) : ""],
     ["snapshot", progress.snapshot_step === undefined ? "" : `step ${number(progress.snapshot_step)}`],
     ["restarts", number(world.restarts)],
     ["rollbacks", job.rollbacks ? number(job.rollbacks) : ""],
@@ -52,10 +53,10 @@ function stats() {
     ["step", ...(leases.length && !steps ? [""] : of(number(committed), number(steps || undefined)))],
     ["epoch", ...(epochs ? of(number(Math.min((progress.epoch ?? 0) + 1, epochs)), number(epochs)) : [""])],
     loss,
-    ["samples/s", live ? number(progress.rate, progress.rate < 10 ? 1 : 0) : ""],
+    ["samples/s", isCurrent() ? number(progress.rate, progress.rate < 10 ? 1 : 0) : ""],
     stepTime,
-    ["time left", live ? seconds(progress.seconds_left) : ""],
-    ["duration", live ? "" : seconds(job.latest - job.started)],
+    ["time left", isCurrent() ? seconds(progress.seconds_left) : ""],
+    ["duration", live ? "" : seconds(job.runs?.[job.run]?.ended - job.started)],
     ["restarts", world.restarts ? number(world.restarts) : ""],
   ];
   syncChildren($("stats"), shown.filter(([, value]) => value !== "" && value !== undefined), ([name]) => name, row => row.join(), ([name, value, more]) =>
@@ -65,13 +66,10 @@ function stats() {
 }
 
 async function connection(state) {
-  if (state === "lost" && job.live) {
-    job.services = { monitor: false }; // The health of the other services is unknown now.
-    services();
-  }
   setText($("connection"), {
     connected: "",
     lost: "The monitor is not responding. Reconnecting; the data shown may be outdated.",
+    missing: `The monitor knows no job named "${job.job}". Check the address, or remove its ?job= to see the latest job.`,
     unauthorized: "The access token is required. Reload the page to enter it.",
   }[state]);
   if (state !== "unauthorized") return;
@@ -83,9 +81,9 @@ $("jobs").addEventListener("change", event => {
   history.replaceState(null, "", `?${new URLSearchParams({ job: event.target.value })}`);
   connect(event.target.value, connection);
 });
-on(["state", "reason", "job"], header);
+on(["state", "reason", "job", "is_copy"], header);
 on(["mode"], () => { document.body.dataset.mode = job.mode ?? ""; }); // style.css hides the panels of the other mode.
 on(["services"], services);
 on(["jobs", "job"], jobs);
-on(["progress", "world", "live", "latest", "leases", "resume", "rollbacks"], stats);
+on(["progress", "world", "live", "state", "runs", "leases", "resume", "rollbacks"], stats);
 connect(new URLSearchParams(location.search).get("job") ?? "", connection);

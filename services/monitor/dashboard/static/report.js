@@ -1,6 +1,6 @@
 // The job's report: its goodput, its time by phase, its incidents, the nodes that caused failures, and advice.
 
-import { $, clock, count, make, number, seconds, setText, syncChildren, table } from "./elements.js";
+import { $, clock, count, make, number, seconds, setText, syncChildren, table, withCode } from "./elements.js";
 import { fetchJson, job, on } from "./job_state.js";
 
 const POLL_INTERVAL = 2000; // Minimum milliseconds between two requests.
@@ -49,8 +49,7 @@ function render() {
   incidents();
   failingNodes();
   $("advice-part").hidden = !report.advice.length;
-  syncChildren($("advice"), report.advice, text => text, () => "", text =>
-    make("li", {}, ...text.split("`").map((part, i) => i % 2 ? make("code", {}, part) : part)));
+  syncChildren($("advice"), report.advice, text => text, () => "", text => make("li", {}, ...withCode(text)));
 }
 
 function goodput() {

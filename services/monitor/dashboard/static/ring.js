@@ -10,15 +10,18 @@ let drawn = "", warned = new Set();
 
 export const isUnhealthy = worker => Boolean(worker.stuck || worker.silent || ["dead", "lost", "refused", "unresponsive"].includes(worker.state));
 
+/** Return a worker's state. Only a final state remains valid while the job's state is unknown. */
+export const stateOf = worker => job.state === "unknown" && !["finished", "dead", "lost", "refused"].includes(worker.state) ? "unknown" : worker.state;
+
 export function statusOf(worker, name) {
   if (isUnhealthy(worker)) return "unhealthy";
   if (warned.has(name)) return "warned";
-  return ["syncing", "leaving", "spare"].includes(worker.state) ? worker.state : "active";
+  return ["syncing", "leaving", "spare", "unknown"].includes(stateOf(worker)) ? stateOf(worker) : "active";
 }
 
 function describe(name, worker) {
   const slots = worker.slots ? `, ${count(worker.slots, "slot")} at ${seconds(worker.slot_seconds)} each` : "";
-  return `${name}: ${worker.stuck || worker.state}${slots}${worker.note ? `, ${worker.note}` : ""}`;
+  return `${name}: ${worker.stuck || stateOf(worker)}${slots}${worker.note ? `, ${worker.note}` : ""}`;
 }
 
 const position = (i, n, radius) => {
@@ -30,7 +33,7 @@ function ring() {
   const names = job.ring ?? [], workers = names.map(name => job.workers?.[name] ?? { state: "starting" });
   const { world = {}, live } = job, spares = world.spares ?? 0;
   const headcount = names.length ? count(names.length - spares, "worker") + (spares ? ` and ${count(spares, "spare")}` : "") : "";
-  const caption = !live ? "not running" : world.awaiting ? `waiting for ${world.awaiting}` : names.length ? `generation ${world.generation}` : "waiting for workers";
+  const caption = job.state === "unknown" ? "state unknown" : !live ? "not running" : world.awaiting ? `waiting for ${world.awaiting}` : names.length ? `generation ${world.generation}` : "waiting for workers";
   const signature = JSON.stringify([names, workers.map((w, i) => [statusOf(w, names[i]), w.phase, w.slots, w.slot_seconds, w.note]), caption, headcount]);
   if (signature === drawn) return;
   drawn = signature;
@@ -86,4 +89,4 @@ function largeRing(names, workers) {
 on(["alerts"], () => {
   warned = new Set(Object.values(job.alerts ?? {}).filter(alert => alert.severity !== "info").map(alert => alert.subject));
 });
-on(["ring", "workers", "alerts", "world", "live"], ring);
+on(["ring", "workers", "alerts", "world", "live", "state"], ring);

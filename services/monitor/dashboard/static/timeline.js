@@ -39,8 +39,11 @@ function ranges() {
   const duration = (job.latest ?? 0) - (job.training_started || job.started || 0);
   const fit = RANGES.filter(([, length]) => !length || length < duration);
   const choice = chosen === null ? [...fit, ["reset zoom", 0]] : fit;
-  $("range").replaceChildren(...(choice.length < 2 ? [] : choice.filter(([name]) => chosen !== null || name !== "all")).map(([name, length]) =>
-    make("button", { type: "button", "aria-pressed": chosen === length, click: () => { chosen = length; show(length); ranges(); } }, name)));
+  const shown = choice.length < 2 ? [] : choice.filter(([name]) => chosen !== null || name !== "all");
+  const hadFocus = $("range").contains(document.activeElement);
+  syncChildren($("range"), shown, ([, length]) => length, ([name, length]) => `${name} ${chosen === length}`, ([name, length]) =>
+    make("button", { type: "button", "data-act": "range", "aria-pressed": chosen === length, click: () => { chosen = length; show(length); ranges(); } }, name));
+  if (hadFocus && !shown.length) $("timeline").focus({ preventScroll: true });
 }
 
 const columns = curve => [curve.time, curve.mean, ...(curve.low ? [curve.low, curve.high] : [])];

@@ -2,9 +2,9 @@
 
 import { drain } from "./actions.js";
 import { $, bytes, make, number, setText, seconds, short, table } from "./elements.js";
-import { job, on } from "./job_state.js";
+import { isCurrent, job, on } from "./job_state.js";
 import { output } from "./output.js";
-import { isUnhealthy, statusOf } from "./ring.js";
+import { isUnhealthy, stateOf, statusOf } from "./ring.js";
 
 const MAX_ROWS = 30;
 const inOrder = new Intl.Collator("en", { numeric: true }).compare; // Sorts node2 before node10.
@@ -31,7 +31,7 @@ function workers() {
   table($("workers"), [
     ["worker", ([name]) => name],
     ["node", ([, w]) => w.node],
-    ["state", ([, w]) => [w.stuck || w.state + (w.phase && job.mode === "ring" ? `, ${w.phase} for ${seconds(w.in_phase)}` : ""), isUnhealthy(w) ? "lost" : null]],
+    ["state", ([, w]) => [w.stuck || stateOf(w) + (w.phase && isCurrent() && job.mode === "ring" ? `, ${w.phase} for ${seconds(w.in_phase)}` : ""), isUnhealthy(w) ? "lost" : null]],
     ["slots", ([, w]) => number(w.slots), "number ring-only"],
     ["time per slot", ([, w]) => seconds(w.slot_seconds), "number ring-only"],
     ["memory", ([, w]) => bytes(w.memory), "number"],
@@ -55,7 +55,7 @@ function nodes() {
   table($("nodes"), [
     ["node", ([name]) => name],
     ["host", ([, n]) => n.host],
-    ["state", ([, n]) => n.silent ? [`no heartbeat for ${seconds(n.silent)}`, "lost"] : n.up ? "up" : [`left${n.left ? `: ${n.left}` : ""}`, "soft"]],
+    ["state", ([, n]) => n.silent ? [`no heartbeat for ${seconds(n.silent)}`, "lost"] : n.up ? (job.state === "unknown" ? "unknown" : "up") : [`left${n.left ? `: ${n.left}` : ""}`, "soft"]],
     ["workers", ([, n]) => number(n.workers), "number"],
     ["load", ([, n]) => short(n.load, 2), "number"],
     ["free memory", ([, n]) => bytes(n.memory_free), "number"],
@@ -72,7 +72,7 @@ function servers() {
   table($("servers"), [
     ["server", ([name]) => name],
     ["address", ([, s]) => s.address],
-    ["state", ([, s]) => s.state === "silent" ? ["not responding", "lost"] : s.state],
+    ["state", ([, s]) => s.state === "silent" ? ["not responding", "lost"] : stateOf(s)],
     ["share", ([, s]) => `${number(100 * s.share)}%`, "number"],
     ["chunks", ([, s]) => s.state === "silent" ? "" : number(s.chunks), "number"],
   ], rows, ([name]) => name);
@@ -80,6 +80,6 @@ function servers() {
 }
 
 $("find").addEventListener("input", () => { workers(); nodes(); });
-on(["workers", "ring", "alerts", "live"], workers);
-on(["nodes", "live"], nodes);
-on(["servers", "reduction"], servers);
+on(["workers", "ring", "alerts", "live", "state"], workers);
+on(["nodes", "live", "state"], nodes);
+on(["servers", "reduction", "state"], servers);

@@ -72,6 +72,11 @@ def drain(
     return DrainRequested(target=target, reason=reason, replace=replace, is_manual=True)
 
 
+def is_last_node(status: Status, target: str) -> bool:
+    """Return whether draining `target` would leave the job without nodes, and so end it."""
+    return [node.node for node in status.nodes.values() if node.up] == [target]
+
+
 def _check_worker_can_leave(status: Status, target: str) -> None:
     job = status.job
     has_peers = any(

@@ -158,7 +158,7 @@ async def test_only_static_files_are_served_without_a_token(http: httpx.AsyncCli
 async def test_actions_require_token_and_same_origin(
     http: httpx.AsyncClient, published: list[Event]
 ) -> None:
-    drain = {"job": "j", "action": "drain", "target": "n-1"}
+    drain = {"job": "j", "run": "r1", "action": "drain", "target": "n-1"}
     assert (await http.post("/ask", json=drain)).status_code == 401
     assert (
         await http.post("/ask", json=drain, headers={"Authorization": "Bearer other"})
@@ -172,8 +172,10 @@ async def test_actions_require_token_and_same_origin(
     assert (await http.post("/ask", json=drain, headers=TOKEN)).json() == {
         "message": "Draining n-1."
     }
-    await http.post("/ask", json={"job": "j", "action": "scale", "workers": 3}, headers=TOKEN)
-    await http.post("/ask", json={"job": "j", "action": "stop"}, headers=TOKEN)
+    await http.post(
+        "/ask", json={"job": "j", "run": "r1", "action": "scale", "workers": 3}, headers=TOKEN
+    )
+    await http.post("/ask", json={"job": "j", "run": "r1", "action": "stop"}, headers=TOKEN)
     assert [type(event) for event in published] == [
         DrainRequested,
         JobScaled,
@@ -187,15 +189,15 @@ async def test_invalid_action_returns_error_with_hint(
     http: httpx.AsyncClient, published: list[Event]
 ) -> None:
     response = await http.post(
-        "/ask", json={"job": "j", "action": "scale", "workers": 99}, headers=TOKEN
+        "/ask", json={"job": "j", "run": "r1", "action": "scale", "workers": 99}, headers=TOKEN
     )
     assert response.status_code == 409
     assert "cannot scale job 'j' to 99 workers" in response.json()["error"]
     assert response.json()["hint"]
-    for body in ({"job": "j", "action": "dance"}, {"action": 5}):
+    for body in ({"job": "j", "run": "r1", "action": "dance"}, {"action": 5}):
         assert (await http.post("/ask", json=body, headers=TOKEN)).status_code == 409
     assert (
-        await http.post("/ask", json={"job": "k", "action": "stop"}, headers=TOKEN)
+        await http.post("/ask", json={"job": "k", "run": "r1", "action": "stop"}, headers=TOKEN)
     ).status_code == 404
     assert published == []
 

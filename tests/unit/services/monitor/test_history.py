@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit.bus.reducer_types import ReducerInput
 from reknit.events import (
+    AgentJoined,
     CheckpointRestored,
     Event,
     Evidence,
@@ -141,6 +143,25 @@ def test_history_tracks_metrics_rollbacks_and_earlier_runs() -> None:
     )
     assert [p.step for p in run.loss] == [10, 15]
     assert history.curves["loss"].points() == []
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_duration_of_a_run_excludes_the_time_until_the_next_run(is_killed: bool) -> None:
+    job = Job().start().receive(committed(0, 9))
+    end = JobFinished(run="r1", outcome="stopped", step=10)
+    if not is_killed:
+        job.receive(end)
+    job.time += 85.0
+    job.receive(end, AgentJoined(node="n", run="r1", host="h", pid=1, nproc=2)).start("r2")
+    row = snapshot(job.view, job.time)["runs"]["r1"]
+    assert row["ended"] - row["started"] == 4.0
+
+
+def test_curves_omit_a_second_loss_and_uncounted_tokens() -> None:
+    job = Job().start().receive(committed(0, 0, metrics={"loss": 1.0, "tokens": 0.0, "skips": 0.0}))
+    assert list(job.history.logged) == ["skips"]
+    job.receive(committed(1, 1, metrics={"tokens": 8.0}))
+    assert list(job.history.logged) == ["skips", "tokens"]
 
 
 def test_worker_series_keeps_both_of_two_rapid_membership_changes() -> None:
