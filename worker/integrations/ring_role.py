@@ -202,8 +202,15 @@ def set_main_process(trainer: Any, *, is_main: bool) -> None:
     output_dir.mkdir(parents=True, exist_ok=True)
     if _setup().is_main:
         kept_checkpoints.restore(output_dir)
-    elif trainer.args.push_to_hub:
+    if trainer.args.push_to_hub and (not _setup().is_main or _has_other_repository(trainer)):
         trainer.init_hf_repo()
+
+
+def _has_other_repository(trainer: Any) -> bool:
+    """Return whether the repository is named after an ``output_dir`` that the run has replaced."""
+    if trainer.args.hub_model_id is not None or trainer.hub_model_id is None:
+        return False
+    return Path(trainer.hub_model_id).name != Path(trainer.args.output_dir).absolute().name
 
 
 def require_main_setup(trainer: Any) -> None:

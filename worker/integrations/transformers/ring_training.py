@@ -22,10 +22,11 @@ import torch.distributed as dist
 from transformers import EarlyStoppingCallback
 
 from reknit._utils.errors import StateError, UsageError
+from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.integrations import ring_role
 from reknit.worker.integrations.ring_driver import Decisions, trainer_session, unsupported
 from reknit.worker.integrations.trainers import wrap, wrapped
-from reknit.worker.process import current_session
+from reknit.worker.process import current_session, devices
 from reknit.worker.process.failure import Left
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring.attributes.effects import BUFFERS
@@ -393,12 +394,16 @@ class _RingTraining:
 def _reject_unsupported(trainer: Any) -> None:
     """Raise ``UsageError`` for a Trainer whose step is not a sum of independent gradients."""
     optimizer = str(getattr(trainer.args.optim, "value", trainer.args.optim))
+    workers = from_env(WORKER, WorkerContext).local_workers
     features = {
         "a second training in one script": current_session.history.has_trained,
         "a hyperparameter search": trainer.hp_search_backend is not None,
         "FSDP": trainer.is_fsdp_enabled,
         "DeepSpeed": trainer.is_deepspeed_enabled,
         "tensor parallelism": trainer.get_tp_size() > 1,
+        "a Trainer that sees several devices, instead of one for each worker": (
+            trainer.args.n_gpu > 1 or devices.is_ambiguous(trainer.args.device, workers)
+        ),
         "a script that initializes a process group": dist.is_available() and dist.is_initialized(),
         f"{optimizer}, which steps in the backward pass": optimizer.endswith(("lomo", "layerwise")),
         f"the {type(trainer).__name__}, which generates its samples": _compat.is_online(trainer),

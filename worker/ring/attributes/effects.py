@@ -14,6 +14,7 @@ from reknit.worker.state.attributes.descriptions import (
     Description,
     TooLarge,
     is_generator,
+    pack,
     put,
 )
 from reknit.worker.state.attributes.item import ChangedAttributes
@@ -133,6 +134,24 @@ class Effects:
     def _put(self, address: Address, value: Any) -> None:
         *parent, key = self._describer.restore_address(address)
         put(self._attributes.value(tuple(parent)), key, value)
+
+
+def check_dynamic_rope(effects: Sequence[Effect]) -> None:
+    """Refuse slots that have rescaled a rotary embedding differently, given the effects of all.
+
+    Dynamic RoPE keeps the frequencies of the longest sequence so far. An examination can miss that
+    dependence, because it is small and affects only the steps that set a new record.
+    """
+    changed = {address for effect in effects for address in effect}
+    if not any(str(address[-1]).endswith("max_seq_len_cached") for address in changed):
+        return
+    for address in sorted(changed, key=str):
+        is_frequency = address[0] == BUFFERS and str(address[-1]).endswith("inv_freq")
+        if is_frequency and len({pack(effect.get(address)) for effect in effects}) > 1:
+            raise refusal(
+                f"dynamic RoPE rescales {name_places([address])} for the longest sequence so far, "
+                "so a micro-batch depends on the lengths of the previous ones"
+            )
 
 
 def name_places(addresses: Iterable[Address]) -> str:

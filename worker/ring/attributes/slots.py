@@ -18,7 +18,7 @@ from reknit.worker.state.attributes.descriptions import Address, pack, unpack
 from reknit.worker.state.attributes.item import ChangedAttributes
 
 from .combination import Update
-from .effects import BUFFERS, Effects, refusal
+from .effects import BUFFERS, Effects, check_dynamic_rope, refusal
 from .examination import Examination, Repeat
 from .rules import Rules
 
@@ -115,6 +115,7 @@ class SlotEffects:
             return True
 
         recorded = {slot: unpack(data) for slot, data in packed.items()}
+        check_dynamic_rope([dict(recorded[slot][1]) if slot in recorded else {} for slot in slots])
         # A replayed update may occur only on the main process, which has no slot in a short step.
         if self.rules.has_replays and not any(is_main for is_main, _ in recorded.values()):
             return replay()

@@ -186,13 +186,7 @@ class ModuleBuffer:
             return 0
         if self._rule == "constant":
             if _changed_elements(before, after).any():
-                raise UndeclaredBufferError(
-                    f"the buffer {self.name} changes in the forward pass, and the script has not "
-                    "declared how to combine the values of a step's micro-batches",
-                    hint=f'call ring.merge("{self.name}", "mean") for a running statistic or a '
-                    'memory bank, or pass "sum" for a counter or a function for a queue (see '
-                    "docs/how-to/ring-recipes.md)",
-                )
+                raise self._undeclared_error()
             return 0
 
         is_mean = self._rule in ("mean", "mean_of_all")
@@ -213,6 +207,21 @@ class ModuleBuffer:
         if is_mean and weight != 1:
             rows.mul_(weight)
         return is_changed
+
+    def _undeclared_error(self) -> UndeclaredBufferError:
+        if self._attribute.endswith("inv_freq"):  # A mean of frequencies would change the model.
+            return UndeclaredBufferError(
+                f"the forward pass rescales {self.name} for the length of the sequence, as dynamic "
+                "RoPE does",
+                hint="use a fixed RoPE scaling, such as linear or yarn, or use restart mode",
+            )
+        return UndeclaredBufferError(
+            f"the buffer {self.name} changes in the forward pass, and the script has not declared "
+            "how to combine the values of a step's micro-batches",
+            hint=f'call ring.merge("{self.name}", "mean") for a running statistic or a memory '
+            'bank, or pass "sum" for a counter or a function for a queue (see '
+            "docs/how-to/ring-recipes.md)",
+        )
 
     def merge(self, rows: torch.Tensor, used_slots: int, weight: float) -> torch.Tensor:
         """Return the new value in new host memory, given the sum of the rows of all slots."""

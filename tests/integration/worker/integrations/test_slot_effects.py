@@ -172,3 +172,68 @@ def test_each_slot_draws_other_numbers_from_the_trainers_generator(train: Any) -
     found, _ = train(draw, in_ring=True)
     weights = [value for value in max(found[:-1], key=len) if type(value) is float and value]
     assert len(set(weights)) == len(weights) > 40
+
+
+class DynamicRope(torch.nn.Module):
+    """Scales its input with the frequencies for a sequence whose length depends on that input."""
+
+    def __init__(self, length_of):
+        from transformers import LlamaConfig
+        from transformers.models.llama.modeling_llama import LlamaRotaryEmbedding
+
+        super().__init__()
+        config = LlamaConfig(hidden_size=8, num_attention_heads=1, max_position_embeddings=8)
+        config.rope_parameters = {"rope_type": "dynamic", "factor": 4.0, "rope_theta": 10000.0}
+        self.rotary = LlamaRotaryEmbedding(config)
+        self.length_of = length_of
+
+    def forward(self, x):
+        cos, _ = self.rotary(x, torch.arange(self.length_of(x))[None])
+        return x * cos[0, 1]
+
+
+def variation(x):
+    return int(x.detach().abs().sum() * 1000) % 4
+
+
+def test_dynamic_rope_is_refused_if_slots_rescale_it_differently(train):
+    with pytest.raises(UsageError, match="dynamic RoPE"):
+        train("nothing", in_ring=True, norm=lambda: DynamicRope(lambda x: 9 + variation(x)))
+
+
+@pytest.mark.parametrize("length_of", [lambda _: 12, lambda x: 4 + variation(x)])
+def test_dynamic_rope_works_with_equal_or_short_sequences(train, length_of):
+    found, expected = (
+        train("nothing", in_ring=in_ring, norm=lambda: DynamicRope(length_of))[0][-1]
+        for in_ring in (True, False)
+    )
+    assert found == expected
+
+
+def test_trainer_that_would_use_data_parallel_is_refused(train, monkeypatch):
+    monkeypatch.setattr("transformers.TrainingArguments.n_gpu", 2)
+    with pytest.raises(UsageError, match="sees several devices"):
+        train("nothing", in_ring=True)
+
+
+@pytest.mark.parametrize(("given", "repository"), [(None, "me/first"), ("fixed", "me/fixed")])
+def test_restarted_main_process_pushes_to_the_runs_first_repository(
+    tmp_path, monkeypatch, given, repository
+):
+    from transformers import Trainer, TrainingArguments
+
+    from reknit.worker.integrations import ring_role
+
+    hub = SimpleNamespace(create_repo=lambda name, **_: SimpleNamespace(repo_id=f"me/{name}"))
+    monkeypatch.setattr("transformers.trainer.hf_api", lambda: hub)
+    monkeypatch.setenv(WORKER, to_env(CONTEXT))
+    monkeypatch.setattr(current_session, "history", type(current_session.history)())
+    monkeypatch.setattr(ring_role, "_setup", lambda: ONLY_WORKER)
+    monkeypatch.setattr(ring_role, "_output_dirs", [])
+    arguments = TrainingArguments(
+        os.fspath(tmp_path / "second"), push_to_hub=True, hub_model_id=given, use_cpu=True
+    )
+    trainer = Trainer(torch.nn.Linear(1, 1), arguments)
+    arguments.output_dir = os.fspath(tmp_path / "first")  # As the run's state does.
+    ring_role.set_main_process(trainer, is_main=True)
+    assert trainer.hub_model_id == repository

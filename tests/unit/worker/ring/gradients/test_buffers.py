@@ -85,6 +85,14 @@ def test_undeclared_buffer_on_a_layer_of_torch_is_rejected(
         compute(gradients_of(model, 2), [0], lambda _: model.queue.fill_(1))
 
 
+def test_error_for_dynamic_rope_does_not_suggest_merging():
+    model = nn.Linear(1, 1)
+    model.register_buffer("inv_freq", torch.ones(2), persistent=False)
+    with pytest.raises(UndeclaredBufferError, match="dynamic RoPE") as raised:
+        compute(gradients_of(model, 2), [0], lambda _: model.inv_freq.mul_(0.5))
+    assert "merge" not in raised.value.hint
+
+
 def test_constant_buffer_needs_no_declaration_and_is_not_sent() -> None:
     mask = [3.0, math.nan]
     assert merged(None, mask, mask, mask) == pytest.approx(mask, nan_ok=True)
