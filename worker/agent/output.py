@@ -24,18 +24,20 @@ from reknit._utils import state_files
 from reknit._utils.background_writer import BackgroundWriter
 from reknit._utils.non_utf8_text import BYTES
 from reknit._utils.state_files import LogFile, read_tail
+from reknit.config.child_process_env import REDRAWN
 from reknit.events.subjects import valid_name
 
 from .decision import outages
 from .decision.outages import Fault
+from .lines import LineSplitter
 
 _MAX_TRACEBACKS = 1000  # The number that the console remembers.
 _MAX_TRACEBACK_LINES = 2000  # A longer traceback is printed even if it is a repetition.
 _TAIL_LINES = 40
 _MAX_TAIL_LINE_BYTES = 500
-_MAX_LINE_BYTES = 64 << 10
 _MAX_PIPE_BYTES = 1 << 20  # One read of this size empties any pipe.
 _CONGESTION_PAUSE = 0.05
+_HOLD_SECONDS = 0.1  # The time that a script has to move its cursor back up.
 _MAX_BLOCKED_SECONDS = 5.0  # No log is read if the file system has hung for longer.
 
 
@@ -57,8 +59,14 @@ class Console:
 
     def line(self, source: str, text: bytes, *, error: bool) -> None:
         """Print a line after the name of the worker or node that has produced it."""
-        data = b"[%s] %s\n" % (source.encode(), text)
-        write = partial(self._write, self._stderr if error else self._stdout, data)
+        self._offer(self._stderr if error else self._stdout, b"[%s] %s\n" % (source.encode(), text))
+
+    def bar(self, source: str, text: bytes) -> None:
+        """Pass the current text of a worker's progress bar to the launcher."""
+        self._offer(self._stderr, b"%s[%s] %s\n" % (REDRAWN.encode(), source.encode(), text))
+
+    def _offer(self, file: BinaryIO, data: bytes) -> None:
+        write = partial(self._write, file, data)
         if not self.writer.offer(write, len(data)):
             self._dropped += 1
 
@@ -180,8 +188,9 @@ class OutputPipe:
         self._copy = partial(logs.write, worker)
         self._show = partial(console.line, worker, error=error)
         self._console = console
-        self._partial_line = b""
-        self._is_after_carriage_return = False
+        self._show_bar = partial(console.bar, worker)
+        self._splitter = LineSplitter()
+        self._release_timer: asyncio.TimerHandle | None = None
         self._traceback: list[bytes] = []  # The lines of an incomplete traceback.
         self._tail: deque[bytes] = deque(maxlen=_TAIL_LINES)
         self._loop = asyncio.get_running_loop()
@@ -216,32 +225,38 @@ class OutputPipe:
         if self.forward:
             self.forward(data)
 
-        if self._is_after_carriage_return:
-            data = data.removeprefix(b"\n")
-        self._is_after_carriage_return = data.endswith(b"\r")
-        # Unless \r breaks lines, a progress bar does not appear before it has finished.
-        data = data.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
-        *lines, self._partial_line = (self._partial_line + data).split(b"\n")
+        lines, bar = self._splitter.feed(data)
         for line in lines:
             self._on_line(line)
-        if len(self._partial_line) > _MAX_LINE_BYTES:
-            self._end_line()
+        if bar is not None and not self.forward:
+            self._show_bar(bar)
+        if not self._splitter.is_holding:
+            self._cancel_release()
+        elif not self._release_timer:
+            self._release_timer = self._loop.call_later(_HOLD_SECONDS, self._release)
         return True
+
+    def _release(self) -> None:
+        self._cancel_release()
+        for line in self._splitter.release():
+            self._on_line(line)
+
+    def _cancel_release(self) -> None:
+        if self._release_timer:
+            self._release_timer.cancel()
+            self._release_timer = None
 
     def finish(self) -> None:
         """Leave the event loop, and process the rest, including a line without a newline."""
         self._timer.cancel()
         self._loop.remove_reader(self._fd)
         self.read()
-        self._end_line()
+        self._cancel_release()
+        for line in self._splitter.finish():
+            self._on_line(line)
         self._show_traceback()
         if self.forward:
             self.forward(b"")
-
-    def _end_line(self) -> None:
-        if self._partial_line:
-            self._on_line(self._partial_line)
-            self._partial_line = b""
 
     def _on_line(self, line: bytes) -> None:
         self._tail.append(line[:_MAX_TAIL_LINE_BYTES])

@@ -29,6 +29,9 @@ REDUCTION_SERVER = "REKNIT_SERVER"
 BROKER_HOST = "REKNIT_BROKER_HOST"
 PREVIOUS_BROKER_HOST = "REKNIT_PREVIOUS_BROKER_HOST"
 
+# An agent's line that starts with this is the current text of a worker's progress bar.
+REDRAWN = "\r"
+
 # The value of `Endpoint.role` that selects the role of the credentials file.
 ROLE_OF_KEY = ""
 

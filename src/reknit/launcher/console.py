@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import time
 
 from reknit._utils import printed_tracebacks
 from reknit._utils.formatting import format_count
 from reknit._utils.output import Screen
 from reknit.checkpoint.manifest import run_of
+from reknit.config.child_process_env import REDRAWN
 from reknit.deploy.control_plane import ControlPlane
 from reknit.events import (
     Alert,
@@ -47,6 +49,7 @@ _DASHBOARD_CHECK_INTERVAL = 5.0
 _MAX_METRICS_IN_LINE = 4
 _BAR_INCREMENT = 10  # Large increments keep the bar still when the numbers change in width.
 _MAX_BAR_WIDTH = 30
+_ESCAPE_SEQUENCE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
 # Another message, a traceback or the summary has the same information as these alerts.
 _REDUNDANT_ALERTS = {
     "job-failed",
@@ -74,6 +77,8 @@ class Console(Screen):
         self._awaited = self._dashboard = ""
         self._awaited_at = self._next_dashboard_check = 0.0
         self._progress: object = None
+        self._worker_bar = ""  # The progress bar that a script has drawn last.
+        self._next_worker_bar_at = time.monotonic() + _LOG_INTERVAL
         self._next_progress_at = time.monotonic() + _STARTUP_NOTICE_DELAY
 
     def notify(self, text: str, /, *, warning: bool = False) -> None:
@@ -88,7 +93,18 @@ class Console(Screen):
         """Print the agent's lines above the progress bar."""
         write = self.err if is_stderr else self.out
         for line in lines:
-            write(line)
+            if line.startswith(REDRAWN):
+                self._on_worker_bar(_ESCAPE_SEQUENCE.sub("", line.removeprefix(REDRAWN)).rstrip())
+            else:
+                self._worker_bar = ""  # This line may be the bar's final state.
+                write(line)
+
+    def _on_worker_bar(self, line: str) -> None:
+        _worker, _, text = line.partition(" ")
+        self._worker_bar = line if text else ""
+        if text and not self.live and (now := time.monotonic()) >= self._next_worker_bar_at:
+            self._next_worker_bar_at = now + _LOG_INTERVAL
+            self.err(line)
 
     # --- Events ---
 
@@ -268,14 +284,14 @@ class Console(Screen):
             if message.text != self._dashboard:
                 self._dashboard = message.text
                 self.notify(message.text, warning=not message.is_available)
-        bar = ""
+        bar = self._worker_bar if status.mode == "ring" else ""
         # In restart mode, the ranks own the terminal, and may draw bars or run a debugger.
         if status.mode == "ring" and not status.finished:
             started = self._has_trained or is_in_progress(status)
-            if self.live:
-                bar = progress_bar(status, self.width, started=started, unicode=self.unicode)
-            else:
+            if not self.live:
                 self._log_ring_progress(status, now, started=started)
+            elif started or status.ringless or not bar:  # The setup may show a download instead.
+                bar = progress_bar(status, self.width, started=started, unicode=self.unicode)
         self.status(bar)
 
     def _log_ring_progress(self, status: Status, now: float, *, started: bool) -> None:

@@ -15,7 +15,10 @@ from harness.waiting import TIMEOUT
 
 ERASE_LINE = "\r\x1b[2K"
 RING_SCRIPT = """
-import sys, time, torch, reknit
+import sys, time, torch, reknit, tqdm
+for _ in tqdm.trange(20, desc="download", ascii=True):
+    time.sleep(0.05)
+bar = tqdm.tqdm(desc="own bar", total=40, mininterval=0, leave=False)
 torch.manual_seed(0)
 model = torch.nn.Linear(2, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
@@ -29,7 +32,9 @@ with reknit.join(state) as ring:
         time.sleep(0.05)
         if ring.is_main_process:
             stream = sys.stderr if number % 2 else sys.stdout
-            print(f"script line {number}", file=stream, flush=True)
+            bar.write(f"script line {number}", file=stream)
+            bar.update()
+bar.close()
 """
 
 
@@ -69,6 +74,9 @@ def test_script_output_scrolls_above_one_progress_bar(sandbox: Sandbox) -> None:
     assert any(map(bar.fullmatch, erased)), written
     assert max(map(len, erased)) < 80
     assert not [line for line in visible if re.search("[█░]|samples/s", line)], written
+    assert any("download" in line for line in erased), written
+    assert sum("download" in line for line in visible) == 2, written
+    assert not [line for line in visible if re.search(r"own bar|^\[\S+\] *$", line)], written
     script_lines = [line.partition("script line ")[2] for line in visible if "script line" in line]
     assert sorted(map(int, script_lines)) == list(range(40)), written
 

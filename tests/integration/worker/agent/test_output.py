@@ -1,11 +1,13 @@
 """Tests for displaying and logging worker output and keeping its tail."""
 
+import asyncio
 import io
 import os
 import threading
 from pathlib import Path
 
 import pytest
+from tqdm import tqdm
 
 from reknit._utils import state_files
 from reknit.worker.agent.output import Console, OutputPipe, WorkerLogs
@@ -141,7 +143,9 @@ class Node:
         self.tail = pipe.tail
 
         assert (self.directory / "w.log").read_bytes().endswith(b"".join(chunks))
-        lines = self.err.getvalue()[start:].splitlines(keepends=True)
+        written = io.BytesIO(self.err.getvalue()[start:]).readlines()
+        self.bars = [line for line in written if line.startswith(b"\r")]
+        lines = [line for line in written if line not in self.bars]
         assert all(line.startswith(b"[w] ") for line in lines)
         return b"".join(line.removeprefix(b"[w] ") for line in lines)
 
@@ -149,8 +153,44 @@ class Node:
 async def test_output_is_split_into_lines(tmp_path: Path) -> None:
     node = Node(tmp_path)
     shown = node.show(b"one\r", b"\ntwo\r", b"\n", b"\nthr", b"ee\r\n10%\r20%\rend")
-    assert shown == b"one\ntwo\n\nthree\n10%\n20%\nend\n"
+    assert shown == b"one\ntwo\n\nthree\nend\n"
     assert node.tail == shown.decode().rstrip()
+
+
+class Writes(list):
+    """A file that keeps each write as a chunk."""
+
+    def write(self, text: str) -> None:
+        if text:
+            self.append(text.encode())
+
+
+@pytest.mark.parametrize("is_one_read", [False, True])
+async def test_nested_bars_leave_only_their_final_line(tmp_path: Path, is_one_read: bool) -> None:
+    writes = Writes()
+    options = {"file": writes, "mininterval": 0, "bar_format": "{desc} {n}/{total}"}
+    for step in tqdm(range(4), "train", **options):
+        for _ in tqdm(range(3), "eval", leave=False, **options):
+            pass
+        tqdm.write(f"loss {step}", file=writes)
+    node = Node(tmp_path)
+    shown = node.show(*([b"".join(writes)] if is_one_read else writes))
+    assert shown == b"loss 0\nloss 1\nloss 2\nloss 3\ntrain 4/4\n"
+    assert is_one_read or {b"\r[w] train 2/4\n", b"\r[w] eval 1/3\n"} <= set(node.bars)
+
+
+async def test_finished_bar_is_shown_without_further_output(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    reader, writer = os.pipe()
+    pipe = OutputPipe(reader, "w", WorkerLogs(tmp_path), node.console, error=True)
+    os.write(writer, b"\r50%\r100%\n")
+    async with asyncio.timeout(30):
+        while not pipe.tail:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    assert pipe.tail == "100%"
+    pipe.finish()
+    os.close(reader)
+    os.close(writer)
 
 
 async def test_endless_line_is_split_and_its_tail_is_truncated(tmp_path: Path) -> None:
