@@ -34,7 +34,7 @@ _Function = TypeVar("_Function", bound=Callable[..., Any])
 
 COMMAND_SECTIONS = {
     "Training": ("run", "stop", "restart", "scale", "drain", "checkpoints", "rm"),
-    "Monitoring": ("status", "report", "dashboard", "alerts", "events"),
+    "Monitoring": ("status", "logs", "report", "dashboard", "alerts", "events"),
     "Data": ("ledger", "shards"),
     "Cluster": ("up", "down", "secure", "service"),
     "Troubleshooting": ("doctor", "config", "debug"),

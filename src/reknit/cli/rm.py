@@ -61,8 +61,8 @@ _STATE_FILES = (
 
 @command()
 def rm(
-    name: Annotated[
-        str, Argument(metavar="JOB", help="Name of the job; see `reknit status --all`.")
+    names: Annotated[
+        list[str], Argument(metavar="JOB...", help="Names of the jobs; see `reknit status --all`.")
     ],
     *,
     checkpoint_dir: Annotated[
@@ -71,7 +71,7 @@ def rm(
     ] = None,
     yes: Annotated[bool, Option("--yes", "-y", help="Skip the confirmation prompt.")] = False,
 ) -> None:
-    """Delete a finished job's checkpoints and logs.
+    """Delete the checkpoints and logs of finished jobs.
 
     The command refuses a job that is running, has a pinned checkpoint, or has data in the format of
     a later release. It keeps files that you have stored next to the checkpoints, and does not
@@ -81,21 +81,35 @@ def rm(
     home = Home.at(settings.control.home)
     # A directory from the environment may have another user's job of the same name.
     given = [str(storage_path(settings.checkpoint.checkpoint_dir))] if checkpoint_dir else []
-    if any(children(storage_path(root) / valid_name(name, "job")) for root in given):
+    jobs = {name: _find_job(home, valid_name(name, "job"), given) for name in names}
+    for job, roots in jobs.values():  # A refusal must precede the first deletion.
+        _check_removable(job, roots)
+
+    sizes = []
+    for name, (job, roots) in jobs.items():
+        for root in roots:
+            if listed := list_checkpoints(root, name):
+                output.note(f"{format_count(len(listed), 'checkpoint')} in {root}/{name}")
+        output.note(f"logs and events in {job.path}")
+        sizes.append(f"job {name} (size on disk: {format_size(size_on_disk(job))})")
+    if not yes:
+        typer.confirm(f"Delete {', '.join(sizes)}?", abort=True, err=True)
+    for job, roots in jobs.values():
+        _delete_job(job, roots)
+
+
+def _find_job(home: Home, name: str, given: Sequence[str]) -> tuple[JobDirectory, list[str]]:
+    """Return the directory of a job that is not running, and its checkpoint directories."""
+    if any(children(storage_path(root) / name) for root in given):
         home.job(name).make()
-    job = local_job_directory(home, valid_name(name, "job"), strict=True)
-    roots = sorted({*given, job.checkpoint_dir(), str(job.checkpoints), str(job.records)})
+    job = local_job_directory(home, name, strict=True)
     if job.is_in_use:
         raise _running_error(name)
+    return job, sorted({*given, job.checkpoint_dir(), str(job.checkpoints), str(job.records)})
 
-    for root in roots:
-        if listed := list_checkpoints(root, name):
-            output.note(f"{format_count(len(listed), 'checkpoint')} in {root}/{name}")
-    output.note(f"logs and events in {job.path}")
-    size = format_size(size_on_disk(job))
-    if not yes:
-        typer.confirm(f"Delete job {name} (size on disk: {size})?", abort=True, err=True)
 
+def _delete_job(job: JobDirectory, roots: Sequence[str]) -> None:
+    name = job.name
     # The job may have started during the prompt. The lock keeps its broker from starting now.
     with job.lock_broker("rm") as has_lock:
         if not has_lock:

@@ -118,6 +118,19 @@ def test_pin_unpin_and_rm(root: Path) -> None:
     assert [path.name for path in root.glob("saved/job/*")] == ["step-00000002-run-b-2"]
 
 
+def test_several_jobs_are_deleted_unless_one_is_refused(root: Path) -> None:
+    def remove(*names: str, answer: str = "y") -> int:
+        return CliRunner().invoke(application("rm"), ["rm", *names], input=answer).exit_code
+
+    for name in "abc":
+        (root / "home/jobs" / name / "logs").mkdir(parents=True)
+    assert remove("a", "mistyped") == 2
+    assert remove("a", "b", answer="n") == 1
+    assert len([*root.glob("home/jobs/[abc]")]) == 3
+    assert remove("a", "b", "a") == 0
+    assert [path.name for path in root.glob("home/jobs/[abc]")] == ["c"]
+
+
 def test_job_of_other_machines_is_deleted_only_with_the_flag(root: Path) -> None:
     def remove(*flags: str, **env: str) -> int:
         return CliRunner().invoke(application("rm"), ["rm", "job", "-y", *flags], env=env).exit_code
