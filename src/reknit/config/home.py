@@ -260,6 +260,13 @@ class JobDirectory(ControlDirectory):
             runs.nodes.pop(name, None)
             runs.ended = ended
 
+    def mark_stopped(self) -> None:
+        """Change the outcome in `run.json`, if there is one, of a run that had no launcher left."""
+        if self.run_file.exists():
+            with self._update_run_file() as runs:
+                _outcome, separator, step = runs.ended.partition(" at step")
+                runs.ended = f"stopped{separator}{step}"
+
     @contextlib.contextmanager
     def _update_run_file(self) -> Iterator[RunFile]:
         with _locked(self.path / "run.lock", math.inf):

@@ -100,6 +100,7 @@ def test_second_ctrl_c_kills_everything_and_stop_finishes_the_interrupted_job(
 
     sandbox.call("stop", "--job", "j")
     assert sandbox.json("status")["state"] == "stopped"
+    assert [job["ended"] for job in sandbox.json("status", "--all")] == ["stopped"]
     sandbox.call("stop", "--job", "j", code=2)
 
 
