@@ -93,13 +93,15 @@ class CleanupFailed(Event, frozen=True, tag="checkpoint.cleanup_failed"):
 
 
 class TrainerOutput(Event, frozen=True, tag="job.output"):
-    """Reports where the main process of a Trainer writes its files, in either mode."""
+    """Reports where the main process of a Trainer writes its files, and when it will end."""
 
     run: str
     node: str
     directory: str  # The absolute path of `output_dir`.
     # The checkpoint whose weights `load_best_model_at_end` has loaded, or empty if there is none.
     best_checkpoint: str = ""
+    # The run's step count at the planned end of this training, or 0 if it is not known yet.
+    total_steps: int = 0
 
 
 # --- The start and the end of an attempt ---

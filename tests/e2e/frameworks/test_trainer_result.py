@@ -41,6 +41,7 @@ def test_result_is_named_after_an_early_stop(sandbox: Sandbox, flags: list[str])
     assert f"output_dir is {sandbox.directory / 'out'} on node n" in shown
     assert "loaded its best model from out/checkpoint-1" in shown
     assert "checkpoints export" not in shown
+    assert sandbox.json("status")["progress"]["steps"] == 8
 
     shown = sandbox.call("checkpoints", "export", "--job=j", "--to=last.safetensors").shown
     assert "at step 3" in shown

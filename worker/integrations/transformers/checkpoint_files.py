@@ -124,14 +124,14 @@ class CheckpointFiles:
         finally:
             self._confirm_role = previous
 
-    def describe_output(self, *, has_ended: bool) -> TrainerOutput:
+    def describe_output(self, total_steps: int, *, has_ended: bool) -> TrainerOutput:
         """Return what the run's summary says about the Trainer's result."""
         context, trainer = from_env(WORKER, WorkerContext), self._trainer
         loads_best = has_ended and trainer.args.load_best_model_at_end
         best = trainer.state.best_model_checkpoint if loads_best else None
         paths = (os.fsencode(path) for path in (self._directory, best or ""))
         directory, best = (path.decode(errors="backslashreplace") for path in paths)
-        return TrainerOutput(context.run, context.node, directory, best)
+        return TrainerOutput(context.run, context.node, directory, best, total_steps)
 
     def rotate(self, original: Callable[..., None], output_dir: str, **options: Any) -> None:
         """Replace ``rotate_checkpoints``, which the Trainer calls after each save."""

@@ -208,7 +208,8 @@ class _RingTraining:
     def _prepare_directory(self) -> None:
         self._files.remove_temporary_files()
         self._files.protect_later()
-        self._ring.report_output(self._files.describe_output(has_ended=False))
+        total_steps = self._trainer.state.max_steps
+        self._ring.report_output(self._files.describe_output(total_steps, has_ended=False))
 
     def _resume(self) -> None:
         """Prepare to undo the callbacks that the Trainer repeats on its way to the saved step."""
@@ -386,7 +387,8 @@ class _RingTraining:
                     hint="all nodes must share output_dir; copy that directory there, and repeat "
                     "the command",
                 )
-        self._ring.report_output(self._files.describe_output(has_ended=True))
+        total_steps = self._trainer.state.max_steps
+        self._ring.report_output(self._files.describe_output(total_steps, has_ended=True))
         call.start_time = self._start_time or call.start_time
         return original(**vars(call))
 

@@ -237,7 +237,8 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._prevents_skips = _setting_that_prevents_skips(trainer)
         self._files = files = CheckpointFiles(trainer, loops.report)
 
-        loops.report_output(files.describe_output(has_ended=False))
+        self._total_steps = 0  # It is known once the first loader has completed a resume.
+        loops.report_output(files.describe_output(self._total_steps, has_ended=False))
         if loops.context.max_nodes > 1:
             own = OutputLocation.of(args.output_dir, loops.context.node)
             main = loops.broadcast(own, OutputLocation, source=0)
@@ -397,6 +398,10 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             is_irregular = starts_epoch or is_save_step or self._has_evaluated
             self._has_evaluated = False
             self._loops.step_completed(irregular=is_irregular)
+        if not self._total_steps:
+            # The run also counts earlier trainings, but not the steps of a Trainer's checkpoint.
+            self._total_steps = total = self._loops.step + state.max_steps - state.global_step
+            self._loops.report_output(self._files.describe_output(total, has_ended=False))
         if self._loops.start_step(self._prevents_skips):
             self._skip_step()
         return original(self._batches, *args, **kwargs)
@@ -472,7 +477,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             position.best_checkpoint = self._files.identify_best(expected)
         if has_trained:
             position.seconds = time.time() - self._start_time
-        self._loops.report_output(self._files.describe_output(has_ended=True))
+        self._loops.report_output(self._files.describe_output(self._total_steps, has_ended=True))
 
         if has_trained and state.global_step >= state.max_steps:
             self._files.finish()

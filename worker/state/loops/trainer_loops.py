@@ -80,6 +80,11 @@ class TrainerLoops:
         self.before_save = session.complete_stop
         self._skipped_steps = session.attached.history.skipped_steps
 
+    @property
+    def step(self) -> int:
+        """The number of steps that the run has counted."""
+        return self._session.step
+
     def warn(self, reason: str) -> None:
         """Print a reason why a resume may not be exact, once and on rank 0."""
         self._session.group.report_once(f"warning: the Trainer may not resume exactly: {reason}")

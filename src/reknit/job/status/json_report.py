@@ -227,11 +227,13 @@ def metrics_of(status: Status) -> dict[str, float | None]:
 
 def _restart_progress(status: Status, now: float | None) -> dict[str, Any]:
     reported = status.reported
-    progress: dict[str, Any] = {"committed": reported.step}
+    progress: dict[str, Any] = {"committed": reported.step, "steps": status.steps or None}
     if loss := reported.metrics.get("loss"):
         progress.update(loss=finite_or_none(loss.value), loss_finite=math.isfinite(loss.value))
     if now is not None and status.finished is None and not status.interrupted:
         progress |= _fields(reported, "step_seconds", "snapshot_step", "collective_rate")
+        if status.steps and reported.step is not None and reported.step_seconds:
+            progress["seconds_left"] = max(status.steps - reported.step, 0) * reported.step_seconds
     return progress
 
 

@@ -704,7 +704,9 @@ class Status(Cluster):
     def reached_step(self) -> int | None:
         """The number of steps when the workers exited, or None if they could not report it."""
         if self.mode == "ring":
-            return max(self.committed, self.finished.step if self.finished else 0)
+            # Steps are logged in batches, and a worker that is killed loses its last batch.
+            saved = 0 if self.is_running else self.saving.step or 0
+            return max(self.committed, saved, self.finished.step if self.finished else 0)
         world = self.world
         if (
             self.finished
@@ -734,7 +736,9 @@ class Status(Cluster):
     def steps(self) -> int:
         """The total number of steps, or 0 if it is unknown or the script decides when to stop."""
         schedule = known_schedule(self.terms)
-        return 0 if schedule is None or schedule.open_ended else schedule.steps
+        if schedule is None or schedule.open_ended:
+            return self.output.total_steps if self.output else 0
+        return schedule.steps
 
     @property
     def steps_per_epoch(self) -> int:
