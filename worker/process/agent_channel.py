@@ -127,7 +127,8 @@ def unattached_warning(situation: str) -> str:
     """Return the warning for a rank in which ``--attach`` has found no Trainer."""
     return (
         f"--attach has had no effect: {situation}, but no Trainer of transformers or Lightning has "
-        "trained in the rank's own process; see docs/how-to/training-tools.md"
+        "trained in the rank's own process; if the script loads its own checkpoint, pass "
+        "--max-restarts instead; see docs/how-to/training-tools.md"
     )
 
 

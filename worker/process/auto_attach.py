@@ -89,5 +89,5 @@ class AutoAttach:
             raise UsageError(
                 "--ring --attach was given, but the script trains without a Trainer of "
                 "transformers, so each worker would train its own model",
-                hint=current_session.restart_mode_hint(),
+                hint=current_session.restart_mode_hint(has_trainer=False),
             )

@@ -74,12 +74,15 @@ def is_ring_worker() -> bool:
     return bool(os.environ.get(WORKER)) and from_env(WORKER, WorkerContext).mode == "ring"
 
 
-def restart_mode_hint() -> str:
-    """Return the advice to run this worker's Trainer script in restart mode, with the command."""
+def restart_mode_hint(*, has_trainer: bool = True) -> str:
+    """Return the advice to run this worker's script in restart mode, with the command."""
     workers = from_env(WORKER, WorkerContext).local_workers
+    arguments = f"--nproc-per-node {workers} {shlex.join(sys.orig_argv[1:])}"
+    if has_trainer:
+        return f"use restart mode, without --ring and --slots: reknit run --attach {arguments}"
     return (
-        "use restart mode, without --ring and --slots: "
-        f"reknit run --attach --nproc-per-node {workers} {shlex.join(sys.orig_argv[1:])}"
+        "use restart mode, in which the script must load its own checkpoint or use reknit.State: "
+        f"reknit run --max-restarts 3 {arguments}"
     )
 
 

@@ -13,10 +13,12 @@ import hashlib
 import importlib
 import io
 import os
+import re
 import signal
 import socket
 import sys
 import tempfile
+import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from multiprocessing.connection import Connection
@@ -54,6 +56,7 @@ _USE_RESTART_MODE = (
     "restart mode runs any torchrun script: start it without --ring; to train a Trainer of "
     "transformers in ring mode, add --attach"
 )
+_NEEDS_TORCHRUN = re.compile(r"torch[./]distributed|\b(RANK|LOCAL_RANK|WORLD_SIZE|MASTER_ADDR)\b")
 _TERMINATED = 128 + signal.SIGTERM
 
 # The arguments of mallopt(3) that stop glibc from returning freed memory to the kernel, which would
@@ -185,10 +188,10 @@ def _report(error: BaseException | None, context: WorkerContext) -> int:
         problem, hint = "--ring was given, but the script never joined the ring", _USE_RESTART_MODE
         if context.attach:
             problem = "--ring --attach was given, but no Trainer of transformers has trained"
-            hint = current_session.restart_mode_hint()
+            hint = current_session.restart_mode_hint(has_trainer=False)
         if is_successful_exit(error):
             error = UsageError(problem, hint=hint)
-        elif isinstance(error, Exception) and not isinstance(error, ReknitError):
+        elif isinstance(error, Exception) and _needs_torchrun(error):
             error.add_note(f"hint: the script has not joined the ring; {hint}")
     if error is None or isinstance(error, Interrupted):
         return 0
@@ -204,6 +207,14 @@ def _report(error: BaseException | None, context: WorkerContext) -> int:
         except Exception as cause:  # noqa: BLE001 - The agent still publishes the exit status.
             print_notice(f"the failure could not be reported: {one_line(cause)}")
     return code
+
+
+def _needs_torchrun(error: Exception) -> bool:
+    """Return whether an error concerns torchrun's variables or process group, which rings lack."""
+    if isinstance(error, ReknitError):
+        return False
+    files = [frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return any(map(_NEEDS_TORCHRUN.search, [*traceback.format_exception_only(error), *files]))
 
 
 def _publish_failure(error: BaseException, context: WorkerContext) -> None:

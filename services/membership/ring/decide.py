@@ -716,7 +716,14 @@ def _describe_departures(verdict: Verdict) -> list[str | None]:
     clauses = [_clause(names, f"died: {cause}") for (cause, _), names in groups.items()]
     finished = [name for name, ending in verdict.done.items() if ending.complete]
     left = [name for name in verdict.done if name not in finished]
-    return [*clauses, _clause(left, "left gracefully"), _clause(finished, "finished")]
+    # A worker that has not announced its departure may have been killed after the grace period.
+    ended = [name for name in left if verdict.done[name].evidence.source != "leave"]
+    return [
+        *clauses,
+        _clause([name for name in left if name not in ended], "left gracefully"),
+        _clause(ended, "ended after a request to leave"),
+        _clause(finished, "finished"),
+    ]
 
 
 def _summarize(evidence: Sequence[Evidence]) -> str:

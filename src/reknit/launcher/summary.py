@@ -69,6 +69,7 @@ async def print_summary(
 ) -> None:
     """Replace the progress bar with the summary."""
     bus, job, status = run.bus, run.job, summary.status
+    summary.node = run.node
     if status.mode == "ring" and summary.outcome != "drained" and bus.connected:
         summary.proof = await _verify_ledger(run, console)
     await bus.flush(_FLUSH_TIMEOUT)
@@ -166,6 +167,7 @@ class RunSummary:
     code: int | None = None  # The agent's exit code.
     fatal_error: str | None = None
     proof: Proof | None = None
+    node: str = ""
 
     def brief(self) -> str:
         """Describe the outcome for the list of jobs, as in `interrupted at step 40 of 300`."""
@@ -174,8 +176,9 @@ class RunSummary:
             text = "left"
         elif not status.finished and (text == "stopped" or self.fatal_error):
             text = "interrupted"
-        if text != "completed" and status.committed:
-            text += f" at step {status.committed}"
+        step = status.reached_step if status.mode == "ring" else status.committed
+        if text != "completed" and step:
+            text += f" at step {step}"
             if status.steps:
                 text += f" of {status.steps}"
         return text
@@ -237,7 +240,7 @@ class RunSummary:
         failed_afterwards = outcome == "completed" and self.code == 1
         # If a fatal error has interrupted the run, earlier worker failures are not its cause.
         if (outcome == "failed" or failed_afterwards) and (status.finished or not self.fatal_error):
-            yield from _root_cause_lines(status)
+            yield from _root_cause_lines(status, self.node)
         text, color = self._headline(outcome)
         if failed_afterwards:
             text, _ = self._headline("training completed, but the script failed afterwards")
@@ -364,14 +367,17 @@ class RunSummary:
         yield f"  if the script {case}, add --on-numerical-fault alert", ""
 
 
-def _root_cause_lines(status: Status) -> Iterator[Line]:
+def _root_cause_lines(status: Status, node: str) -> Iterator[Line]:
     """Describe the root cause with its traceback, and then the other failures in groups."""
     root = status.failures.root
     if not root:
         return
-    yield f"root cause: {_describe_failure(root)}", "red"
-    for text in root.traceback.rstrip().splitlines():
-        yield f"  {text}", ""
+    # Before the training, little can follow the error that a worker of this node has printed.
+    is_in_view = node and root.node == node and not status.terms and not status.ringless
+    if not (is_in_view and status.finished and root.description in status.finished.reason):
+        yield f"root cause: {_describe_failure(root)}", "red"
+        for text in root.traceback.rstrip().splitlines():
+            yield f"  {text}", ""
     if root.log:
         yield f"  log: {root.log}", ""
     workers = Counter([root.worker])

@@ -396,7 +396,8 @@ def test_unsupported_script_is_refused_as_soon_as_that_is_known(
     training = Training(sandbox, "ring", feature)
     shown = training.run(2, code=1)
     assert message in shown
-    assert RESTART_COMMAND in shown
+    without_trainer = RESTART_COMMAND.replace("--attach", "--max-restarts 3")
+    assert (RESTART_COMMAND if "except for" in message else without_trainer) in shown
     assert not training.events("saved")
 
 

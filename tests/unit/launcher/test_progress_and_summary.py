@@ -25,6 +25,7 @@ from reknit.events import (
     RingBroken,
     RunConfiguration,
     StepsCommitted,
+    TrainerOutput,
     WorkerExited,
     WorkerFailed,
     WorkerFinished,
@@ -36,6 +37,7 @@ from reknit.events import (
 )
 from reknit.job.sampling.micro_batch_assignment import split
 from reknit.job.status.failures import Failures
+from reknit.job.status.json_report import report
 from reknit.job.status.model import Status
 from reknit.job.status.text import ADD_WORKERS_HINT
 from reknit.launcher.console import (
@@ -571,3 +573,44 @@ def test_stop_notice_promises_no_save_in_restart_mode() -> None:
     console.announce_stop(spec, "SIGTERM", set(), "Ctrl-C", hosts_broker=True)
     (line,) = console.lines
     assert "they have 30 s to exit" in line
+
+
+def test_redirected_output_gets_a_script_bar_only_at_intervals(monkeypatch) -> None:
+    console, start = RecordingConsole(), time.monotonic()
+    console.err = console.lines.append
+    for second in range(70):
+        clock = SimpleNamespace(monotonic=lambda now=start + second + 0.5: now)
+        monkeypatch.setattr("reknit.launcher.console.time", clock)
+        console.on_agent_output("agent", True, [f"\r[w] \x1b[32m{second}%", "\r[w]   "])
+    console.on_agent_output("agent", True, ["[w] 100%"])
+    assert [line[:4] for line in console.lines] == ["[w] "] * 3
+    assert console.lines[-1] == "[w] 100%"
+    assert "\x1b" not in "".join(console.lines)
+
+
+def test_error_in_the_setup_is_repeated_only_for_another_node() -> None:
+    reason = "w: ValueError: boom"
+    end = JobFinished(run="r", outcome="failed", reason=reason, root_worker="w")
+    found = status(failed("w"), exited("w"), end)
+    own, other = (
+        [text for text, _ in RunSummary(found, "failed", reason, node=node).lines()]
+        for node in ("n", "m")
+    )
+    assert own == ["  log: /logs/w.log", f"failed: j: {reason}"]
+    assert "  Traceback" in other
+
+
+def test_stopped_ring_has_reached_the_step_of_its_checkpoint() -> None:
+    found = status(JobFinished(run="r", outcome="stopped", step=10))
+    found.committed = 10
+    found.saving = dataclasses.replace(found.saving, step=11)
+    assert "(11 steps, " in summary_lines(found, "stopped", "SIGTERM")[0]
+    assert RunSummary(found, "stopped", "SIGTERM").brief() == "stopped at step 11"
+
+
+def test_trainer_in_restart_mode_has_a_total_and_a_time_left() -> None:
+    found = status(TrainerOutput("r", "n", "/out", total_steps=100))
+    found.mode = "restart"
+    found.reported = msgspec.structs.replace(found.reported, step=40, step_seconds=0.5)
+    progress = report(found, 0.0)["progress"]
+    assert (progress["steps"], progress["seconds_left"]) == (100, 30.0)

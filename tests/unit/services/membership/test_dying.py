@@ -149,7 +149,7 @@ def test_requested_leave_counts_as_graceful_leave(how: str) -> None:
     cluster.dies("b-0", expected=how == "expected")
     cluster.run(2.0)
     assert cluster.members == ["a-0", "c-0"]
-    assert "b-0 left gracefully" in cluster.world.reason
+    assert "b-0 ended after a request to leave" in cluster.world.reason
     assert (cluster.world.restarts, cluster.services[0].view.log_state.restarts) == (0, 0)
 
 
