@@ -62,7 +62,7 @@ _STATE_FILES = (
 @command()
 def rm(
     names: Annotated[
-        list[str], Argument(metavar="JOB...", help="Names of the jobs; see `reknit status --all`.")
+        list[str], Argument(metavar="JOB", help="One or more jobs; see `reknit status --all`.")
     ],
     *,
     checkpoint_dir: Annotated[
