@@ -38,10 +38,12 @@ function stats() {
   const of = (value, total) => [value, total ? `of ${total}` : ""];
   const loss = ["loss", progress.loss_finite === false ? "not finite" : short(progress.loss)];
   const stepTime = ["step time", isCurrent() ? seconds(progress.step_seconds) : ""];
+  const timeLeft = ["time left", isCurrent() ? seconds(progress.seconds_left) : ""];
   const shown = mode !== "ring" ? [
-    ["step", number(progress.committed) || "unknown"],
+    ["step", ...of(number(progress.committed) || "unknown", number(steps))],
     loss,
     stepTime,
+    timeLeft,
     ["collectives/s", isCurrent() && progress.committed === undefined ? short(progress.collective_rate, 3) : ""],
     ["snapshot", progress.snapshot_step === undefined ? "" : `step ${number(progress.snapshot_step)}`],
     ["restarts", number(world.restarts)],
@@ -55,7 +57,7 @@ function stats() {
     loss,
     ["samples/s", isCurrent() ? number(progress.rate, progress.rate < 10 ? 1 : 0) : ""],
     stepTime,
-    ["time left", isCurrent() ? seconds(progress.seconds_left) : ""],
+    timeLeft,
     ["duration", live ? "" : seconds(job.runs?.[job.run]?.ended - job.started)],
     ["restarts", world.restarts ? number(world.restarts) : ""],
   ];

@@ -17,8 +17,11 @@ from reknit.events import (
     JobFinished,
     JobScaled,
     JobSubmitted,
+    NodeHeartbeat,
+    NodeProgress,
     RunConfiguration,
     StepsCommitted,
+    TrainerOutput,
     WorkerExited,
     WorkerHeartbeat,
     WorkerStarted,
@@ -286,6 +289,23 @@ def test_unknown_job_is_named_until_it_starts(page, monitor):
     page.shows("#connection", 'no job named "later"')
     monitor.start("later")
     page.shows("#state", "running")
+
+
+def test_trainer_in_restart_mode_has_a_total_and_a_time_left(page, monitor):
+    monitor.receive(
+        JobSubmitted(run="r2", script="t.py", mode="restart"),
+        AgentJoined(node="n", run="r2", host="h", pid=1, nproc=1),
+        WorkerStarted(worker="n-0", incarnation=1, node="n", pid=7),
+        world(1, member("n-0"), run="r2", mode="restart"),
+        TrainerOutput(run="r2", node="n", directory="/out", total_steps=40),
+        job="trainer",
+    )
+    view = monitor.views["trainer"]
+    ranks = (view.status.workers["n-0"].heartbeat,)
+    heartbeat = NodeHeartbeat("n", ranks=ranks, progress=NodeProgress(step=10, step_seconds=2.0))
+    monitor.portal.call(view.apply_heartbeat, heartbeat, monitor.now)
+    page.shows("#stats", "10 of 40")
+    page.shows("#stats", "time left\n60 s")
 
 
 def test_finished_job_misses_no_heartbeats(page, monitor):
