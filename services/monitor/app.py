@@ -11,16 +11,19 @@ import socket
 import time
 from collections.abc import AsyncIterator, Sequence
 from functools import partial
+from pathlib import Path
 
 from reknit import telemetry
+from reknit._utils import state_files
 from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import ReknitError, UsageError
 from reknit.bus.bus import Bus
 from reknit.bus.reducer_types import Decision, ReducerInput
 from reknit.bus.service import HistoryHooks, Runner, Service, run_process, run_service
-from reknit.config.resolve import from_environment
+from reknit.config.home import write_private
+from reknit.config.resolve import MONITOR_PORT_FILE, from_environment
 from reknit.config.settings import MonitorSettings
-from reknit.deploy.service_health import ServiceWatcher
+from reknit.deploy.service_health import UNDELIVERED_FILE, ServiceWatcher
 from reknit.events import Event
 from reknit.job.status.incidents import FAILURES
 from reknit.job.status.json_report import report
@@ -111,16 +114,25 @@ def _delivery_failures(senders: Sequence[Sender], job: str) -> dict[str, str]:
 
 
 async def _report_last_failures(bus: Bus, runner: Runner[View], senders: Sequence[Sender]) -> None:
-    """Raise the alerts about deliveries that have failed after the rules were last evaluated."""
+    """Report the deliveries that have failed after the rules were last evaluated."""
+    unreported = []
+    for job, view in runner.states.items():
+        view.delivery_failures = _delivery_failures(senders, job)
+        for finding in failed_deliveries(view) or ():
+            key = finding.alert.value.name, finding.subject
+            if key not in view.status.alerts:
+                number = view.status.alert_numbers.get(key, 0) + 1
+                unreported.append((job, finding.to_alert(number)))
+
+    # The launcher no longer follows the event log, so it prints these alerts from a file.
+    if unreported and (port_file := os.getenv(MONITOR_PORT_FILE)):
+        text = "".join(f"{alert.reason} ({alert.suggestion})\n" for _, alert in unreported)
+        path = Path(port_file).with_name(UNDELIVERED_FILE)
+        state_files.writer.call(lambda: write_private(path, text.encode()))
     with contextlib.suppress(ReknitError, TimeoutError):  # The log has the failures as well.
         async with asyncio.timeout(_LAST_REPORT_TIMEOUT):
-            for job, view in list(runner.states.items()):
-                view.delivery_failures = _delivery_failures(senders, job)
-                for finding in failed_deliveries(view) or ():
-                    key = finding.alert.value.name, finding.subject
-                    if key not in view.status.alerts:
-                        number = view.status.alert_numbers.get(key, 0) + 1
-                        await bus.publish(job, finding.to_alert(number))
+            for job, alert in unreported:
+                await bus.publish(job, alert)
 
 
 async def _reply_with_status(runner: Runner[View], request: bytes) -> bytes:

@@ -47,6 +47,7 @@ from .process_supervisor import MAX_PAUSE, MIN_PAUSE, ProcessSupervisor, Program
 from .service_health import (
     CHECK_SECONDS,
     SERVICES,
+    UNDELIVERED_FILE,
     ServiceWatcher,
     missing_service_warnings,
     ping,
@@ -368,6 +369,11 @@ class ControlPlane:
         def stop_and_unlock() -> None:
             if warning := broker.stop():
                 self._warn(warning)
+            with contextlib.suppress(OSError):
+                undelivered = self.directory.path / UNDELIVERED_FILE
+                for line in undelivered.read_text(errors="replace").splitlines():
+                    self._warn(line)
+                undelivered.unlink()
             self.directory_lock.close()
 
         # The thread allows a timeout, because a hung state directory would block the stop forever.

@@ -19,6 +19,8 @@ from reknit.job.run.lifecycle import RunState, apply_event
 from reknit.job.status.text import describe_missing_service
 
 SERVICES = ("membership", "shards", "checkpoint", "monitor")
+# When it exits, the monitor service writes a line to this file for each recipient that lost alerts.
+UNDELIVERED_FILE = "monitor.undelivered"
 ACTIVE_RUN = "_run"  # The request to which a job's launchers reply with the ID of the active run.
 SCRIPT_REQUEST = b"script"  # A ping to which a launcher replies with the digest of its script.
 LEAVING_REQUEST = b"leaving"  # A ping to which a launcher replies with itself if it is leaving.
