@@ -66,6 +66,7 @@ from reknit.telemetry import configuration_warning
 from . import summary
 from .console import Console
 from .host_list_watcher import HostListWatcher, read
+from .last_alert import wait_for_failure_alert
 from .outcome import (
     FINISH_TIMEOUT,
     SUCCESSION_REQUEST,
@@ -491,6 +492,8 @@ class Launcher:
 
     async def _shut_down(self) -> None:
         """Stop all processes and release the locks. Any earlier phase may have been skipped."""
+        if self.run and self._supervisor.was_started("monitor") and not self._stop.is_forced:
+            await wait_for_failure_alert(self.run.status)
         await self._tasks.stop()
         if run := self.run:
             await run.tasks.stop()

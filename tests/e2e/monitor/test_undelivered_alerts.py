@@ -4,18 +4,19 @@ from __future__ import annotations
 
 from harness.sandbox import WITHOUT_TORCH, Sandbox
 
-SCRIPT = """
-import os, pathlib, time
-home = pathlib.Path(os.environ["REKNIT_HOME"])
-while not any("ready" in log.read_text() for log in home.glob("jobs/*/logs/monitor.log")):
-    time.sleep(0.05)
-raise SystemExit(3)
+# Keeps the monitor service from starting until the script has failed.
+SLOW_MONITOR = """
+import sys, time
+if "reknit.services.monitor" in sys.orig_argv:
+    time.sleep(4)
 """
 
 
 def test_terminal_names_the_failed_delivery_of_the_last_alert(sandbox: Sandbox) -> None:
-    sandbox.script("fail.py", SCRIPT)
+    sandbox.script("fail.py", "raise SystemExit(3)")
+    sandbox.script("sitecustomize.py", SLOW_MONITOR)
     env = sandbox.env | WITHOUT_TORCH | {"REKNIT_ALERT_WEBHOOK": "http://127.0.0.1:1/hunter2"}
+    env["PYTHONPATH"] += f":{sandbox.directory}"
     done = sandbox.call("run", "--max-restarts", "0", "fail.py", env=env, code=1)
     assert "failed to send an alert to the webhook" in done.shown
     assert "hunter2" not in done.shown
