@@ -3,13 +3,7 @@
 from __future__ import annotations
 
 from harness.sandbox import WITHOUT_TORCH, Sandbox
-
-# Keeps the monitor service from starting until the script has failed.
-SLOW_MONITOR = """
-import sys, time
-if "reknit.services.monitor" in sys.orig_argv:
-    time.sleep(4)
-"""
+from harness.slow_monitor import SLOW_MONITOR
 
 
 def test_terminal_names_the_failed_delivery_of_the_last_alert(sandbox: Sandbox) -> None:
