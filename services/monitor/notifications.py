@@ -30,7 +30,7 @@ GROUP_SECONDS = 5.0  # Alerts within this time share one message, except in the 
 _FLUSH_TIMEOUT = 2.0
 # After this many attempts, a failure is reported, and only an outage is retried further.
 _QUICK_ATTEMPTS = 5
-_MAX_ATTEMPTS = 20  # These take about 11 minutes.
+_MAX_ATTEMPTS = 20  # These take about 11 minutes, unless the recipient requests longer delays.
 _MAX_BACKOFF = 60.0
 _MAX_RETRY_AFTER = 3600.0
 _COLORS = {"info": "#5b7fa6", "warning": "warning", "critical": "danger"}
@@ -116,14 +116,14 @@ class Sender:
     async def _send(self, batch: Batch) -> None:
         import stamina  # noqa: PLC0415 - Only a job with recipients needs it.
 
-        def should_retry(error: Exception) -> bool:
-            return isinstance(error, OSError) and (attempts < _QUICK_ATTEMPTS or _is_outage(error))
-
         attempts = 0
         stamina.instrumentation.set_on_retry_hooks([])  # The default hook would log the raw error.
         try:
             async for attempt in stamina.retry_context(
-                on=should_retry, attempts=_MAX_ATTEMPTS, timeout=None, wait_max=_MAX_BACKOFF
+                on=lambda error: _is_retried(error, attempts),
+                attempts=_MAX_ATTEMPTS,
+                timeout=None,
+                wait_max=_MAX_BACKOFF,
             ):
                 attempts = attempt.num
                 with attempt:
@@ -145,7 +145,8 @@ class Sender:
             delay = _retry_after(error)
             if number >= _QUICK_ATTEMPTS or delay > _MAX_BACKOFF:
                 self.failures[batch[0].job] = reason
-            await asyncio.sleep(delay)
+            if _is_retried(error, number):
+                await asyncio.sleep(delay)
             raise
 
     def _drop(self, batch: Batch, reason: str) -> None:
@@ -158,6 +159,14 @@ class Sender:
 def _by_job(notifications: Sequence[Notification]) -> list[Batch]:
     jobs = sorted({item.job for item in notifications})
     return [[item for item in notifications if item.job == job] for job in jobs]
+
+
+def _is_retried(error: Exception, attempts: int) -> bool:
+    if isinstance(error, HTTPError) and error.code < HTTPStatus.BAD_REQUEST:
+        return False  # The recipient may have processed the request before its redirect.
+    if not isinstance(error, OSError) or attempts >= _MAX_ATTEMPTS:
+        return False
+    return attempts < _QUICK_ATTEMPTS or _is_outage(error)
 
 
 def _is_outage(error: OSError) -> bool:

@@ -372,12 +372,14 @@ class Connection:
             return call
 
         urls = [url.strip() for url in self._endpoint.url.split(",")]
-        in_url = urlsplit(urls[0])  # nats-py would send these credentials without decoding them.
+        # nats-py would not decode a URL's credentials, but it sends explicit ones to all servers.
+        logins = {(parts.username, parts.password) for parts in map(urlsplit, urls)}
+        user, password = logins.pop() if len(logins) == 1 else (None, None)
         await client.connect(
             urls,
             name=self._name,
-            user=self._endpoint.user or unquote(in_url.username or "") or None,
-            password=self._endpoint.password or unquote(in_url.password or "") or None,
+            user=self._endpoint.user or unquote(user or "") or None,
+            password=self._endpoint.password or unquote(password or "") or None,
             tls_hostname=BROKER_NAME if self.login or self._endpoint.certificate else None,
             error_cb=if_current(self._on_error),
             disconnected_cb=if_current(self._on_disconnected),

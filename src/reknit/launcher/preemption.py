@@ -53,7 +53,7 @@ _GOOGLE_PATH = "/computeMetadata/"
 _AZURE_PATH = "/metadata/scheduledevents"
 _GOOGLE_NO_NOTICE = ("FALSE", "NONE", "MIGRATE_ON_HOST_MAINTENANCE")
 _MAX_NOTICE_LENGTH = 200
-_NO_NOTICE = {"", "0", "false", "none", "null"}
+_NO_NOTICE = {"", "0", "false", "none", "null", "[]", "{}"}
 
 
 class Notice(NamedTuple):

@@ -246,6 +246,7 @@ async def test_redirect_is_not_a_delivery(status: int) -> None:
             sender = await deliver(alert_webhook=receiver.url)
         assert (sender.sent, sender.dropped, login.tries) == (0, 1, [])
         assert str(status) in sender.failures["digits"]
+        assert len(receiver.tries) == 1
 
 
 @pytest.mark.usefixtures("no_backoff")

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import dataclasses
 import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -56,7 +57,7 @@ def test_dashboard_reports_interrupted_only_when_every_launcher_has_exited(
 ) -> None:
     status = job(a=True, b=True)
     status.mark_launchers_exited(exited)
-    assert state_of(status, has_heartbeats=False) == state
+    assert state_of(SimpleNamespace(status=status), None)[0] == state
 
 
 def test_unknown_state_names_the_cause_and_the_nodes() -> None:
