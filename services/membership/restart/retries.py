@@ -53,6 +53,7 @@ PROGRESS_SECONDS = 3600.0
 # before a later state is saved. Each fault appears transient, so this could repeat forever.
 MAX_ROLLBACKS_WITHOUT_PROGRESS = 4
 _RESTART_IS_USELESS = "a restart would not help"
+_USAGE_CODE = 2  # Of argparse and click.
 
 
 def handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> None:
@@ -88,6 +89,8 @@ def handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
         if attempt.has_failed_to_start and is_evidence and is_unclear:
             _start_last_trial(log_state, node)
         explanation = _RESTART_IS_USELESS if failure.fatal else explain_no_restart(spec)
+        if exit_ and exit_.code == _USAGE_CODE:
+            explanation = "that code usually means that the script has rejected its arguments"
         _give_up(log_state, failure, explanation)
         return
 

@@ -51,7 +51,7 @@ def logs(
         if name not in known:
             raise UsageError(
                 f"job {job.name!r} has no log named {name!r} on this machine",
-                hint=f"its logs are: {format_names(known, 20) or 'none'}",
+                hint=f"its logs are: {format_names(known, 20) or 'none'}; select a job with --job",
             )
 
     options = ["-n", "+1" if tail is None else str(tail), *(["-F"] if follow else [])]

@@ -56,6 +56,13 @@ def test_killed_rank_ends_the_run(min_nodes: int) -> None:
     assert_failed(cluster, "rank 1")
 
 
+def test_wrong_arguments_get_no_advice_on_restarts() -> None:
+    cluster = unknown_script("a")
+    cluster.fail(1, 2, None)
+    assert cluster.end is not None
+    assert cluster.end.reason.endswith("rejected its arguments")
+
+
 @pytest.mark.parametrize("attach", [False, True])
 def test_failure_advises_attach_only_when_it_was_not_passed(attach: bool) -> None:
     cluster = unknown_script("ab", attach=attach)
