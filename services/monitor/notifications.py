@@ -116,11 +116,14 @@ class Sender:
     async def _send(self, batch: Batch) -> None:
         import stamina  # noqa: PLC0415 - Only a job with recipients needs it.
 
+        def should_retry(error: Exception) -> bool:
+            return _is_retried(error, attempts)
+
         attempts = 0
         stamina.instrumentation.set_on_retry_hooks([])  # The default hook would log the raw error.
         try:
             async for attempt in stamina.retry_context(
-                on=lambda error: _is_retried(error, attempts),
+                on=should_retry,
                 attempts=_MAX_ATTEMPTS,
                 timeout=None,
                 wait_max=_MAX_BACKOFF,

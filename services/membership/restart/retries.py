@@ -88,10 +88,7 @@ def handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
         is_unclear = is_accelerator_error(failure.signature) and not is_device_error
         if attempt.has_failed_to_start and is_evidence and is_unclear:
             _start_last_trial(log_state, node)
-        explanation = _RESTART_IS_USELESS if failure.fatal else explain_no_restart(spec)
-        if exit_ and exit_.code == _USAGE_CODE:
-            explanation = "that code usually means that the script has rejected its arguments"
-        _give_up(log_state, failure, explanation)
+        _give_up(log_state, failure, _explain_end(log_state, attempt, failure))
         return
 
     # An external failure, such as the loss of a node, causes no pause.
@@ -184,6 +181,13 @@ def bad_suspects(log_state: LogState) -> set[str]:
     assert attempt
     bad = {node for node, each in verdicts.items() if each.is_hardware or each.is_conclusive}
     return bad.intersection(member.node for member in attempt.suspects)
+
+
+def _explain_end(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> str:
+    """Return why a script that is not known to resume is not restarted."""
+    if (exit_ := attempt.exits.get(failure.worker)) and exit_.code == _USAGE_CODE:
+        return "that code usually means that the script has rejected its arguments"
+    return _RESTART_IS_USELESS if failure.fatal else explain_no_restart(log_state.spec)
 
 
 def _reason_to_give_up(
