@@ -251,7 +251,8 @@ def test_script_output_is_captured(make_agent: Make) -> None:
     tail = exited.stderr_tail.splitlines()
     assert len(tail) == 40
     assert "Fatal Python error: Segmentation fault" in exited.stderr_tail
-    assert "20%" in tail
+    assert "20%" not in tail  # The next text has overwritten it.
+    assert "no end" in exited.stderr_tail
     assert "[w0-0] out\n" in agent.out.read_text()
     until(lambda: "Segmentation fault" in agent.log(), "the end of the log")
     log = (agent.directory / "logs" / "w0-0.log").read_bytes()
