@@ -179,16 +179,21 @@ class AlertTimers:
 
 
 def _trace_of(alert: Alert, status: Status) -> str:
-    """Return the trace of a lost node's alert, which may precede or follow the node's removal."""
+    """Return the trace of an alert about a loss, which may precede or follow the removal."""
     world = status.world
-    if (alert.alert, alert.state) != ("node-lost", "raised") or not world:
+    if alert.state != "raised" or not world:
+        return ""
+    failures = (each for each in reversed(status.timeline.incidents) if each.kind in FAILURES)
+    latest = next((each.trace_name for each in failures), "") if world.mode == "ring" else ""
+    if alert.alert == "worker-lost" and alert.subject in status.lost:
+        return latest  # The alert has waited for the worker's exit, which has no trace.
+    if alert.alert != "node-lost":
         return ""
     if (loss := status.timeline.host_loss) and loss.node == alert.subject not in status.nodes:
         return loss.trace_name
     if world.status == "running" and any(each.node == alert.subject for each in world.members):
         return trace_name(world.run, world.generation)
-    failures = (each for each in reversed(status.timeline.incidents) if each.kind in FAILURES)
-    return next((each.trace_name for each in failures), "") if world.mode == "ring" else ""
+    return latest
 
 
 def _cleared(alert: Alert, cause: str) -> Alert:

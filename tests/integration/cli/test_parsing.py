@@ -256,7 +256,7 @@ def test_every_job_command_accepts_nats_option() -> None:
         command = pending.pop()
         pending += getattr(command, "commands", {}).values()
         flags = {flag for param in command.params for flag in param.opts}
-        if "--job" in flags:
+        if "--job" in flags and command.name != "logs":  # It only reads local files.
             assert "--nats" in flags, command.name
             checked.add(command.name)
     assert {"run", "status", "flip-bit"} <= checked

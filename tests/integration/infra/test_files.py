@@ -247,7 +247,7 @@ def test_scaling_role_grants_only_what_the_provider_uses() -> None:
     for rule in role["rules"]:
         (group,), (resource,) = rule["apiGroups"], rule["resources"]
         assert (
-            f"/apis/{group}/v1/namespaces/{{namespace}}/{resource.partition('/')[0]}/{{name}}"
+            f"/apis/{group}/v1/namespaces/{{self._namespace}}/{resource.partition('/')[0]}/{{name}}"
             in code
         )
         assert rule["verbs"] == ["patch"]
