@@ -396,8 +396,7 @@ def test_unsupported_script_is_refused_as_soon_as_that_is_known(
     training = Training(sandbox, "ring", feature)
     shown = training.run(2, code=1)
     assert message in shown
-    without_trainer = RESTART_COMMAND.replace("--attach", "--max-restarts 3")
-    assert (RESTART_COMMAND if "except for" in message else without_trainer) in shown
+    assert RESTART_COMMAND in shown
     assert not training.events("saved")
 
 
@@ -421,4 +420,5 @@ def test_script_without_a_trainer_of_transformers_is_refused(
     launcher = reknit_run(2, "--ring", "--attach")
     shown = run_source(sandbox, launcher, source, "out", "lightning", code=1).shown
     assert message in shown
-    assert RESTART_COMMAND in shown
+    without_trainer = RESTART_COMMAND.replace("--attach", "--max-restarts 3")
+    assert (RESTART_COMMAND if "except for" in message else without_trainer) in shown
