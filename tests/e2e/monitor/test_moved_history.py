@@ -225,6 +225,9 @@ def test_new_machines_resume_the_leases_of_lost_ones(sandbox: Sandbox) -> None:
     job.wait_for(
         lambda: b"an error" in carried_files(job.root, "j", "results").get(3, b""), "the retry"
     )
+    job.wait_for(
+        lambda: b"second" in carried_files(job.root, "j", "results").get(3, b""), "the new code"
+    )
     job.kill_node("c")
     job.add("d")
     assert finish_leases(job, "d")[10:] == ["first 9", "first 9"]  # Each run retries that shard.
