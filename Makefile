@@ -124,7 +124,7 @@ test-frameworks: $(FRAMEWORKS)/.ready $(LLAMAFACTORY)/.ready  ## Install further
 		-m '' --no-skips $(BY_FILE) tests/e2e/frameworks \
 		tests/integration/worker/integrations/test_optional_frameworks.py \
 		tests/integration/worker/state/items/test_quantized.py \
-		tests/integration/worker/state/loops/test_data_order.py
+		tests/integration/worker/restart/loops/test_data_order.py
 
 # gcsfs is not in .venv, where a test needs its absence.
 STORES := build/stores

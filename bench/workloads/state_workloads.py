@@ -58,7 +58,7 @@ class Trap:
 
 def skip_a_day():
     """Give `State` the uptime of a day. A checkpoint is then due."""
-    from reknit.worker.state.schedule import Schedule
+    from reknit.worker.restart.schedule import Schedule
 
     (schedule,) = (item for item in gc.get_objects() if type(item) is Schedule)
     schedule.stable_since -= DAY

@@ -16,10 +16,10 @@ if TYPE_CHECKING:
     from .worker.leases.api import lease
     from .worker.leases.file_cache import open as open  # noqa: A004
     from .worker.process.metrics import log
+    from .worker.restart.accumulation import accumulation_steps
     from .worker.ring.api import Ring, join
     from .worker.ring.gradients.accumulation import GradientNoise
     from .worker.ring.step import Step
-    from .worker.state.accumulation import accumulation_steps
     from .worker.state.api import State
 
 __version__: str = _version.VERSION
@@ -39,7 +39,7 @@ __all__ = [
 ]
 # `open` is not in `__all__`, so that `from reknit import *` does not shadow the built-in function.
 _LAZY_IMPORTS = {
-    "accumulation_steps": "reknit.worker.state.accumulation",
+    "accumulation_steps": "reknit.worker.restart.accumulation",
     "GradientNoise": "reknit.worker.ring.gradients.accumulation",
     "join": "reknit.worker.ring.api",
     "lease": "reknit.worker.leases.api",

@@ -31,7 +31,7 @@ The agent starts three times faster without preloading it.
 """
 WITH_TORCH = {
     PRELOAD_VARIABLE: "torch,torch._dynamo,reknit.worker.restart.rank_process,"
-    "reknit.worker.state.api,reknit.worker.state.loops.nested_loops"
+    "reknit.worker.state.api,reknit.worker.restart.loops.nested_loops"
 }
 """Environment for restart mode tests that are not about preloading.
 

@@ -10,7 +10,7 @@ import numpy.typing as npt
 import pytest
 
 from reknit.checkpoint.policy import DEFAULT_INTERVAL, CheckpointSchedule
-from reknit.worker.state.schedule import Measurements, Schedule
+from reknit.worker.restart.schedule import Measurements, Schedule
 
 HOUR = 3600
 DAY = 24 * HOUR

@@ -57,11 +57,11 @@ from reknit.worker.agent.snapshot_store import SnapshotStore
 from reknit.worker.process import agent_channel as channel
 from reknit.worker.process import script_runner, step_counter
 from reknit.worker.process.metrics import Recorder, recorder
+from reknit.worker.restart.loops import nested_loops, trainer_loops  # noqa: F401 - For the forks.
+from reknit.worker.restart.session import Session
 from reknit.worker.state import api
-from reknit.worker.state.loops import nested_loops, trainer_loops  # noqa: F401 - For the forks.
 from reknit.worker.state.save_requests import GroupSave, SaverGroup
 from reknit.worker.state.saver import save_with_group
-from reknit.worker.state.session import Session
 
 M = TypeVar("M")
 JOB = "job"
@@ -450,7 +450,7 @@ def reset_process_state(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(channel, "_to_agent", {})
     patch.setattr(channel, "_reported_sizes", {})
     patch.setattr("reknit.worker.process.script_misuse._warned", set())
-    patch.setattr("reknit.worker.state.accumulation._declared", None)
+    patch.setattr("reknit.worker.restart.accumulation._declared", None)
     for name, value in vars(Recorder()).items():
         patch.setattr(recorder, name, value)
 

@@ -15,9 +15,9 @@ import pytest
 
 from reknit.events import History, StepRanges
 from reknit.worker.process import agent_channel
+from reknit.worker.restart.loops.nested_loops import Loops
+from reknit.worker.restart.session import Session
 from reknit.worker.state.items.items import Items, Options
-from reknit.worker.state.loops.nested_loops import Loops
-from reknit.worker.state.session import Session
 from support.forked_job import M, Node, node_context, remove_time_limits, reset_process_state
 
 _cleanup: list[contextlib.ExitStack] = []

@@ -33,7 +33,7 @@ RING_MODULES = (
     "rich.style",  # It draws a random number on import, so it cannot be preloaded after seeding.
     "reknit",
     "reknit.bus.bus_thread",
-    "reknit.worker.state.loops.nested_loops",
+    "reknit.worker.restart.loops.nested_loops",
     "reknit.worker.state.api",
     "reknit.worker.ring.api",
     "reknit.worker.ring.process",

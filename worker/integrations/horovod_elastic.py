@@ -34,7 +34,7 @@ from torch.utils.data import Sampler
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.state.api import State
 from reknit.worker.state.items.items import Items, has_state_dict
-from reknit.worker.state.loops.loaders import GlobalPosition
+from reknit.worker.state.loaders import GlobalPosition
 
 from .horovod import (
     broadcast_object,

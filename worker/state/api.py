@@ -23,12 +23,12 @@ from reknit.worker.process.current_session import is_ring_worker, restart_mode_h
 
 from .items.capture import capture
 from .items.items import DEFAULT_MAX_TRAININGS, Items, Options
-from .loops.loaders import Resizable, check_argument, check_declaration
+from .loaders import Resizable, check_argument, check_declaration
 
 if TYPE_CHECKING:
-    from .loops.nested_loops import Loops
-    from .loops.trainer_loops import TrainerLoops
-    from .resizing import BatchPlanner
+    from reknit.worker.restart.loops.nested_loops import Loops
+    from reknit.worker.restart.loops.trainer_loops import TrainerLoops
+    from reknit.worker.restart.resizing import BatchPlanner
 
 T = TypeVar("T")
 
@@ -289,8 +289,8 @@ def _ensure_process_loops() -> Loops:
     The first call creates them, and is collective.
     """
     # Scripts that run without reknit's launcher should not pay for these imports.
-    from .loops.nested_loops import Loops  # noqa: PLC0415
-    from .session import Session  # noqa: PLC0415
+    from reknit.worker.restart.loops.nested_loops import Loops  # noqa: PLC0415
+    from reknit.worker.restart.session import Session  # noqa: PLC0415
 
     global _loops  # noqa: PLW0603
     if _loops is None:
@@ -399,7 +399,7 @@ class TrainerHandle:
             UsageError: If the script has declared one of the names itself, or if another training
                 is running.
         """
-        from .loops.trainer_loops import TrainerLoops  # noqa: PLC0415
+        from reknit.worker.restart.loops.trainer_loops import TrainerLoops  # noqa: PLC0415
 
         self.declare(**items)
         runner = self._runner

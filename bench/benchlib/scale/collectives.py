@@ -31,8 +31,8 @@ from reknit._utils import memfd
 from reknit.checkpoint.description import StoredTensor
 from reknit.config.child_process_env import Endpoint, RunContext
 from reknit.worker.process.agent_channel import Attached
-from reknit.worker.state.checks.guard import NumericalGuard
-from reknit.worker.state.checks.resume_check import ResumeCheck
+from reknit.worker.restart.checks.guard import NumericalGuard
+from reknit.worker.restart.checks.resume_check import ResumeCheck
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.snapshots import protocol

@@ -33,7 +33,7 @@ def limit_storage_outages(seconds: float) -> None:
 
 def finish_lazy_imports() -> None:
     """Import the modules that the first `State.loop` would import."""
-    import reknit.worker.state.loops.nested_loops  # noqa: F401
+    import reknit.worker.restart.loops.nested_loops  # noqa: F401
 
 
 def last_logged_step(metric: str) -> int | None:

@@ -17,8 +17,8 @@ from fsspec.implementations.local import LocalFileSystem
 
 from reknit.checkpoint.storage import check_url
 from reknit.worker.integrations.trainers import report_later_checkpoint, wrapped
+from reknit.worker.restart.loops.trainer_loops import TrainerLoops
 from reknit.worker.state.group import report
-from reknit.worker.state.loops.trainer_loops import TrainerLoops
 
 from . import _compat
 

@@ -26,11 +26,11 @@ from torch.utils.data import DataLoader
 
 from reknit.checkpoint.policy import passed_multiple
 from reknit.worker.process.script_misuse import advise
-from reknit.worker.state.accumulation import declared_batch
+from reknit.worker.restart.accumulation import declared_batch
 from reknit.worker.state.api import TrainerHandle
 from reknit.worker.state.batch_plan import BatchPlan, Constraints
 from reknit.worker.state.group import report
-from reknit.worker.state.loops.loaders import can_redistribute, is_indexed, length
+from reknit.worker.state.loaders import can_redistribute, is_indexed, length
 
 from . import _compat
 

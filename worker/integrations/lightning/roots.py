@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, Dataset
 
 from reknit.worker.state.attributes.owners import Root
 from reknit.worker.state.items.held_modules import name_by_class
-from reknit.worker.state.loops.loaders import index_sampler
+from reknit.worker.state.loaders import index_sampler
 
 from . import _compat
 from .trainer_state import metric_classes

@@ -12,13 +12,13 @@ from torch.utils.data import DataLoader
 from transformers import TrainerCallback, trainer_callback
 
 from reknit._utils.errors import NEW_RUN_HINT, UsageError
+from reknit.worker.restart.loops.trainer_loops import TrainerLoops
 from reknit.worker.state.attributes.owners import Root
 from reknit.worker.state.items.capture import serialization_problem
 from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.held_modules import name_by_class
 from reknit.worker.state.items.items import accessors, has_state_dict, is_data_source
-from reknit.worker.state.loops.loaders import index_sampler, is_prepared
-from reknit.worker.state.loops.trainer_loops import TrainerLoops
+from reknit.worker.state.loaders import index_sampler, is_prepared
 
 from . import _compat
 

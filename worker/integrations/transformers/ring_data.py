@@ -15,7 +15,7 @@ from transformers.trainer_utils import has_length, seed_worker
 
 from reknit.worker.integrations.ring_driver import unsupported
 from reknit.worker.ring.data.live import ScriptLoader
-from reknit.worker.state.loops.loaders import WithIterator, is_indexed, is_prepared
+from reknit.worker.state.loaders import WithIterator, is_indexed, is_prepared
 
 
 def script_loader(trainer: Any) -> ScriptLoader:

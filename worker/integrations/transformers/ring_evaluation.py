@@ -36,7 +36,7 @@ from reknit.worker.ring.trainer_loop import TrainerLoop
 from reknit.worker.state.attributes.descriptions import Place, pack, unpack
 from reknit.worker.state.attributes.item import ChangedAttributes
 from reknit.worker.state.items.items import accessors
-from reknit.worker.state.loops.loaders import WithIterator, is_dispatched, is_prepared
+from reknit.worker.state.loaders import WithIterator, is_dispatched, is_prepared
 from reknit.worker.state.tensors import content_digest
 
 from . import _compat

@@ -27,7 +27,7 @@ SHARED = (
     DYNAMO_MODULE,  # The first optimizer imports this, and it takes about as long as torch itself.
     "reknit",
     "reknit.worker.state.api",
-    "reknit.worker.state.loops.nested_loops",
+    "reknit.worker.restart.loops.nested_loops",
 )
 """The modules that may be imported before a fork, in that order.
 

@@ -32,7 +32,7 @@ from reknit.worker.process.global_generators import preserve_rng, seed_all
 from reknit.worker.process.script_misuse import warn_once
 from reknit.worker.state.attributes.descriptions import Place
 from reknit.worker.state.items.items import has_state_dict
-from reknit.worker.state.loops.loaders import index_sampler
+from reknit.worker.state.loaders import index_sampler
 
 from .batches import Batches, EpochOrder, Fetched, derive_seed
 from .data_attributes import DataAttributes, Moment, Values

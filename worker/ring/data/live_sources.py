@@ -31,7 +31,7 @@ from reknit.job.sampling.stream_position import SNAPSHOT_INTERVAL
 from reknit.worker.process.global_generators import seed_all
 from reknit.worker.state.attributes import descriptions
 from reknit.worker.state.items.items import has_state_dict
-from reknit.worker.state.loops.loaders import index_sampler
+from reknit.worker.state.loaders import index_sampler
 from reknit.worker.state.tensors import content_digest
 
 from .batches import Fetched, Seeder, derive_seed

@@ -24,13 +24,12 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.process.object_walker import walk
+from reknit.worker.restart.checks.resume_check import ResumeCheck
+from reknit.worker.restart.checks.verdict import CONTINUE_HINT, Condition
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.items.optimizers import read_hyperparameters
-
-from .resume_check import ResumeCheck
-from .verdict import CONTINUE_HINT, Condition
 
 LIMIT = "limit"
 """The name for the steps or epochs of a training, which a user may raise to extend it."""

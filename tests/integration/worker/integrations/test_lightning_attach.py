@@ -23,9 +23,9 @@ from reknit._utils.errors import StateError, UsageError
 from reknit.worker.integrations.lightning import _compat, batches, fit
 from reknit.worker.integrations.lightning.files import CheckpointFiles
 from reknit.worker.integrations.lightning.trainer_state import TrainerState
+from reknit.worker.restart.loops.pipeline import Histories, Pipeline
+from reknit.worker.restart.resizing import BatchPlanner
 from reknit.worker.state.group import Group
-from reknit.worker.state.loops.pipeline import Histories, Pipeline
-from reknit.worker.state.resizing import BatchPlanner
 
 pytestmark = pytest.mark.slow  # Importing Lightning takes several seconds.
 

@@ -17,9 +17,9 @@ import reknit
 from reknit.events import UsableSizes
 from reknit.worker.integrations.lightning.resizing import BatchSettings
 from reknit.worker.process import agent_channel
-from reknit.worker.state import accumulation
+from reknit.worker.restart import accumulation
+from reknit.worker.restart.resizing import BatchPlanner
 from reknit.worker.state.group import Group
-from reknit.worker.state.resizing import BatchPlanner
 
 pytestmark = pytest.mark.slow  # Importing Lightning takes several seconds.
 

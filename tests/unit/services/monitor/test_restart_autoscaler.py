@@ -10,7 +10,7 @@ from reknit import events
 from reknit.job.status.model import Status
 from reknit.services.monitor.decide import decide
 from reknit.services.monitor.state import View
-from reknit.worker.state.loops.nested_loops import step_work
+from reknit.worker.restart.loops.nested_loops import step_work
 from support.services.reducer_harness import ReducerHarness
 
 

@@ -16,8 +16,8 @@ import pytest
 import torch
 from torch import nn
 
+from reknit.worker.restart.loops.moments import ResumedAttributes
 from reknit.worker.state.attributes.descriptions import pack, unpack
-from reknit.worker.state.attributes.moments import ResumedAttributes
 from reknit.worker.state.attributes.owners import Root
 
 

@@ -12,8 +12,8 @@ import torch
 from torch import nn
 from torch.optim.swa_utils import AveragedModel
 
+from reknit.worker.restart.loops.moments import ResumedAttributes
 from reknit.worker.state.attributes.descriptions import Describer, Unavailable, pack, unpack
-from reknit.worker.state.attributes.moments import ResumedAttributes
 from reknit.worker.state.attributes.owners import Root
 from reknit.worker.state.items.held_modules import HeldModules
 

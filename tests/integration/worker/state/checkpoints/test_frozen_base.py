@@ -27,12 +27,13 @@ from reknit.events import History, HistoryRequest
 from reknit.services.checkpoint.app import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog
 from reknit.worker.process import agent_channel
+from reknit.worker.restart.history_requests import HistoryRequests
+from reknit.worker.restart.trainings import Trainings
 from reknit.worker.state.checkpoints import frozen_base
 from reknit.worker.state.checkpoints.finder import CheckpointSource
 from reknit.worker.state.checkpoints.frozen_base import FrozenBase, live_weights
 from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints
 from reknit.worker.state.group import Group
-from reknit.worker.state.history_requests import HistoryRequests
 from reknit.worker.state.items.capture import capture
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.items.restore import Restorer
@@ -40,7 +41,6 @@ from reknit.worker.state.snapshots.contents import PartContents, WrittenPart
 from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.snapshots.saved import SavedState
 from reknit.worker.state.tensors.tensor_bytes import checksums
-from reknit.worker.state.trainings import Trainings
 from support.checkpoints import JOB, RUN, run_context
 
 on_both_storages = pytest.mark.parametrize(

@@ -24,9 +24,9 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 import reknit
 from reknit._utils.errors import StateError, UsageError
 from reknit.checkpoint.codec import tensor_indices
+from reknit.worker.restart.checks import step_digests
+from reknit.worker.restart.checks.restore_check import check_restored
 from reknit.worker.ring.tracked import Contents
-from reknit.worker.state.checks import step_digests
-from reknit.worker.state.checks.restore_check import check_restored
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.capture import capture
 from reknit.worker.state.items.items import Items

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from reknit.events import NumericalFault
-from reknit.worker.state.checks.guard import Evidence, with_origin
+from reknit.worker.restart.checks.guard import Evidence, with_origin
 from reknit.worker.state.checks.numerics import (
     FiniteCheck,
     Level,

@@ -1,0 +1,179 @@
+"""The verdict on the steps that were repeated after a restart."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from reknit.job.run.retries import ResumeTestPlan, most_advanced
+from reknit.worker.restart.checks.verdict import (
+    Comparison,
+    Condition,
+    Finding,
+    Severity,
+    Trace,
+    judge,
+)
+from reknit.worker.state.snapshots.parts import StepDigests
+
+SAME = StepDigests(*[0] * len(StepDigests._fields))
+
+
+def trace(**changes: int) -> dict[int, StepDigests]:
+    """Return a trace of two steps, whose second step has the given digests."""
+    return {5: SAME, 6: SAME._replace(**changes)}
+
+
+def compare(*traces: Trace) -> Comparison:
+    comparison = Comparison()
+    for step in traces[0]:
+        comparison.add(step, *(one[step] for one in traces))
+    return comparison
+
+
+def verdict(comparisons: list[Comparison], *, deterministic_kernels: bool = True) -> Finding:
+    return judge(comparisons, deterministic_kernels=deterministic_kernels)[0]
+
+
+def test_verdict_claims_only_what_was_compared() -> None:
+    found = verdict([Comparison(is_data_order_checked=True)])
+    assert found.outcome == "not compared"
+    assert "batch contents and step results were not compared" in found.summary
+    found = verdict([compare(trace(), trace()), Comparison()])
+    assert found.outcome == "verified"
+    assert "2 compared steps (up to step 6) on 1 of 2 ranks" in found.summary
+
+
+def test_identical_next_batch_does_not_verify_the_resume() -> None:
+    found = verdict([Comparison(is_next_batch_checked=True)])
+    assert found.outcome == "not compared"
+    assert "the next batch is identical" in found.summary
+
+
+@pytest.mark.parametrize(
+    ("changed", "expected"),
+    [
+        (set(), "differs"),
+        ({Condition.DATASET}, "inconclusive"),
+        ({Condition.HARDWARE}, "inconclusive"),
+    ],
+)
+def test_other_next_batch_is_excused_only_by_a_changed_condition(
+    changed: set[Condition], expected: str
+) -> None:
+    same = Comparison(is_next_batch_checked=True)
+    other = replace(same, differing={"next_batch": 8}, changed=changed)
+    found = verdict([same, other], deterministic_kernels=False)
+    assert found.outcome == expected
+    assert "the next batch of rank 1 differs" in found.summary
+    assert "unseeded split" in found.summary
+    assert changed or "split" in found.explanation.partition("harmless")[0]
+
+
+def test_most_serious_difference_precedes_earlier_ones() -> None:
+    comparison = Comparison(differing={"torch_generators": 5, "weights": 6})
+    comparison.reported += [
+        Finding(Severity.OBSERVED, "differs", "another order"),
+        Finding(Severity.LOST_STEPS, "differs", "a missing epoch"),
+    ]
+    findings = judge([comparison, comparison], deterministic_kernels=True)
+    for finding, subject in zip(findings, ["epoch", "order", "weight", "generator"], strict=True):
+        assert subject in finding.summary
+
+
+@pytest.mark.parametrize("field", sorted(set(StepDigests._fields) - {"has_nan"}))
+def test_only_different_weights_are_excused_by_nondeterministic_kernels(field: str) -> None:
+    comparison = compare(trace(), trace(**{field: 1}))
+    assert verdict([comparison]).outcome == "differs"
+    expected = "nondeterministic" if field == "weights" else "differs"
+    assert verdict([comparison], deterministic_kernels=False).outcome == expected
+
+
+def test_verdict_names_the_earliest_cause() -> None:
+    comparisons = [compare(trace(), trace(weights=1)), compare(trace(), trace(weights=1, batch=1))]
+    _, _, summary, detail = verdict(comparisons)
+    assert "in step 6, the batch of rank 1" in summary
+    assert "replay=True" in detail
+    assert "data position" in detail
+
+
+@pytest.mark.parametrize("field", ["weights", "torch_generators"])
+def test_verdict_names_the_data_position_when_the_loop_does_not_yield_batches(field: str) -> None:
+    """If a loop over a range calls next(iterator), the digests of its batches never differ."""
+    _, outcome, _, detail = verdict([compare(trace(), trace(**{field: 1}))])
+    assert outcome == "differs"
+    assert "data position" in detail
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "expected"),
+    [
+        ({"weights": 1}, {"weights": 1}, "differs"),
+        ({"weights": 1}, {"weights": 2}, "nondeterministic"),
+        ({"weights": 1}, {}, "nondeterministic"),
+        ({"weights": 1, "learning_rates": 1}, {"weights": 2, "learning_rates": 1}, "differs"),
+    ],
+)
+def test_second_replay_separates_nondeterminism_from_lost_state(
+    first: dict, second: dict, expected: str
+) -> None:
+    comparison = compare(trace(), trace(**first), trace(**second))
+    assert verdict([comparison]).outcome == expected
+
+
+@pytest.mark.parametrize(
+    ("condition", "changes", "expected"),
+    [
+        (Condition.CODE, {}, "verified"),
+        (Condition.ARGUMENTS, {"learning_rates": 1}, "inconclusive"),
+        (Condition.HARDWARE, {"weights": 1}, "inconclusive"),
+        (Condition.HARDWARE, {"weights": 1, "learning_rates": 1}, "differs"),
+    ],
+)
+def test_change_on_any_rank_excuses_only_what_it_affects(
+    condition: Condition, changes: dict, expected: str
+) -> None:
+    comparisons = [compare(trace(), trace(**changes)), Comparison(changed={condition})]
+    assert verdict(comparisons).outcome == expected
+
+
+def test_difference_that_a_loop_reports_is_never_excused() -> None:
+    finding = Finding(Severity.OBSERVED, "differs", "the order has changed")
+    reported = Comparison(reported=[finding], changed=set(Condition))
+    found = verdict([compare(trace(), trace()), reported], deterministic_kernels=False)
+    assert found == finding
+
+
+@pytest.mark.parametrize("unchecked", [Comparison(), compare(trace(), trace())])
+def test_data_order_is_claimed_only_when_all_ranks_have_checked_it(unchecked: Comparison) -> None:
+    checked = replace(unchecked, is_data_order_checked=True)
+    assert "data order" in verdict([checked, checked]).explanation
+    assert "data order" not in verdict([checked, unchecked]).explanation
+
+
+def test_plan_runs_each_test_once_when_nodes_hold_older_plans() -> None:
+    plans = [ResumeTestPlan.for_run(0, has_default_tests=True, chosen_step=50)]
+    tested = []
+    for step in range(1, 100):
+        plan = most_advanced([None, *plans])
+        if step > 20:
+            plan = plan.in_later_epoch(step)
+        if plan.is_due(step):
+            tested.append(step)
+            plan = plan.after_test(step)
+        plans.append(plan)
+    assert tested == [13, 24, 50]
+
+
+def test_chosen_step_does_not_replace_the_test_in_a_later_epoch() -> None:
+    plan = ResumeTestPlan.for_run(0, has_default_tests=True, chosen_step=33)
+    assert plan.after_test(13).in_later_epoch(21).steps == {24, 33}
+
+
+def test_plan_omits_a_chosen_step_that_an_earlier_run_has_passed() -> None:
+    assert not ResumeTestPlan.for_run(60, has_default_tests=False, chosen_step=50).is_due(1000)
+
+
+def test_plan_has_one_test_when_the_run_starts_in_a_later_epoch() -> None:
+    plan = ResumeTestPlan.for_run(60, has_default_tests=True, chosen_step=None)
+    assert plan.in_later_epoch(61).in_later_epoch(62).steps == {73}
