@@ -26,6 +26,7 @@ from reknit.events import Milestone, MilestoneReached, TrainerOutput
 from reknit.worker.process import agent_channel, script_runner, step_counter
 from reknit.worker.state.checkpoints.frozen_base import FrozenBase
 from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints, Wait
+from reknit.worker.state.checkpoints.step_record import CheckpointRecord, read_trace
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.capture import capture, describe_stale, describe_unsaved
 from reknit.worker.state.items.items import Items, OptimizerSteps, Options
@@ -40,7 +41,6 @@ from . import resizing
 from .accumulation import declared_batch
 from .checks.guard import LossWatcher, NumericalGuard
 from .checks.resume_check import ResumeCheck, StepRecorder
-from .checks.step_digests import CheckpointRecord, read_trace
 from .history_requests import HistoryRequests
 from .resizing import BatchWatcher
 from .schedule import Measurements, ResizeWindow, SavePlan, Schedule

@@ -32,7 +32,7 @@ from reknit.worker.process import metrics, sigterm
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import Interrupted, Left
 from reknit.worker.process.script_misuse import print_notice
-from reknit.worker.state.checks.numerics import worst_level
+from reknit.worker.state.checks.levels import worst_level
 from reknit.worker.state.tensors import content_digest
 
 from .agreement import Attempt, Commit, SlotNote, ordered_means

@@ -38,7 +38,7 @@ from reknit.worker.process.global_generators import preserve_rng
 from reknit.worker.process.memory import free_memory
 from reknit.worker.state.checkpoints.frozen_base import is_worth_sharing
 from reknit.worker.state.checks.flips import Fingerprint
-from reknit.worker.state.checks.numerics import Level, worst_level
+from reknit.worker.state.checks.levels import Level, worst_level
 from reknit.worker.state.items.capture import capture
 from reknit.worker.state.items.optimizers import parameter_names
 from reknit.worker.state.items.parameter_groups import restore_groups

@@ -33,10 +33,10 @@ from reknit._utils.errors import CheckpointError
 from reknit.config.hosts import split
 from reknit.events import History
 from reknit.worker.process.gloo_interface import gloo_interface
-from reknit.worker.restart.checks.step_digests import CheckpointRecord, gather_traces
 
 from .checkpoints.claim import claim_save
 from .checkpoints.rank_checkpoints import Checkpoints
+from .checkpoints.step_record import CheckpointRecord, gather_traces
 from .group import Group
 from .save_requests import GroupSave
 from .snapshots.contents import WrittenPart

@@ -34,9 +34,9 @@ from reknit.checkpoint.directory import read_manifest, write_manifest
 from reknit.checkpoint.manifest import MANIFEST
 from reknit.config.child_process_env import Endpoint, RunContext
 from reknit.worker.process import agent_channel
-from reknit.worker.restart.checks.step_digests import CheckpointRecord
 from reknit.worker.state.checkpoints import writer
 from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints
+from reknit.worker.state.checkpoints.step_record import CheckpointRecord
 from reknit.worker.state.group import Group
 from reknit.worker.state.loss_history import WINDOW, LossHistory
 from reknit.worker.state.snapshots.contents import WrittenPart

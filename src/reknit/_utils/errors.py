@@ -47,6 +47,7 @@ OWN_RESUME_HINT = (
 )
 """The advice for a script that reknit cannot resume exactly."""
 
+CONTINUE_HINT = "to continue nevertheless, add `--on-resume-mismatch alert` to `reknit run`"
 NEW_RUN_HINT = (
     "start a new run whose script loads the weights with reknit.load, or from `reknit checkpoints "
     "export --format dcp` if the model is sharded (see 'Start from existing weights' in the "

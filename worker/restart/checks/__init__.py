@@ -4,9 +4,9 @@
   ``LossWatcher`` reports loss spikes.
 * ``restore_check``: ``check_restored`` reads the restored items back, and ``ScriptChanges`` reports
   edits of the script.
-* ``settings``: finds edited hyperparameters and undeclared schedulers.
+* ``edits``: stops a training whose hyperparameters were edited.
 * ``resume_check``: ``StepRecorder`` records some steps, and ``ResumeCheck`` compares them with
-  their repetition. ``step_digests`` computes and stores the digests, and ``verdict`` judges them.
+  their repetition. ``step_digests`` computes the digests, and ``verdict`` judges them.
 
 The *digests* of a step are hashes of its batch, learning rates, random generators and weights. A
 *trace* has one rank's digests by step. A *replay* is an attempt that repeats steps on purpose,

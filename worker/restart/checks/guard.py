@@ -27,13 +27,7 @@ from reknit.job.run.history import may_skip
 from reknit.worker.process.agent_channel import Attached, FaultFound, SpikesChanged, receive, send
 from reknit.worker.process.metrics import recorder
 from reknit.worker.state.checks.flips import FlipCheck
-from reknit.worker.state.checks.numerics import (
-    FiniteCheck,
-    Level,
-    ReplicaCheck,
-    readable_shard,
-    worst_level,
-)
+from reknit.worker.state.checks.levels import Level, readable_shard, worst_level
 from reknit.worker.state.group import Group, report
 from reknit.worker.state.items.items import Items, nested_tensors
 from reknit.worker.state.items.modules import ddp_models
@@ -42,6 +36,8 @@ from reknit.worker.state.items.quantized import broadcast_scales
 from reknit.worker.state.loss_history import LossHistory
 from reknit.worker.state.snapshots.saved import SavedState
 from reknit.worker.state.tensors.dtensors import is_dtensor
+
+from .numerics import FiniteCheck, ReplicaCheck
 
 _MAX_SAMPLES = 1024  # Limits the sample indices in the evidence, which all ranks exchange.
 _Finding = tuple[str | None, str | None, int]  # A non-finite tensor, a flipped one, and their rank.

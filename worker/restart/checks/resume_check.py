@@ -21,7 +21,7 @@ import torch
 from msgspec.structs import replace
 
 from reknit._utils import log
-from reknit._utils.errors import StateError
+from reknit._utils.errors import CONTINUE_HINT, StateError
 from reknit.config.child_process_env import RunContext
 from reknit.events import ResumeChecked
 from reknit.job.run.lifecycle import hash_command
@@ -36,22 +36,21 @@ from reknit.worker.process.agent_channel import (
 )
 from reknit.worker.process.script_misuse import advise
 from reknit.worker.restart.steps import Steps
+from reknit.worker.state.checkpoints.step_record import CheckpointRecord
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.items import Items
-from reknit.worker.state.snapshots.parts import StepDigests
+from reknit.worker.state.snapshots.parts import StepDigests, Trace
 from reknit.worker.state.snapshots.replicated import ReplicatedSnapshots
 from reknit.worker.state.snapshots.saved import SavedState
 
-from .step_digests import CheckpointRecord, of_step, of_value
+from .step_digests import of_step, of_value
 from .verdict import (
     BATCH_FIELDS,
-    CONTINUE_HINT,
     STATE_ADVICE,
     Comparison,
     Condition,
     Finding,
     Severity,
-    Trace,
     by_severity,
     judge,
 )

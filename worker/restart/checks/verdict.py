@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -11,8 +11,6 @@ import msgspec
 from reknit._utils.formatting import format_count
 from reknit.events import ResumeVerdict
 from reknit.worker.state.snapshots.parts import StepDigests
-
-Trace = Mapping[int, StepDigests]
 
 
 class Severity(enum.IntEnum):
@@ -76,7 +74,6 @@ _CAUSES = {
         '(see "Limits" in docs/how-to/resume-with-state.md)'
     ),
 }
-CONTINUE_HINT = "to continue nevertheless, add `--on-resume-mismatch alert` to `reknit run`"
 _UNPROVEN = "This comparison cannot show whether the saved state is complete."
 
 

@@ -16,6 +16,12 @@ from torch.utils.data import DataLoader
 
 from reknit._compat.torch_internals import has_rng_tracker, joins_uneven_inputs
 from reknit._utils.errors import StateError, UsageError
+from reknit.worker.restart.checks.edits import (
+    check_edits,
+    raised_limits,
+    refuse_edits,
+    undeclared_accelerator,
+)
 from reknit.worker.restart.checks.restore_check import ScriptChanges
 from reknit.worker.restart.checks.verdict import Condition
 from reknit.worker.restart.schedule import ResizeWindow
@@ -25,10 +31,7 @@ from reknit.worker.state.checks.settings import (
     Edit,
     EditWatch,
     find_edits,
-    raised_limits,
     read_settings,
-    refuse_edits,
-    undeclared_accelerator,
     undeclared_scheduler,
 )
 from reknit.worker.state.items import random_state
@@ -460,7 +463,9 @@ class Loops:
         if watch := self._edit_watch:
             self._edit_watch = None
             training = session.trainings.number
-            watch.check(self._group, session.resume_check, training, may_differ=self._may_differ)
+            check_edits(
+                watch, self._group, session.resume_check, training, may_differ=self._may_differ
+            )
         if session.step_work is None:
             session.step_work = step_work(self._stack[-1].iterable, self._group.size)
         session.step_completed(

@@ -18,7 +18,7 @@ from reknit.worker.state.items.quantized import named_scales
 from reknit.worker.state.tensors.dtensors import identity
 from reknit.worker.state.tensors.tensor_bytes import checksums, on_device
 
-from .numerics import readable_shard
+from .levels import readable_shard
 
 _COLUMNS = 1024
 _PIECE_BYTES = 2**26  # Limits the copy of a tensor that is not contiguous.

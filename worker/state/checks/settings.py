@@ -22,11 +22,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from reknit._utils.errors import StateError, UsageError
+from reknit._utils.errors import CONTINUE_HINT, UsageError
 from reknit.worker.process.object_walker import walk
-from reknit.worker.restart.checks.resume_check import ResumeCheck
-from reknit.worker.restart.checks.verdict import CONTINUE_HINT, Condition
-from reknit.worker.state.group import Group
 from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.items.optimizers import read_hyperparameters
@@ -42,8 +39,7 @@ _WORD = re.compile("[A-Za-z_]{1,24}")
 _KERNEL_OPTIONS = "foreach", "fused", "capturable"
 _MAX_DEPTH = 5
 _MAX_ELEMENTS = 256
-_RATE_GUIDE = 'see "Change the learning rate" in docs/how-to/change-a-run.md'
-_GUIDE = 'see "Run a hyperparameter search" in docs/how-to/state-recipes.md'
+RATE_GUIDE = 'see "Change the learning rate" in docs/how-to/change-a-run.md'
 
 # A training may change a rate, which a restart that skips that training would not repeat.
 _initial_dropout: weakref.WeakKeyDictionary[nn.Dropout, float] = weakref.WeakKeyDictionary()
@@ -97,16 +93,6 @@ def _read_schedule(name: str, scheduler: LRScheduler, *, in_training: bool) -> d
     return settings
 
 
-def raised_limits(saved: Mapping[str, str], current: Mapping[str, str]) -> set[str]:
-    """Return the names of the limits that have changed, but were not lowered. -1 is no limit."""
-    return {
-        name
-        for name in saved.keys() & current.keys()
-        if name.startswith(f"{LIMIT}.") and saved[name] != current[name]
-        if not 0 <= float(current[name]) < float(saved[name])
-    }
-
-
 class Edit(NamedTuple):
     """A setting that differs from its saved value."""
 
@@ -141,17 +127,6 @@ def find_edits(saved: Mapping[str, str], current: Mapping[str, str]) -> list[Edi
     ]
 
 
-def refuse_edits(edits: list[Edit], group: Group, training: int) -> None:
-    """Raise ``StateError`` on all ranks if rank 0 has an edit. This is collective."""
-    if error := group.first(edits[0].describe(training) if edits else None, str):
-        raise StateError(
-            f"{error}, so its result would be attributed to the wrong settings; no state was lost",
-            hint="if you have edited the value, restore it; a search must draw the same values at "
-            "each start, so seed its sampler, as in optuna.samplers.TPESampler(seed=0), keep its "
-            f"study only in memory, and start it again with --resume never; {_GUIDE}",
-        )
-
-
 class EditWatch:
     """Finds the edits that a resumed training does not follow. Create it after the restore.
 
@@ -159,19 +134,20 @@ class EditWatch:
     """
 
     def __init__(self, edits: list[Edit], items: Items) -> None:
-        self._edits = edits
+        self.edits = edits
         self._items = items
         self._restored = _read_options(items, in_training=True) if edits else {}
 
     def ignored(self) -> list[Edit]:
         """Return the edits that the restore has undone, and that the script has not applied."""
-        return [edit for edit in self._unapplied() if edit.name in self._restored]
+        return [edit for edit in self.unapplied() if edit.name in self._restored]
 
-    def _unapplied(self) -> list[Edit]:
-        current = _read_options(self._items, in_training=True) if self._edits else {}
+    def unapplied(self) -> list[Edit]:
+        """Return the edits that the script has not applied to the restored state."""
+        current = _read_options(self._items, in_training=True) if self.edits else {}
         applied = [
             edit
-            for edit in self._edits
+            for edit in self.edits
             if edit.name in self._restored.keys() & current
             if edit.is_applied(self._restored[edit.name], current[edit.name])
         ]
@@ -180,66 +156,20 @@ class EditWatch:
         values = {(edit.saved, edit.value) for edit in applied}
         return [
             edit
-            for edit in self._edits
+            for edit in self.edits
             if edit.name.rpartition(".")[2] not in options
             if edit.name in self._restored or (edit.saved, edit.value) not in values
         ]
-
-    def check(self, group: Group, check: ResumeCheck, training: int, *, may_differ: bool) -> None:
-        """Stop the job or warn about the edits of rank 0 after the first step. This is collective.
-
-        Raises:
-            StateError: On all ranks, unless the settings ``may_differ`` or the user has opted out.
-        """
-        problem = None
-        # New code or arguments are deliberate, whereas a file may be meant for the next experiment.
-        is_deliberate = may_differ or check.has_changed(Condition.CODE, Condition.ARGUMENTS)
-        others = [edit for edit in self._unapplied() if not _is_size(edit.name)]
-        if ignored := self.ignored():
-            problem = describe_ignored(ignored[0], training)
-        elif others and not is_deliberate:
-            edit = others[0]
-            hint = (
-                f"to keep {edit.saved}, restore it, or seed the search that has drawn it; to use "
-                f"{edit.value} from here on, add `--on-resume-mismatch alert` to `reknit run`"
-            )
-            problem = f"{edit.describe(training)}, so its result would mix both values", hint
-        if problem := group.first(problem, tuple[str, str]):
-            message, hint = problem
-            if check.stops_job and not may_differ:
-                raise StateError(f"{message}; no state was lost", hint=hint)
-            group.report(f"warning: {message}; {_RATE_GUIDE}")
-            check.note_caveat("a setting of the restored training has changed")
-        elif self._edits and not may_differ:
-            group.report(f"{self._edits[0].describe(training)}, and continues with that value")
-        if self._edits:
-            check.note_change(Condition.HYPERPARAMETERS)
 
 
 def describe_ignored(edit: Edit, training: int = 1) -> tuple[str, str]:
     """Return the message and the hint for an edit that the restore has undone."""
     hint = (
         f"to keep {edit.saved}, restore it, or add `--on-resume-mismatch alert` to `reknit run`; "
-        f"to use {edit.value}, set it inside the loop ({_RATE_GUIDE}), or start a new run with "
+        f"to use {edit.value}, set it inside the loop ({RATE_GUIDE}), or start a new run with "
         "--resume never"
     )
     return f"{edit.describe(training)}, which the restored state has overwritten", hint
-
-
-def _is_size(name: str) -> bool:
-    """Return whether a setting is a length or a batch size, to which the loops adapt a resume."""
-    return name.startswith(f"{LIMIT}.") or name.endswith("batch_size")
-
-
-def undeclared_accelerator(items: Items) -> UsageError | None:
-    """Return the error for a prepared optimizer whose ``Accelerator`` is not declared."""
-    if not items.lacks_accelerator():
-        return None
-    return UsageError(
-        "the State has an optimizer of Accelerate but not the Accelerator, so a restart would lose "
-        "the accumulation counter, the gradient scaler and the epochs of the loaders",
-        hint=f"declare it, as in State(..., accelerator=accelerator); {CONTINUE_HINT}",
-    )
 
 
 def undeclared_scheduler(items: Items) -> UsageError | None:

@@ -119,6 +119,10 @@ class StepDigests(NamedTuple):
     has_nan: int = 0  # 1 if they contain NaN. Records consist only of integers.
 
 
+Trace = Mapping[int, StepDigests]
+"""One rank's digests, by step."""
+
+
 def loss_history_of(parts: Sequence[Part]) -> LossHistory | None:
     """Return the loss history of a snapshot, given all its parts."""
     return next((part.losses for part in parts if part.losses is not None), None)

@@ -12,14 +12,8 @@ from torch import nn
 
 from reknit.events import NumericalFault
 from reknit.worker.restart.checks.guard import Evidence, with_origin
-from reknit.worker.state.checks.numerics import (
-    FiniteCheck,
-    Level,
-    Replica,
-    find_divergences,
-    imbalance,
-    worst_level,
-)
+from reknit.worker.restart.checks.numerics import FiniteCheck, Replica, find_divergences, imbalance
+from reknit.worker.state.checks.levels import Level, worst_level
 from reknit.worker.state.items.items import Items
 
 
