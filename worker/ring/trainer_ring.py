@@ -16,9 +16,10 @@ from reknit.worker.process import current_session
 from reknit.worker.process.failure import Left
 from reknit.worker.state.api import State
 
-from .api import Ring, open_session
+from .api import Ring
 from .data.live import ScriptLoader
 from .restore import is_state_available, saved_micro_batch
+from .session import open_session
 from .trainer_loop import TrainerLoop
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, to_env
-from reknit.worker.ring.api import Session
+from reknit.worker.ring.session import RingSession
 from reknit.worker.state.api import State, TrainerHandle
 
 
@@ -35,4 +35,4 @@ def test_training_fails_before_first_step(
         TrainerHandle(state, "attach")
     if fault:
         with pytest.raises(UsageError, match=message):
-            Session(context, state)
+            RingSession(context, state)

@@ -12,7 +12,8 @@ import pytest
 from reknit._utils.errors import ControlPlaneUnreachable, RefusedByJob
 from reknit.events import WorkerFailed
 from reknit.worker.process.failure import Interrupted, is_script_error, one_line
-from reknit.worker.ring.api import Ring, Session
+from reknit.worker.ring.api import Ring
+from reknit.worker.ring.session import RingSession
 
 
 class FakeLoop:
@@ -36,8 +37,8 @@ def calls() -> list[Any]:
 
 
 @pytest.fixture
-def session(calls: list[Any]) -> Session:
-    session = Session(None)
+def session(calls: list[Any]) -> RingSession:
+    session = RingSession(None)
     session.job.post = calls.append
     session.job.incarnation = 77
     session.job.on_state_loaded(4)
@@ -45,12 +46,14 @@ def session(calls: list[Any]) -> Session:
     return session
 
 
-def leave_with(session: Session, error: BaseException) -> None:
+def leave_with(session: RingSession, error: BaseException) -> None:
     with pytest.raises(type(error)), Ring(session):
         raise error
 
 
-def test_error_is_reported_once_before_session_closes(session: Session, calls: list[Any]) -> None:
+def test_error_is_reported_once_before_session_closes(
+    session: RingSession, calls: list[Any]
+) -> None:
     boom = ValueError("boom")
     leave_with(session, boom)
     session.handle_failure(boom)  # The process also reports the error after it ends the script.
@@ -69,7 +72,7 @@ def test_error_is_reported_once_before_session_closes(session: Session, calls: l
 
 @pytest.mark.parametrize("error", [Interrupted("stopped"), SystemExit(0), SystemExit()])
 def test_graceful_exit_leaves_loop_before_session_closes(
-    session: Session, calls: list[Any], error: BaseException
+    session: RingSession, calls: list[Any], error: BaseException
 ) -> None:
     leave_with(session, error)
     assert calls == ["left loop", "closed"]
@@ -80,7 +83,7 @@ def test_graceful_exit_leaves_loop_before_session_closes(
     [SystemExit(3), RefusedByJob("other torch"), ControlPlaneUnreachable("gone"), SystemExit(0)],
 )
 def test_non_script_errors_are_not_reported_as_failures(
-    session: Session, calls: list[Any], error: BaseException
+    session: RingSession, calls: list[Any], error: BaseException
 ) -> None:
     assert not is_script_error(error)
     leave_with(session, error)
