@@ -104,8 +104,10 @@ def test_job_refuses_other_versions_and_continues(
     first.until("at step 2.")
 
     assert_refused(launch(job, mode, "b", later, *flags), CURRENT, LATER)
-    assert_refused(launch(job, mode, "c", earlier, *flags), "secret", code=77)
-    if broker == "up":
+    if broker == "rendezvous":  # This broker requires TLS, without which 0.6.0 cannot connect.
+        assert_refused(launch(job, mode, "c", earlier, *flags), "its broker is not at")
+    else:
+        assert_refused(launch(job, mode, "c", earlier, *flags), "secret", code=77)
         nats = f"--nats={endpoint_file_of_up(sandbox.home)}"
         assert_refused(launch(job, mode, "d", later, nats), CURRENT, LATER)
         assert_refused(sandbox.start("service", "membership", variables=later), CURRENT, LATER)

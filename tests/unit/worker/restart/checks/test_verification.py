@@ -11,10 +11,9 @@ from reknit.worker.restart.checks.verdict import (
     Condition,
     Finding,
     Severity,
-    Trace,
     judge,
 )
-from reknit.worker.state.snapshots.parts import StepDigests
+from reknit.worker.state.snapshots.parts import StepDigests, Trace
 
 SAME = StepDigests(*[0] * len(StepDigests._fields))
 
