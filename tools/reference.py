@@ -33,7 +33,7 @@ SIGNATURE_WIDTH = 88
 # Only the last part of a name in `reknit.worker` is shown, because scripts do not import it.
 API = (
     "reknit.State",
-    "reknit.worker.state.api.Loop",
+    "reknit.worker.api.Loop",
     "reknit.accumulation_steps",
     "reknit.transformers.attach",
     "reknit.lightning.attach",

@@ -13,14 +13,14 @@ from ._utils import version as _version
 if TYPE_CHECKING:
     from .checkpoint.export import load
     from .launcher.subscription import subscribe
+    from .worker.api import State, join
     from .worker.leases.api import lease
     from .worker.leases.file_cache import open as open  # noqa: A004
     from .worker.process.metrics import log
     from .worker.restart.accumulation import accumulation_steps
-    from .worker.ring.api import Ring, join
+    from .worker.ring.api import Ring
     from .worker.ring.gradients.accumulation import GradientNoise
     from .worker.ring.step import Step
-    from .worker.state.api import State
 
 __version__: str = _version.VERSION
 
@@ -41,13 +41,13 @@ __all__ = [
 _LAZY_IMPORTS = {
     "accumulation_steps": "reknit.worker.restart.accumulation",
     "GradientNoise": "reknit.worker.ring.gradients.accumulation",
-    "join": "reknit.worker.ring.api",
+    "join": "reknit.worker.api",
     "lease": "reknit.worker.leases.api",
     "load": "reknit.checkpoint.export",
     "log": "reknit.worker.process.metrics",
     "open": "reknit.worker.leases.file_cache",
     "Ring": "reknit.worker.ring.api",
-    "State": "reknit.worker.state.api",
+    "State": "reknit.worker.api",
     "Step": "reknit.worker.ring.step",
     "subscribe": "reknit.launcher.subscription",
 }

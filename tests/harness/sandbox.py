@@ -31,7 +31,7 @@ The agent starts three times faster without preloading it.
 """
 WITH_TORCH = {
     PRELOAD_VARIABLE: "torch,torch._dynamo,reknit.worker.restart.rank_process,"
-    "reknit.worker.state.api,reknit.worker.restart.loops.nested_loops"
+    "reknit.worker.api,reknit.worker.restart.loops.nested_loops"
 }
 """Environment for restart mode tests that are not about preloading.
 
@@ -41,7 +41,7 @@ WITHOUT_OPTIMIZER = {
     PRELOAD_VARIABLE: WITH_TORCH["REKNIT_PRELOAD_MODULES"].replace("torch._dynamo,", "")
 }
 """Like `WITH_TORCH`, but without `torch._dynamo`, which optimizers and DDP import."""
-RING_MODULES = ["reknit", "reknit.worker.ring.api"]
+RING_MODULES = ["reknit", "reknit.worker.api", "reknit.worker.ring.api"]
 """The modules that `reknit.join` needs."""
 SCRIPT_MODULES = Path(__file__).parent / "script_modules"
 """The part of the harness that training scripts can import."""

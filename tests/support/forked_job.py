@@ -53,13 +53,13 @@ from reknit.config.child_process_env import (
 )
 from reknit.events import CheckpointCommitted, History, HistoryRequest, NumericalFaultReported
 from reknit.job.run import history
+from reknit.worker import api
 from reknit.worker.agent.snapshot_store import SnapshotStore
 from reknit.worker.process import agent_channel as channel
 from reknit.worker.process import script_runner, step_counter
 from reknit.worker.process.metrics import Recorder, recorder
 from reknit.worker.restart.loops import nested_loops, trainer_loops  # noqa: F401 - For the forks.
 from reknit.worker.restart.session import Session
-from reknit.worker.state import api
 from reknit.worker.state.save_requests import GroupSave, SaverGroup
 from reknit.worker.state.saver import save_with_group
 

@@ -33,8 +33,7 @@ RING_MODULES = (
     "rich.style",  # It draws a random number on import, so it cannot be preloaded after seeding.
     "reknit",
     "reknit.bus.bus_thread",
-    "reknit.worker.restart.loops.nested_loops",
-    "reknit.worker.state.api",
+    "reknit.worker.api",
     "reknit.worker.ring.api",
     "reknit.worker.ring.process",
 )

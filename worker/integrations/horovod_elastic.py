@@ -32,7 +32,7 @@ import torch
 from torch.utils.data import Sampler
 
 from reknit._utils.errors import StateError, UsageError
-from reknit.worker.state.api import State
+from reknit.worker.api import State
 from reknit.worker.state.items.items import Items, has_state_dict
 from reknit.worker.state.loaders import GlobalPosition
 

@@ -9,10 +9,10 @@ from contextlib import contextmanager
 from typing import Any
 
 from reknit._utils.errors import UsageError
+from reknit.worker.api import State, open_ring_session
 from reknit.worker.process import current_session, script_runner
 from reknit.worker.process.failure import Left
 from reknit.worker.ring.trainer_ring import TrainerRing
-from reknit.worker.state.api import State
 
 _TERMINATED = 128 + signal.SIGTERM  # The code 0 would show that the script has run to its end.
 
@@ -21,7 +21,7 @@ _TERMINATED = 128 + signal.SIGTERM  # The code 0 would show that the script has 
 def trainer_session(state: State | None) -> Iterator[TrainerRing]:
     """Join the job. On a worker that leaves it, the process ends with this context."""
     try:
-        with TrainerRing(State() if state is None else state) as ring:
+        with TrainerRing(open_ring_session(State() if state is None else state)) as ring:
             try:
                 yield ring
             except Exception as error:

@@ -1,4 +1,4 @@
-"""The entry point of ring mode: ``reknit.join()`` returns a ``Ring``."""
+"""The class ``Ring``, which ``reknit.join()`` returns."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ from reknit.worker.process.failure import (
     is_script_error,
     is_successful_exit,
 )
-from reknit.worker.state.api import State
 
 from .data.batches import Collate
 from .data.inputs import batches_of, resolve_eval_inputs
@@ -29,35 +28,8 @@ from .gradients.accumulation import Accumulation, GradientNoise, LrRule
 from .gradients.buffers import MergeRules
 from .loop import StepLoop
 from .process import once
-from .session import ONE_TRAINING_PER_RUN, RingSession, open_session
+from .session import ONE_TRAINING_PER_RUN, RingSession
 from .step import Step
-
-
-def join(state: State | None = None) -> Ring:
-    """Join the job of ``reknit run --ring``. Without a launcher, train as a single worker.
-
-    Args:
-        state: The training state. The gradients of all its module parameters that require one are
-            reduced. Objects that are created after joining can be assigned to it until
-            :meth:`Ring.steps` is called. A script that does not train may omit it.
-
-    Raises:
-        StateError: If this process has already joined.
-        UsageError: If ``reknit run`` has no ``--ring`` flag.
-            Also raised in a child process of ``multiprocessing`` that is importing the script.
-        UnsupportedInRingMode: If the script has already finished a training. A run has only one.
-        ControlPlaneUnreachable: If the broker does not respond within ten minutes.
-
-    Example::
-
-        state = reknit.State(model=model, optimizer=optimizer)
-        with reknit.join(state) as ring:
-            for step in ring.steps(dataset, micro_batch=32):
-                for x, y in step:
-                    step.backward(F.cross_entropy(model(x), y))
-                optimizer.step()
-    """
-    return Ring(open_session(state))
 
 
 class Ring:
@@ -227,7 +199,7 @@ class Ring:
             raise UnsupportedInRingMode(
                 "ring.steps was called a second time", hint=ONE_TRAINING_PER_RUN
             )
-        if session.state is None:
+        if not session.has_state:
             raise UsageError(
                 "ring.steps needs the training state, but reknit.join was called without it",
                 hint="write `state = reknit.State(model=model, optimizer=optimizer)` and "

@@ -17,7 +17,7 @@ from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, fro
 from reknit.worker.process import current_session, sigterm
 from reknit.worker.process.current_session import LeaseLoops
 from reknit.worker.process.failure import Left, failure
-from reknit.worker.state.api import State, enter_ring_mode
+from reknit.worker.state.items.items import Items
 
 from .job import Job
 from .loop import StepLoop
@@ -31,8 +31,8 @@ ONE_TRAINING_PER_RUN = (
 )
 
 
-def open_session(state: State | None) -> RingSession:
-    """Connect this process to its job. `reknit.join` describes the errors."""
+def check_join() -> WorkerContext | None:
+    """Check that this process may join, and return its configuration if it has a launcher."""
     # The child would register under the name of its parent.
     if stdlib_internals.is_importing_parents_script():
         raise UsageError(
@@ -53,12 +53,16 @@ def open_session(state: State | None) -> RingSession:
         raise UnsupportedInRingMode(
             "reknit.join was called again after training had finished", hint=ONE_TRAINING_PER_RUN
         )
+    return context
 
+
+def open_session(context: WorkerContext | None, items: Items | None) -> RingSession:
+    """Connect this process to its job."""
     sigterm.reinstall_handler()
     if current_session.history.must_leave:
         raise SystemExit(128 + signal.SIGTERM)
     torch_features.RING_MODE.require()
-    session = RingSession(context, state)
+    session = RingSession(context, items)
     current_session.set_current(session)
     return session
 
@@ -69,12 +73,12 @@ class RingSession:
     Signal handlers, leases and the exit of the process reach it through `current_session`.
     """
 
-    def __init__(self, context: WorkerContext | None, state: State | None = None) -> None:
+    def __init__(self, context: WorkerContext | None, items: Items | None = None) -> None:
         self.context = context or _standalone_context()
-        if state is not None and self.context.checkpoint_fault:
+        if items is not None and self.context.checkpoint_fault:
             raise UsageError(self.context.checkpoint_fault, hint=CHECKPOINT_FAULT_HINT)
-        self.state = state
-        self.tracked = Tracked() if state is None else Tracked(enter_ring_mode(state))
+        self.has_state = items is not None
+        self.tracked = Tracked(items)
         self.loop: StepLoop | None = None
         self.leave_reason: str | None = None
         self.leases = LeaseLoops()

@@ -14,12 +14,11 @@ from reknit._utils.errors import UsageError
 from reknit.events import TrainerOutput
 from reknit.worker.process import current_session
 from reknit.worker.process.failure import Left
-from reknit.worker.state.api import State
 
 from .api import Ring
 from .data.live import ScriptLoader
 from .restore import is_state_available, saved_micro_batch
-from .session import open_session
+from .session import RingSession
 from .trainer_loop import TrainerLoop
 
 
@@ -29,9 +28,9 @@ class TrainerRing(Ring):
     _loop_class = TrainerLoop
     loop: TrainerLoop
 
-    def __init__(self, state: State) -> None:
-        super().__init__(open_session(state))
-        self.context = self._session.context
+    def __init__(self, session: RingSession) -> None:
+        super().__init__(session)
+        self.context = session.context
 
     def is_state_available(self) -> bool:
         """Return whether `start` will probably receive or restore a state."""

@@ -11,7 +11,6 @@ import reknit
 from reknit._utils.errors import UsageError
 from reknit.worker.state.items import _compat
 from reknit.worker.state.items.frameworks import EngineState
-from reknit.worker.state.api import enter_ring_mode
 
 
 def build(stage, accumulation=1, outputs=4, **zero):
@@ -50,7 +49,7 @@ assert_rejected("cannot save models, because DeepSpeed", models=nn.ModuleList([f
 assert_rejected("ZeRO stage 0", engine=build(0))
 assert_rejected("elastic_checkpoint", engine=build(2, elastic_checkpoint=True))
 with pytest.raises(UsageError, match="ring mode cannot"):
-    enter_ring_mode(reknit.State(engine=first))
+    reknit.join(reknit.State(engine=first))
 
 saved = EngineState(first).state_dict()
 for message, other in {

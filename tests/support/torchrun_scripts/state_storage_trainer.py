@@ -2,7 +2,7 @@
 import os, time
 from pathlib import Path
 import reknit
-from reknit.worker.state.api import TrainerHandle
+from reknit.worker.integrations.trainer_handle import TrainerHandle
 
 state = reknit.State(finished=False)
 loops = TrainerHandle(state, "attach").start()

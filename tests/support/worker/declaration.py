@@ -10,9 +10,9 @@ import reknit
 
 
 def declare(ring: Any, **items: Any) -> Any:
-    """Assign items to the ring's `State`, and return that `State`."""
-    state = ring._session.state
-    assert isinstance(state, reknit.State)
+    """Assign items to the ring's `State`, and return a `State` that shares them."""
+    state = reknit.State()
+    state._runner.items = ring._session.tracked.items
     for name, item in items.items():
         setattr(state, name, item)
     return state

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 import reknit
+from reknit.worker.api import Loop
 from reknit.worker.leases.api import Lease, Shard
-from reknit.worker.state.api import Loop
 from support.documentation import ROOT
 
 # These are read from their source, because importing the frameworks takes seconds.

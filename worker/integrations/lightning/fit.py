@@ -18,11 +18,12 @@ import wrapt
 from torch.utils.data import DataLoader, DistributedSampler
 
 from reknit._utils.errors import UsageError
+from reknit.worker.api import State
+from reknit.worker.integrations.trainer_handle import TrainerHandle
 from reknit.worker.integrations.trainers import RequestedCheckpoint, announce, wrapped
 from reknit.worker.process.metrics import log_scalars
 from reknit.worker.restart.loops.moments import ATTRIBUTES_ITEM
 from reknit.worker.restart.loops.trainer_loops import TrainerLoops
-from reknit.worker.state.api import State, TrainerHandle
 from reknit.worker.state.checks.settings import LIMIT
 from reknit.worker.state.group import report
 from reknit.worker.state.items.held_modules import HeldModules

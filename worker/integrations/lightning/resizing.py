@@ -25,9 +25,9 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from reknit.checkpoint.policy import passed_multiple
+from reknit.worker.integrations.trainer_handle import TrainerHandle
 from reknit.worker.process.script_misuse import advise
 from reknit.worker.restart.accumulation import declared_batch
-from reknit.worker.state.api import TrainerHandle
 from reknit.worker.state.batch_plan import BatchPlan, Constraints
 from reknit.worker.state.group import report
 from reknit.worker.state.loaders import can_redistribute, is_indexed, length

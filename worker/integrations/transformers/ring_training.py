@@ -23,6 +23,7 @@ from transformers import EarlyStoppingCallback
 
 from reknit._utils.errors import StateError, UsageError
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.worker.api import State
 from reknit.worker.integrations import ring_role
 from reknit.worker.integrations.ring_driver import Decisions, trainer_session, unsupported
 from reknit.worker.integrations.trainers import wrap, wrapped
@@ -31,7 +32,6 @@ from reknit.worker.process.failure import Left
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring.attributes.effects import BUFFERS
 from reknit.worker.ring.trainer_ring import TrainerRing
-from reknit.worker.state.api import State
 from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.optimizers import parameters_of
 

@@ -14,11 +14,12 @@ from accelerate import skip_first_batches
 from transformers import DataCollatorForLanguageModeling, Trainer, TrainerCallback
 
 from reknit._utils.errors import UsageError
+from reknit.worker.api import State
+from reknit.worker.integrations.trainer_handle import TrainerHandle
 from reknit.worker.integrations.trainers import RequestedCheckpoint, announce, wrap, wrapped
 from reknit.worker.process.current_session import is_ring_worker
 from reknit.worker.process.metrics import log_scalars
 from reknit.worker.restart.loops.moments import ATTRIBUTES_ITEM
-from reknit.worker.state.api import State, TrainerHandle
 from reknit.worker.state.batch_plan import BatchPlan, Constraints
 from reknit.worker.state.checks.settings import LIMIT
 from reknit.worker.state.items.frameworks import unwrap_optimizer

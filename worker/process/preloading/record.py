@@ -26,7 +26,7 @@ SHARED = (
     *TORCH,
     DYNAMO_MODULE,  # The first optimizer imports this, and it takes about as long as torch itself.
     "reknit",
-    "reknit.worker.state.api",
+    "reknit.worker.api",
     "reknit.worker.restart.loops.nested_loops",
 )
 """The modules that may be imported before a fork, in that order.

@@ -1,7 +1,7 @@
 """Checks that a state is worth saving, and that a resume from it is exact.
 
-* ``guard``: ``NumericalGuard`` rolls back after NaN or diverged replicas, which ``numerics`` finds.
-  ``LossWatcher`` reports loss spikes.
+* ``guard``: ``NumericalGuard`` rolls back after NaN or diverged replicas, which ``numerics`` finds,
+  and after the ``flips`` of frozen weights. ``LossWatcher`` reports loss spikes.
 * ``restore_check``: ``check_restored`` reads the restored items back, and ``ScriptChanges`` reports
   edits of the script.
 * ``edits``: stops a training whose hyperparameters were edited.

@@ -26,7 +26,7 @@ from reknit.events import FaultKind, FaultOutcome, LossSpike, LossSpikesChanged,
 from reknit.job.run.history import may_skip
 from reknit.worker.process.agent_channel import Attached, FaultFound, SpikesChanged, receive, send
 from reknit.worker.process.metrics import recorder
-from reknit.worker.state.checks.flips import FlipCheck
+from reknit.worker.restart.checks.flips import FlipCheck
 from reknit.worker.state.checks.levels import Level, readable_shard, worst_level
 from reknit.worker.state.group import Group, report
 from reknit.worker.state.items.items import Items, nested_tensors

@@ -15,9 +15,8 @@ import torch
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, to_env
 from reknit.worker.process import current_session
-from reknit.worker.ring import trainer_ring
+from reknit.worker.ring import session, trainer_ring
 from reknit.worker.ring.attributes.slots import SlotEffects
-from reknit.worker.ring.session import RingSession
 
 pytestmark = pytest.mark.slow  # Importing transformers takes several seconds.
 
@@ -65,7 +64,7 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
             with monkeypatch.context() as patch:
                 patch.setenv(WORKER, to_env(CONTEXT))
                 patch.setattr(current_session, "history", type(current_session.history)())
-                patch.setattr(trainer_ring, "open_session", lambda state: RingSession(None, state))
+                patch.setattr(session, "check_join", lambda: None)
                 patch.setattr(trainer_ring, "is_state_available", lambda _: False)
                 patch.setattr(ring_role, "_setup", lambda: ONLY_WORKER)
                 ring_training.train(trainer, None, trainer.train)

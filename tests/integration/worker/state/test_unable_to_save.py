@@ -6,8 +6,10 @@ import pytest
 
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, to_env
+from reknit.worker.api import State
+from reknit.worker.integrations.trainer_handle import TrainerHandle
 from reknit.worker.ring.session import RingSession
-from reknit.worker.state.api import State, TrainerHandle
+from reknit.worker.state.items.items import Items
 
 
 @pytest.mark.parametrize(
@@ -35,4 +37,4 @@ def test_training_fails_before_first_step(
         TrainerHandle(state, "attach")
     if fault:
         with pytest.raises(UsageError, match=message):
-            RingSession(context, state)
+            RingSession(context, Items({}))

@@ -12,9 +12,9 @@ import torch
 import torch.distributed as dist
 
 import reknit
+from reknit.worker.integrations.trainer_handle import TrainerHandle
 from reknit.worker.process import agent_channel as channel
 from reknit.worker.process import script_runner
-from reknit.worker.state.api import TrainerHandle
 from reknit.worker.state.batch_plan import BatchPlan, Constraints
 from support.forked_job import ForkedJob, Rank
 from support.forked_training import Storage, fill_disk, leave_loops, steps_of, train

@@ -9,10 +9,10 @@ import torch
 from torch import nn
 
 from reknit._utils.errors import StateError, UsageError
+from reknit.worker.restart.checks.flips import FlipCheck
 from reknit.worker.ring.structure import Structure
 from reknit.worker.ring.tracked import Tracked
 from reknit.worker.state.checkpoints import frozen_base
-from reknit.worker.state.checks.flips import FlipCheck
 from reknit.worker.state.checks.levels import Level, worst_level
 from reknit.worker.state.items.capture import capture
 from reknit.worker.state.items.items import Items

@@ -1,8 +1,7 @@
-"""The public class ``reknit.State``, and the internal entry points that operate on it.
+"""``reknit.State`` and ``reknit.join``, which hand a script's state to one of the two modes.
 
-Each ``State`` has a ``_Runner``, which holds its items and options. Scripts reach the runner
-through ``State.loop``, framework integrations through :class:`TrainerHandle`, and ring mode through
-:func:`enter_ring_mode`.
+Each ``State`` has a `_Runner`, which holds its items and options. The code of a mode is imported at
+its first use, because a script runs in one mode at most.
 
 The step counter and the snapshots belong to the process, so all runners share them. Only one
 training can run at a time, and nothing here is thread-safe.
@@ -12,23 +11,22 @@ from __future__ import annotations
 
 import functools
 import os
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from reknit._utils.errors import UsageError
 from reknit.checkpoint.storage import CHECKPOINT_FAULT_HINT
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.process import agent_channel
-from reknit.worker.process.current_session import is_ring_worker, restart_mode_hint
 
-from .items.capture import capture
-from .items.items import DEFAULT_MAX_TRAININGS, Items, Options
-from .loaders import Resizable, check_argument, check_declaration
+from .state.items.capture import capture
+from .state.items.items import DEFAULT_MAX_TRAININGS, Items, Options
+from .state.loaders import Resizable, check_declaration
 
 if TYPE_CHECKING:
-    from reknit.worker.restart.loops.nested_loops import Loops
-    from reknit.worker.restart.loops.trainer_loops import TrainerLoops
-    from reknit.worker.restart.resizing import BatchPlanner
+    from .restart.loops.nested_loops import Loops
+    from .ring.api import Ring
+    from .ring.session import RingSession
 
 T = TypeVar("T")
 
@@ -260,7 +258,7 @@ class _Runner:
         self, iterable: Iterable[T], *, replay: bool, resizable: Resizable
     ) -> Iterator[T]:
         """Run a loop with snapshots. An outermost loop also starts and ends a training."""
-        loops = _ensure_process_loops()
+        loops = ensure_process_loops()
         if loops.is_looping_over(self.items):
             yield from loops.run(iterable, replay=replay, resizable=resizable)
             return
@@ -283,14 +281,13 @@ class _Runner:
 _loops: Loops | None = None
 
 
-def _ensure_process_loops() -> Loops:
+def ensure_process_loops() -> Loops:
     """Return the loops that all ``State``s of this rank share.
 
     The first call creates them, and is collective.
     """
-    # Scripts that run without reknit's launcher should not pay for these imports.
-    from reknit.worker.restart.loops.nested_loops import Loops  # noqa: PLC0415
-    from reknit.worker.restart.session import Session  # noqa: PLC0415
+    from .restart.loops.nested_loops import Loops  # noqa: PLC0415
+    from .restart.session import Session  # noqa: PLC0415
 
     global _loops  # noqa: PLW0603
     if _loops is None:
@@ -300,7 +297,44 @@ def _ensure_process_loops() -> Loops:
     return _loops
 
 
-def enter_ring_mode(state: State) -> Items:
+def join(state: State | None = None) -> Ring:
+    """Join the job of ``reknit run --ring``. Without a launcher, train as a single worker.
+
+    Args:
+        state: The training state. The gradients of all its module parameters that require one are
+            reduced. Objects that are created after joining can be assigned to it until
+            :meth:`Ring.steps` is called. A script that does not train may omit it.
+
+    Raises:
+        StateError: If this process has already joined.
+        UsageError: If ``reknit run`` has no ``--ring`` flag.
+            Also raised in a child process of ``multiprocessing`` that is importing the script.
+        UnsupportedInRingMode: If the script has already finished a training. A run has only one.
+        ControlPlaneUnreachable: If the broker does not respond within ten minutes.
+
+    Example::
+
+        state = reknit.State(model=model, optimizer=optimizer)
+        with reknit.join(state) as ring:
+            for step in ring.steps(dataset, micro_batch=32):
+                for x, y in step:
+                    step.backward(F.cross_entropy(model(x), y))
+                optimizer.step()
+    """
+    from .ring.api import Ring  # noqa: PLC0415
+
+    return Ring(open_ring_session(state))
+
+
+def open_ring_session(state: State | None) -> RingSession:
+    """Connect this process to its job in ring mode. `join` describes the errors."""
+    from .ring import session  # noqa: PLC0415
+
+    context = session.check_join()
+    return session.open_session(context, None if state is None else _enter_ring_mode(state))
+
+
+def _enter_ring_mode(state: State) -> Items:
     """Dedicate a ``State`` to ring mode, and return its items.
 
     Raises:
@@ -323,110 +357,6 @@ def enter_ring_mode(state: State) -> Items:
         )
     runner.in_ring_mode = True
     return runner.items
-
-
-class TrainerHandle:
-    """Gives the integration of a framework access to a ``State``.
-
-    If ``saves`` is true, all ranks perform these calls for each training. Otherwise, they must not
-    use :meth:`prepare`, :attr:`batch_planner` or :meth:`start`, which need the agent.
-
-    1. :meth:`prepare`, before any use of :attr:`batch_planner`.
-    2. :meth:`start`, which returns the object that receives the Trainer's epochs and steps.
-    3. ``close()`` on that object, which also removes the framework's items from the ``State``.
-
-    Args:
-        state: The script's further items and options, if it has any.
-        caller: The name of the public function, for error messages.
-        resizable: The declaration for the training loader. See :meth:`State.loop`.
-
-    Raises:
-        UsageError: If the argument is not a ``State``, or in ring mode.
-    """
-
-    def __init__(self, state: State | None, caller: str, *, resizable: Resizable = False) -> None:
-        check_argument(resizable)
-        self.resizable = resizable
-        if not isinstance(state, State | None):
-            raise UsageError(
-                f"the second argument of {caller} must be a reknit.State, not a "
-                f"{type(state).__name__}",
-                hint=(
-                    f"write {caller}(trainer), or {caller}(trainer, reknit.State(average=average))"
-                ),
-            )
-        self._state = State() if state is None else state
-        self._runner = self._state._runner  # noqa: SLF001
-        self._caller = caller
-        if self._runner.in_ring_mode:
-            raise UsageError(
-                f"{caller} is not available in ring mode, except for the Trainer of transformers",
-                hint=restart_mode_hint() if is_ring_worker() else "remove --ring",
-            )
-        self._runner.check_can_save()
-        self.saves = self._runner.saves
-        """Whether the ``State`` is saved.
-
-        If not, the integration must leave the framework's objects unchanged.
-        """
-
-    @property
-    def declared_items(self) -> Mapping[str, Any]:
-        """A live view of the items that the script and the framework have declared."""
-        return self._runner.items.values
-
-    def prepare(self) -> bool:
-        """Read the saved batch plan, and return whether :meth:`start` will find a state.
-
-        This is collective.
-        """
-        return _ensure_process_loops().session.prepare_trainer()
-
-    @property
-    def batch_planner(self) -> BatchPlanner:
-        """The object that keeps the global batch.
-
-        Call :meth:`prepare` first. Otherwise this access may run a collective.
-        """
-        return _ensure_process_loops().session.batch_planner
-
-    def start(self, **items: Any) -> TrainerLoops:
-        """Add the framework's objects to the ``State``, and look for a saved state.
-
-        This is collective.
-
-        Raises:
-            UsageError: If the script has declared one of the names itself, or if another training
-                is running.
-        """
-        from reknit.worker.restart.loops.trainer_loops import TrainerLoops  # noqa: PLC0415
-
-        self.declare(**items)
-        runner = self._runner
-        runner.items.start_training()
-        loops = _ensure_process_loops()
-        loops.start_training(runner.items, runner.options)
-        return TrainerLoops(loops, on_close=runner.remove_trainer_items, resizable=self.resizable)
-
-    def declare(self, **items: Any) -> None:
-        """Add or replace objects of the framework. This is possible until the first step.
-
-        Raises:
-            UsageError: If the script has declared one of the names itself.
-        """
-        script_names = self._runner.items.declared.keys() - self._runner.trainer_names
-        if taken := items.keys() & script_names:
-            raise UsageError(
-                f"{self._caller} declares {', '.join(sorted(taken))} itself",
-                hint="remove these items from the State, or rename them if they are other objects",
-            )
-        self._runner.trainer_names.update(items)
-        for name, item in items.items():
-            setattr(self._state, name, item)
-
-    def skip_restore_check(self, name: str) -> None:
-        """Exempt an item of the framework from being read back after a restore."""
-        self._runner.options.skip_restore_check.add(name)
 
 
 def _check_name(name: str) -> None:
