@@ -12,6 +12,6 @@ A *term* is the numbered period in which one run may commit and delete the job's
 launchers keep it alive by renewing *leases* (`term_lease`). An unfinished run is *interrupted* if
 all of its nodes have left. A *lineage* is a chain of runs that resumed each other.
 
-`doctor` and `dashboard` implement the commands of the same names, and `subscription` implements
-`reknit.subscribe`. This package must not import torch.
+`doctor` and `dashboard` implement the commands of the same names, `slurm` implements `--slurm`, and
+`subscription` implements `reknit.subscribe`. This package must not import torch.
 """

@@ -31,7 +31,7 @@ from .run_spec import (
     meets_in_directory,
     take_secret,
 )
-from .slurm import Allocation, RepeatedSubmission
+from .slurm.allocation import Allocation, RepeatedSubmission
 from .storage_checks import describe_volatility, usable_home
 
 

@@ -112,7 +112,7 @@ class JobNamer:
         job_id = os.getenv("SLURM_JOB_ID")
         if not job_id or is_at_terminal() or settings.checkpoint.resume not in ("auto", "never"):
             return None
-        requeues = int(os.getenv("SLURM_RESTART_COUNT") or 0)
+        requeues = restart_count()
         if self._flags.job and settings.job.nnodes.maximum > 1 and not rendezvous:
             return self._flags.job, requeues > 0  # The nodes find each other through this name.
 
@@ -120,9 +120,7 @@ class JobNamer:
         task = None if rendezvous else os.getenv("SLURM_PROCID")
         salt = json.dumps([os.getenv("SLURM_CLUSTER_NAME"), job_id, task]).encode()
         digest = hash_command(self._command, salt)[:10]
-        # After a requeue on other hosts, only the storage of the checkpoints may be left.
-        root = settings.checkpoint.checkpoint_dir or str(self._home.root / "requeues")
-        directory = storage_path(root) / f".slurm-{name_from(job_id, digest)}"
+        directory = requeue_directory(settings, self._home, name_from(job_id, digest))
         flags = {
             f"--{name}": str(value)
             for name, value, _, _ in settings.items()
@@ -137,7 +135,9 @@ class JobNamer:
             variables=fingerprint(os.environ | flags),
         )
         try:
-            claim = call_with_retries(lambda: self._append_claim(directory, invocation), root)
+            claim = call_with_retries(
+                lambda: self._append_claim(directory, invocation), directory.parent
+            )
         except (OSError, msgspec.DecodeError) as error:
             output.warn(
                 f"failed to record the command in {directory}: {error}; add --job NAME to resume "
@@ -199,6 +199,18 @@ def requeue_key(settings: Settings) -> str:
     """Return the value of `JobSubmitted.requeue_key` for this command."""
     run_id = scheduler_run_id(settings.job.run_id, os.environ, at_terminal=is_at_terminal())
     return run_id and f"{run_id}/{settings.checkpoint.resume}"
+
+
+def restart_count() -> int:
+    """Return how often Slurm has requeued this process's job."""
+    return int(os.getenv("SLURM_RESTART_COUNT") or 0)
+
+
+def requeue_directory(settings: Settings, home: Home, name: str) -> StoragePath:
+    """Return a directory for files that must outlast a requeue."""
+    # After a requeue on other hosts, only the storage of the checkpoints may be left.
+    root = settings.checkpoint.checkpoint_dir or str(home.root / "requeues")
+    return storage_path(root) / f".slurm-{name}"
 
 
 def random_name(stem: str) -> str:

@@ -88,7 +88,7 @@ from .run_spec import (
     count_node_workers,
     new_run_id,
 )
-from .slurm import Allocation
+from .slurm.allocation import Allocation
 from .submission import JoinedRun, Submission
 from .term_lease import TermLease
 

@@ -31,6 +31,8 @@ from reknit.events import JobSubmitted
 from reknit.events.job import JOIN_TIMEOUT
 from reknit.job.run.terms import EXPIRY_SECONDS, LauncherLease, LeaseState, LeaseWatch
 
+from .job_name import restart_count
+
 _POLL_INTERVAL = 0.5
 _NOTICE_DELAY = 1.5  # Shorter waits for the previous run print no message.
 
@@ -175,7 +177,7 @@ def _has_died(lease: LauncherLease | None) -> bool:
 
 def _slurm_allocation() -> tuple[str | None, int]:
     job = os.getenv("SLURM_JOB_ID")
-    restarts = int(os.getenv("SLURM_RESTART_COUNT") or 0)
+    restarts = restart_count()
     return job and f"{os.getenv('SLURM_CLUSTER_NAME')}/{job}", restarts
 
 

@@ -35,8 +35,12 @@ from reknit.events import (
 )
 from reknit.job.run.retries import spec_after
 from reknit.job.status.model import Status
-from reknit.launcher import slurm
+from reknit.launcher.late_node import AlreadyCompleted
 from reknit.launcher.participation import StopCauses
+from reknit.launcher.slurm import allocation as slurm
+from reknit.launcher.slurm import job as slurm_job
+from reknit.launcher.slurm import policy
+from reknit.launcher.slurm import records as slurm_records
 from reknit.launcher.term_lease import TermLease, has_live_term
 
 SPEC = JobSubmitted("r", "train.py", mode="restart", known_to_resume=False, stuck_after=0)
@@ -68,7 +72,7 @@ def status_after(*events: Event) -> Status:
 def test_only_faults_of_the_cluster_justify_a_requeue(
     events: list[Event], code: int, cause: str | None
 ) -> None:
-    assert slurm.cause_of_end(status_after(STARTED, RESUMES, *events), code) == cause
+    assert policy.cause_of_end(status_after(STARTED, RESUMES, *events), code) == cause
 
 
 @pytest.mark.parametrize(
@@ -89,8 +93,8 @@ def test_only_faults_of_the_cluster_justify_a_requeue(
 def test_requeue_needs_progress_and_a_script_that_resumes_or_has_not_trained(
     cause: Any, events: list[Event], without_progress: int, is_requeued: bool
 ) -> None:
-    record = slurm.Record(cause, "a", requeues_without_progress=without_progress)
-    assert (slurm.reason_against_requeue(record, status_after(*events)) is None) == is_requeued
+    record = policy.Record(cause, "a", requeues_without_progress=without_progress)
+    assert (policy.reason_against_requeue(record, status_after(*events)) is None) == is_requeued
 
 
 @pytest.mark.parametrize(
@@ -106,14 +110,14 @@ def test_requeue_needs_progress_and_a_script_that_resumes_or_has_not_trained(
 def test_notice_is_a_sigterm_for_the_tasks(
     options: str, variable: str | None, seconds: int
 ) -> None:
-    assert slurm.parse_notice(options, variable) == seconds
+    assert slurm_job.parse_notice(options, variable) == seconds
 
 
 @pytest.mark.parametrize(
     ("hosts", "first"), [("a,b[1-2]", "a"), ("g-[07,09-12],c", "g-07"), ("r[1-2]n[3,5]", "r1n3")]
 )
 def test_first_host(hosts: str, first: str) -> None:
-    assert slurm.first_host(hosts) == first
+    assert slurm_job.first_host(hosts) == first
 
 
 class Clock:
@@ -138,7 +142,9 @@ def container(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
     for name, value in {**variables, "PATH": str(tmp_path)}.items():
         monkeypatch.setenv(name, value)
 
-    monkeypatch.setattr(slurm, "time", Clock())
+    clock = Clock()
+    for module in slurm, slurm_job, slurm_records:
+        monkeypatch.setattr(module, "time", clock)
 
     def allocation(repetition: int = 0, **flags: Any) -> slurm.Allocation:
         settings = resolve({"slurm": True, "job": "j", **flags}, {}, tmp_path)
@@ -190,7 +196,7 @@ def test_requeue_skips_only_the_training_that_has_completed(
     container().skip_if_completed()
     monkeypatch.setenv("SLURM_RESTART_COUNT", "2")
     monkeypatch.setenv("SLURM_STEP_ID", "1")
-    with pytest.raises(slurm.AlreadyCompleted, match="before the requeue"):
+    with pytest.raises(AlreadyCompleted, match="before the requeue"):
         container().skip_if_completed()
     container(job="next").skip_if_completed()
     container(repetition=1).skip_if_completed()
@@ -223,7 +229,7 @@ def test_completed_job_is_skipped_by_its_own_step_and_refuses_another_submission
     write_manifest(tmp_path / "j" / saved.directory, saved)
 
     flags = {"checkpoint_dir": str(tmp_path), "seed": 1}
-    with pytest.raises(slurm.AlreadyCompleted, match="before this node joined"):
+    with pytest.raises(AlreadyCompleted, match="before this node joined"):
         container(**flags).skip_if_completed()
     container(**flags, repetition=1).skip_if_completed()
 
@@ -295,8 +301,8 @@ def site(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
                 reply = site.down if last.startswith("--states") else rows
         return reply
 
-    monkeypatch.setattr(slurm, "_run", run)
-    monkeypatch.setattr(slurm.shutil, "which", str)
+    monkeypatch.setattr(slurm_job, "_run", run)
+    monkeypatch.setattr(slurm_job.shutil, "which", str)
     monkeypatch.setattr(slurm.signal, "signal", lambda *_: None)  # pytest must keep SIGTERM.
     return site
 
@@ -394,7 +400,7 @@ def test_exclusions_are_limited_and_keep_the_job_schedulable(
     container: Any, site: Any, changes: dict[str, Any], bad: list[int], excluded: list[int]
 ) -> None:
     vars(site).update(changes)
-    assert container()._exclusions([f"n{n}" for n in bad]) == [f"n{n}" for n in excluded]
+    assert container()._job.exclusions([f"n{n}" for n in bad], ()) == [f"n{n}" for n in excluded]
 
 
 def test_busy_controller_and_a_signal_at_the_start_still_allow_a_requeue(
@@ -439,7 +445,7 @@ def test_failure_of_sinfo_keeps_the_old_and_the_new_exclusions(
     container: Any, site: Any, failures: int
 ) -> None:
     allocation = container()
-    allocation._previous = slurm.Record("bad node", "n1", bad_nodes=("n9",))
+    allocation._previous = policy.Record("bad node", "n1", bad_nodes=("n9",))
     site.fields, site.sinfo_timeouts = "ExcNodeList=n9", failures
     run = signaled_run(
         NodeJudged("n2", "r", "left", is_faulty=True), JobFinished("r", "failed", bad_nodes=("n2",))
@@ -486,8 +492,8 @@ def hang(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     has_ended = threading.Event()
 
     def start() -> None:
-        monkeypatch.setattr(slurm, "_HURRIED_TIMEOUT", 0.0)
-        monkeypatch.setattr(slurm, "call_with_retries", lambda *_: has_ended.wait())
+        monkeypatch.setattr(slurm_records, "_HURRIED_TIMEOUT", 0.0)
+        monkeypatch.setattr(slurm_records, "call_with_retries", lambda *_: has_ended.wait())
 
     yield start
     has_ended.set()
@@ -528,7 +534,7 @@ def test_only_the_first_node_requeues_without_a_record_and_at_most_three_times(
     for step in range(1, 6):
         finish_after_signal(container(), step)
     monkeypatch.setenv("SLURM_NODEID", node)
-    monkeypatch.setattr(slurm, "write_record", deny)
+    monkeypatch.setattr(slurm_records, "write_record", deny)
     for _ in range(5):
         container().finish(None, 143)
     assert site.requeues == requeues
