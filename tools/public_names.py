@@ -37,7 +37,7 @@ def current_names() -> set[PublicName]:
     """Return the public names of the working tree, whose reference pages must be current."""
     names = {name for page in (*_PAGES_OF_SECTIONS, *_PAGES_OF_LISTS) for name in _read_page(page)}
     # The pages state a rule for the variables and the keys of the settings, instead of a list.
-    for setting in settings.NAMES:
+    for setting in settings.SETTINGS:
         names |= {PublicName("settings", "", name) for name in settings.env_names(setting)}
     names |= {PublicName("python-api", "", f"reknit.{name}") for name in reknit.__all__}
     return names | {PublicName("horovod", "", name) for name in _horovod_names()}

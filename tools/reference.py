@@ -7,7 +7,6 @@ because importing it would import torch, transformers and Lightning.
 from __future__ import annotations
 
 import ast
-import dataclasses
 import functools
 import inspect
 import re
@@ -23,6 +22,7 @@ from reknit import errors, events
 from reknit.cli.app import application
 from reknit.cli.run import MODE_SECTIONS
 from reknit.config import settings
+from reknit.events.options import BOTH, Setting
 from reknit.job.status.alerts import AlertType
 from reknit.services.monitor import metrics
 
@@ -206,12 +206,12 @@ def _cli() -> Iterator[str]:
     yield _list(_entry([_name(one)], "", one.help, None) for one in common)
 
     described = {parameter.help for parameter in common}
-    described |= {settings.field_of(name).metadata["doc"] for name in settings.NAMES}
+    described |= {setting.doc for setting in settings.SETTINGS.values()}
     for path, command in commands.items():
         yield f"## {path}"
         listed, entries = [], []
         for parameter in command.params:
-            if parameter.hidden or (path == "reknit run" and parameter.name in settings.NAMES):
+            if parameter.hidden or (path == "reknit run" and parameter.name in settings.SETTINGS):
                 continue
             if parameter.help in described:
                 listed.append(_name(parameter))
@@ -254,38 +254,52 @@ def _entry(names: Sequence[str], value: str, text: str, default: object) -> str:
 
 
 def _settings() -> Iterator[str]:
-    for title, group in settings.GROUPS.items():
+    sections: dict[str, dict[str, Setting]] = {}
+    for name, setting in settings.SETTINGS.items():
+        sections.setdefault(setting.section, {})[name] = setting
+    for title, section in sections.items():
         yield f"## {title if title == 'torchrun' else title.capitalize()} settings"
-        yield _summary(inspect.getdoc(group))
-        for modes in (settings.BOTH, *MODE_SECTIONS):
-            fields = [one for one in dataclasses.fields(group) if one.metadata["modes"] == modes]
-            if fields and modes != settings.BOTH:
+        yield _summary(inspect.getdoc(settings.GROUPS[title]))
+        for modes in (BOTH, *MODE_SECTIONS):
+            entries = [_setting(name, one) for name, one in section.items() if one.modes == modes]
+            if entries and modes != BOTH:
                 yield f"**{MODE_SECTIONS[modes]}**"
-            yield _list(_setting(field) for field in fields)
+            yield _list(entries)
 
 
-def _setting(field: dataclasses.Field[Any]) -> str:
-    flags, text = field.metadata["flags"], field.metadata["doc"]
-    variable = settings.env_names(field.name)[0]
-    if flags is None:
-        return _entry([variable], "", text, field.default)
-    regular_flag = "--" + field.name.replace("_", "-")
-    names = list(flags or [regular_flag])
+def _setting(name: str, setting: Setting) -> str:
+    variable = settings.env_names(name)[0]
+    if setting.flags is None:
+        return _entry([variable], "", setting.doc, setting.default)
+    regular_flag = "--" + name.replace("_", "-")
+    names = setting.flags.split() or [regular_flag]
     if names[0] != regular_flag:
         names.append(variable)
-    value = "" if isinstance(field.default, bool) else field.metadata["metavar"]
-    return _entry(names, value, text, field.default)
+    value = "" if isinstance(setting.default, bool) else setting.metavar
+    return _entry(names, value, setting.doc, setting.default)
+
+
+def _annotations(struct: type) -> Iterator[tuple[str, str]]:
+    """Yield the name of each field, and its type as it is written in the source."""
+    for base in struct.__mro__:
+        if not base.__module__.startswith(events.__name__):
+            continue
+        [definition] = ast.parse(inspect.getsource(base)).body
+        for node in definition.body:
+            if isinstance(node, ast.AnnAssign):
+                annotation = node.annotation
+                if ast.unparse(annotation).startswith("Annotated["):
+                    annotation = annotation.slice.elts[0]
+                yield ast.unparse(node.target), ast.unparse(annotation)
 
 
 def _events() -> Iterator[str]:
     structs = list(events.STABLE_EVENTS)
     records = {record.__name__: record for record in events.Record.__subclasses__()}
     for struct in structs:  # The list grows by the records that the fields refer to.
-        [definition] = ast.parse(inspect.getsource(struct)).body
         fields: dict[str, list[str]] = {}
-        for node in definition.body:
-            if isinstance(node, ast.AnnAssign):
-                fields.setdefault(ast.unparse(node.annotation), []).append(ast.unparse(node.target))
+        for name, annotation in _annotations(struct):
+            fields.setdefault(annotation, []).append(name)
         is_event = struct in events.STABLE_EVENTS
         yield f"### {events.kind_of(struct) if is_event else struct.__name__}"
         yield _summary(struct.__doc__) + (f" Class: `{struct.__name__}`." if is_event else "")

@@ -27,7 +27,7 @@ from reknit.config.child_process_env import (
     AgentContext,
     RunContext,
     WorkerContext,
-    matching_fields,
+    fields_of,
     to_env,
 )
 from reknit.worker.process import agent_channel, liveness_lock
@@ -135,9 +135,9 @@ class Processes:
     def spec(self, action: Fork, incarnation: int = 0, trace: str = "") -> WorkerSpec:
         """Return what a worker's process runs. `trace` is the traceparent of its startup."""
         agent = self._context
+        endpoint = agent.endpoint.acting_as("worker", agent.job, action.worker)
         context = WorkerContext(
-            **matching_fields(RunContext, agent, without=("endpoint",)),
-            endpoint=agent.endpoint.acting_as("worker", agent.job, action.worker),
+            **fields_of(RunContext, agent) | {"endpoint": endpoint},
             worker=action.worker,
             incarnation=incarnation,
             attempt=action.fork_count,

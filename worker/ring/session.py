@@ -8,12 +8,16 @@ import sys
 import threading
 import time
 
+from msgspec.structs import asdict
+
 from reknit import telemetry
 from reknit._compat import stdlib_internals, torch_features
 from reknit._utils.errors import StateError, UnsupportedInRingMode, UsageError
 from reknit.bus.bus_thread import BusThread
 from reknit.checkpoint.storage import CHECKPOINT_FAULT_HINT
 from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, from_env
+from reknit.config.resolve import from_environment
+from reknit.events.options import RunOptions
 from reknit.worker.process import current_session, sigterm
 from reknit.worker.process.current_session import LeaseLoops
 from reknit.worker.process.failure import Left, failure
@@ -175,16 +179,15 @@ class RingSession:
 
 def _standalone_context() -> WorkerContext:
     """Return the configuration of a single worker that runs without a launcher."""
-    verify = os.environ.get("REKNIT_VERIFY_WEIGHTS", "").strip().lower()
+    options = from_environment(RunOptions, os.environ, ("verify_weights", "transport"))
     return WorkerContext(
+        **asdict(options),
         endpoint=Endpoint(url=""),
         job="solo",
         run="solo",
         node="solo",
         worker="solo",
         incarnation=1,
-        verify_weights=verify not in {"0", "false", "no", "off"},
-        transport=os.environ.get("REKNIT_TRANSPORT", "").strip() or "tcp",
     )
 
 

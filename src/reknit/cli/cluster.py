@@ -151,7 +151,7 @@ def _reduction_server(settings: Settings, name: str | None) -> Program:
     directory.make()
     secret = job_secret(take_secret(settings), directory, key, host)
     return server_program(
-        name, directory, settings.node, endpoint=endpoint, host=host, secret=secret
+        name, directory, settings.options, endpoint=endpoint, host=host, secret=secret
     )
 
 

@@ -19,8 +19,6 @@ from reknit.config.home import Home
 from reknit.config.settings import Settings, get_help_text
 from reknit.config.value_types import (
     InvalidValueError,
-    NonNegativeFloat,
-    OptionalIndex,
     PositiveInt,
     Steps,
     convert,
@@ -39,6 +37,7 @@ from reknit.events import (
     RunEndRequested,
     WorldChanged,
 )
+from reknit.events.options import NonNegativeFloat, OptionalIndex
 from reknit.job.run import history, sizes
 from reknit.job.status import requests
 from reknit.job.status.cluster import GONE

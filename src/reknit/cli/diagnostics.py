@@ -7,7 +7,7 @@ from typing import Any
 
 from reknit._utils import output
 from reknit.config.resolve import unknown_env
-from reknit.config.settings import Settings, env_names, masked, modes_of
+from reknit.config.settings import SETTINGS, Settings, env_names, masked
 from reknit.launcher.doctor import check_machine
 
 from .app import (
@@ -48,15 +48,19 @@ def show(settings: Settings, *, as_json: JsonFlag = False) -> None:
     rows = [
         {
             "name": name,
-            "value": masked(name, value if isinstance(value, int | float | None) else str(value)),
-            "source": source,
-            "modes": modes_of(name),
+            "value": masked(name, _as_json_value(settings.value_of(name))),
+            "source": settings.sources[name],
+            "modes": setting.modes,
             "environment": env_names(name),
-            "meaning": meaning,
+            "meaning": setting.doc,
         }
-        for name, value, source, meaning in settings.items()
+        for name, setting in SETTINGS.items()
     ]
     print_rows(rows, cells=_cells, as_json=as_json)
+
+
+def _as_json_value(value: Any) -> Any:
+    return value if isinstance(value, int | float | None) else str(value)
 
 
 def _cells(row: dict[str, Any]) -> dict[str, Any]:

@@ -10,16 +10,8 @@ from typer.core import TyperCommand
 
 from reknit._utils import output
 from reknit.config import torchrun_flags
-from reknit.config.settings import (
-    NAMES,
-    RESTART,
-    RING,
-    Settings,
-    field_of,
-    get_help_text,
-    group_of,
-    modes_of,
-)
+from reknit.config.settings import SETTINGS, Settings
+from reknit.events.options import RESTART, RING, Setting
 
 from .app import (
     command,
@@ -57,7 +49,7 @@ COMMON_OPTIONS: dict[str, tuple[str, ...]] = {
         "resume",
     ),
 }
-# The sections of `--help-all`. An unlisted setting goes into that of its mode or its group.
+# The sections of `--help-all`. An unlisted setting goes into that of its mode or its declaration.
 OPTION_SECTIONS: dict[str, tuple[str, ...]] = {
     "Job": (),
     "Node": (),
@@ -70,7 +62,7 @@ OPTION_SECTIONS: dict[str, tuple[str, ...]] = {
     "Security": ("secret_file", "encrypt_links", "trust_network"),
     "Other torchrun options": (),
 }
-_SECTION_OF_GROUP = {
+_TITLES = {
     "job": "Job",
     "node": "Node",
     "checkpoint": "Checkpoints",
@@ -97,10 +89,11 @@ class _SectionedCommand(TyperCommand):
         for name in rows:
             if name in listed:
                 continue
-            if name not in NAMES:
+            if name not in SETTINGS:
                 sections["Other options"] += (name,)
             elif show_all:
-                title = MODE_SECTIONS.get(modes_of(name)) or _SECTION_OF_GROUP[group_of(name)]
+                setting = SETTINGS[name]
+                title = MODE_SECTIONS.get(setting.modes) or _TITLES[setting.section]
                 sections[title] += (name,)
         write_sections(formatter, sections, rows)
 
@@ -112,26 +105,24 @@ def _show_all_options(ctx: typer.Context, requested: bool) -> None:
         raise typer.Exit
 
 
-def _flag(name: str) -> Any:
+def _flag(name: str, setting: Setting) -> Any:
     """Return the annotation that declares a setting's flag to typer."""
-    field = field_of(name)
-    default = field.default
+    default, text = setting.default, setting.doc
     dashed = name.replace("_", "-")
-    text = get_help_text(name)
     if isinstance(default, bool):
-        flags = field.metadata["flags"] or [f"--{dashed}/--no-{dashed}"]
+        flags = (setting.flags or f"--{dashed}/--no-{dashed}").split()
         return Annotated[bool | None, Option(*flags, help=text)]
     if default:
         text += (
             f" [default: {default:g}]" if isinstance(default, float) else f" [default: {default}]"
         )
-    flags = field.metadata["flags"] or [f"--{dashed}"]
+    flags = (setting.flags or f"--{dashed}").split()
     kind: Any = list[str] if name == "labels" else str
-    return Annotated[kind | None, Option(*flags, help=text, metavar=field.metadata["metavar"])]
+    return Annotated[kind | None, Option(*flags, help=text, metavar=setting.metavar)]
 
 
 @command(
-    {name: _flag(name) for name in NAMES if field_of(name).metadata["flags"] is not None},
+    {name: _flag(name, setting) for name, setting in SETTINGS.items() if setting.flags is not None},
     cls=_SectionedCommand,
     context_settings={
         "allow_interspersed_args": False,

@@ -9,16 +9,17 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Collection
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 
 from reknit._utils.errors import UsageError
 from reknit._utils.formats import FIRST_FORMAT
 from reknit._utils.non_utf8_text import from_json, to_json
-from reknit.events import GradientDtype, Mode
+from reknit.events import Mode
+
+from .node_options import NodeOptions
 
 ENDPOINT = "REKNIT_ENDPOINT"
 AGENT = "REKNIT_AGENT"
@@ -75,11 +76,10 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
         return msgspec.structs.replace(self, role=role, job=job, member=member)
 
 
-class RunContext(msgspec.Struct, frozen=True, kw_only=True):
+class RunContext(NodeOptions, frozen=True, kw_only=True):
     """The configuration that an agent and its workers receive.
 
-    A field is filled automatically from the field of the same name in `NodeSettings` or
-    `JobSubmitted`.
+    The fields of `NodeOptions` are settings. The launcher derives the fields below.
     """
 
     # --- The job and this node ---
@@ -91,7 +91,7 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     # The address that workers listen on, which must be reachable from other nodes.
     host: str = "127.0.0.1"
     # The node's labels, such as rack and zone.
-    labels: dict[str, str] = {}
+    labels: dict[str, str] = msgspec.field(default_factory=dict)
     mode: Mode = "ring"
 
     # --- Membership and failures ---
@@ -101,59 +101,15 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     max_nodes: int = 1
     # The value of `--nproc-per-node` on the node that submitted the run.
     nproc_per_node: int = 0
-    # Seconds between SIGTERM and SIGKILL during a drain.
-    grace: float = 30.0
-    # Restart mode: seconds for which a rank or node may be unresponsive.
-    unresponsive_timeout: float = 60.0
-    # Port of the agent's health check endpoint. 0 disables it.
-    health_port: int = 0
-    # Maximum number of worker restarts after failures, across the whole job.
-    max_restarts: int = 0
-    # Seconds to wait for more nodes and their workers once `min_nodes` nodes are ready.
-    last_call: float = 3.0
     # Whether workers act on `job.chaos` fault injection requests.
     chaos: bool = False
-
-    # --- Training ---
-    # Whether to attach each Trainer that trains.
-    attach: bool = False
-    # Micro-batches per step across all workers, or 0 without `--slots`.
-    slots: int = 0
-    # Micro-batches per block of the gradient sum. 0 uses the value in the script.
-    block_size: int = 0
-    # Seed for random numbers that the script does not seed itself. With -1, it is derived from
-    # the run ID, and in restart mode also from the rank.
-    seed: int = -1
-    # Whether the workers compare their weights at every step. The value is the same on all workers.
-    verify_weights: bool = False
-    # With `relaxed`, different gradients do not evict a worker.
-    numerics: Literal["strict", "relaxed"] = "strict"
-    on_resume_mismatch: Literal["alert", "stop"] = "stop"
-
-    # --- Communication ---
-    # Whether workers on the same host communicate through shared memory.
-    shared_memory: bool = True
-    # Whether the links between peers stay encrypted after their TLS handshake.
-    encrypt_links: bool = True
-    # The all-reduce transport, such as `tcp` or `nccl`. Equal on all workers.
-    transport: str = "tcp"
-    gradient_dtype: GradientDtype = "fp32"
 
     # --- Saving ---
     checkpoint_dir: str = ""
     # Why the run cannot save checkpoints, which makes `State` an error. Empty if it can.
     checkpoint_fault: str = ""
-    # Whether the run writes checkpoints. It reads existing ones in either case.
-    checkpoints: bool = True
-    checkpoint_every_steps: int = 0
-    checkpoint_every_seconds: float = 0.0
     # Number of object store checkpoints to keep in the node's local cache.
     checkpoint_keep: int = 3
-    # MiB per node for snapshots. 0 derives the budget from the free memory.
-    snapshot_memory: int = 0
-    # The number of the period in which the run may commit checkpoints, as of this node's start.
-    # None if the run claims no such period. See `job.run.terms`.
-    term: int | None = None
 
     # --- The starting point. A lineage is a chain of runs that have resumed each other. ---
     # Whether the run may start from a checkpoint of an earlier run if no worker holds the training
@@ -164,25 +120,13 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     # First run of the resumed lineage. Empty if this run starts a new lineage.
     first_run: str = ""
 
-    # --- The file cache ---
     # Directory of the file cache used by `reknit.open`. Empty disables the cache.
     data_dir: str = ""
-    # Maximum size of the file cache in GiB. 0 uses all but 10% of the disk.
-    data_size: int = 0
 
 
-def matching_fields(
-    target: type[msgspec.Struct], *sources: object, without: Collection[str] = ()
-) -> dict[str, Any]:
-    """Collect keyword arguments for ``target`` from the same-named attributes of ``sources``.
-
-    Later sources take precedence. Fields listed in ``without`` are skipped.
-    """
-    names = [name for name in target.__struct_fields__ if name not in without]
-    fields: dict[str, Any] = {}
-    for source in sources:
-        fields |= {name: getattr(source, name) for name in names if hasattr(source, name)}
-    return fields
+def fields_of(base: type[msgspec.Struct], value: msgspec.Struct) -> dict[str, Any]:
+    """Return the fields that `value` inherits from `base`, as arguments for another subclass."""
+    return {name: getattr(value, name) for name in base.__struct_fields__}
 
 
 class RankOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -242,22 +186,10 @@ class AgentContext(RunContext, frozen=True, kw_only=True):
     # Ring mode: the node leaves after this many seconds without a broker and without a step. 0
     # means no limit.
     join_timeout: float = 0.0
-    # Replaces `grace` when the ranks stop because of a failure.
-    failure_grace: float = 5.0
-    device_check: bool = True
-    # A shell command. Empty disables the check.
-    health_check: str = ""
-    health_check_timeout: float = 120.0
-    # Intra-op threads per worker. 0 selects the default that `--threads` describes.
-    threads: int = 0
     # The scheduler's ID for the run.
     identity: str = ""
     # `train` enables the gossip protocol, and `off` disables it.
     gossip: str = "off"
-    # Restart ranks from a process that has the script's imports loaded.
-    preload: bool = True
-    # Comma-separated names that replace the recorded imports.
-    preload_packages: str = ""
     ranks: RankOptions = RankOptions()
 
 
@@ -288,16 +220,17 @@ class WorkerContext(RunContext, frozen=True, kw_only=True):
         return not self.endpoint.url
 
 
-class ServerContext(msgspec.Struct, frozen=True, kw_only=True):
-    """The configuration of a reduction server."""
+class ServerContext(NodeOptions, frozen=True, kw_only=True):
+    """The configuration of a reduction server.
+
+    A draining server waits for `grace` seconds for the workers to disconnect.
+    """
 
     endpoint: Endpoint
     job: str
     name: str
     secret: str
     host: str = "127.0.0.1"  # The address to listen on, which must be reachable from all workers.
-    grace: float = 30.0  # Seconds that a draining server waits for the workers to disconnect.
-    encrypt_links: bool = True
 
 
 C = TypeVar("C", Endpoint, AgentContext, WorkerContext, ServerContext)

@@ -7,30 +7,21 @@ through the environment.
 
 from __future__ import annotations
 
-import dataclasses
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, TypeVar
+
+import msgspec
 
 from reknit._utils.errors import MALFORMED, UsageError
 from reknit._utils.formatting import closest_match, did_you_mean, quote_briefly
 
-from .settings import (
-    GROUPS,
-    NAMES,
-    Settings,
-    env_names,
-    field_of,
-    flag_of,
-    get_help_text,
-    masked,
-    modes_of,
-)
+from .settings import GROUPS, SETTINGS, Settings, env_names, flag_of, get_help_text, masked
 from .text_files import read_text
 from .value_types import InvalidValueError, convert, split_list
 
-G = TypeVar("G")
+G = TypeVar("G", bound=msgspec.Struct)
 # The unconverted value and its source, by the name of the setting.
 _Given = dict[str, tuple[Any, str]]
 
@@ -62,7 +53,7 @@ INTERNAL_ENV = (
     "REKNIT_NODES_CURRENT",
 )
 
-_SECRET_NAMES = [name for name in NAMES if field_of(name).metadata["secret"]]
+_SECRET_NAMES = [name for name, setting in SETTINGS.items() if setting.secret]
 # Environment variables that hold secrets. The agent, and therefore the user's script, must not
 # inherit them.
 SECRET_ENV = tuple(variable for name in _SECRET_NAMES for variable in env_names(name))
@@ -71,7 +62,7 @@ SECRET_ENV = tuple(variable for name in _SECRET_NAMES for variable in env_names(
 NOT_FOR_NEW_NODES = (
     *INTERNAL_ENV,
     *SECRET_ENV,
-    *(env_names(name)[0] for name in NAMES if field_of(name).metadata["exported"]),
+    *(env_names(name)[0] for name, setting in SETTINGS.items() if setting.exported),
 )
 
 
@@ -96,7 +87,7 @@ def resolve(flags: Mapping[str, Any], env: Mapping[str, str], directory: Path) -
     }
     given = _given_in_directory(directory) | _given_in_environment(env) | from_flags
     groups = {attribute: _build(group, given) for attribute, group in GROUPS.items()}
-    sources = {name: given[name][1] if name in given else "default" for name in NAMES}
+    sources = {name: given[name][1] if name in given else "default" for name in SETTINGS}
     return Settings(**groups, sources=sources)
 
 
@@ -110,13 +101,13 @@ def restrict_to_mode(settings: Settings) -> tuple[Settings, list[str]]:
     other = "restart" if mode == "ring" else "ring"
     flags = []
     warnings = []
-    for name, value, source, _doc in settings.items():
-        field = field_of(name)
+    for name in filter(settings.given, SETTINGS):
+        setting, value, source = SETTINGS[name], settings.value_of(name), settings.sources[name]
         # In some lists, only single items or keys belong to one mode.
-        keys = [key for key, modes in field.metadata["value_modes"].items() if mode not in modes]
+        keys = [key for key, modes in setting.value_modes.items() if mode not in modes]
         items = split_list(value) if keys else []
         dropped = [item for item in items if item.partition("=")[0] in keys]
-        if not settings.given(name) or (mode in modes_of(name) and not dropped):
+        if mode in setting.modes and not dropped:
             continue
 
         detail = f" {','.join(dropped)}" if dropped else ""
@@ -127,7 +118,7 @@ def restrict_to_mode(settings: Settings) -> tuple[Settings, list[str]]:
         if remaining := [item for item in items if item not in dropped]:
             settings = settings.with_value(name, ",".join(remaining), source)
         else:
-            settings = settings.with_value(name, field.default, "default")
+            settings = settings.with_value(name, setting.default, "default")
 
     if flags:
         listed = ", ".join(flags)
@@ -146,14 +137,15 @@ def _how_to_switch_modes(settings: Settings) -> str:
     return f"add --no-ring to override the {settings.sources['ring']}"
 
 
-def from_environment(group: type[G], env: Mapping[str, str]) -> G:
-    """Build a group of settings from the environment that a child process has inherited."""
-    return _build(group, _given_in_environment(env))
+def from_environment(group: type[G], env: Mapping[str, str], names: Iterable[str] = SETTINGS) -> G:
+    """Build a group of settings from the variables of `names`, without flags or a config file."""
+    return _build(group, _given_in_environment(env, names))
 
 
 def unknown_env(env: Mapping[str, str]) -> list[tuple[str, str]]:
     """Return each unrecognized `REKNIT_*` variable, with the most similar valid name, if any."""
-    valid_names = [variable for name in NAMES for variable in env_names(name)] + list(INTERNAL_ENV)
+    valid_names = [variable for name in SETTINGS for variable in env_names(name)]
+    valid_names += INTERNAL_ENV
     return [
         (variable, closest_match(variable, valid_names))
         for variable in sorted(_without_service_links(env))
@@ -164,7 +156,7 @@ def unknown_env(env: Mapping[str, str]) -> list[tuple[str, str]]:
 def parse_setting(name: str, value: Any, source: str) -> Any:
     """Convert a value to the type of its setting, or raise `InvalidSettingError`."""
     try:
-        return convert(value, field_of(name).type)
+        return convert(value, SETTINGS[name].parsed_as)
     except InvalidValueError as error:
         shown = quote_briefly(masked(name, value))
         raise InvalidSettingError(name, source, f"{error}, not {shown}") from None
@@ -173,7 +165,7 @@ def parse_setting(name: str, value: Any, source: str) -> Any:
 
 
 def _build(group: type[G], given: _Given) -> G:
-    names = [field.name for field in dataclasses.fields(cast("Any", group))]
+    names = group.__struct_fields__
     return group(**{name: parse_setting(name, *given[name]) for name in names if name in given})
 
 
@@ -181,10 +173,10 @@ def _without_service_links(env: Mapping[str, str]) -> dict[str, str]:
     return {name: text for name, text in env.items() if not _SERVICE_LINK.match(f"{name}={text}")}
 
 
-def _given_in_environment(env: Mapping[str, str]) -> _Given:
+def _given_in_environment(env: Mapping[str, str], names: Iterable[str] = SETTINGS) -> _Given:
     env = _without_service_links(env)
     given: _Given = {}
-    for name in NAMES:
+    for name in names:
         for variable in env_names(name):
             if env.get(variable, "").strip():
                 given[name] = env[variable], f"environment {variable}"
@@ -215,8 +207,9 @@ def _given_in_table(file: Path, title: str, table: dict[str, Any]) -> _Given:
     given: _Given = {}
     for key, value in table.items():
         name = key.replace("-", "_")
-        if name not in NAMES:
-            hint = did_you_mean(name, NAMES) or "list all settings with `reknit config show`"
+        if name not in SETTINGS:
+            guess = did_you_mean(name, list(SETTINGS))
+            hint = guess or "list all settings with `reknit config show`"
             raise UsageError(f"{file}: {title}{quote_briefly(key)} is not a setting", hint=hint)
         given[name] = value, f"file {file}"
     return given

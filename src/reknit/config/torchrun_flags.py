@@ -26,15 +26,14 @@ from typing import Any, NamedTuple
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import RankOptions
 from reknit.config.hosts import MAX_PORT, join
-from reknit.config.settings import NAMES, Settings, TorchrunSettings, flag_of
+from reknit.config.settings import SETTINGS, Settings, TorchrunSettings, flag_of
 from reknit.config.value_types import (
     InvalidValueError,
-    NonNegativeFloat,
-    PositiveFloat,
     convert,
     split_list,
 )
 from reknit.events.job import JOIN_TIMEOUT
+from reknit.events.options import PositiveFloat
 from reknit.events.subjects import MAX_NAME
 
 _DEFAULT_PORT = 29400
@@ -50,14 +49,14 @@ _NO_EFFECT = {
     "logs_specs": "reknit always uses torchrun's default log layout",
 }
 _CONF_TYPES: dict[str, Any] = {
-    "join_timeout": NonNegativeFloat,
+    "join_timeout": float,
     "timeout": PositiveFloat,
-    "last_call_timeout": NonNegativeFloat,
+    "last_call_timeout": float,
     "is_host": bool,
 }
 _SHORT_BOOLEANS = {"t": "true", "y": "true", "f": "false", "n": "false"}
 _TORCHRUN_FLAGS = (
-    *(field.name.replace("_", "-") for field in dataclasses.fields(TorchrunSettings)),
+    *(name.replace("_", "-") for name in TorchrunSettings.__struct_fields__),
     "nnodes",
     "nproc-per-node",
     "max-restarts",
@@ -105,7 +104,7 @@ def full_name(typed: str) -> str:
     name = typed.replace("_", "-")
     matches = [flag for flag in _TORCHRUN_FLAGS if flag.startswith(name)]
     is_short_flag = len(name) == 1  # For example, -m.
-    is_full_name = name.replace("-", "_") in NAMES
+    is_full_name = name.replace("-", "_") in SETTINGS
     if is_short_flag or is_full_name or len(matches) != 1:
         return name
     return matches[0]
@@ -145,7 +144,7 @@ def interpret(settings: Settings, *, unique_id: str) -> TorchrunConfig:
 
     conf, unknown_keys = _parse_conf(flags.rdzv_conf)
     join_timeout = conf.get("join_timeout", conf.get("timeout", JOIN_TIMEOUT))
-    last_call = settings.job.last_call
+    last_call = settings.options.last_call
     if not settings.given("last_call"):
         last_call = conf.get("last_call_timeout", last_call)
 

@@ -1,9 +1,10 @@
 """The types of settings and command-line values, and their validation.
 
-A type is `str`, `bool`, a `Literal`, or an `Annotated` type with `msgspec.Meta` constraints. The
-description in `Meta` completes the error message "NAME must be ...". A function after `Meta`
-prepares the value before msgspec validates it. Whitespace around a value is removed first, unless
-its type is `Verbatim`.
+A type is `str`, `bool`, a `Literal`, `int` or `float`, which accept no negative numbers, or an
+`Annotated` type with `msgspec.Meta` constraints. The description in `Meta` completes the error
+message "NAME must be ...". A function after `Meta` prepares the value before msgspec validates it.
+Whitespace around a value is removed first, unless its type is `Verbatim`. The types that
+`RunOptions` needs are in `reknit.events.options`.
 """
 
 from __future__ import annotations
@@ -12,7 +13,6 @@ import contextlib
 import dataclasses
 import re
 import signal
-import sys
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal, get_args, get_origin
 
@@ -22,17 +22,15 @@ from msgspec import Meta
 from reknit._utils.errors import UsageError
 from reknit._utils.formatting import format_node_counts, quote_briefly
 from reknit.events import StepRanges
+from reknit.events.options import NonNegativeFloat, integers
 from reknit.events.subjects import MAX_NAME
 
 from .hosts import MAX_PORT, format_labels, parse_labels, source_of
-from .limits import MAX_NODES, MAX_PROCESSES_PER_NODE, MAX_SLOTS, MAX_THREADS, MAX_VALUE_LENGTH
+from .limits import MAX_NODES, MAX_PROCESSES_PER_NODE, MAX_THREADS, MAX_VALUE_LENGTH
 from .paths import parse_path
 
 # The longest node name. A worker is called `<node>-<number>`, which must be a valid name too.
 MAX_NODE_NAME_LENGTH = 56
-_MAX_INT = 2**31 - 1
-# Excludes infinity.
-_MAX_FLOAT = sys.float_info.max
 _BOOLEANS = {
     **dict.fromkeys(("1", "true", "yes", "on"), True),
     **dict.fromkeys(("0", "false", "no", "off"), False),
@@ -58,10 +56,10 @@ def convert(value: Any, kind: Any) -> Any:
     """
     if len(str(value)) > MAX_VALUE_LENGTH:
         raise InvalidValueError(f"must be at most {MAX_VALUE_LENGTH} characters long")
-    if isinstance(value, str) and kind is not Verbatim:
+    if isinstance(value, str) and kind != Verbatim:
         value = value.strip()
     if get_origin(kind) is not Annotated:
-        kind = Annotated[kind, Meta()]
+        kind = {int: NonNegativeInt, float: NonNegativeFloat}.get(kind, Annotated[kind, Meta()])
     base, meta, *steps = get_args(kind)
     try:
         for step in steps:
@@ -173,7 +171,7 @@ def _worker_count(value: Any) -> Any:
     """Parse `--nproc-per-node` as a number, or as a device type that torch validates later."""
     if isinstance(value, str) and value.isalpha():
         return _lowercase(value)
-    return convert(value, Annotated[int, _integer(1, MAX_PROCESSES_PER_NODE)])
+    return convert(value, Annotated[int, integers(1, MAX_PROCESSES_PER_NODE)])
 
 
 def _optional_step(value: Any) -> Any:
@@ -230,10 +228,6 @@ def _lowercase(value: Any) -> str:
     return str(value).lower()
 
 
-def _integer(minimum: int, maximum: int = _MAX_INT) -> Meta:
-    return Meta(ge=minimum, le=maximum, description=f"an integer from {minimum} to {maximum}")
-
-
 def _matching(pattern: str, description: str) -> Meta:
     return Meta(pattern=rf"\A(?:{pattern})\Z", description=description)
 
@@ -246,19 +240,14 @@ def _name(longest: int) -> Meta:
     return _matching(rf"|[A-Za-z0-9][A-Za-z0-9_-]{{0,{longest - 1}}}", description)
 
 
-NonNegativeInt = Annotated[int, _integer(0)]
-PositiveInt = Annotated[int, _integer(1)]
-# -1 means that the value is not set.
-OptionalIndex = Annotated[int, _integer(-1)]
+NonNegativeInt = Annotated[int, integers(0)]
+PositiveInt = Annotated[int, integers(1)]
 OptionalStep = Annotated[
     int | None, Meta(description="the step of a checkpoint, which is at least 1"), _optional_step
 ]
-Port = Annotated[int, _integer(0, MAX_PORT)]
-SlotCount = Annotated[int, _integer(0, MAX_SLOTS)]
-ProcessCount = Annotated[int, _integer(0, MAX_PROCESSES_PER_NODE)]
-ThreadCount = Annotated[int, _integer(0, MAX_THREADS)]
-NonNegativeFloat = Annotated[float, Meta(ge=0, le=_MAX_FLOAT, description="a number of at least 0")]
-PositiveFloat = Annotated[float, Meta(gt=0, le=_MAX_FLOAT, description="a number above 0")]
+Port = Annotated[int, integers(0, MAX_PORT)]
+ProcessCount = Annotated[int, integers(0, MAX_PROCESSES_PER_NODE)]
+ThreadCount = Annotated[int, integers(0, MAX_THREADS)]
 Duration = Annotated[float, Meta(description="a duration such as 30s, 10m, 2h or 1d"), _duration]
 
 JobName = Annotated[str, _name(MAX_NAME)]

@@ -35,8 +35,8 @@ from reknit.config.child_process_env import (
 )
 from reknit.config.home import ControlDirectory, Home, JobDirectory, ProcessId
 from reknit.config.hosts import join
+from reknit.config.node_options import NodeOptions
 from reknit.config.resolve import MONITOR_PORT_FILE, SECRET_ENV
-from reknit.config.settings import NodeSettings
 from reknit.config.sockets import loopback
 from reknit.config.text_files import read_text
 from reknit.security.dashboard_token import TOKEN_FILE
@@ -425,7 +425,7 @@ def temporary_membership_service(endpoint: Endpoint) -> Iterator[None]:
 def server_program(
     name: str,
     directory: JobDirectory,
-    node_settings: NodeSettings,
+    options: NodeOptions,
     *,
     endpoint: Endpoint,
     host: str,
@@ -442,8 +442,7 @@ def server_program(
         name=name,
         secret=secret,
         host=host,
-        grace=node_settings.grace,
-        encrypt_links=node_settings.encrypt_links,
+        **msgspec.structs.asdict(options),
     )
     env = {
         REDUCTION_SERVER: to_env(context),

@@ -9,6 +9,7 @@ from reknit._utils.formatting import format_node_counts
 
 from .common import Event, GradientDtype, Mode, Record
 from .node import NodeJudged, NodeQuarantined
+from .options import RunOptions
 from .state import CheckpointCommitted, CheckpointRequested, History, HistoryRequest, NumericalFault
 from .worker import WorkerDiverged
 from .world import NodeFault, WorldChanged
@@ -36,7 +37,7 @@ class Continuation(Record, frozen=True):
     suspect: WorkerDiverged | None = None
 
 
-class JobSubmitted(Event, frozen=True, tag="job.submitted"):
+class JobSubmitted(Event, RunOptions, frozen=True, tag="job.submitted"):
     """Announces a new run of a job and its configuration.
 
     The job's previous run must have finished.
@@ -44,8 +45,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     With `resume`, the run starts from a checkpoint, which `resume_run`, `resume_size` and
     `first_run` describe. Otherwise, it starts at step 0.
 
-    Fields are filled automatically from the settings of the same name in `JobSettings` and
-    `CheckpointSettings`.
+    The fields of `RunOptions` are settings. The launcher derives the fields below.
     """
 
     # Unique ID of this run of the job.
@@ -57,14 +57,6 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     # A hash of the script's file, if the nodes meet through the checkpoint directory.
     script_digest: str = ""
 
-    # Micro-batches per step. 0 uses the number that the script specifies.
-    slots: int = 0
-    # Micro-batches per block of the gradient sum. 0 uses the value in the script.
-    block_size: int = 0
-    # Seed for random numbers that the script does not seed itself. With -1, it is derived from
-    # the run ID, and in restart mode also from the rank.
-    seed: int = -1
-
     # Minimum number of nodes. With fewer nodes, training does not start, or it pauses.
     min_nodes: int = 1
     # Maximum number of nodes that train at the same time.
@@ -73,8 +65,6 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     node_counts: tuple[int, ...] = ()
     # Number of workers per node, as specified on the node that submitted the run.
     nproc_per_node: int = 1
-    # Ring mode: number of extra workers that hold the current state and replace failed workers.
-    spares: int = 0
     # An HMAC of the job name and reknit's version, keyed with the job's secret. It is used to
     # reject nodes that have a different secret.
     secret_check: str = ""
@@ -83,12 +73,6 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     checkpoint_dir: str = ""
     # Why the run cannot save checkpoints, which makes `State` an error. Empty if it can.
     checkpoint_fault: str = ""
-    # Whether the run writes checkpoints. It reads existing ones in either case.
-    checkpoints: bool = True
-    # Steps between periodic checkpoints. 0 disables this schedule.
-    checkpoint_every_steps: int = 0
-    # Seconds between periodic checkpoints. 0 disables this schedule.
-    checkpoint_every_seconds: float = 0.0
     # Number of recent checkpoints to retain.
     checkpoint_keep: int = 3
     # One checkpoint is also retained for each interval of this many seconds. 0 disables it.
@@ -96,45 +80,17 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
 
     # Whether the run uses restart mode or ring mode.
     mode: Mode = "ring"
-    # Maximum number of worker restarts after failures, across the whole job.
-    max_restarts: int = 100
     # Fail the run if a failure repeats without progress. It is set unless `--max-restarts` is
     # given. In restart mode, progress then also resets the count of restarts.
     stop_on_repeat: bool = True
     # Whether the script continues its work when it is started again. Otherwise, a failure ends the
     # run. In restart mode, the script's first use of `reknit.State` makes it true later.
     known_to_resume: bool = True
-    # Seconds after which a worker that blocks its peers is evicted. 0 means no limit in restart
-    # mode, and 120 seconds in ring mode.
-    stuck_after: float = _DEFAULT_STUCK_AFTER
-    # Restart mode: seconds for which a node may send no heartbeats, or a rank may be suspended,
-    # without a restart.
-    unresponsive_timeout: float = 60.0
     # Seconds for which the run waits for missing nodes; 0 means no limit.
     join_timeout: float = JOIN_TIMEOUT
-    # Restart mode: seconds after which a rank that blocks its peers causes an alert.
-    hang_alert_after: float = 30.0
 
-    # Whether to attach each Trainer that trains.
-    attach: bool = False
-    # Restart mode: steps between snapshots, unless the script sets them. 0 follows their cost.
-    snapshot_every: int = 0
-    # Restart mode: restart the ranks on purpose, to test that `reknit.State` resumes exactly.
-    test_resume: bool = False
-    # Restart mode: the step of a further resume test. 0 disables it.
-    test_resume_at: int = 0
-    # Restart mode: the response to a resume that differs.
-    on_resume_mismatch: Literal["alert", "stop"] = "stop"
-    # Restart mode: the response to a suspect state.
-    on_numerical_fault: Literal["rollback", "alert"] = "rollback"
-    # Restart mode: how many optimizer steps the run may skip because their fault has recurred.
-    max_skipped_steps: int = 0
-    # Restart mode: resume although the length of the dataset has changed.
-    allow_dataset_change: bool = False
     # Restart mode: fail the run if the ranks cannot detect hangs.
     require_hang_detection: bool = False
-    # Restart mode: a scheduler replaces a bad node if the run ends for that purpose.
-    exit_on_bad_node: bool = False
     # The number of nodes that the scheduler has started, including spares. 0 means unknown.
     allocated_nodes: int = 0
     # The evidence from before a requeue. Its times are relative to this event.
@@ -143,11 +99,6 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     resumable_stuck_after: float = 0.0
     # Unless it is 0, this replaces `join_timeout` once the script is known to resume.
     resumable_join_timeout: float = 0.0
-
-    # Seconds to wait for more nodes and their workers once `min_nodes` nodes are ready.
-    last_call: float = 3.0
-    # Restart mode: grow only after training for this multiple of the duration of recent resizes.
-    grow_after: float = 4.0
 
     # Whether to resume from the latest checkpoint in the lineage of `resume_run`.
     resume: bool = False
@@ -169,23 +120,10 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     # Whether the command has `--resume latest` or `--resume RUN`, and so accepts an edited script.
     explicit_resume: bool = False
 
-    # Whether all workers compare their weights before each step is committed.
-    verify_weights: bool = False
-    # The all-reduce transport, such as `tcp` or `nccl`.
-    transport: str = "tcp"
-    # The precision in which gradients are sent and added.
-    gradient_dtype: GradientDtype = "fp32"
-    # How to treat a worker whose numerics differ from those of the other workers. `strict` rejects
-    # the worker. `relaxed` admits it, and the run is no longer bitwise reproducible. With
-    # nondeterministic kernels, `strict` also admits a worker that differs only in its hardware.
-    numerics: Literal["strict", "relaxed"] = "strict"
-
     # Whether workers act on `job.chaos` fault injection requests.
     chaos: bool = False
     # Whether the agents run the gossip protocol. It is `off` for single-node jobs.
     gossip: Literal["train", "off"] = "off"
-    # The response to a predicted failure.
-    predict_failures: Literal["suggest", "act"] = "suggest"
     # The autoscaling goal in the syntax of `--autoscale`, or empty if autoscaling is off.
     autoscale: str = ""
 

@@ -145,7 +145,7 @@ def _launch(
     is_new_job = not directory.path.exists() or namer.created_directory == directory
 
     launcher: Launcher | None = None
-    console = Console(settings.node.grace, is_quiet=is_quiet)
+    console = Console(settings.options.grace, is_quiet=is_quiet)
     try:
         launch = build_launch_spec(
             settings,
@@ -161,7 +161,7 @@ def _launch(
         launch.rejoined_run = rejoined_run
         launch.may_be_late |= bool(rejoined_run)
         skip_if_completed(launch)
-        is_default = settings.checkpoint.checkpoints and not settings.checkpoint.checkpoint_dir
+        is_default = settings.options.checkpoints and not settings.checkpoint.checkpoint_dir
         volatility = describe_volatility(directory.checkpoints) if is_default else ""
         if volatility and not launch.spec.checkpoint_fault:
             console.checkpoint_warning = f"warning: {volatility}, because REKNIT_HOME is temporary"

@@ -55,8 +55,9 @@ class JobNamer:
         self._home = home
         # Sizes and addresses are omitted, because a requeue can change them.
         command = [str(Path.cwd()), script.target, script.args, settings.mode]
-        options = [settings.job.seed, settings.job.slots, settings.checkpoint.checkpoint_dir]
-        self._command = json.dumps([*command, *options]).encode()
+        options = settings.options
+        values = [options.seed, options.slots, settings.checkpoint.checkpoint_dir]
+        self._command = json.dumps([*command, *values]).encode()
         self._marker = f"unfinished-{hashlib.sha256(self._command).hexdigest()[:16]}"
 
     def reserve(self) -> tuple[str, bool]:
@@ -122,8 +123,8 @@ class JobNamer:
         digest = hash_command(self._command, salt)[:10]
         directory = requeue_directory(settings, self._home, name_from(job_id, digest))
         flags = {
-            f"--{name}": str(value)
-            for name, value, _, _ in settings.items()
+            f"--{name}": str(settings.value_of(name))
+            for name in settings.sources
             if settings.is_from_flag(name)
         }
         invocation = Invocation(

@@ -111,6 +111,7 @@ class Launcher:
         self._is_displaced = False  # The job has moved to another broker without this node.
         self._launch = launch
         self._node_settings = node = launch.settings.node
+        self._grace = launch.settings.options.grace
         self._console = console
         self._slurm = slurm
         self._started_at = time.monotonic()
@@ -129,7 +130,7 @@ class Launcher:
             self._failover = Failover(role, self._plane, console.notify, lambda: self._is_leaving)
             self._failover.run = launch.rejoined_run
         self._preemption = PreemptionWatcher(
-            node.preempt_file, node.preempt_url, console.notify, node.grace
+            node.preempt_file, node.preempt_url, console.notify, self._grace
         )
         self._bus: Bus | None = None
         self._name_lock = contextlib.ExitStack()
@@ -217,7 +218,7 @@ class Launcher:
         )
         self._outcome_text = result.brief()
         if run.hosts_broker:
-            await wait_for_peers(run, outcome, self._node_settings.grace)
+            await wait_for_peers(run, outcome, self._grace)
         result.seconds = time.monotonic() - self._started_at
         if not console.is_quiet or self._stop.fatal_error:
             await summary.print_summary(run, result, launch.script, console)
@@ -337,7 +338,7 @@ class Launcher:
             await self._start_helpers(run)
         if self._slurm:
             run.tasks.start(self._slurm.watch_outages(run))
-            run.tasks.start(self._slurm.finish_in_time(run, self._node_settings.grace))
+            run.tasks.start(self._slurm.finish_in_time(run, self._grace))
 
         has_lost_claim = run.is_superseded
         if has_lost_claim:
@@ -369,7 +370,7 @@ class Launcher:
             program = server_program(
                 f"{run.node}-rs{number}",
                 launch.directory,
-                self._node_settings,
+                launch.settings.options,
                 endpoint=self._plane.endpoint,
                 host=self._address,
                 secret=launch.secret,
@@ -416,7 +417,7 @@ class Launcher:
                 supervisor.kill()
             elif not kill_at and stop.requested.is_set():
                 # The agent enforces the grace period. This deadline is for an agent that hangs.
-                kill_at = now + 2 * self._node_settings.grace + _AGENT_EXIT_MARGIN
+                kill_at = now + 2 * self._grace + _AGENT_EXIT_MARGIN
                 if stop.signal:
                     await self._forward_stop_signal(run, stop.signal)
             if stop.fatal_error:
@@ -566,7 +567,7 @@ class Launcher:
         """
         await self._stop.requested.wait()
         if self._stop.signal:
-            await asyncio.sleep(self._node_settings.grace)
+            await asyncio.sleep(self._grace)
             state_files.writer.submit(self._name_lock.close)
             state_files.writer.submit(self._plane.directory_lock.close)
 

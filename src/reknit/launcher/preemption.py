@@ -28,7 +28,7 @@ from urllib.request import ProxyHandler, Request, build_opener
 
 from reknit._utils.background_writer import BackgroundWriter
 from reknit._utils.errors import MALFORMED, UsageError
-from reknit.config.settings import NodeSettings, Settings
+from reknit.config.settings import Settings
 from reknit.deploy.control_plane import Notify
 
 POLL_INTERVAL = 2.0  # Google Cloud and Azure give only 30 seconds of notice.
@@ -75,9 +75,7 @@ def fit_grace_to_notice(settings: Settings) -> Settings:
 class PreemptionWatcher:
     """Polls the file of `--preempt-file` and the service of `--preempt-url`, if they are set."""
 
-    def __init__(
-        self, file: str, url: str, notify: Notify, grace: float = NodeSettings.grace
-    ) -> None:
+    def __init__(self, file: str, url: str, notify: Notify, grace: float) -> None:
         if url and url not in CLOUDS and not url.startswith(("http://", "https://")):
             raise UsageError(
                 f"invalid --preempt-url {url}",

@@ -1,7 +1,7 @@
 """Turns the settings of `reknit run` into a description of the run, and into the agent's command.
 
-The settings are copied to the fields of the same names in `JobSubmitted` and `AgentContext`. A new
-setting needs code here only if its value must be converted or combined with other settings.
+`Settings.options` is passed on as a whole. A new setting needs code here only if its value must be
+converted or combined with other settings.
 """
 
 from __future__ import annotations
@@ -25,11 +25,12 @@ from reknit.config.child_process_env import (
     AgentContext,
     Endpoint,
     RankOptions,
-    matching_fields,
+    fields_of,
     to_env,
 )
 from reknit.config.home import Home, JobDirectory, read_secret, secret_check
 from reknit.config.hosts import HOSTNAME, HostSource, parse_labels, source_of
+from reknit.config.node_options import NodeOptions
 from reknit.config.resolve import MEMORY_LIMIT, SECRET_ENV
 from reknit.config.settings import NodeSettings, Settings
 from reknit.config.torchrun_flags import TorchrunConfig
@@ -38,6 +39,7 @@ from reknit.deploy.local_addresses import WILDCARDS, check_host, is_loopback, no
 from reknit.deploy.process_supervisor import module
 from reknit.deploy.rendezvous import RendezvousRole
 from reknit.events import JobSubmitted
+from reknit.events.options import RunOptions
 from reknit.job.run.lifecycle import scheduler_run_id
 from reknit.security.key_file import Key, key_path, read_key
 from reknit.security.shared_secret import check_strength, derive
@@ -215,9 +217,10 @@ def _check_combinations(settings: Settings, flags: TorchrunConfig) -> None:
             f"use --nnodes {job.nnodes.minimum}:{job.nnodes.maximum}; in ring mode, the global "
             "batch is the same at every size",
         )
-    if settings.node.reduction_servers and job.transport != "tcp":
-        raise _conflict("reduction servers", f"--transport {job.transport}", "use --transport tcp")
-    if job.attach and (flags.ranks.no_python or os.getenv("PYTHON_EXEC")):
+    transport = settings.options.transport
+    if settings.node.reduction_servers and transport != "tcp":
+        raise _conflict("reduction servers", f"--transport {transport}", "use --transport tcp")
+    if settings.options.attach and (flags.ranks.no_python or os.getenv("PYTHON_EXEC")):
         raise UsageError(
             "--attach cannot reach the Trainer of a program that --no-python or PYTHON_EXEC starts",
             hint="remove that setting, and pass the program's full path if it is a Python script, "
@@ -248,9 +251,9 @@ def _describe_run(
         # A user who puts the state directory into /tmp, as for a test, does not expect it to last.
         fault = describe_volatility(directory.checkpoints)
 
-    converted = ("checkpoint_dir", "gossip", "last_call", "nproc_per_node", "resume")
+    options = replace(settings.options, last_call=flags.last_call)
     return JobSubmitted(
-        **matching_fields(JobSubmitted, job, saving, without=converted),
+        **fields_of(RunOptions, options),
         run=new_run_id(),
         version=VERSION,
         script=script.target,
@@ -261,15 +264,15 @@ def _describe_run(
         nproc_per_node=count_workers(job.nproc_per_node),
         secret_check=secret_check(secret, directory.name),
         checkpoint_dir=checkpoint_dir,
-        checkpoint_fault=fault if saving.checkpoints else "",
+        checkpoint_fault=fault if options.checkpoints else "",
         checkpoint_keep=saving.keep,
+        keep_every=saving.keep_every,
         mode=settings.mode,
         # An explicit `--max-restarts` replaces the rule that a persistent failure ends the run.
         stop_on_repeat=not settings.given("max_restarts"),
-        known_to_resume=job.ring or (settings.given("max_restarts") and job.max_restarts > 0),
+        known_to_resume=job.ring or (settings.given("max_restarts") and options.max_restarts > 0),
         # If the user has set a hang timeout, the run must not continue without enforcing it.
-        require_hang_detection=job.stuck_after > 0 or settings.given("hang_alert_after"),
-        last_call=flags.last_call,
+        require_hang_detection=options.stuck_after > 0 or settings.given("hang_alert_after"),
         join_timeout=flags.join_timeout,
         fresh=resume == "never",
         resume=resumes,
@@ -278,6 +281,7 @@ def _describe_run(
         resume_run=resume if resumes and resume != "latest" else "",
         history_request=create_request(saving.rollback_to, saving.skip_steps, resume=resume),
         chaos=job.allow_chaos,
+        autoscale=job.autoscale,
         gossip=job.gossip if nodes.maximum > 1 else "off",
     )
 
@@ -364,22 +368,36 @@ def agent_context(
     launch: LaunchSpec, run: JobSubmitted, node: str, endpoint: Endpoint, host: str
 ) -> AgentContext:
     """Return the agent's configuration for the run that this node has joined."""
-    directory, settings, script = launch.directory, launch.settings.node, launch.script
+    directory, settings, script = launch.directory, launch.settings, launch.script
     mebibytes = os.getenv(MEMORY_LIMIT, "").strip() or "0"
     if not mebibytes.isdecimal():
         raise UsageError(f"invalid {MEMORY_LIMIT}={mebibytes}: expected a whole number of MiB")
     # The script can read whatever the agent receives, and only services need the system account.
     endpoint = replace(endpoint, system_user="", system_password="")
-    converted = ("node", "host", "data_dir", "script", "args", "labels", "mode")
+    # The settings of the run take precedence over those of this node's command.
+    options = fields_of(NodeOptions, settings.options) | fields_of(RunOptions, run)
     return AgentContext(
-        **matching_fields(AgentContext, run, settings, without=converted),
+        **options,
         endpoint=endpoint.acting_as("agent", launch.job, node),
         job=launch.job,
+        run=run.run,
         mode=run.mode,
+        min_nodes=run.min_nodes,
+        max_nodes=run.max_nodes,
+        nproc_per_node=run.nproc_per_node,
+        join_timeout=run.join_timeout,
+        chaos=run.chaos,
+        gossip=run.gossip,
+        checkpoint_dir=run.checkpoint_dir,
+        checkpoint_fault=run.checkpoint_fault,
+        checkpoint_keep=run.checkpoint_keep,
+        resume=run.resume,
+        resume_run=run.resume_run,
+        first_run=run.first_run,
         node=node,
         secret=launch.secret,
         host=host,
-        data_dir=str(Path(settings.data_dir or directory.home / "data").absolute()),
+        data_dir=str(Path(settings.node.data_dir or directory.home / "data").absolute()),
         nproc=count_node_workers(run, launch.spec.nproc_per_node),
         script=script.typed,
         args=script.args,

@@ -20,7 +20,7 @@ import yaml
 
 from reknit.cli.app import application
 from reknit.config.resolve import INTERNAL_ENV, resolve
-from reknit.config.settings import NAMES, NodeSettings, env_names
+from reknit.config.settings import SETTINGS, env_names
 from reknit.deploy import broker_lookup
 from reknit.deploy.service_health import SERVICES
 from reknit.services.monitor.metrics import STATES
@@ -28,7 +28,7 @@ from reknit.services.monitor.providers import Kubernetes
 from support.documentation import documented_metrics
 
 INFRA = Path(__file__).parents[3] / "infra"
-KNOWN_ENV = {name for setting in NAMES for name in env_names(setting)} | set(INTERNAL_ENV)
+KNOWN_ENV = {name for setting in SETTINGS for name in env_names(setting)} | set(INTERNAL_ENV)
 THIRD_PARTY_ENV = {"REKNIT_NATS_PASSWORD", "REKNIT_NATS_SYSTEM_PASSWORD", "REKNIT_NATS_STORE"}
 THIRD_PARTY_ENV |= {"REKNIT_NATS_NAME", "REKNIT_NATS_ROUTE_PASSWORD", "REKNIT_GRAFANA_PASSWORD"}
 """Variables that the broker and Grafana read."""
@@ -222,7 +222,7 @@ def test_kubernetes_workers_are_started_with_flags_that_exist() -> None:
     script = next(i for i, arg in enumerate(args) if i and not arg.startswith("--"))
     assert (INFRA.parent / Path(args[script]).relative_to("/app")).is_file()
     flags = [arg.partition("=")[0].removeprefix("--").replace("-", "_") for arg in args[1:script]]
-    assert set(flags) <= set(NAMES)
+    assert set(flags) <= set(SETTINGS)
     # Set in every indexed Job.
     env = {e["name"] for e in container["env"]} | {"JOB_COMPLETION_INDEX"}
     assert set(re.findall(r"\$\((\w+)\)", " ".join(args))) <= env
@@ -319,7 +319,7 @@ def test_kustomize_builds_all_manifests() -> None:
 
 # Reduction servers
 
-DEFAULT_GRACE = NodeSettings().grace
+DEFAULT_GRACE = SETTINGS["grace"].default
 
 
 def service_flags() -> set[str]:

@@ -35,9 +35,9 @@ def event(kind: str, seconds: float | None, machine: str = "set_3") -> dict:
     }
 
 
-def watch(url: str, **options: float) -> tuple[PreemptionWatcher, list[str]]:
+def watch(url: str, grace: float = 30) -> tuple[PreemptionWatcher, list[str]]:
     messages: list[str] = []
-    return PreemptionWatcher("", url, lambda text, **_: messages.append(text), **options), messages
+    return PreemptionWatcher("", url, lambda text, **_: messages.append(text), grace), messages
 
 
 @pytest.fixture(autouse=True)
@@ -61,7 +61,7 @@ async def test_requests_follow_each_provider_protocol(
 
     async def poll_notice(path: str) -> str | None:
         return await PreemptionWatcher(
-            "", service.url + path, lambda text, **_: warnings.append(text)
+            "", service.url + path, lambda text, **_: warnings.append(text), grace=30
         ).poll()
 
     assert [await poll_notice(path) for path in (AWS, PREEMPTED, AZURE, "/plain")] == [None] * 4
@@ -77,7 +77,7 @@ async def test_requests_follow_each_provider_protocol(
         "Azure will preempt this machine",
         f"preemption notice from {service.url}/plain: soon",
     ]
-    watcher = PreemptionWatcher(str(tmp_path / "notice"), f"{service.url}/plain", print)
+    watcher = PreemptionWatcher(str(tmp_path / "notice"), f"{service.url}/plain", print, 30)
     (tmp_path / "notice").write_text("scheduled maintenance\n")
     assert await watcher.poll() == "scheduled maintenance"
 
@@ -85,13 +85,13 @@ async def test_requests_follow_each_provider_protocol(
 async def test_failing_service_is_reported_once(service: MetadataService) -> None:
     warnings: list[str] = []
     notices = PreemptionWatcher(
-        "", f"{service.url}/nothing", lambda text, **_: warnings.append(text)
+        "", f"{service.url}/nothing", lambda text, **_: warnings.append(text), grace=30
     )
     assert [await notices.poll() for _ in range(3)] == [None] * 3
     assert len(warnings) == 1
     assert "400" in warnings[0]
     with pytest.raises(asyncio.TimeoutError):
-        await asyncio.wait_for(PreemptionWatcher("", "", print).wait(), 0.01)
+        await asyncio.wait_for(PreemptionWatcher("", "", print, 30).wait(), 0.01)
 
 
 @pytest.mark.parametrize(
@@ -193,4 +193,4 @@ async def test_wrong_service_is_reported_by_the_first_poll(service, path, reply)
 )
 def test_default_grace_fits_the_notice(tmp_path, url, given, grace) -> None:
     settings = resolve({"preempt_url": url, "grace": given}, {}, tmp_path)
-    assert preemption.fit_grace_to_notice(settings).node.grace == grace
+    assert preemption.fit_grace_to_notice(settings).options.grace == grace

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import get_type_hints
 
 import msgspec
 import pytest
@@ -16,7 +15,7 @@ from reknit.checkpoint.manifest import Manifest, StoredFile
 from reknit.checkpoint.storage import write_record
 from reknit.cli.checkpoints import ls
 from reknit.config.resolve import resolve
-from reknit.config.settings import CheckpointSettings
+from reknit.config.settings import SETTINGS
 from reknit.config.value_types import InvalidValueError, convert
 from reknit.events import (
     History,
@@ -226,7 +225,7 @@ def test_suggested_rollback_differs_from_a_requeue_when_the_spike_has_returned()
 
 
 def test_keep_every_requires_a_unit() -> None:
-    kind = get_type_hints(CheckpointSettings, include_extras=True)["keep_every"]
+    kind = SETTINGS["keep_every"].parsed_as
     assert [convert(text, kind) for text in ("0", "2h")] == [0, 7200]
     with pytest.raises(InvalidValueError):
         convert("1000", kind)

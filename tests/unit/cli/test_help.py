@@ -12,7 +12,8 @@ from typer.testing import CliRunner
 
 from reknit.cli.app import COMMAND_SECTIONS, application
 from reknit.cli.run import COMMON_OPTIONS, MODE_SECTIONS, OPTION_SECTIONS
-from reknit.config.settings import BOTH, NAMES, field_of, flag_of, modes_of
+from reknit.config.settings import SETTINGS, flag_of
+from reknit.events.options import BOTH
 
 
 def help_text(*command: str, flag: str = "--help") -> str:
@@ -65,7 +66,7 @@ def test_run_help_shows_only_the_common_options() -> None:
 
 
 def test_run_help_all_groups_the_flags_by_mode() -> None:
-    declared = {flag_of(name): modes_of(name) for name in NAMES}
+    declared = {flag_of(name): setting.modes for name, setting in SETTINGS.items()}
     modes_by_title = {title: modes for modes, title in MODE_SECTIONS.items()}
     for title, flags in sections(help_text("run", flag="--help-all")).items():
         assert {declared.get(flag, BOTH) for flag in flags} == {modes_by_title.get(title, BOTH)}, (
@@ -80,7 +81,7 @@ def test_run_help_all_lists_each_flag_once() -> None:
         for flag in flags
         if flag.startswith("--")
     ]
-    visible = [name for name in NAMES if field_of(name).metadata["flags"] is not None]
+    visible = [name for name in SETTINGS if SETTINGS[name].flags is not None]
     expected = [flag_of(name) for name in visible]
     assert sorted(shown) == sorted([*expected, "--help", "--help-all"])
     assert {name for names in OPTION_SECTIONS.values() for name in names} <= set(visible)

@@ -56,7 +56,7 @@ def test_jobs_of_both_modes_can_share_a_file(tmp_path: Path) -> None:
     )
 
     restart, warnings = restrict_to_mode(resolve({}, {}, tmp_path))
-    assert (restart.job.spares, restart.node.failure_grace, restart.node.labels) == (
+    assert (restart.options.spares, restart.options.failure_grace, restart.node.labels) == (
         0,
         1,
         "rack=r7",
@@ -64,7 +64,11 @@ def test_jobs_of_both_modes_can_share_a_file(tmp_path: Path) -> None:
     assert len(warnings) == 2
 
     ring, (warning,) = restrict_to_mode(resolve({"ring": True}, {}, tmp_path))
-    assert (ring.job.spares, ring.node.failure_grace, ring.node.labels) == (2, 5, "rack=r7,speed=2")
+    assert (ring.options.spares, ring.options.failure_grace, ring.node.labels) == (
+        2,
+        5,
+        "rack=r7,speed=2",
+    )
     assert "reknit.toml" in warning
 
 

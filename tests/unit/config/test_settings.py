@@ -41,7 +41,7 @@ def test_precedence(
             f"[project]\nname = 'x'\n[tool.reknit]\n{pyproject}\n"
         )
     found = resolve({"slots": flag}, env, tmp_path)
-    assert found.job.slots == value
+    assert found.options.slots == value
     assert found.sources["slots"].endswith(source)
 
 
@@ -58,13 +58,13 @@ def test_precedence(
         ("PET_NODE_RANK", "01", ("torchrun", "node_rank"), 1),
         ("PET_NPROC_PER_NODE", "2", ("job", "nproc_per_node"), 2),
         ("REKNIT_LOG_LEVEL", "DEBUG", ("log", "log_level"), "debug"),
-        ("PET_MAX_RESTARTS", "3", ("job", "max_restarts"), 3),
+        ("PET_MAX_RESTARTS", "3", ("options", "max_restarts"), 3),
         ("PET_LOCAL_ADDR", "10.0.0.1", ("node", "host"), "10.0.0.1"),
         ("REKNIT_RESUME", "latest", ("checkpoint", "resume"), "latest"),
         ("REKNIT_ALLOW_CHAOS", "yes", ("job", "allow_chaos"), True),
-        ("REKNIT_LAST_CALL", "0.5", ("job", "last_call"), 0.5),
-        ("REKNIT_VERIFY_WEIGHTS", "0", ("job", "verify_weights"), False),
-        ("REKNIT_NUMERICS", "relaxed", ("job", "numerics"), "relaxed"),
+        ("REKNIT_LAST_CALL", "0.5", ("options", "last_call"), 0.5),
+        ("REKNIT_VERIFY_WEIGHTS", "0", ("options", "verify_weights"), False),
+        ("REKNIT_NUMERICS", "relaxed", ("options", "numerics"), "relaxed"),
     ],
 )
 def test_environment(
@@ -81,6 +81,11 @@ def test_environment(
 )
 def test_checkpoint_dir_accepts_path_or_url(tmp_path: Path, text: str, value: str) -> None:
     assert resolve({"checkpoint_dir": text}, {}, tmp_path).checkpoint.checkpoint_dir == value
+
+
+def test_no_two_structs_declare_the_same_setting() -> None:
+    names = [name for group in settings.GROUPS.values() for name in group.__struct_fields__]
+    assert sorted(names) == sorted(settings.SETTINGS)
 
 
 def test_reknit_variable_overrides_torchrun_variable(tmp_path: Path) -> None:
@@ -133,14 +138,14 @@ def test_keys_may_be_written_with_hyphens(tmp_path: Path) -> None:
         'checkpoint-every-steps = 5\nnnodes = 3\nnproc-per-node = "auto"\n'
     )
     found = resolve({}, {}, tmp_path)
-    assert found.checkpoint.checkpoint_every_steps == 5
+    assert found.options.checkpoint_every_steps == 5
     assert found.job.nnodes == NodeSpan(3, 3)
     assert found.job.nproc_per_node == "auto"
 
 
 def test_invalid_pyproject_is_ignored_without_reknit_section(tmp_path: Path) -> None:
     (tmp_path / "pyproject.toml").write_text("[broken")
-    assert resolve({}, {}, tmp_path).job.slots == 0
+    assert resolve({}, {}, tmp_path).options.slots == 0
     (tmp_path / "pyproject.toml").write_text("[tool.reknit\nslots = 3")
     with pytest.raises(UsageError, match="not valid TOML"):
         resolve({}, {}, tmp_path)
@@ -148,8 +153,9 @@ def test_invalid_pyproject_is_ignored_without_reknit_section(tmp_path: Path) -> 
 
 def test_every_setting_is_documented_and_its_default_is_valid(tmp_path: Path) -> None:
     found = resolve({}, {}, tmp_path)
-    for name, value, source, doc in found.items():
-        assert source == "default"
+    for name in settings.SETTINGS:
+        value, doc = found.value_of(name), settings.get_help_text(name)
+        assert not found.given(name)
         assert len(doc) > 20
         assert doc.endswith(".") or "default" in doc
         again = resolve({name: value}, {}, tmp_path)

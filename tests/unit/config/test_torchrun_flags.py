@@ -22,7 +22,7 @@ from reknit._utils.errors import UsageError
 from reknit.cli.app import application
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
-from reknit.config.settings import NAMES, Settings, env_names, field_of
+from reknit.config.settings import SETTINGS, Settings, env_names
 from reknit.config.torchrun_flags import (
     Rendezvous,
     TorchrunConfig,
@@ -64,7 +64,7 @@ def settings_of(command: str, **variables: str) -> Settings:
     flags = {
         name: value
         for name, value in parse(*command.split()).items()
-        if name in NAMES and value not in ([], ())
+        if name in SETTINGS and value not in ([], ())
     }
     return resolve(flags, variables, Path(__file__).parent)
 
@@ -210,15 +210,17 @@ def test_rank_options_are_parsed() -> None:
 
 
 def test_shutdown_timeout_sets_the_grace_period() -> None:
-    assert settings_of("", TORCH_ELASTIC_SHUTDOWN_TIMEOUT="7").node.grace == 7
-    assert settings_of("--shutdown_timeout 8", TORCH_ELASTIC_SHUTDOWN_TIMEOUT="7").node.grace == 8
+    assert settings_of("", TORCH_ELASTIC_SHUTDOWN_TIMEOUT="7").options.grace == 7
+    assert (
+        settings_of("--shutdown_timeout 8", TORCH_ELASTIC_SHUTDOWN_TIMEOUT="7").options.grace == 8
+    )
 
 
 def test_restart_mode_uses_every_flag_of_torchrun() -> None:
     for action in ACTIONS:
-        declared = field_of(SETTING_OF.get(action.dest, action.dest)).metadata
+        declared = SETTINGS[SETTING_OF.get(action.dest, action.dest)]
         assert all(
-            "restart" in modes for modes in (declared["modes"], *declared["value_modes"].values())
+            "restart" in modes for modes in (declared.modes, *declared.value_modes.values())
         ), action.dest
 
 

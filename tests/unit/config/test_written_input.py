@@ -12,8 +12,9 @@ from reknit.config import limits
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home, read_secret
 from reknit.config.resolve import resolve
-from reknit.config.settings import NAMES, field_of
+from reknit.config.settings import SETTINGS
 from reknit.deploy.broker_lookup import parse_endpoint
+from reknit.events.options import MAX_SLOTS
 
 PATHS = [
     "checkpoint_dir",
@@ -30,7 +31,7 @@ VERBATIM = ["nats_system_password", "duplicate_stdout_filters", "duplicate_stder
 
 def value_of(name, text, directory):
     settings = resolve({}, {f"REKNIT_{name.upper()}": text}, directory)
-    return next(value for found, value, _, _ in settings.items() if found == name)
+    return settings.value_of(name)
 
 
 @pytest.fixture(autouse=True)
@@ -39,8 +40,8 @@ def user_home(tmp_path, monkeypatch):
 
 
 def test_whitespace_around_a_value_is_ignored(tmp_path):
-    for name in set(NAMES) - set(VERBATIM):
-        if (default := field_of(name).default) is not None:
+    for name in set(SETTINGS) - set(VERBATIM):
+        if (default := SETTINGS[name].default) is not None:
             assert value_of(name, f" {default} \r", tmp_path) == default, name
     assert value_of("job", "demo\r", tmp_path) == "demo"
     assert value_of("rdzv_id", " 17 ", tmp_path) == "17"
@@ -57,8 +58,8 @@ def test_blank_variable_does_not_override_the_file(tmp_path):
 
 
 def test_every_setting_with_a_path_is_listed():
-    for name in NAMES:
-        if field_of(name).metadata["metavar"].startswith(("DIR", "FILE", "PATH")):
+    for name in SETTINGS:
+        if SETTINGS[name].metavar.startswith(("DIR", "FILE", "PATH")):
             assert name in PATHS
 
 
@@ -71,7 +72,7 @@ def test_path_has_the_same_rules_in_flags_variables_and_files(tmp_path, name):
         yield lambda: resolve({}, {}, tmp_path)
 
     for read in from_each_source(" ~/a b "):
-        assert (name, f"{tmp_path}/a b") in [item[:2] for item in read().items()]
+        assert read().value_of(name) == f"{tmp_path}/a b"
     for read in from_each_source("$HOME/a"):
         with pytest.raises(UsageError, match="was not expanded"):
             read()
@@ -178,8 +179,8 @@ def test_secret_equals_the_text_that_python_reads(tmp_path, data):
         ("nproc_per_node", limits.MAX_PROCESSES_PER_NODE),
         ("reduction_servers", limits.MAX_PROCESSES_PER_NODE),
         ("threads", limits.MAX_THREADS),
-        ("slots", limits.MAX_SLOTS),
-        ("block_size", limits.MAX_SLOTS),
+        ("slots", MAX_SLOTS),
+        ("block_size", MAX_SLOTS),
     ],
 )
 def test_number_is_accepted_up_to_its_limit(tmp_path, name, limit):
@@ -210,6 +211,6 @@ def test_file_is_read_up_to_the_limit(tmp_path):
 
 def test_docs_state_the_limits():
     text = (Path(__file__).parents[3] / "docs/reference/settings.md").read_text()
-    for name, limit in vars(limits).items():
+    for name, limit in (vars(limits) | {"MAX_SLOTS": MAX_SLOTS}).items():
         if name.startswith("MAX_"):
             assert (f"| {limit >> 20} MiB" if "BYTES" in name else f"| {limit:,} ") in text

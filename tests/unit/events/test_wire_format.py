@@ -10,7 +10,7 @@ import pytest
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import WireError
-from reknit.events import AREAS, STABLE_EVENTS, Event, Heartbeat, kind_of
+from reknit.events import AREAS, STABLE_EVENTS, Event, Heartbeat, JobSubmitted, kind_of
 from reknit.events.subjects import LEDGER_SUBJECT, STORED_SUBJECTS, job_and_area, subject_of
 from support.samples import CORPUS, SAMPLES, STABLE_SAMPLES, name_of
 
@@ -46,12 +46,25 @@ def test_corpus_has_exactly_the_stable_events() -> None:
 def test_samples_use_non_default_values(sample: Event | Heartbeat) -> None:
     """A sample must not use default values, which would hide a field that fails to decode.
 
-    Fields that were added after the encoding was stored are exempt.
+    Fields that were added after the encoding was stored are exempt, and so is `verify_weights`,
+    whose default has changed since.
     """
     data = msgpack_codec.unpack((CORPUS / f"{name_of(sample)}.bin").read_bytes())
+    data.pop("verify_weights", None)
     for field in msgspec.structs.fields(sample):
         if field.encode_name in data and field.default is not msgspec.NODEFAULT:
             assert getattr(sample, field.name) != field.default, field.name
+
+
+def test_submission_stores_default_values() -> None:
+    """The meaning of a stored run must not depend on the defaults of the release that reads it."""
+    stored = msgpack_codec.unpack(msgpack_codec.encode(JobSubmitted("r", "train.py")))
+    assert set(stored) == {"kind", *JobSubmitted.__struct_fields__}
+
+
+def test_stored_submission_is_not_subject_to_the_limits_of_input() -> None:
+    spec = JobSubmitted("r", "train.py", slots=10**6, verify_weights=False, transport="other")
+    assert msgpack_codec.decode(msgpack_codec.encode(spec), AREAS["job"]) == spec
 
 
 @pytest.mark.parametrize("sample", SAMPLES, ids=IDS)

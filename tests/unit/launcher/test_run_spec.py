@@ -15,25 +15,28 @@ from reknit.config.home import Home
 from reknit.config.resolve import resolve
 from reknit.events import JobSubmitted
 from reknit.launcher.preflight import find
-from reknit.launcher.run_spec import AgentCommand, agent_context, build_launch_spec
+from reknit.launcher.run_spec import AgentCommand, LaunchSpec, agent_context, build_launch_spec
 
 
-def prepare(directory: Path, **flags: Any) -> tuple[JobSubmitted, str]:
-    """Return the submission and the agent's configuration for a command with the given flags."""
+def launch_spec(directory: Path, **flags: Any) -> LaunchSpec:
     (directory / "train.py").touch()
     settings = resolve(flags, {}, directory)
     job_dir = Home.at(str(directory / "home")).job("job")
     job_dir.make()
     script = find(str(directory / "train.py"), (), module=False, no_python=False)
     interpreted = torchrun_flags.interpret(settings, unique_id="id")
-    order = build_launch_spec(settings, interpreted, script, job_dir)
+    return build_launch_spec(settings, interpreted, script, job_dir)
+
+
+def prepare(directory: Path, **flags: Any) -> tuple[JobSubmitted, str]:
+    """Return the submission and the agent's configuration for a command with the given flags."""
+    order = launch_spec(directory, **flags)
     endpoint = Endpoint(url="nats://127.0.0.1:1", system_user="system", system_password="hunter2")
     context = agent_context(order, order.spec, "n", endpoint, "127.0.0.1")
     return order.spec, child_process_env.to_env(context)
 
 
-def test_settings_are_copied_to_fields_of_the_same_name(tmp_path: Path) -> None:
-    """Decoding validates the type of every field, which mypy cannot do for the copied ones."""
+def test_options_reach_the_submission_and_the_agent(tmp_path: Path) -> None:
     spec, text = prepare(
         tmp_path,
         slots=6,
@@ -51,6 +54,17 @@ def test_settings_are_copied_to_fields_of_the_same_name(tmp_path: Path) -> None:
         3,
         False,
     )
+
+
+def test_agent_receives_each_field_that_it_shares_with_the_joined_run(tmp_path: Path) -> None:
+    """A node can join a run that another command has submitted with other settings."""
+    shared = {*AgentContext.__struct_fields__} & {*JobSubmitted.__struct_fields__}
+    values = {name: object() for name in shared - {"script", "args", "spares", "max_nodes"}}
+    values |= {"spares": 2, "max_nodes": 3}
+    run = JobSubmitted(script="other.py", **values)
+    context = agent_context(launch_spec(tmp_path, threads=3), run, "n", Endpoint(url=""), "host")
+    assert {name: getattr(context, name) for name in values} == values
+    assert context.threads == 3
 
 
 def test_agent_receives_no_secret_settings(tmp_path: Path) -> None:

@@ -157,7 +157,10 @@ def test_job_without_scontrol_warns_and_keeps_its_nodes(container: Any, capsys: 
     settings = container().configure()
     rendezvous = interpret(settings, unique_id="").rendezvous
     assert (rendezvous.host, rendezvous.is_host, settings.job.nnodes.minimum) == ("n1", True, 3)
-    assert (settings.job.exit_on_bad_node, settings.job.predict_failures) == (False, "suggest")
+    assert (settings.options.exit_on_bad_node, settings.options.predict_failures) == (
+        False,
+        "suggest",
+    )
     assert "scontrol is missing" in capsys.readouterr().err
 
 
@@ -408,7 +411,7 @@ def test_busy_controller_and_a_signal_at_the_start_still_allow_a_requeue(
 ) -> None:
     site.timeouts = 1
     allocation = container()
-    assert allocation.configure().job.exit_on_bad_node
+    assert allocation.configure().options.exit_on_bad_node
     allocation.finish(None, 143)
     assert site.requeues == 1
 
@@ -417,7 +420,7 @@ def test_job_that_fills_its_partition_warns_that_it_keeps_bad_nodes(
     container: Any, site: Any, capsys: Any
 ) -> None:
     site.nodes = 3
-    assert not container().configure().job.exit_on_bad_node
+    assert not container().configure().options.exit_on_bad_node
     assert "will not be requeued to replace a bad node" in capsys.readouterr().err
 
 
@@ -458,7 +461,7 @@ def test_failure_of_sinfo_at_the_start_does_not_disable_the_replacement_of_nodes
     container: Any, site: Any
 ) -> None:
     site.sinfo_timeouts = 1
-    assert container().configure().job.exit_on_bad_node
+    assert container().configure().options.exit_on_bad_node
 
 
 def test_later_node_uses_the_replies_to_the_first_and_leaves_a_signal_to_the_watchers(
@@ -472,7 +475,7 @@ def test_later_node_uses_the_replies_to_the_first_and_leaves_a_signal_to_the_wat
     settings = allocation.configure()
     finish_after_signal(allocation, 5)
     assert (site.commands, slurm.time.now) == ([], 0)
-    assert (settings.node.grace, settings.job.exit_on_bad_node) == (290, True)
+    assert (settings.options.grace, settings.options.exit_on_bad_node) == (290, True)
     assert interpret(settings, unique_id="").rendezvous.host == "10.0.0.1"
 
 
@@ -483,7 +486,7 @@ def test_later_node_asks_in_its_turn_if_only_another_step_has_stored_replies(
     site.script = "#SBATCH --signal=TERM@300"
     monkeypatch.setenv("SLURM_SRUN_COMM_PORT", "40000")
     monkeypatch.setenv("SLURM_NODEID", "500")
-    assert (container().configure().node.grace, slurm.time.now) == (290, 30)
+    assert (container().configure().options.grace, slurm.time.now) == (290, 30)
 
 
 @pytest.fixture
@@ -650,7 +653,7 @@ def test_directives_end_at_the_first_command(
     container: Any, site: Any, capsys: Any, line: str, is_read: bool
 ) -> None:
     site.script = f"#!/bin/bash\n#SBATCH -N3\n{line}\n#SBATCH --signal=TERM@120\nsrun reknit\n"
-    assert container().configure().node.grace == (110 if is_read else 30)
+    assert container().configure().options.grace == (110 if is_read else 30)
     assert ("not be requeued at its time limit" in capsys.readouterr().err) != is_read
 
 
@@ -661,7 +664,7 @@ def test_heterogeneous_job_has_the_nodes_of_all_components(
     site.fields = "JobId=7 HetJobId=7 NodeList=n1 NumNodes=1"
     site.components = "\n\nJobId=8 HetJobId=7 NodeList=n2,n3 NumNodes=2"
     allocation = container()
-    assert not allocation.configure().job.exit_on_bad_node
+    assert not allocation.configure().options.exit_on_bad_node
     site.components = site.components.replace("n2,n3", nodes)
     finish_after_signal(allocation, 5)
     assert f"requeueing Slurm job 7 (cause: {cause})" in capsys.readouterr().err

@@ -28,7 +28,7 @@ from reknit.checkpoint.storage import (
 )
 from reknit.config.home import Home
 from reknit.config.hosts import join
-from reknit.config.settings import Settings, modes_of
+from reknit.config.settings import SETTINGS, Settings
 from reknit.config.torchrun_flags import name_from
 from reknit.config.value_types import NodeSpan
 from reknit.events import JobSubmitted
@@ -149,10 +149,11 @@ class Allocation:
     def _find_completed_run(self) -> RunRecord | None:
         job, saving = self._settings.job, self._settings.checkpoint
         root = saving.checkpoint_dir or str(self._home.job(job.job).checkpoints)
+        slots, seed = self._settings.options.slots, self._settings.options.seed
         script, *args = self._command
-        command = JobSubmitted(run="", script=script, args=tuple(args), slots=job.slots)
+        command = JobSubmitted(run="", script=script, args=tuple(args), slots=slots)
         last = RunRecords.at(root, job.job).latest()
-        if not last or not last.completed or last.seed != job.seed or last.difference_from(command):
+        if not last or not last.completed or last.seed != seed or last.difference_from(command):
             return None
         # A script that writes its own checkpoints may exit with code 0 and expect the next job to
         # continue. A run therefore counts as completed only if reknit has saved a checkpoint of it.
@@ -191,7 +192,7 @@ class Allocation:
         conf.append(settings.torchrun.rdzv_conf)  # A later key takes precedence.
         settings = settings.with_value("rdzv_conf", ",".join(filter(None, conf)), "--slurm")
         for name, value in defaults.items():
-            if not settings.given(name) and settings.mode in modes_of(name):
+            if not settings.given(name) and settings.mode in SETTINGS[name].modes:
                 settings = settings.with_value(name, value, "--slurm")
 
         if self.is_first:

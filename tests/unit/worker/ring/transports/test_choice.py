@@ -16,14 +16,13 @@ CPU_TENSORS = [torch.zeros(1)]
 
 
 def test_transport_setting_is_validated(tmp_path: Path) -> None:
-    assert resolve({}, {}, tmp_path).job.transport == "tcp"
-    assert resolve({}, {"REKNIT_TRANSPORT": "nccl"}, tmp_path).job.transport == "nccl"
+    assert resolve({}, {}, tmp_path).options.transport == "tcp"
+    assert resolve({}, {"REKNIT_TRANSPORT": "nccl"}, tmp_path).options.transport == "nccl"
     with pytest.raises(UsageError, match=r"transport must be tcp.*nccl.*gloo, not 'mpi'"):
         resolve({"transport": "mpi"}, {}, tmp_path)
 
 
 def test_unknown_transport_error_lists_valid_ones() -> None:
-    """This is the error that a script gets when it runs without the launcher."""
     with pytest.raises(UsageError, match="unknown transport 'mpi'") as caught:
         GroupTransport("mpi", CPU_TENSORS)
     assert "use tcp, or nccl for cuda tensors" in caught.value.hint
