@@ -1,6 +1,6 @@
 """Measures the steps and seconds that each fault costs under Slurm: `python bench/slurm.py --json`.
 
-The README's batch script runs beside torchrun, which has its own checkpoints and a wrapper that
+The guide's batch script runs next to torchrun, which has its own checkpoints and a wrapper that
 always requeues. The exit status is 1 unless each job of reknit ends with torchrun's fault-free
 weights, and with the expected state, requeues and exclusions. The jobs' logs go to stderr.
 """

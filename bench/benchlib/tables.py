@@ -19,21 +19,38 @@ Rows = Iterator[dict[str, str]]
 
 _MIN_SAMPLES = 3
 _NAMES = {
-    "reknit": "reknit, ring mode",
-    "reknit-restart": "reknit, restart mode",
-    "reknit_restart": "reknit, restart mode",
+    "reknit": "Ring mode",
+    "reknit-restart": "Restart mode",
+    "reknit_restart": "Restart mode",
     "torchft-tuned": "torchft with short timeouts",
     "dcp": "`dcp.async_save`",
     "mlp": "MLP",
-    "idle": "Steps of 200 ms with an idle CPU",
+    "idle": "Sleeping",
     "conv": "CNN",
     "transformer": "Transformer",
     "ddp": "DDP",
     "lightning_automatic": "Lightning",
     "trainer_ddp": "`Trainer` with DDP",
-    "servers": "Ring mode with servers",
-    "servers_bf16": "The same with bf16, and DDP with its fp16 hook",
+    "servers": "fp32",
+    "servers_bf16": "bf16 (DDP: fp16)",
 }
+# The page shows these disturbances, and each one after which reknit pauses much longer.
+_TYPICAL_DISTURBANCES = {
+    "packet-loss",
+    "checkpoint-hang",
+    "long-outage",
+    "vanished-node",
+    "killed-node",
+}
+_MUCH_LONGER_SECONDS = 10
+# The page shows these costs at scale, and each one that misses its target.
+_MAIN_COSTS = (
+    "Bytes per rank in the manifest",
+    "Files per rank",
+    "Traffic from the broker in a restart of 128 ranks that",
+    "CPU time of the membership service for",
+    "Load of the membership service",
+)
 
 
 def spread(samples: Iterable[float | None], digits: int = 2) -> str:
@@ -45,15 +62,20 @@ def spread(samples: Iterable[float | None], digits: int = 2) -> str:
         parts = [number(value) for value in values]
     else:
         median = number(statistics.median(values))
-        parts = [f"{median} ({number(min(values))} to {number(max(values))})"]
+        low, high = number(min(values)), number(max(values))
+        parts = [median if low == high else f"{median} ({low} to {high})"]
     if timeouts := samples.count(None):
         parts.append(f"{timeouts} timed out")
     return "; ".join(parts)
 
 
+def median_of(runs: Iterable[Report], key: str) -> float:
+    return statistics.median(run[key] for run in runs)
+
+
 def _name(key: str, version: str | None = None) -> str:
     name = _NAMES.get(key, key)
-    return name if version is None else f"{name} ({version})"
+    return name if version is None else f"{name} ({version.removeprefix(f'{key}-')})"
 
 
 def _yes_or_no(value: bool) -> str:
@@ -69,50 +91,49 @@ def restart(report: Report) -> Rows:
         run = runs[launcher]
         yield {
             "Launcher": launcher,
-            "Restart, with reknit's standbys ready (s)": spread(run["recoveries_s"]),
-            "Restart right after the first step (s)": f"{run['early_recovery_s']:.2f}",
-            "Time to the first step (s)": spread(run["first_steps_s"], 1),
-            "CPU use without the ranks (% of a core)": f"{run['background_cpu_percent']:.1f}",
-            "Wakeups per second without the ranks": f"{run['background_wakeups_per_s']:.0f}",
-            "Memory of the job (PSS, MB)": f"{run['pss_mb']:,}",
+            "Restart (s)": spread(run["recoveries_s"]),
+            "Early restart (s)": f"{run['early_recovery_s']:.2f}",
+            "Start (s)": f"{statistics.median(run['first_steps_s']):.1f}",
+            "Background CPU": f"{run['background_cpu_percent']:.1f}%",
+            "Memory (MB)": f"{run['pss_mb']:,}",
         }
 
 
 def restart_compiled(report: Report) -> Rows:
     runs = report["restart_mode"]["compiled"]
-    for moment, prefix in (("With ready standbys", ""), ("Right after the first step", "early_")):
+    for moment, prefix in (("Late", ""), ("Early", "early_")):
         first, second = (
             runs["reknit"][prefix + key] for key in ("recovery_s", "second_recovery_s")
         )
         yield {
             "First failure": moment,
             "Restart (s)": f"{first:.1f}",
-            "Restart after an early second failure (s)": f"{second:.1f}",
-            "A restart under torchrun (s)": f"{runs['torchrun']['recovery_s']:.1f}",
+            "Early second restart (s)": f"{second:.1f}",
+            "torchrun (s)": f"{runs['torchrun']['recovery_s']:.1f}",
         }
 
 
 def state(report: list[Report]) -> Rows:
-    def ratios(result: Report, name: str) -> str:
-        return spread((rates[name] / rates["torchrun"] for rates in result["steps_per_second"]), 3)
+    def ratios(result: Report) -> str:
+        rounds = result["steps_per_second"]
+        return spread((rates["reknit"] / rates["torchrun"] for rates in rounds), 3)
 
     for row in report:
-        for job, result in (("new", row), ("stable for a day", row.get("stable"))):
+        for job, result in (("new", row), ("stable", row.get("stable"))):
             if result:
                 yield {
                     "Workload": _name(row["script"]),
                     "Job": job,
-                    "reknit / torchrun": ratios(result, "reknit"),
-                    "torchrun / torchrun": ratios(result, "noise"),
+                    "reknit / torchrun": ratios(result),
                     "Snapshot interval (s)": f"{result['snapshot_interval_s']:.1f}",
-                    "Time blocked in `State`": f"{result['overhead']:.1%}",
                 }
 
 
 def frameworks(report: list[Report]) -> Rows:
     for row in report:
         yield {
-            "Framework": _name(row["script"]),
+            "Workload": _name(row["script"]),
+            "Job": "new",
             "reknit / torchrun": spread(row["throughput_rounds"]),
         }
 
@@ -121,12 +142,11 @@ def elastic(report: list[Report]) -> Rows:
     for row in report:
         cells = {
             "Script": _name(row["script"]),
-            "Lines added": str(row["lines_added"]),
             "World sizes": ", ".join(map(str, row["sizes"])),
-            "Same samples in every step": _yes_or_no(row["same_samples"]),
+            "Same samples": _yes_or_no(row["same_samples"]),
         }
         if row["max_weight_difference"] is not None:
-            cells["Largest difference of a final weight"] = f"{row['max_weight_difference']:.1e}"
+            cells["Largest weight difference"] = f"{row['max_weight_difference']:.1e}"
         yield cells
 
 
@@ -135,8 +155,8 @@ def checkpoint(report: Report) -> Rows:
         yield {
             f"Saving {report['mb']} MB": _name(system),
             "Blocked (ms)": spread(samples["stall_ms"], 0),
-            "Blocked by single saves (ms)": spread(samples["single_stall_ms"], 0),
-            "Durable after (ms)": spread(samples["durable_ms"], 0),
+            "Single saves (ms)": spread(samples["single_stall_ms"], 0),
+            "Durable after (ms)": f"{statistics.median(samples['durable_ms']):,.0f}",
             "Restore (s)": spread(samples["restore_s"]),
         }
 
@@ -147,11 +167,9 @@ def goodput(report: Report) -> Rows:
         cells = {"System": _name(system, result.get("version"))}
         if "error" not in result:
             cells[heading] = f"{result['goodput']:.1%}"
-            cells["Useful samples per second"] = f"{result['useful_samples_per_s']:.0f}"
             for kind in ("kill", "notice", "return"):
                 stalls = [event["stall_s"] for event in result["events"] if event["kind"] == kind]
-                mean = f"{statistics.mean(stalls):.1f} (n = {len(stalls)})"
-                cells[f"Mean stall after a {kind} (s)"] = mean
+                cells[f"{kind.capitalize()} (s)"] = f"{statistics.mean(stalls):.1f}"
         yield cells
 
 
@@ -166,22 +184,21 @@ def disturbances(report: list[Report]) -> Rows:
 
 
 def disturbances_in_brief(report: list[Report]) -> Rows:
-    """Merge the cases in which both jobs continue after the same pause into one row."""
-    ties = []
+    """Show typical cases, and each one in which reknit does clearly worse than torchrun."""
+
+    def is_worse(own: results.Outcome | None, peer: results.Outcome | None) -> bool:
+        if not own or not peer or peer.pause_seconds is None:
+            return False
+        if own.pause_seconds is None:
+            return True
+        return own.pause_seconds > peer.pause_seconds + _MUCH_LONGER_SECONDS
+
     for row, cells in zip(
         msgspec.convert(report, list[results.Row]), disturbances(report), strict=True
     ):
-        if row.reknit and row.reknit.is_unharmed and cells["reknit"] == cells["torchrun"]:
-            ties.append(cells["Case"])
-        else:
+        if row.case in _TYPICAL_DISTURBANCES or is_worse(row.reknit, row.torchrun):
+            del cells["Case"]
             yield cells
-    if ties:
-        yield {
-            "Case": ", ".join(ties),
-            "Disturbance": "The script's `--help` describes these cases.",
-            "reknit": "continues, same pause",
-            "torchrun": "continues, same pause",
-        }
 
 
 def recovery(report: Report) -> Rows:
@@ -193,54 +210,44 @@ def recovery(report: Report) -> Rows:
         # Further replacements of the same worker are delayed by a backoff.
         replacements = [fault["whole_again_s"] for fault in faults if not fault["earlier"]]
         yield {
-            "System": _name(system, report[system].get("version")),
-            "Kills": str(len(faults)),
+            "System": _name(system),
             "Interruption (s)": spread(fault["recover_s"] for fault in faults),
-            "Repeated steps": spread((fault["steps_lost"] for fault in faults), 0),
-            "Until a worker's first replacement trains (s)": spread(replacements, 1),
+            "Replacement trains after (s)": spread(replacements, 1),
         }
 
 
 def trainer(report: Report) -> Rows:
-    runs, ratios, goals = report["runs"], report["ratios"], report["goals"]
-    rounds = len(runs["torchrun"])
-    heading = f"`{report['workload']}`, {rounds} {'kill' if rounds == 1 else 'kills'} per system"
-
-    def values(title: str, key: str, digits: int) -> dict[str, str]:
-        cells = {_name(name): spread((run[key] for run in runs[name]), digits) for name in runs}
-        return {heading: title, **cells}
-
-    def relative(title: str, key: str) -> dict[str, str]:
-        cells = {_name(name): spread(ratios[name][key]) for name in ratios}
-        if goal := goals.get(key):
-            bound = f"≥ {goal['at_least']}" if "at_least" in goal else f"≤ {goal['at_most']}"
-            cells[_name("reknit")] += f"; goal {bound}: {'met' if goal['met'] else '**missed**'}"
-        return {heading: title, **cells, "torchrun": "1"}
-
-    yield values("Until any step is done (s)", "recovery_s", 1)
-    yield values("Repeated steps", "steps_repeated", 0)
-    yield values("Until the failed step is done (s)", "failed_step_s", 1)
-    yield relative("The same / torchrun", "failed_step_s")
-    lost = values("Whole time lost (s)", "lost_s", 1)
-    for name in runs:
-        if slower := sum(not run["has_old_speed"] for run in runs[name]):
-            lost[_name(name)] += f"; {slower} of {rounds} still slower at the end"
-    yield lost
-    yield relative("The same / torchrun", "lost_s")
-    yield values("Mean step before the kill (s)", "step_s", 2)
-    yield relative("Throughput / DDP", "throughput")
-    if "memory_mb" in goals:
-        yield values("Memory without the standbys (peak PSS, MB)", "memory_mb", 0)
-        yield relative("The same / DDP", "memory_mb")
-        yield values("Memory of the standbys (USS, MB)", "standbys_mb", 0)
+    for system, runs in report["runs"].items():
+        ratios = report["ratios"].get(system)
+        cells = {
+            "recovery_s": f"{median_of(runs, 'recovery_s'):.1f}",
+            "steps_repeated": f"{median_of(runs, 'steps_repeated'):.0f}",
+            "lost_s": spread((run["lost_s"] for run in runs), 1),
+            "throughput": f"{statistics.median(ratios['throughput']):.2f}" if ratios else "1",
+            "memory_mb": f"{median_of(runs, 'memory_mb'):,.0f}",
+        }
+        if slower := sum(not run["has_old_speed"] for run in runs):
+            cells["lost_s"] += f"; {slower} of {len(runs)} still slower at the end"
+        for key, goal in report["goals"].items():
+            if system == "reknit" and not goal["met"]:
+                bound = goal.get("at_least") or goal["at_most"]
+                cells[key] += f"; ratio {goal['ratio']}, goal {bound} **missed**"
+        yield {
+            "Workload": f"`{report['workload']}`",
+            "System": _name(system),
+            "Next step (s)": cells["recovery_s"],
+            "Repeated steps": cells["steps_repeated"],
+            "Time lost (s)": cells["lost_s"],
+            "Relative throughput": cells["throughput"],
+            "Memory (MB)": cells["memory_mb"],
+        }
 
 
 def join(report: Report) -> Rows:
     columns = {
         "Pause (s)": "gap_s",
-        "The same measure without a join (s)": "calm_gap_s",
-        "Normal step (s)": "step_s",
-        "Until the new worker trains (s)": "active_after_s",
+        "Without a join (s)": "calm_gap_s",
+        "Worker trains after (s)": "active_after_s",
     }
     joins = report["details"]["joins"]
     yield {heading: spread(entry[key] for entry in joins) for heading, key in columns.items()}
@@ -253,34 +260,31 @@ def memory(report: Report) -> Rows:
         ring = runs[name]["total_gb"]
         yield {
             "Block size": block_size,
-            "Ring mode (peak PSS, GB)": f"{ring:.2f}",
-            "DDP (peak PSS, GB)": f"{ddp:.2f}",
-            "reknit / DDP": f"{ring / ddp:.2f}",
+            "Ring mode (GB)": f"{ring:.2f}",
+            "DDP (GB)": f"{ddp:.2f}",
+            "Ratio": f"{ring / ddp:.2f}",
         }
 
 
-def throughput(report: Report) -> Rows:
+def throughput(report: Report, transport: str = "Shared memory") -> Rows:
+    cells = {"reknit / DDP": transport}
     for model, settings in report["models"].items():
-        for workers, result in settings["slots_are_workers"].items():
-            rates = [(entry["reknit"][0], entry["ddp"][0]) for entry in result["rounds"]]
-            yield {
-                "Model": _name(model),
-                "Workers": workers,
-                "reknit (samples per second)": spread((ring for ring, _ in rates), 1),
-                "DDP (samples per second)": spread((ddp for _, ddp in rates), 1),
-                "reknit / DDP": spread(ring / ddp for ring, ddp in rates),
-            }
+        for result in settings["slots_are_workers"].values():
+            ratios = (entry["reknit"][0] / entry["ddp"][0] for entry in result["rounds"])
+            cells[_name(model)] = spread(ratios)
+    yield cells
+
+
+def throughput_tcp(report: Report) -> Rows:
+    return throughput(report, "TCP")
 
 
 def reduction(report: Report) -> Rows:
-    training = report["training"]
-    for job, ratios in training["ratios_by_round"].items():
-        baseline = training.get("baselines", {}).get(job, "ddp")
+    for job, ratios in report["training"]["ratios_by_round"].items():
         yield {
-            f"At {report['mbit']:g} Mbit/s": _name(job),
-            "Median steps per second": f"{training['steps_per_s'][job]:.2f}",
-            "The same for DDP": f"{training['steps_per_s'][baseline]:.2f}",
-            "reknit / DDP": spread(ratios),
+            "Mbit/s": f"{report['mbit']:g}",
+            "Gradients": _name(job),
+            "Throughput / DDP": spread(ratios),
         }
 
 
@@ -289,30 +293,30 @@ def diloco(report: Report) -> Rows:
         "reknit": "DiLoCo in ring mode",
         "ddp": "DDP",
         "ddp_accumulated": "DDP with accumulation",
-        "torchft": f"torchft's DiLoCo ({report['torchft']})",
+        "torchft": "torchft's DiLoCo",
     }
     heading = f"{report['batches_per_worker']} batches per worker at {report['mbit']:g} Mbit/s"
     for system, runs in report["runs"].items():
         yield {
             heading: names[system],
             "Batches per sum": str(runs[0]["batches_per_sum"]),
-            "Sent by both workers (MB)": spread((run["sent_mb"] for run in runs), 1),
-            "Training time (s)": spread((run["seconds"] for run in runs), 0),
+            "Sent (MB)": spread((run["sent_mb"] for run in runs), 1),
+            "Time (s)": spread((run["seconds"] for run in runs), 0),
             "Held-out loss": spread((run["held_out_loss"] for run in runs), 3),
         }
 
 
 def heartbeats(report: Report) -> Rows:
     cells = {"Workers": f"{report['workers']:,}"}
-    for who, key in (("the first", "first_ms"), ("half", "p50_ms"), ("99%", "p99_ms")):
+    for who, key in (("Half", "p50_ms"), ("99%", "p99_ms")):
         times = [event[key] for event in report["events"]]
-        cells[f"From an exit to the delivery to {who} (ms)"] = spread(times, 0)
+        cells[f"{who} informed (ms)"] = spread(times, 0)
     yield cells
 
 
 def scale(report: list[Report]) -> Rows:
     for row in report:
-        if not row["extrapolated"]:
+        if not row["extrapolated"] and (row["cost"].startswith(_MAIN_COSTS) or not row["met"]):
             value = row["value"]
             yield {
                 "Cost": row["cost"],
@@ -322,76 +326,51 @@ def scale(report: list[Report]) -> Rows:
 
 def failover(report: Report) -> Rows:
     faults = {"kill": "Kill", "notice": "Notice", "silent": "Silent loss"}
-    victims = {"host": "the host", "other": "another node"}
-    outcomes = {"failed": "fails", "stalled": f"no step in {report['cap']:g} s"}
+    victims = {"host": "host", "other": "other"}
+    outcomes = {"failed": "fails", "stalled": f">{report['cap']:g}"}
     rows: dict[tuple[str, str], dict[str, str]] = {}
     for case in report["cases"]:
         fault, victim = case["fault"], case["victim"]
         row = rows.setdefault((victim, fault), {"Fault": faults[fault], "Node": victims[victim]})
-        row[_name(case["system"])] = outcomes.get(case["outcome"]) or f"{case['pause']:.1f} s"
+        row[_name(case["system"])] = outcomes.get(case["outcome"]) or f"{case['pause']:.1f}"
     yield from rows.values()
 
 
 def whole_job(report: Report) -> Rows:
     measures = {
-        "start_s": ("Start (s)", 1),
-        "training_s": ("In `train()` (s)", 1),
-        "after_training_s": ("After `train()` (s)", 1),
-        "exit_s": ("Exit (s)", 1),
-        "command_s": ("Whole command (s)", 1),
-        "loaded_samples": ("Loaded samples", 0),
+        "start_s": "Start",
+        "training_s": "In `train()`",
+        "after_training_s": "After `train()`",
+        "command_s": "Whole command",
+        "loaded_samples": "Loaded samples",
     }
     for case in report["cases"]:
         title = case["title"]
         if "round_trip_ms" in case:
             title += f", with a round trip of {case['round_trip_ms']:.1f} ms"
-        row = {"reknit / torchrun": title}
-        for key, (heading, digits) in measures.items():
-            own, peer = case["reknit"][key], case["torchrun"][key]
-            row[heading] = f"{own:,.{digits}f} / {peer:,.{digits}f} = {own / peer:.2f}"
-        yield row
+        own, peer = case["reknit"], case["torchrun"]
+        ratios = {heading: f"{own[key] / peer[key]:.2f}" for key, heading in measures.items()}
+        yield {"reknit / torchrun": title, **ratios, "torchrun (s)": f"{peer['command_s']:.1f}"}
 
 
 def soak(report: Report) -> Rows:
     yield {
         "Mode": report["mode"],
-        "Seed": str(report["seed"]),
         "Faults": str(report["faults"]),
         **({"Takeovers": str(report["takeovers"])} if report.get("takeovers") else {}),
-        "Identical weights": _yes_or_no(report["identical"]),
-        "Each sample once": _yes_or_no(report["samples_once"]),
-        "Stalls": str(report["stalls"]),
         "Memory growth (MB)": spread([report["rss_growth_mb"]], 1),
         "All checks passed": _yes_or_no(not report["misses"]),
     }
 
 
 def soak_unattended(report: Report) -> Rows:
-    def growth(*keys: str, digits: int = 0) -> str:
-        values = [report[key] for key in keys]
-        return "not measured" if None in values else f"{max(values):,.{digits}f}"
-
-    has_replaced_node = report["only_broken_node_left"] and report["spare_took_over"]
-    results = {
-        "Minutes": f"{report['seconds'] / 60:.0f}",
-        "Steps": f"{report['steps']:,}",
+    growth = report["rss_growth_mb"]
+    yield {
+        "Mode": "unattended",
         "Faults": str(report["faults"]),
-        "Restarts": str(report["restarts"]),
-        "The spare replaced the broken node, and no other node was blamed": _yes_or_no(
-            has_replaced_node
-        ),
-        "Weights identical to torchrun's after every step": _yes_or_no(report["identical"]),
-        "Longest life of a rank (minutes)": f"{report['longest_rank_seconds'] / 60:.0f}",
-        "Largest growth of a process's memory (MB)": growth("rss_growth_mb", digits=1),
-        "Largest growth of its descriptors": growth("fd_growth"),
-        "Largest growth of its threads": growth("thread_growth"),
-        "Largest growth of a directory (files)": growth("file_growth", "checkpoint_file_growth"),
-        "Largest growth of a directory (kB)": growth("file_growth_kb", "checkpoint_growth_kb"),
-        "History for each fault or checkpoint (kB)": growth("history_kb_per_incident"),
+        "Memory growth (MB)": "not measured" if growth is None else f"{growth:,.1f}",
         "All checks passed": _yes_or_no(not report["misses"]),
     }
-    for measure, value in results.items():
-        yield {f"Unattended job with seed {report['seed']}": measure, "Result": value}
 
 
 def slurm(report: list[Report]) -> Rows:
@@ -412,10 +391,42 @@ def slurm(report: list[Report]) -> Rows:
         yield {"Fault": result["title"], **cells}
 
 
+def headlines(reports: dict[str, Any]) -> Rows:
+    """Return the rows of the README, each of which comes from one benchmark."""
+    systems = ("reknit", "reknit-restart", "torchrun")
+
+    def row(title: str, *cells: str) -> dict[str, str]:
+        return {"Measure": title, **dict(zip(map(_name, systems), cells, strict=True))}
+
+    for name, title in (
+        ("trainer_lora", "Time that a killed worker costs a LoRA Trainer"),
+        ("trainer_full", "The same when it trains all weights"),
+    ):
+        runs = reports[name]["runs"]
+        yield row(title, *(f"{median_of(runs[system], 'lost_s'):.1f} s" for system in systems))
+
+    pauses = {
+        case["system"]: f"{case['pause']:.1f} s"
+        if case["outcome"] == "continued"
+        else case["outcome"]
+        for case in reports["failover"]["cases"]
+        if (case["victim"], case["fault"]) == ("host", "kill")
+    }
+    yield row("Pause after the first node is killed", *(pauses[system] for system in systems))
+
+    cases = {case["case"]: case for case in reports["whole_job"]["cases"]}
+    jobs = cases["ring"]["reknit"], cases["restart"]["reknit"], cases["ring"]["torchrun"]
+    yield row("A whole job without failures", *(f"{job['command_s']:.1f} s" for job in jobs))
+
+    runs = reports["trainer_lora"]["runs"]
+    sizes = (median_of(runs[system], "memory_mb") / 1000 for system in systems)
+    yield row("Memory of the LoRA job, without standbys", *(f"{size:.1f} GB" for size in sizes))
+
+
 def markdown(rows: Iterable[dict[str, str]]) -> str:
     """Format rows as a Markdown table."""
     rows = list(rows)
     headings = list(dict.fromkeys(heading for row in rows for heading in row))
-    lines = [headings, ["---"] * len(headings)]
-    lines += [[row.get(heading, "not measured") for heading in headings] for row in rows]
-    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+    lines = [headings, *([row.get(heading, "n/a") for heading in headings] for row in rows)]
+    header, *body = (f"| {' | '.join(cells)} |" for cells in lines)
+    return "\n".join([header, "|---" * len(headings) + "|", *body])

@@ -158,15 +158,6 @@ def test_tests_mentioned_in_the_pages_exist() -> None:
     assert missing == []
 
 
-def test_measurements_in_readme_are_on_the_generated_benchmark_page() -> None:
-    readme = (ROOT / "README.md").read_text()
-    section = readme.partition("## Recovery time")[2].partition("\n## ")[0]
-    quoted = set(re.findall(r"\d+\.\d+", section))
-    published = set(re.findall(r"\| (\d+\.\d+)", (ROOT / "docs/benchmarks.md").read_text()))
-    assert quoted
-    assert quoted <= published
-
-
 def test_each_kind_of_trouble_names_a_test() -> None:
     page = (ROOT / "docs/what-happens-when.md").read_text()
     tested = re.findall(r"^(\[\^[\w-]+\]): `tests/[\w/]+\.py::\w+`$", page, re.MULTILINE)

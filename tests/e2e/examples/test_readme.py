@@ -1,4 +1,4 @@
-"""Runs the `reknit` commands of the README in order. The tests under Slurm run its batch script."""
+"""Runs the `reknit` commands of the README in order."""
 
 from __future__ import annotations
 

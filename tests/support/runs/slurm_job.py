@@ -1,4 +1,4 @@
-"""Submits `slurm_training.py` with the README's batch script or under torchrun, and follows it."""
+"""Submits `slurm_training.py` with the guide's batch script or under torchrun, and follows it."""
 
 from __future__ import annotations
 
@@ -74,8 +74,9 @@ class Note(NamedTuple):
 
 
 def batch_script(command: str, name: str, *edits: tuple[str, str]) -> str:
-    """Return the README's batch script, for nodes without GPUs that several jobs share."""
-    (script,) = re.findall(r"#!/bin/bash\n#SBATCH[^`]*", (ROOT / "README.md").read_text())
+    """Return the guide's batch script, for nodes without GPUs that several jobs share."""
+    guide = (ROOT / "docs/how-to/slurm.md").read_text()
+    (script,) = re.findall(r"#!/bin/bash\n#SBATCH[^`]*", guide)
     for old, new in (
         (" --gpus-per-node=8 --exclusive", ""),
         ("--job llm", f"--job {name}"),
@@ -83,7 +84,7 @@ def batch_script(command: str, name: str, *edits: tuple[str, str]) -> str:
         ("gpu train.py", f"1 {command}"),
         *edits,
     ):
-        assert old in script, f"the README's batch script lacks {old!r}"
+        assert old in script, f"the guide's batch script lacks {old!r}"
         script = script.replace(old, new)
     return script
 

@@ -23,7 +23,7 @@ def test_good_runs_pass_and_have_one_row_per_system() -> None:
     assert diloco.misses(runs(), "a") == []
     report = {"mbit": 10, "batches_per_worker": 60, "torchft": "0.3.0", "runs": runs()}
     rows = list(tables.diloco(report))
-    assert [row["Sent by both workers (MB)"] for row in rows] == ["40.0", "400.0", "41.0", "14.0"]
+    assert [row["Sent (MB)"] for row in rows] == ["40.0", "400.0", "41.0", "14.0"]
 
 
 @pytest.mark.parametrize(

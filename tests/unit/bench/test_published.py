@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import re
+import shutil
 from pathlib import Path
 
 import pytest
@@ -14,17 +16,19 @@ from benchlib import published, tables
 def test_page_is_up_to_date() -> None:
     assert published.PAGE.read_text() == published.page(), "run `python bench/run.py --page`"
     assert published.SLURM_GUIDE.read_text() == published.slurm_guide()
+    assert published.README.read_text() == published.readme()
 
 
 def test_every_benchmark_and_stored_result_has_a_table() -> None:
-    names = [*re.findall(r"{{ (\w+) }}", published.TEMPLATE.read_text()), "slurm"]
+    placeholders = re.findall(r"{{ ([\w ]+) }}", published.TEMPLATE.read_text())
+    names = [*" ".join(placeholders).split(), "slurm"]
     assert names == list(published.BENCHMARKS)
     assert {file.stem for file in published.RESULTS.iterdir()} <= set(names)
 
 
 def test_page_has_only_commands_when_nothing_is_stored(tmp_path: Path) -> None:
     page = published.page(tmp_path)
-    assert "| --- |" not in page.partition("## Restart mode")[2]
+    assert "|---|" not in page
     assert all(
         published.BENCHMARKS[name].command in page
         for name in published.BENCHMARKS.keys() - {"slurm"}
@@ -38,6 +42,17 @@ def test_stored_result_is_shown_with_its_spread_and_machine(tmp_path: Path) -> N
     page = published.page(tmp_path)
     assert "| 0.50 (0.25 to 1.00) |" in page
     assert "7 cores" in page
+
+
+@pytest.mark.parametrize("misses", [[], ["the pause is too long"]])
+def test_missed_limit_is_shown_on_the_page_and_in_the_readme(
+    tmp_path: Path, misses: list[str]
+) -> None:
+    shutil.copytree(published.RESULTS, tmp_path, dirs_exist_ok=True)
+    report = json.loads((tmp_path / "failover.json").read_text())["report"]
+    published.store("failover", report | {"misses": misses}, {"cores": 7}, tmp_path)
+    assert ("**Missed:** the pause is too long." in published.page(tmp_path)) == bool(misses)
+    assert ("#losing-the-host" in published.readme(tmp_path)) == bool(misses)
 
 
 @pytest.mark.parametrize(

@@ -66,5 +66,5 @@ def test_table_shows_each_phase_beside_torchrun():
     cases = [result("hosts", after_training_s=12.0) | {"round_trip_ms": 2.14}]
     [row] = tables.whole_job({"cases": cases})
     assert row["reknit / torchrun"] == "hosts, with a round trip of 2.1 ms"
-    assert row["After `train()` (s)"] == "12.0 / 3.0 = 4.00"
-    assert row["Loaded samples"] == "2 / 2 = 1.00"
+    assert row["After `train()`"] == "4.00"
+    assert row["Loaded samples"] == "1.00"
