@@ -21,7 +21,7 @@ RECORD = ROOT / "tests/release/public_names.tsv"
 # On these pages of docs/reference, a heading is a name, to which the list items below it belong.
 _PAGES_OF_SECTIONS = ("alerts", "cli", "events", "python-api")
 _PAGES_OF_LISTS = ("metrics", "report", "settings")
-_TITLES = ("Common parameters", "Stable events")
+_TITLES = ("Common parameters", "Exit codes", "Stable events")
 _NAME = r"[\w.-]+"
 
 

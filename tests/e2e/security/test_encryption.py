@@ -12,9 +12,9 @@ import pytest
 from harness.hosts import Host, Hosts, NoHosts
 from harness.sandbox import WITH_TORCH, WITHOUT_TORCH, Command, Sandbox, until_or_exit
 from harness.state_directory import broker_login, endpoint_file
+from support.documentation import program
 
 SECRET = "correct horse battery staple"
-DOCS = Path(__file__).parents[3] / "docs"
 CAPTURE = """
 import socket
 ALL_PROTOCOLS = 3
@@ -132,18 +132,18 @@ def test_shared_control_plane_serves_job_and_documented_subscriber(
 ) -> None:
     a, b = hosts
     sandbox.env |= WITHOUT_TORCH
-    page = (DOCS / "how-to/multi-node.md").read_text()
-    (program,) = re.findall(r'```python title="subscribe.py"\n(.*?)```', page, re.DOTALL)
-    sandbox.script("subscribe.py", program)
+    sandbox.script("subscribe.py", program("docs/quickstart.md", "subscribe.py").code)
+    sandbox.script("fail.py", "raise SystemExit(1)")
     sandbox.script("train.py", "import os; print(os.environ['MASTER_ADDR'])")
     on_host(sandbox, a, f"up --foreground --host {a.address}")
     endpoint = endpoint_file(home_of(sandbox, a))
     until_or_exit(sandbox.commands[-1:], endpoint.exists, "the broker")
     subscriber = sandbox.spawn([*b.wrap, sys.executable, "-u", "subscribe.py", endpoint])
-    subscriber.until("Subscribed")
+    subscriber.until("Waiting for alerts.")
 
     job = on_host(sandbox, b, f"run --job demo --nats {endpoint} --nproc-per-node 2 train.py")
     assert (job.wait(), job.out) == (0, ["127.0.0.1"] * 2), job.shown
-    subscriber.until("live.reknit.demo.")
+    assert on_host(sandbox, b, f"run --job tutorial --nats {endpoint} fail.py").wait() == 1
+    subscriber.until("raised job-failed")
     _, password = broker_login(home_of(sandbox, a))
     assert_hides_broker_traffic((sandbox.directory / "capture").read_bytes(), password)

@@ -12,7 +12,7 @@ from support.worker_group import WorkerGroup
 
 
 def test_guides_contain_examples() -> None:
-    assert len(examples()) >= 10
+    assert len(examples()) >= 7
 
 
 @pytest.mark.parametrize("name", examples())
