@@ -16,6 +16,7 @@ from contextlib import suppress
 
 import msgspec
 
+from reknit._utils.backoff import pauses
 from reknit._utils.errors import ReknitError, Unauthorized
 from reknit._utils.imports import prepare_interpreter
 from reknit._utils.processes import adopt_orphans, die_with_parent
@@ -118,8 +119,7 @@ def _publish_will(agent: int, will: str) -> None:
         prepare_interpreter()
         from reknit.bus.bus_thread import BusThread  # noqa: PLC0415 - It would delay the forkserver.
 
-        pause = _FIRST_PAUSE
-        while True:
+        for pause in pauses(_FIRST_PAUSE, _LONGEST_PAUSE):
             bus = BusThread(endpoint, source=f"guard/{node}")
             try:
                 bus.start(timeout=2.0)
@@ -127,7 +127,6 @@ def _publish_will(agent: int, will: str) -> None:
             except ReknitError as error:
                 if isinstance(error, Unauthorized) or lock.wait_for_release(pause):
                     return
-                pause = min(2 * pause, _LONGEST_PAUSE)
 
         while not lock.wait_for_release(10.0):
             pass

@@ -13,8 +13,15 @@ from collections.abc import Callable
 from typing import Any
 from urllib.parse import urlparse
 
+import nats.aio.client
 from nats.aio.client import Client, Srv
 from nats.aio.transport import TcpTransport
+
+from reknit._utils.backoff import jitter
+
+# nats-py shuffles a cluster's addresses with the global generator, which belongs to the script.
+# Its option `dont_randomize` would send all clients to the same broker.
+nats.aio.client.shuffle = jitter.shuffle  # type: ignore[attr-defined]
 
 
 def server_info(client: Client) -> dict[str, Any]:

@@ -15,7 +15,6 @@ import enum
 import functools
 import json
 import math
-import random
 import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Sequence
@@ -27,6 +26,7 @@ from nats.aio.msg import Msg
 
 from reknit._utils import log, msgpack_codec
 from reknit._utils.background_tasks import Tasks, wait_for_event
+from reknit._utils.backoff import jitter
 from reknit._utils.errors import (
     ControlPlaneUnreachable,
     LogReplaced,
@@ -251,7 +251,7 @@ class Bus:
         # A read from the failed leader would wait for its timeout. That leader may also have stored
         # an event without forwarding it, and the clients of other brokers see no disconnect.
         self._connection.interrupt("the event log's leader changed", READ_REQUESTS)
-        delay = random.uniform(0, _ELECTION_JITTER)
+        delay = jitter.uniform(0, _ELECTION_JITTER)
         asyncio.get_running_loop().call_later(delay, self._request_replays)
 
     def _request_replays(self) -> None:

@@ -16,7 +16,6 @@ from __future__ import annotations
 import asyncio
 import functools
 import json
-import random
 import re
 import secrets
 import ssl
@@ -35,6 +34,7 @@ from nats.aio.subscription import Subscription
 
 from reknit._utils import log
 from reknit._utils.background_tasks import Tasks, resolve, wait_for_event, wait_for_first
+from reknit._utils.backoff import jitter, pauses
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, Unauthorized
 from reknit.config.child_process_env import Endpoint
 from reknit.security.key_file import BROKER_NAME, tls_context
@@ -474,19 +474,20 @@ class Connection:
             reason=reason,
             error=self._last_error,
         )
+        backoff = pauses(_RECONNECT_WAIT, _MAX_NEW_CLIENT_PAUSE, spread=0.5)
         pause = 0.0
         while not self._closing:
             self._usable.clear()
             old_client = self._client
             self._client = self._new_client()
             await _close_client(old_client)
-            await asyncio.sleep(pause * random.uniform(0.5, 1.5))
+            await asyncio.sleep(pause)
             try:
                 await self._connect(timeout=30.0)
             except ControlPlaneUnreachable as error:
                 # This includes `Unauthorized`, because the broker may accept the credentials later.
                 self._last_error = str(error)
-                pause = min(2 * pause or _RECONNECT_WAIT, _MAX_NEW_CLIENT_PAUSE)
+                pause = next(backoff)
             else:
                 self._on_reconnected()
                 return
@@ -527,7 +528,7 @@ def choose_server(servers: list[Server], _info: dict[str, Any]) -> tuple[Server 
     server = min(servers, key=lambda candidate: candidate.reconnects)
     slowdown = min(1 + server.reconnects / 20, 5)
     # The jitter keeps the clients from reconnecting simultaneously.
-    return server, random.uniform(0.2, 1.0) * slowdown * _RECONNECT_WAIT
+    return server, jitter.uniform(0.2, 1.0) * slowdown * _RECONNECT_WAIT
 
 
 def connection_id(server: str, number: int) -> int:

@@ -16,7 +16,6 @@ from __future__ import annotations
 import asyncio
 import heapq
 import math
-import random
 import time
 from collections import deque
 
@@ -24,6 +23,7 @@ from nats.aio.msg import Msg
 
 from reknit._utils import log
 from reknit._utils.background_tasks import Tasks, resolve, wait_for_event, wait_for_first
+from reknit._utils.backoff import jitter, pauses
 from reknit._utils.errors import ReknitError, Unauthorized
 from reknit.events.subjects import LEDGER_KIND, LIVE
 
@@ -184,32 +184,29 @@ class LogSubscription:
 
     async def _keep_up(self, cursor: _Cursor, first_replay: asyncio.Future[None]) -> None:
         """Perform each requested replay. Only a lack of permission for the first one is fatal."""
-        pause = _MIN_RETRY_PAUSE
-        last_error = ""
         while True:
-            try:
-                await self._catch_up(cursor, is_first=not first_replay.done())
-                resolve(first_replay)
-            except Exception as error:
-                if isinstance(error, Unauthorized) and not first_replay.done():
-                    raise
-                if not isinstance(error, RequestError) and str(error) != last_error:
-                    last_error = str(error)
-                    _log.warning(
-                        "failed to read the event log; retrying",
-                        reason=last_error,
-                        exc_info=None if isinstance(error, ReknitError) else error,
-                    )
-                cursor.request_replay()
-
-            # A live message can also reveal an event that a successful replay did not return.
-            if cursor.needs_replay.is_set():
-                await asyncio.sleep(random.uniform(0.5, 1.5) * pause)
-                pause = min(2 * pause, _MAX_RETRY_PAUSE)
-                continue
-            pause = _MIN_RETRY_PAUSE
             last_error = ""
-            interval = random.uniform(0.75, 1.25) * _REPLAY_INTERVAL
+            for pause in pauses(_MIN_RETRY_PAUSE, _MAX_RETRY_PAUSE, spread=0.5):
+                try:
+                    await self._catch_up(cursor, is_first=not first_replay.done())
+                    resolve(first_replay)
+                except Exception as error:
+                    if isinstance(error, Unauthorized) and not first_replay.done():
+                        raise
+                    if not isinstance(error, RequestError) and str(error) != last_error:
+                        last_error = str(error)
+                        _log.warning(
+                            "failed to read the event log; retrying",
+                            reason=last_error,
+                            exc_info=None if isinstance(error, ReknitError) else error,
+                        )
+                    cursor.request_replay()
+                # A live message can also reveal an event that a successful replay did not return.
+                if not cursor.needs_replay.is_set():
+                    break
+                await asyncio.sleep(pause)
+
+            interval = jitter.uniform(0.75, 1.25) * _REPLAY_INTERVAL
             while not await wait_for_event(cursor.needs_replay, interval):
                 if self._connection.clustered:
                     cursor.request_replay()

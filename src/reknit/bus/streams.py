@@ -24,6 +24,7 @@ from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
 from reknit._utils import log
+from reknit._utils.backoff import pauses
 from reknit._utils.errors import (
     ControlPlaneUnreachable,
     LogReplaced,
@@ -277,7 +278,7 @@ class Stream:
 
     async def _retry(self, deadline: float, attempt: Callable[[], Awaitable[T]]) -> T:
         connection = self.connection
-        pause = 0.01
+        backoff = pauses(0.01, 0.5)
         while True:
             await connection.wait_connected(deadline)
             try:
@@ -291,13 +292,14 @@ class Stream:
                         f"the broker at {connection.url} rejected the request: {refused}"
                     ) from refused
             except RequestError as error:
+                pause = next(backoff)
+                if connection.clustered:  # The end of a leader election must be noticed quickly.
+                    pause = min(pause, 0.2)
                 if time.monotonic() + pause > deadline:
                     raise ControlPlaneUnreachable(
                         f"a request to the broker at {connection.url} timed out: {error}"
                     ) from None
             await asyncio.sleep(pause)
-            # In a cluster, the end of a leader election must be noticed quickly.
-            pause = min(2 * pause, 0.2 if connection.clustered else 0.5)
 
     async def _call(self, operation: str, body: Json | None = None) -> Json:
         return await call(self.connection, f"STREAM.{operation}", body)

@@ -17,7 +17,6 @@ import dataclasses
 import errno
 import functools
 import os
-import random
 import secrets
 import threading
 import time
@@ -28,6 +27,7 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 from reknit._utils import log
 from reknit._utils.atomic_file import DurableFile, make_directory, sync_directory
 from reknit._utils.background_writer import resolve
+from reknit._utils.backoff import pauses
 from reknit._utils.errors import CheckpointError, StoreUnreachable, UsageError
 from reknit.checkpoint.store_clients import Failure, classify, client_for, discard_clients
 
@@ -211,7 +211,7 @@ class ObjectPath:
     def _call(self, method: str, *args: Any, **kwargs: Any) -> Any:
         """Call an fsspec method on this path, and retry transient errors until the timeout."""
         started = time.monotonic()
-        pause = _FIRST_PAUSE
+        backoff = pauses(_FIRST_PAUSE, _MAX_PAUSE, spread=0.5)
         has_warned = has_reconnected = False
         while True:
             try:
@@ -238,8 +238,7 @@ class ObjectPath:
                 _log.warning(
                     "the object store is not responding; retrying", address=self.address, error=text
                 )
-            time.sleep(min(pause * random.uniform(0.5, 1.5), self.timeout))
-            pause = min(2 * pause, _MAX_PAUSE)
+            time.sleep(min(next(backoff), self.timeout))
 
     def _permanent_error(
         self, failure: Failure, text: str, method: str, is_conditional: bool

@@ -21,6 +21,7 @@ from reknit._utils import output, state_files
 from reknit._utils.atomic_file import own_directory
 from reknit._utils.background_tasks import Tasks, until_next_period, wait_for_event
 from reknit._utils.background_writer import BackgroundWriter
+from reknit._utils.backoff import pauses
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, UsageError
 from reknit._utils.processes import with_parent_death_signal
 from reknit.bus.bus import Bus
@@ -272,7 +273,7 @@ class ControlPlane:
         disconnected = asyncio.Event()
         bus.add_connection_lost_callback(disconnected.set)
         reported_error = None
-        pause = MIN_PAUSE
+        backoff = pauses(MIN_PAUSE, MAX_PAUSE)
         while True:
             interval = _CHECK_INTERVAL if bus.connected else _DISCONNECTED_CHECK_INTERVAL
             await wait_for_event(disconnected, until_next_period(time.monotonic(), interval))
@@ -300,11 +301,10 @@ class ControlPlane:
                     self._warn("the broker exited; restarting it")
                     broker.start()
                     on_restart()
-                pause = MIN_PAUSE
+                backoff = pauses(MIN_PAUSE, MAX_PAUSE)
             except (ReknitError, OSError) as error:
                 self._warn(f"failed to restart the broker: {error}")
-                await asyncio.sleep(pause)
-                pause = min(MAX_PAUSE, pause * 2)
+                await asyncio.sleep(next(backoff))
 
     def _prepare_storage_repair(self, broker: Broker, failure: StorageFailure | None) -> str | None:
         """Return the message for a restart if that would help, or else warn once of a failure."""

@@ -9,16 +9,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import itertools
 import os
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Literal, NamedTuple
 
 from reknit._utils.background_tasks import wait_for_event
+from reknit._utils.backoff import pauses
 from reknit._utils.processes import adopt_orphans, with_parent_death_signal
 from reknit._utils.state_files import LogFile
 from reknit.config.home import ProcessId
@@ -193,7 +195,7 @@ class ProcessSupervisor:
 
     async def _watch(self, program: Program, is_final_exit: ExitPredicate | None) -> int:
         name = program.name
-        failures = 0
+        backoff = _restart_pauses()
         code = 0
         with contextlib.suppress(asyncio.CancelledError):
             while True:
@@ -204,13 +206,14 @@ class ProcessSupervisor:
                     self._on_change(Notice(name, "ended", child.id.pid, code))
                     return code
 
-                failures = 1 if time.monotonic() - started >= _HEALTHY_UPTIME else failures + 1
-                if failures >= _MAX_FAILURES:
+                if time.monotonic() - started >= _HEALTHY_UPTIME:
+                    backoff = _restart_pauses()
+                if (pause := next(backoff, None)) is None:
                     last_line = child.log_tail.strip().rpartition(b"\n")[2]
                     reason = last_line.decode(errors="replace").strip()
                     break
                 self._on_change(Notice(name, "died", child.id.pid, code))
-                await asyncio.sleep(min(MAX_PAUSE, MIN_PAUSE * 2 ** (failures - 1)))
+                await asyncio.sleep(pause)
                 if self.stopping():
                     return code
                 try:
@@ -264,6 +267,10 @@ class ProcessSupervisor:
         for child in self._children.values():
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(child.id.pid, signal.SIGKILL)
+
+
+def _restart_pauses() -> Iterator[float]:
+    return itertools.islice(pauses(MIN_PAUSE, MAX_PAUSE), _MAX_FAILURES - 1)
 
 
 def become_supervisor(on_signal: Callable[[int], None]) -> None:

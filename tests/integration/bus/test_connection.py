@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import random
 import signal
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from harness.waiting import TIMEOUT
@@ -213,6 +215,21 @@ async def test_nats_client_is_replaced_when_reconnect_stalls(
         library._reconnection_task.cancel()
         broker.start()
         assert await bus.publish("j", numbered(1)) == 1
+
+
+async def test_bus_leaves_the_global_generator_unchanged(broker: Broker) -> None:
+    """In a worker, that generator belongs to the script. nats-py shuffles several addresses."""
+    url = broker.endpoint.url
+    endpoint = msgspec.structs.replace(broker.endpoint, url=f"{url},{url}")
+    received: list = []
+    state = random.getstate()
+    async with joined(endpoint) as bus:
+        await bus.follow(received.append)
+        broker.kill()
+        broker.start()
+        await bus.publish("j", numbered(1), timeout=TIMEOUT)
+        await until(lambda: received, "the event")
+    assert random.getstate() == state
 
 
 async def test_interrupted_handshake_is_not_treated_as_connected(broker: Broker) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import random
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -26,6 +27,13 @@ def test_failed_read_is_not_mistaken_for_a_conditional_write(error: OSError) -> 
     path = ObjectPath("s3://b/o", lambda: files, "b/o", timeout=0.0)
     with pytest.raises(StoreUnreachable):
         path.read_bytes()
+
+
+def test_retry_leaves_the_global_generator_unchanged() -> None:
+    files = Mock(cat_file=Mock(side_effect=[ConnectionResetError(), b"data"]))
+    state = random.getstate()
+    assert ObjectPath("s3://b/o", lambda: files, "b/o", timeout=600.0).read_bytes() == b"data"
+    assert random.getstate() == state
 
 
 @pytest.mark.parametrize(

@@ -27,6 +27,7 @@ import numpy as np
 
 from reknit import telemetry
 from reknit._utils import log, msgpack_codec
+from reknit._utils.backoff import pauses
 from reknit._utils.errors import WireError
 from reknit._utils.formatting import format_count
 from reknit.config.child_process_env import WorkerContext
@@ -372,15 +373,14 @@ class ServerTransport:
         """Keep reconnecting to a server until it has left or was replaced."""
         identity = Identity.of(self._context, self._context.worker)
         server = joined.server
-        pause = _MIN_PAUSE
+        backoff = pauses(2 * _MIN_PAUSE, _MAX_PAUSE)
         has_warned = False
         while not withdrawn.is_set():
-            pause = min(2 * pause, _MAX_PAUSE)
             try:
                 with connect(identity, server, joined.address, protocol.PURPOSE) as sock:
                     sock.settimeout(SILENCE_TIMEOUT)
                     if self._serve(Connection(server, sock)):
-                        pause = _MIN_PAUSE
+                        backoff = pauses(_MIN_PAUSE, _MAX_PAUSE)
             except WireError as error:
                 _log.warning(
                     "rejected a frame from a reduction server", server=server, reason=str(error)
@@ -393,7 +393,7 @@ class ServerTransport:
                 has_warned = True
             except (OSError, Broken):
                 pass  # The server has exited, which the members report together.
-            withdrawn.wait(pause)
+            withdrawn.wait(next(backoff))
 
     def _serve(self, connection: Connection) -> bool:
         """Offer a connection until it ends. Return whether it delivered a sum or lasted long."""

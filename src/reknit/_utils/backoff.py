@@ -1,0 +1,22 @@
+"""The pauses between the attempts of an operation.
+
+These loops do not use stamina, because many run in a worker. stamina draws its jitter from the
+global generator and has process-wide settings, and both belong to the script. It also retries only
+after an exception, and with a sleep that another thread cannot end.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+
+# The source of all jitter. A draw from the global generator would change the script's numbers.
+jitter = random.SystemRandom()
+
+
+def pauses(first: float, longest: float, *, spread: float = 0.0) -> Iterator[float]:
+    """Yield seconds that double up to `longest`, and vary randomly by the share `spread`."""
+    pause = first
+    while True:
+        yield pause * jitter.uniform(1 - spread, 1 + spread)
+        pause = min(2 * pause, longest)
