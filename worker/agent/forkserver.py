@@ -12,7 +12,6 @@ import os
 import shutil
 import signal
 import socket
-import time
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
@@ -23,11 +22,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from reknit._compat import stdlib_internals
+from reknit._utils import procfs
+from reknit._utils.backoff import polls
+from reknit._utils.processes import kill_descendants
 from reknit.config.sockets import restore_socket_directory
 from reknit.events import Mode
 from reknit.worker.process.preloading.record import TORCH
 
-from . import guard, preload, procfs
+from . import guard, preload
 
 Modules = tuple[str, ...]
 """Identifies a shared forkserver by what it imports. The empty tuple selects the base one."""
@@ -157,7 +159,7 @@ class Forkserver:
         elif await asyncio.to_thread(self._wait_for_guard, seconds=10.0):
             # A guard that was killed has not cleaned up, and the agent has adopted its orphans.
             spared = {stdlib_internals.resource_tracker_pid(), self.guard_pid}
-            guard.kill_descendants(seconds=1.0, spared=spared)
+            kill_descendants(timeout=1.0, spared=spared)
             self._start()
         self.lost = False
 
@@ -171,12 +173,7 @@ class Forkserver:
         return has_exited
 
     def _wait_for_guard(self, seconds: float) -> bool:
-        deadline = time.monotonic() + seconds
-        while self._is_guard_alive():
-            if time.monotonic() > deadline:
-                return False
-            time.sleep(0.002)
-        return True
+        return any(not self._is_guard_alive() for _ in polls(seconds, 0.002))
 
     def _is_guard_alive(self) -> bool:
         try:

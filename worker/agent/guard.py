@@ -10,22 +10,19 @@ import os
 import shutil
 import signal
 import threading
-import time
-from collections.abc import Set
 from contextlib import suppress
 
 import msgspec
 
+from reknit._utils import procfs
 from reknit._utils.backoff import pauses
 from reknit._utils.errors import ReknitError, Unauthorized
 from reknit._utils.imports import prepare_interpreter
-from reknit._utils.processes import adopt_orphans, die_with_parent
+from reknit._utils.processes import adopt_orphans, die_with_parent, kill_descendants
 from reknit.config.child_process_env import AgentContext, Endpoint
 from reknit.events import AgentLeft
 from reknit.worker.process.liveness_lock import LivenessLock
 from reknit.worker.process.sigterm import scheduler_signals
-
-from . import procfs
 
 STOP_SIGNAL = signal.SIGRTMIN  # No scheduler uses it.
 _PUBLISH_TIMEOUT = 1.0
@@ -56,7 +53,7 @@ def become_guard(agent: int, will: str, temp_dir: str) -> None:
         die_with_parent(agent, STOP_SIGNAL)
         while signal.sigwait(signals) != STOP_SIGNAL and forkserver not in _reap():
             pass
-        kill_descendants(seconds=10.0)
+        kill_descendants(timeout=10.0)
         if procfs.is_ending(agent):
             publisher.join(_PUBLISH_TIMEOUT)
             shutil.rmtree(temp_dir, ignore_errors=True)
@@ -70,20 +67,6 @@ def _reap() -> set[int]:
         while pid := os.waitpid(-1, os.WNOHANG)[0]:
             reaped.add(pid)
     return reaped
-
-
-def kill_descendants(seconds: float, spared: Set[int | None] = frozenset()) -> None:
-    """Kill and reap the descendants of this process, except for the trees of `spared`."""
-    deadline = time.monotonic() + seconds
-    while time.monotonic() < deadline:
-        remaining = procfs.descendants(procfs.table(procfs.pids() - spared), [os.getpid()])
-        if not remaining:
-            return
-        for pid in remaining:
-            with suppress(ProcessLookupError, ChildProcessError):
-                os.kill(pid, signal.SIGKILL)
-                os.waitpid(pid, os.WNOHANG)
-        time.sleep(0.002)
 
 
 class LastWill:

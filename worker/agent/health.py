@@ -13,12 +13,12 @@ from contextlib import closing, suppress
 from http import HTTPStatus
 from pathlib import Path
 
-from reknit._utils import memfd
+from reknit._utils import memfd, procfs
 from reknit.config.child_process_env import usable_cores
 from reknit.config.hosts import join
 from reknit.job.status.text import describe_exit_code
 
-from . import device_check, procfs
+from . import device_check
 from .decision.inputs import HealthChecked
 from .decision.supervisor import Supervisor
 

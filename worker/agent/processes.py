@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from reknit._compat import stdlib_internals
-from reknit._utils import memfd
+from reknit._utils import memfd, procfs
 from reknit._utils.background_tasks import Tasks, readable
 from reknit.config.child_process_env import (
     AgentContext,
@@ -33,13 +33,12 @@ from reknit.config.child_process_env import (
 from reknit.worker.process import agent_channel, liveness_lock
 from reknit.worker.process.environment import choose_threads
 from reknit.worker.process.liveness_lock import LivenessLock
-from reknit.worker.process.memory import free_memory
+from reknit.worker.process.memory import free_memory, oom_kills
 from reknit.worker.process.preloading.record import TORCH
 from reknit.worker.process.script_runner import WorkerSpec
 from reknit.worker.restart import rank_process
 from reknit.worker.ring import process as ring_process
 
-from . import procfs
 from .decision.actions import Fork
 from .decision.inputs import Dying, Exited, ProcessSample
 from .decision.supervisor import REAP_SECONDS
@@ -249,13 +248,13 @@ class Processes:
 
     async def wait_for_exit(self, process: Process) -> Exited:
         """Wait until a process has been reaped, remove it from `running`, and describe its exit."""
-        kills_before = procfs.oom_kills()
+        kills_before = oom_kills()
         await readable(process.child.sentinel)
         code = self.forkserver.take_exit_code(process.child)
         if self.running.get(process.worker) is process:
             del self.running[process.worker]
         process.drain_output()
-        kills = procfs.oom_kills() if code == -signal.SIGKILL else kills_before
+        kills = oom_kills() if code == -signal.SIGKILL else kills_before
         return Exited(
             process.worker,
             process.pid,

@@ -12,12 +12,12 @@ from dataclasses import dataclass, field
 
 import msgspec
 
+from reknit._utils import procfs
 from reknit.events import LoggedValue, NodeProgress, RankError, Stall, Waits, WorkerHeartbeat
 from reknit.worker.process import agent_channel, step_counter
 from reknit.worker.process.agent_channel import ASSUMED_SETUP, Looping, Progress
 from reknit.worker.process.step_counter import UNKNOWN, CounterReading
 
-from . import procfs
 from .decision.inputs import Exited
 from .decision.worker_record import MAX_SAMPLE_GAP
 from .processes import Process

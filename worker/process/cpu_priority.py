@@ -18,7 +18,7 @@ import threading
 from pathlib import Path
 from typing import NamedTuple
 
-import psutil
+from reknit._utils import procfs
 
 # Niceness increment for background work, which then gets about a tenth of the normal CPU share.
 _DEFAULT_INCREMENT = 10
@@ -60,15 +60,8 @@ def can_restore_priority(nice: int) -> bool:
     soft, _ = resource.getrlimit(resource.RLIMIT_NICE)
     if soft == resource.RLIM_INFINITY or _NICE_LIMIT_BASE - soft <= nice:
         return True
-    try:
-        status = Path("/proc/self/status").read_text()
-    except OSError:
-        return False
-    for line in status.splitlines():
-        name, _, value = line.partition(":")
-        if name == "CapEff":
-            return bool(int(value, 16) & (1 << _CAP_SYS_NICE))
-    return False
+    (capabilities,) = procfs.status(os.getpid(), "CapEff")
+    return bool(int(capabilities, 16) & (1 << _CAP_SYS_NICE))
 
 
 def lower(
@@ -122,13 +115,10 @@ def _shift_group(increment: int) -> None:
 def _renice(old: int, new: int) -> None:
     """Change the niceness from `old` to `new` for all threads of this process and its children."""
     _shift_group(new - old)
-    processes = [psutil.Process()]
-    with contextlib.suppress(psutil.Error):
-        processes += processes[0].children(recursive=True)
-    for process in processes:
-        with contextlib.suppress(OSError):
-            for task in Path(f"/proc/{process.pid}/task").iterdir():
-                _renice_thread(int(task.name), old, new)
+    for pid in (os.getpid(), *procfs.own_descendants()):
+        with contextlib.suppress(OSError):  # The process has exited.
+            for thread in procfs.threads(pid):
+                _renice_thread(thread, old, new)
 
 
 def _renice_thread(thread: int, old: int, new: int) -> None:

@@ -23,19 +23,22 @@ from collections.abc import Callable
 from typing import Any, Self
 
 from reknit._compat import stdlib_internals
-from reknit._utils import memfd
+from reknit._utils import libc, memfd
 
 _PAGE_BYTES = mmap.PAGESIZE
-# Offset in the shared page at which the holder stores its PID. The mutex takes about 40 bytes.
-_HOLDER_OFFSET = 2048
-# The PID is followed by two 64-bit integers, which the holder shares with the waiting process.
-_STEP_OFFSET = _HOLDER_OFFSET + 8
-_JOINED_SEQ_OFFSET = _STEP_OFFSET + 8
+# The offset of `_Values` in the shared page. The mutex at its start takes about 40 bytes.
+_VALUES_OFFSET = 2048
 _PTHREAD_PROCESS_SHARED = 1
 _PTHREAD_MUTEX_ROBUST = 1
 _SELF_TEST_SECONDS = 1.0
 # The lock of this process, if it is a worker.
 _worker_lock: LivenessLock | None = None
+
+
+class _Values(ctypes.Structure):
+    """What the holder shares with the waiting process."""
+
+    _fields_ = (("holder", ctypes.c_int), ("step", ctypes.c_int64), ("joined_seq", ctypes.c_int64))
 
 
 class LivenessLock:
@@ -50,28 +53,17 @@ class LivenessLock:
 
     def __init__(self, fd: int) -> None:
         self._fd: int | None = fd
-        self._libc = ctypes.CDLL(None, use_errno=True)
-        self._libc.mmap.restype = ctypes.c_void_p
-        self._libc.mmap.argtypes = [
-            ctypes.c_void_p,
-            ctypes.c_size_t,
-            ctypes.c_int,
-            ctypes.c_int,
-            ctypes.c_int,
-            ctypes.c_long,
-        ]
+        libc.library.mmap.restype = ctypes.c_void_p
+        size, offset = ctypes.c_size_t(_PAGE_BYTES), ctypes.c_long(0)
         # Python's mmap would keep a duplicate descriptor and unmap the page on garbage collection.
-        page = self._libc.mmap(
-            None, _PAGE_BYTES, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED, fd, 0
+        page = libc.library.mmap(
+            None, size, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED, fd, offset
         )
         if page in (None, ctypes.c_void_p(-1).value):
-            number = ctypes.get_errno()
-            raise OSError(number, f"mmap: {os.strerror(number)}")
+            raise libc.error("mmap", ctypes.get_errno())
         self._page: int = page
         self._mutex = ctypes.c_void_p(page)
-        self._holder = ctypes.c_int.from_address(page + _HOLDER_OFFSET)
-        self._step = ctypes.c_int64.from_address(page + _STEP_OFFSET)
-        self._joined_seq = ctypes.c_int64.from_address(page + _JOINED_SEQ_OFFSET)
+        self._values = _Values.from_address(page + _VALUES_OFFSET)
         # One thread may close the page while another reads it. The setters need no lock, because
         # only the holder writes, and it must not close the page.
         self._mapping_lock = threading.Lock()
@@ -99,19 +91,16 @@ class LivenessLock:
 
     def _initialize(self) -> None:
         attributes = ctypes.create_string_buffer(256)
-        self._call("pthread_mutexattr_init", attributes)
-        self._call("pthread_mutexattr_setpshared", attributes, _PTHREAD_PROCESS_SHARED)
-        self._call("pthread_mutexattr_setrobust", attributes, _PTHREAD_MUTEX_ROBUST)
-        self._call("pthread_mutex_init", self._mutex, attributes)
-        self._libc.pthread_mutexattr_destroy(attributes)
+        _call("pthread_mutexattr_init", attributes)
+        _call("pthread_mutexattr_setpshared", attributes, _PTHREAD_PROCESS_SHARED)
+        _call("pthread_mutexattr_setrobust", attributes, _PTHREAD_MUTEX_ROBUST)
+        _call("pthread_mutex_init", self._mutex, attributes)
+        libc.library.pthread_mutexattr_destroy(attributes)
 
-        max_mutex_bytes = _HOLDER_OFFSET // 2
+        max_mutex_bytes = _VALUES_OFFSET // 2
         rest_of_page = ctypes.string_at(self._page + max_mutex_bytes, _PAGE_BYTES - max_mutex_bytes)
         if any(rest_of_page):
             raise OSError(errno.ENOTSUP, "the mutex of this C library is larger than supported")
-
-    def _call(self, function: str, *args: object) -> None:
-        _check(getattr(self._libc, function)(*args), function)
 
     def __reduce__(self) -> tuple[Callable[[Any], LivenessLock], tuple[Any]]:
         return _unpickle, (stdlib_internals.picklable_fd(self.fileno()),)
@@ -120,27 +109,27 @@ class LivenessLock:
     def holder(self) -> int:
         """PID of the process that acquired the lock; 0 if it has not been acquired."""
         with self._mapping_lock:
-            return int(self._holder.value)
+            return int(self._values.holder)
 
     @property
     def joined_seq(self) -> int:
         """The sequence number of an agent's `node.joined` event, or 0. Readable after `close`."""
         with self._mapping_lock:
-            return int(self._joined_seq.value)
+            return int(self._values.joined_seq)
 
     @joined_seq.setter
     def joined_seq(self, number: int) -> None:
-        self._joined_seq.value = number
+        self._values.joined_seq = number
 
     @property
     def step(self) -> int:
         """The number of steps that the holder's ring has committed. Readable after `close`."""
         with self._mapping_lock:
-            return int(self._step.value)
+            return int(self._values.step)
 
     @step.setter
     def step(self, number: int) -> None:
-        self._step.value = number
+        self._values.step = number
 
     def fileno(self) -> int:
         """Return the file descriptor of the lock's shared memory.
@@ -155,8 +144,8 @@ class LivenessLock:
 
         Call this from the main thread, whose exit means that the process is exiting.
         """
-        self._call("pthread_mutex_lock", self._mutex)
-        self._holder.value = os.getpid()
+        _call("pthread_mutex_lock", self._mutex)
+        self._values.holder = os.getpid()
 
     def wait_for_release(self, seconds: float) -> bool:
         """Wait up to `seconds` for the process that holds the lock to die or call exec.
@@ -165,14 +154,14 @@ class LivenessLock:
         """
         deadline = time.time() + seconds  # pthread_mutex_timedlock only accepts wall-clock time.
         timespec = (ctypes.c_long * 2)(int(deadline), int(deadline % 1 * 1e9))
-        code = int(self._libc.pthread_mutex_timedlock(self._mutex, timespec))
+        code = int(libc.library.pthread_mutex_timedlock(self._mutex, timespec))
         if code == errno.ETIMEDOUT:
             return False
         if code == errno.EOWNERDEAD:
-            self._libc.pthread_mutex_consistent(self._mutex)
+            libc.library.pthread_mutex_consistent(self._mutex)
         elif code != 0:
-            _check(code, "pthread_mutex_timedlock")
-        self._libc.pthread_mutex_unlock(self._mutex)
+            raise libc.error("pthread_mutex_timedlock", code)
+        libc.library.pthread_mutex_unlock(self._mutex)
         return code == errno.EOWNERDEAD
 
     def close_descriptor(self) -> None:
@@ -192,11 +181,9 @@ class LivenessLock:
         with self._mapping_lock:
             if not self._page:
                 return
-            # Private copies keep the values readable after the page is unmapped.
-            self._holder = ctypes.c_int(self._holder.value)
-            self._step = ctypes.c_int64(self._step.value)
-            self._joined_seq = ctypes.c_int64(self._joined_seq.value)
-            self._libc.munmap(self._mutex, ctypes.c_size_t(_PAGE_BYTES))
+            # A private copy keeps the values readable after the page is unmapped.
+            self._values = _Values.from_buffer_copy(self._values)
+            libc.library.munmap(self._mutex, ctypes.c_size_t(_PAGE_BYTES))
             self._page = 0
 
 
@@ -241,6 +228,7 @@ def _unpickle(descriptor: Any) -> LivenessLock:
     return lock
 
 
-def _check(code: int, function: str) -> None:
-    if code != 0:
-        raise OSError(code, f"{function}: {os.strerror(code)}")
+def _call(function: str, *args: object) -> None:
+    """Call a function of pthreads, which returns its error number instead of setting `errno`."""
+    if code := getattr(libc.library, function)(*args):
+        raise libc.error(function, code)

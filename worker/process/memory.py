@@ -1,4 +1,4 @@
-"""Measures a node's available memory."""
+"""Measures a node's available memory, and counts the processes that a lack of it has killed."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 import psutil
+
+from reknit._utils import procfs
 
 _CGROUP_ROOT = Path("/sys/fs/cgroup")
 _CGROUP_FILE = Path("/proc/self/cgroup")
@@ -21,10 +23,20 @@ class _Controller(NamedTuple):
     limit_file: str
     usage_file: str
     reclaimable_key: str  # The entry of `memory.stat` for the inactive page cache.
+    events_file: str
 
 
-_V1 = _Controller("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file")
-_V2 = _Controller("memory.max", "memory.current", "inactive_file")
+_V1 = _Controller(
+    "memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file", "memory.oom_control"
+)
+_V2 = _Controller("memory.max", "memory.current", "inactive_file", "memory.events")
+
+
+class OomKills(NamedTuple):
+    """The number of processes that the OOM killer has killed so far, or 0 if that is unknown."""
+
+    cgroup: int  # In the cgroup of this process.
+    machine: int
 
 
 def free_memory(root: Path = _CGROUP_ROOT, cgroup_file: Path = _CGROUP_FILE) -> int:
@@ -46,23 +58,33 @@ def total_memory(root: Path = _CGROUP_ROOT, cgroup_file: Path = _CGROUP_FILE) ->
     return min([int(psutil.virtual_memory().total), *limits])
 
 
+def oom_kills(root: Path = _CGROUP_ROOT, cgroup_file: Path = _CGROUP_FILE) -> OomKills:
+    """Return the counters of the OOM killer."""
+
+    def count(file: str | Path) -> int:
+        return int(procfs.word_after(procfs.read(file), "\noom_kill "))
+
+    # The first group is that of this process. If version 1 controls the memory, it is listed first.
+    own = _parse_groups(root, procfs.read(cgroup_file))[:1]
+    in_cgroup = sum(count(directory / names.events_file) for directory, names in own)
+    return OomKills(in_cgroup, count("/proc/vmstat"))
+
+
 def _limits(root: Path, cgroup_file: Path) -> Iterator[tuple[Path, _Controller, int]]:
     """Yield the cgroups that limit this process's memory, directly or indirectly."""
-    with contextlib.suppress(OSError):
-        for directory, names in _parse_groups(root, cgroup_file.read_text()):
-            # The memory controller may be missing, or the limit may be `max`.
-            with contextlib.suppress(OSError, ValueError):
-                if (limit := int((directory / names.limit_file).read_text())) < _NO_LIMIT:
-                    yield directory, names, limit
+    for directory, names in _parse_groups(root, procfs.read(cgroup_file)):
+        # The memory controller may be missing, or the limit may be `max`.
+        with contextlib.suppress(OSError, ValueError):
+            if (limit := int((directory / names.limit_file).read_text())) < _NO_LIMIT:
+                yield directory, names, limit
 
 
 @functools.lru_cache(maxsize=1)  # The agent measures the memory every second.
 def _parse_groups(root: Path, text: str) -> list[tuple[Path, _Controller]]:
     groups = []
     for line in text.splitlines():
-        number, _, rest = line.partition(":")
-        controllers, _, path = rest.partition(":")
-        if number == "0" and not controllers:
+        _, controllers, path = line.split(":", 2)
+        if not controllers:
             mount = root
             controller = _V2
         elif "memory" in controllers.split(","):

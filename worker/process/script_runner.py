@@ -26,7 +26,7 @@ from types import CodeType, FrameType, ModuleType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from reknit._compat import stdlib_internals
-from reknit._utils import processes
+from reknit._utils import processes, procfs
 from reknit._utils.processes import die_with_parent
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.config.sockets import is_outside_tmpdir, restore_socket_directory
@@ -183,14 +183,8 @@ def _wait_for_running_threads() -> None:
 
 
 def _count_running_threads() -> int:
-    count = 0
-    for task in Path("/proc/self/task").iterdir():
-        with suppress(OSError):  # The thread has exited.
-            # The state follows the command name, which is in parentheses.
-            _, _, fields = (task / "stat").read_bytes().rpartition(b") ")
-            if fields.startswith(b"R"):
-                count += 1
-    return count
+    threads = procfs.table(procfs.threads(os.getpid()))
+    return sum(thread.state == "R" for thread in threads.values())
 
 
 def _load_path(main: ModuleType, script: str) -> CodeType:

@@ -1,4 +1,4 @@
-"""The pauses between the attempts of an operation.
+"""The pauses between the attempts of an operation, and between the checks of a condition.
 
 These loops do not use stamina, because many run in a worker. stamina draws its jitter from the
 global generator and has process-wide settings, and both belong to the script. It also retries only
@@ -8,6 +8,7 @@ after an exception, and with a sleep that another thread cannot end.
 from __future__ import annotations
 
 import random
+import time
 from collections.abc import Iterator
 
 # The source of all jitter. A draw from the global generator would change the script's numbers.
@@ -20,3 +21,12 @@ def pauses(first: float, longest: float, *, spread: float = 0.0) -> Iterator[flo
     while True:
         yield pause * jitter.uniform(1 - spread, 1 + spread)
         pause = min(2 * pause, longest)
+
+
+def polls(timeout: float, interval: float) -> Iterator[None]:
+    """Yield immediately, and then after each sleep of `interval`, until `timeout` has passed."""
+    deadline = time.monotonic() + timeout
+    yield
+    while time.monotonic() < deadline:
+        time.sleep(interval)
+        yield

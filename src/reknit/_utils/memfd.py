@@ -7,9 +7,10 @@ constants for seals. This module therefore calls the C library, which added the 
 
 from __future__ import annotations
 
-import ctypes
 import fcntl
 import os
+
+from . import libc
 
 SEAL_SEAL = 0x1
 SEAL_SHRINK = 0x2
@@ -18,8 +19,6 @@ SEAL_GROW = 0x4
 _MFD_CLOEXEC = 0x1
 _MFD_ALLOW_SEALING = 0x2
 _F_ADD_SEALS = 1033
-
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def create(name: str, *, sealable: bool = False) -> int:
@@ -35,11 +34,7 @@ def create(name: str, *, sealable: bool = False) -> int:
     flags = _MFD_CLOEXEC
     if sealable:
         flags |= _MFD_ALLOW_SEALING
-    descriptor: int = _libc.memfd_create(os.fsencode(name), flags)
-    if descriptor < 0:
-        number = ctypes.get_errno()
-        raise OSError(number, f"memfd_create: {os.strerror(number)}")
-    return descriptor
+    return libc.call("memfd_create", os.fsencode(name), flags)
 
 
 def add_seals(descriptor: int, seals: int) -> None:

@@ -1,4 +1,4 @@
-"""Names and measures a process, and makes it exit with its parent or adopt orphans."""
+"""Names a process, and makes it exit with its parent, adopt orphans or kill its descendants."""
 
 from __future__ import annotations
 
@@ -7,9 +7,11 @@ import ctypes
 import os
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from importlib import import_module
-from pathlib import Path
+
+from . import libc, procfs
+from .backoff import polls
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
@@ -57,16 +59,28 @@ def adopt_orphans() -> None:
 
 
 def _prctl(option: int, value: int) -> None:
-    libc = ctypes.CDLL(None, use_errno=True)
-    if libc.prctl(option, ctypes.c_ulong(value), 0, 0, 0) != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, f"prctl({option}): {os.strerror(number)}")
+    libc.call("prctl", option, ctypes.c_ulong(value), 0, 0, 0)
 
 
-def resident_bytes() -> int:
-    """Return the size of this process's resident memory."""
-    pages = Path("/proc/self/statm").read_text().split()[1]
-    return int(pages) * os.sysconf("SC_PAGESIZE")
+def kill_descendants(timeout: float = 3.0, spared: Set[int | None] = frozenset()) -> list[int]:
+    """Kill and reap the descendants of this process, except for the trees of `spared`.
+
+    Return those that survive, because they are in uninterruptible sleep or belong to another user.
+    """
+    for _ in polls(timeout, 0.002):
+        remaining = procfs.own_descendants(spared)
+        denied = set()
+        for pid in remaining:
+            try:
+                os.kill(pid, signal.SIGKILL)
+                os.waitpid(pid, os.WNOHANG)
+            except PermissionError:
+                denied.add(pid)
+            except (ProcessLookupError, ChildProcessError):
+                pass
+        if remaining == denied:  # It is futile to wait for a process that runs under sudo.
+            break
+    return [pid for pid in remaining if procfs.start_time(pid) != procfs.NOT_RUNNING]
 
 
 def set_title(title: str) -> None:

@@ -40,7 +40,7 @@ from reknit._utils import log
 from reknit._utils.background_tasks import Tasks, until_next_period, wait_for_event, wait_for_first
 from reknit._utils.errors import ReknitError
 from reknit._utils.formatting import format_count
-from reknit._utils.processes import resident_bytes
+from reknit._utils.procfs import resident_bytes
 from reknit._utils.version import VERSION
 from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
 from reknit.events import AnyHeartbeat, JobExpired, JobFinished, JobSubmitted, StepsCommitted
@@ -582,7 +582,7 @@ class Runner(Generic[S]):
 
         async def describe(operation: str, _request: bytes) -> bytes:
             status, reason = self.health
-            usage = {"rss": resident_bytes(), "cpu_seconds": time.process_time()}
+            usage = {"rss": resident_bytes(os.getpid()), "cpu_seconds": time.process_time()}
             endpoint = {
                 "name": PING,
                 "subject": service_subject(service.name, PING),

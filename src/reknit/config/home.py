@@ -37,6 +37,7 @@ from pathlib import Path
 
 import msgspec
 
+from reknit._utils import procfs
 from reknit._utils.atomic_file import DurableFile
 from reknit._utils.errors import UsageError
 from reknit._utils.formats import FIRST_FORMAT, NewerFormat, check_format
@@ -48,7 +49,6 @@ from .child_process_env import Endpoint
 from .paths import parse_path
 from .text_files import read_text
 
-_NOT_RUNNING = -1  # The start time of a process that has exited.
 _FALLBACK_PREFIX = "reknit-fallback-"
 _RECORDS = ("endpoint.json", "run.json", "up.json", "broker/credentials.json")
 _F_OFD_SETLK = 37  # Builds of Python for old versions of glibc lack this constant of Linux.
@@ -66,25 +66,12 @@ class ProcessId(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def alive(self) -> bool:
         """Whether this process still exists and is not a zombie."""
-        return self.started != _NOT_RUNNING and self.started == _start_time(self.pid)
+        return self.started != procfs.NOT_RUNNING and self.started == procfs.start_time(self.pid)
 
     @classmethod
     def of(cls, pid: int, what: str = "") -> ProcessId:
         """Identify the process that currently has a PID."""
-        return cls(pid=pid, started=_start_time(pid), what=what)
-
-
-def _start_time(pid: int) -> int:
-    """Return the start time of a process, or `_NOT_RUNNING` if it is gone or a zombie."""
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
-    except OSError:
-        return _NOT_RUNNING
-    # The command name in parentheses may itself contain spaces and parentheses.
-    fields = stat.rpartition(")")[2].split()
-    state = fields[0]
-    start_time = int(fields[19])
-    return _NOT_RUNNING if state in ("Z", "X") else start_time
+        return cls(pid=pid, started=procfs.start_time(pid), what=what)
 
 
 class NodeRun(msgspec.Struct, frozen=True, kw_only=True):

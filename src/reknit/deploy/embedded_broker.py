@@ -16,7 +16,6 @@ import signal
 import socket
 import subprocess
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -24,6 +23,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from reknit._utils import state_files
+from reknit._utils.backoff import polls
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, UsageError
 from reknit._utils.formats import FIRST_FORMAT, check_format
 from reknit._utils.processes import with_parent_death_signal
@@ -295,19 +295,19 @@ class Broker:
             self.endpoint = credentials.endpoint(url)
 
         hint = f"see {self.store / SERVER_LOG}"  # A failed start copies the log to the store.
-        deadline = time.monotonic() + _STARTUP_TIMEOUT
-        while self.alive:
+        for _ in polls(_STARTUP_TIMEOUT, 0.005):
+            if not self.alive:
+                break
             problem = _probe(host, port, credentials.server_name, self.endpoint.key)
             if problem is None:
                 return True
-            if time.monotonic() > deadline:
-                self.kill()
-                raise ControlPlaneUnreachable(
-                    f"nats-server did not respond on port {port} within {_STARTUP_TIMEOUT:g} s: "
-                    f"{problem}",
-                    hint=hint,
-                )
-            time.sleep(0.005)
+        else:
+            self.kill()
+            raise ControlPlaneUnreachable(
+                f"nats-server did not respond on port {port} within {_STARTUP_TIMEOUT:g} s: "
+                f"{problem}",
+                hint=hint,
+            )
 
         lines = self._new_log_lines()
         errors = [line for line in lines if "[FTL]" in line or "[ERR]" in line]

@@ -279,22 +279,3 @@ def become_supervisor(on_signal: Callable[[int], None]) -> None:
         asyncio.get_running_loop().add_signal_handler(number, on_signal, number)
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     adopt_orphans()
-
-
-def kill_descendants(timeout: float = 3.0) -> list[int]:
-    """Kill and reap all descendants. Return those that are in uninterruptible sleep."""
-    import psutil  # noqa: PLC0415 - only the exit needs it
-
-    deadline = time.monotonic() + timeout
-    while True:
-        survivors = []
-        for process in psutil.Process().children(recursive=True):
-            with contextlib.suppress(psutil.Error, ChildProcessError):
-                if process.status() == psutil.STATUS_ZOMBIE:
-                    os.waitpid(process.pid, os.WNOHANG)
-                else:
-                    survivors.append(process.pid)
-                    process.kill()
-        if not survivors or time.monotonic() > deadline:
-            return survivors
-        time.sleep(0.01)

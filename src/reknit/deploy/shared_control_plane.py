@@ -14,9 +14,11 @@ import msgspec
 from reknit import telemetry
 from reknit._utils import output, state_files
 from reknit._utils.background_tasks import Tasks
+from reknit._utils.backoff import polls
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, Unauthorized, UsageError
 from reknit._utils.formats import FIRST_FORMAT, check_format
 from reknit._utils.non_utf8_text import from_json, to_json
+from reknit._utils.processes import kill_descendants
 from reknit.bus.bus import Bus
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import ControlDirectory, Home, ProcessId, write_private
@@ -106,8 +108,7 @@ def _start_in_background(directory: ControlDirectory, host: str, port: int) -> N
             env={**os.environ, "REKNIT_HOME": str(directory.home)},
         )
 
-    deadline = time.monotonic() + _STARTUP_TIMEOUT
-    while time.monotonic() < deadline:
+    for _ in polls(_STARTUP_TIMEOUT, 0.05):
         up_file = read_up_file(directory)
         if up_file and up_file.supervisor.pid == process.pid:
             return
@@ -118,7 +119,6 @@ def _start_in_background(directory: ControlDirectory, host: str, port: int) -> N
             raise error_type(
                 f"failed to start the control plane:\n{log_text[-2000:]}", hint=f"log: {log}"
             )
-        time.sleep(0.05)
     os.killpg(process.pid, signal.SIGTERM)
     raise ControlPlaneUnreachable(
         f"the control plane did not start within {_STARTUP_TIMEOUT:g} s", hint=f"log: {log}"
@@ -168,7 +168,7 @@ async def _supervise(directory: ControlDirectory, host: str, port: int) -> int:
         state_files.writer.flush(state_files.FLUSH_TIMEOUT)
         if plane.hosts_broker:  # Otherwise, the files belong to another `reknit up`.
             _remove_runtime_files(directory)
-        process_supervisor.kill_descendants()
+        kill_descendants()
     return 128 + signal.SIGINT if signal.SIGINT in signals else 0
 
 
@@ -286,10 +286,10 @@ def _signal(processes: set[ProcessId], number: int) -> None:
 
 
 def _survivors(processes: set[ProcessId], timeout: float) -> set[ProcessId]:
-    deadline = time.monotonic() + timeout
-    while processes and time.monotonic() < deadline:
-        time.sleep(0.02)
+    for _ in polls(timeout, 0.02):
         processes = {process for process in processes if process.alive}
+        if not processes:
+            break
     return processes
 
 

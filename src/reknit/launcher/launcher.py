@@ -33,6 +33,7 @@ from reknit._utils.errors import (
     Unauthorized,
     UsageError,
 )
+from reknit._utils.processes import kill_descendants
 from reknit.bus.bus import Bus
 from reknit.checkpoint.storage import in_thread
 from reknit.config.child_process_env import ROLE_OF_KEY, usable_cores
@@ -47,7 +48,6 @@ from reknit.deploy.process_supervisor import (
     Notice,
     ProcessSupervisor,
     become_supervisor,
-    kill_descendants,
 )
 from reknit.deploy.service_health import (
     ACTIVE_RUN,

@@ -9,7 +9,7 @@ import pytest
 
 from reknit._utils.errors import UsageError
 from reknit.config.home import Home
-from reknit.deploy import process_supervisor
+from reknit.deploy import process_supervisor, shared_control_plane
 from reknit.deploy.shared_control_plane import UP_FILE, _supervise
 
 
@@ -18,7 +18,7 @@ def test_loser_keeps_the_files_of_the_winner(
 ) -> None:
     # These would take over the signals and the children of the test process.
     monkeypatch.setattr(process_supervisor, "become_supervisor", lambda _on_signal: None)
-    monkeypatch.setattr(process_supervisor, "kill_descendants", list)
+    monkeypatch.setattr(shared_control_plane, "kill_descendants", list)
     directory = Home(tmp_path).up
     directory.make()
     (directory.path / UP_FILE).touch()

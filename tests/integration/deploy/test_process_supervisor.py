@@ -150,7 +150,6 @@ def test_children_die_with_their_parent() -> None:
 
 SWEEPER = """
 import subprocess, sys, time
-from reknit.deploy import process_supervisor
 from reknit._utils import processes
 processes.adopt_orphans()
 # Start a child that leaves an orphan in its own session, which has children of its own.
@@ -162,7 +161,7 @@ deadline = time.monotonic() + 30
 while len(psutil.Process().children(recursive=True)) < 3 and time.monotonic() < deadline:
     time.sleep(0.01)
 before = [p.pid for p in psutil.Process().children(recursive=True)]
-left = process_supervisor.kill_descendants(20.0)
+left = processes.kill_descendants(20.0)
 print(left, len(before), [p.pid for p in psutil.Process().children(recursive=True)], flush=True)
 """
 
@@ -175,7 +174,7 @@ def test_sweep_finds_orphans_in_sessions_of_their_own() -> None:
 
 
 def test_sweep_without_children_does_nothing() -> None:
-    code = "from reknit.deploy.process_supervisor import kill_descendants as k; assert k(0.1) == []"
+    code = "from reknit._utils.processes import kill_descendants as k; assert k(0.1) == []"
     subprocess.run([sys.executable, "-c", code], check=True)
 
 

@@ -2,7 +2,7 @@
 
 from itertools import islice
 
-from reknit._utils.backoff import pauses
+from reknit._utils.backoff import pauses, polls
 
 
 def test_pauses_double_up_to_the_limit():
@@ -13,3 +13,11 @@ def test_spread_varies_each_pause_within_its_share():
     varied = set(islice(pauses(4, 4, spread=0.5), 100))
     assert len(varied) > 1
     assert 2 <= min(varied) < max(varied) <= 6
+
+
+def test_polls_yield_once_without_a_timeout():
+    assert len(list(polls(0, 600))) == 1
+
+
+def test_polls_continue_until_the_timeout():
+    assert len(list(islice(polls(600, 0), 5))) == 5

@@ -34,7 +34,7 @@ from types import ModuleType
 from typing import Any
 
 from reknit._compat import torch_internals
-from reknit._utils.processes import resident_bytes
+from reknit._utils.procfs import resident_bytes
 from reknit.worker.process.script_snapshot import is_user_file
 
 from . import channel, collector
@@ -252,7 +252,7 @@ class _Recorder:
             before = before_creation or self._read_state_or_stop()
             self._script_changes.add(self._latest, before)
             modules_before = sys.modules.keys() - {name}
-            resident = resident_bytes()
+            resident = resident_bytes(os.getpid())
             self.is_importing = True
             try:
                 with collector.paused_for(name):
@@ -260,7 +260,7 @@ class _Recorder:
             finally:
                 self.is_importing = False
                 self._latest = self._read_state_or_stop()
-            added_bytes = resident_bytes() - resident
+            added_bytes = resident_bytes(os.getpid()) - resident
             self._report_or_stop(name, before, self._latest, modules_before, added_bytes)
 
         loader.exec_module = exec_module

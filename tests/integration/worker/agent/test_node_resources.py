@@ -10,7 +10,7 @@ import pytest
 
 from reknit.worker.agent.health import pressure, worker_capacity
 from reknit.worker.agent.processes import Processes
-from reknit.worker.process.memory import free_memory
+from reknit.worker.process.memory import free_memory, oom_kills
 
 MIB = 1 << 20
 
@@ -42,6 +42,18 @@ def test_free_memory_supports_cgroup_v1(tmp_path: Path) -> None:
     names = {"memory__limit_in_bytes": 500 * MIB, "memory__usage_in_bytes": 480 * MIB}
     group(root / "memory/job_7", **names, memory__stat=f"total_inactive_file {30 * MIB}")
     assert free_memory(root, own) == 50 * MIB
+
+
+def test_oom_kills_are_counted_only_in_the_own_cgroup(tmp_path: Path) -> None:
+    root, own = tmp_path / "cgroup", tmp_path / "own"
+    group(root / "pod", memory__events="oom 9\noom_kill 7")
+    group(root / "pod/container", memory__events="oom 9\noom_kill 2")
+    group(root / "memory/job_7", memory__oom_control="oom_kill_disable 0\noom_kill 3")
+    assert oom_kills(root, own).cgroup == 0
+    own.write_text("0::/pod/container\n")
+    assert oom_kills(root, own).cgroup == 2
+    own.write_text("5:cpu:/a\n4:memory:/job_7\n0::/\n")
+    assert oom_kills(root, own).cgroup == 3
 
 
 def available_memory(pids: list[int], limit: int) -> int:

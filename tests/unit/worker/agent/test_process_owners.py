@@ -3,8 +3,8 @@
 import asyncio
 from unittest import mock
 
+from reknit._utils.procfs import ProcessEntry, descendants
 from reknit.worker.agent.orphans import Orphans
-from reknit.worker.agent.procfs import ProcessEntry, descendants
 
 GUARD, FORK, A, B = 10, 11, 20, 30
 
@@ -97,6 +97,6 @@ def test_session_determines_owner_without_guard() -> None:
 def test_orphan_of_another_user_does_not_block_the_replacement() -> None:
     with (
         mock.patch("os.kill", side_effect=PermissionError),
-        mock.patch("reknit.worker.agent.procfs.table", return_value={21: row(GUARD, A)}),
+        mock.patch("reknit._utils.procfs.table", return_value={21: row(GUARD, A)}),
     ):
         assert asyncio.run(Orphans().kill("a", A, {}, GUARD)) == set()

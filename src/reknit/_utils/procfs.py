@@ -1,4 +1,8 @@
-"""Reads the state of processes from /proc and /sys/fs/cgroup. A process may vanish at any time."""
+"""Reads the state of processes from /proc. A process may vanish at any time.
+
+psutil reports neither the flags and signal masks of a process, nor its start time in the clock
+ticks that the state directory stores. Its import would also add about 20 ms to each command.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +10,10 @@ import io
 import os
 import signal
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Set
 from typing import NamedTuple
 
+NOT_RUNNING = -1  # The start time of a process that has exited.
 _PF_EXITING = 0x4
 
 
@@ -25,16 +30,14 @@ class ProcessEntry(NamedTuple):
 Table = Mapping[int, ProcessEntry]
 
 
-class OomKills(NamedTuple):
-    """The number of processes that the OOM killer has killed so far, or 0 if that is unknown."""
-
-    cgroup: int  # In the cgroup of this process.
-    machine: int
-
-
 def pids() -> set[int]:
     """Return the PIDs of all processes on the machine."""
     return {int(name) for name in os.listdir("/proc") if name.isdecimal()}  # noqa: PTH208
+
+
+def threads(pid: int) -> list[int]:
+    """Return the IDs of a process's threads, which the other functions accept in place of PIDs."""
+    return list(map(int, os.listdir(f"/proc/{pid}/task")))  # noqa: PTH208
 
 
 def table(selected: Iterable[int]) -> Table:
@@ -64,6 +67,17 @@ def descendants(table: Table, roots: Iterable[int]) -> set[int]:
         found.update(new)
         pending += new
     return found
+
+
+def own_descendants(spared: Set[int | None] = frozenset()) -> set[int]:
+    """Return the PIDs of this process's descendants, except for the trees of `spared`."""
+    return descendants(table(pids() - spared), [os.getpid()])
+
+
+def start_time(pid: int) -> int:
+    """Return the start time of a process, or `NOT_RUNNING` if it is gone or a zombie."""
+    row = entry(pid)
+    return row.started if row and row.state not in "ZX" else NOT_RUNNING
 
 
 def is_ending(pid: int) -> bool:
@@ -98,29 +112,13 @@ def resident_bytes(pid: int) -> int:
     return int(fields[1]) * os.sysconf("SC_PAGE_SIZE") if fields else 0
 
 
-def oom_kills() -> OomKills:
-    """Return the counters of the OOM killer."""
-
-    def count(file: str) -> int:
-        return int(word_after(read(file), "\noom_kill "))
-
-    in_cgroup = 0
-    for line in read("/proc/self/cgroup").splitlines():
-        _, controllers, path = line.split(":", 2)
-        if not controllers:
-            in_cgroup += count(f"/sys/fs/cgroup{path}/memory.events")
-        elif "memory" in controllers.split(","):  # cgroup v1
-            in_cgroup += count(f"/sys/fs/cgroup/memory{path}/memory.oom_control")
-    return OomKills(in_cgroup, count("/proc/vmstat"))
-
-
 def word_after(text: str, label: str) -> str:
     """Return the word that follows a label, or "0" if the label is missing."""
     rest = text.partition(label)[2]
     return rest.split(maxsplit=1)[0] if rest else "0"
 
 
-def read(file: str) -> str:
+def read(file: str | os.PathLike[str]) -> str:
     """Return a file's text, which is empty if the process has exited or the kernel lacks it."""
     try:
         with io.FileIO(file) as raw:  # This is faster than `read_text`.
