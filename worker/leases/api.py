@@ -16,6 +16,7 @@ from typing import Any
 import xxhash
 
 from reknit._utils.errors import StateError, UsageError
+from reknit._utils.formatting import format_bytes
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.events import (
     LeaseLoopChanged,
@@ -301,8 +302,8 @@ def _serialize_result(shard: Shard) -> bytes | None:
     data: bytes = _codec().to_bytes(shard.result, f"the result of shard {shard.number}")
     if len(data) > _MAX_RESULT_BYTES:
         raise StateError(
-            f"the result of shard {shard.number} is {len(data) / 2**20:.1f} MiB, but the limit is "
-            f"{_MAX_RESULT_BYTES // 2**20} MiB",
+            f"the result of shard {shard.number} is {format_bytes(len(data))}, but the limit is "
+            f"{format_bytes(_MAX_RESULT_BYTES)}",
             hint="write the result to a file and return its path, or use smaller shards",
         )
     return data

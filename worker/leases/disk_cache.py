@@ -32,6 +32,7 @@ from typing import BinaryIO, NamedTuple
 import xxhash
 
 from reknit._utils.atomic_file import own_directory
+from reknit._utils.backoff import polls
 
 _KEY_PATTERN = re.compile("[0-9a-f]{32}")
 _DISK_FULL_ERRNOS = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
@@ -295,16 +296,11 @@ def _lock(file: BinaryIO, offset: int) -> None:
 
     Continue without the lock after a timeout, because its holder may be suspended.
     """
-    deadline = time.monotonic() + _LOCK_TIMEOUT
-    while time.monotonic() < deadline:
-        try:
-            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, offset)
-        except BlockingIOError:
-            time.sleep(0.01)
-        except OSError:  # The file system has no locks, so a file may be fetched twice.
-            return
-        else:
-            return
+    with contextlib.suppress(OSError):  # Without locks, a file may be fetched twice.
+        for _ in polls(_LOCK_TIMEOUT, 0.01):
+            with contextlib.suppress(BlockingIOError):
+                fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, offset)
+                return
 
 
 def _validate_key(key: str) -> str:

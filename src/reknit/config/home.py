@@ -20,17 +20,13 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import errno
-import fcntl
 import hashlib
 import hmac
 import math
 import os
 import secrets
 import shutil
-import struct
 import tempfile
-import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -40,6 +36,7 @@ import msgspec
 from reknit._utils import procfs
 from reknit._utils.atomic_file import DurableFile
 from reknit._utils.errors import UsageError
+from reknit._utils.file_locks import is_locked, locked
 from reknit._utils.formats import FIRST_FORMAT, NewerFormat, check_format
 from reknit._utils.non_utf8_text import from_json, to_json
 from reknit._utils.version import VERSION
@@ -51,9 +48,6 @@ from .text_files import read_text
 
 _FALLBACK_PREFIX = "reknit-fallback-"
 _RECORDS = ("endpoint.json", "run.json", "up.json", "broker/credentials.json")
-_F_OFD_SETLK = 37  # Builds of Python for old versions of glibc lack this constant of Linux.
-# A `struct flock` that requests an exclusive lock on a whole file.
-_WHOLE_FILE = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
 
 
 class ProcessId(msgspec.Struct, frozen=True, kw_only=True):
@@ -151,7 +145,7 @@ class ControlDirectory:
         lock when the process exits, even after a crash. Pass a positive `wait`, in seconds, if
         another process may be reading `is_broker_locked`.
         """
-        return _locked(self._lock_file, wait, f"{owner} {os.getpid()}")
+        return locked(self._lock_file, wait, f"{owner} {os.getpid()}")
 
     @property
     def is_broker_locked(self) -> bool:
@@ -159,7 +153,7 @@ class ControlDirectory:
 
         This briefly takes a free lock, so a concurrent `lock_broker` without `wait` may fail.
         """
-        return self._lock_file.is_file() and _is_locked(self._lock_file)
+        return self._lock_file.is_file() and is_locked(self._lock_file)
 
     def holder(self) -> str:
         """Return `<name> <pid>` of the process that last locked this directory."""
@@ -204,20 +198,20 @@ class JobDirectory(ControlDirectory):
 
         Yield False if another `reknit run` command holds the lock.
         """
-        return _locked(self.path / "name.lock")
+        return locked(self.path / "name.lock")
 
     def lock_node_name(self, node: str) -> AbstractContextManager[bool]:
         """Lock a node name on this machine. Yield False if another launcher is using the name."""
         directory = self.path / "nodes"
         directory.mkdir(mode=0o700, exist_ok=True)
-        return _locked(directory / f"{node}.lock")
+        return locked(directory / f"{node}.lock")
 
     def launchers(self) -> dict[str, bool]:
         """Map each node that was launched from this directory to whether its launcher runs.
 
         This briefly takes each free lock. A launcher that fails to lock its name therefore retries.
         """
-        return {file.stem: _is_locked(file) for file in self.path.glob("nodes/*.lock")}
+        return {file.stem: is_locked(file) for file in self.path.glob("nodes/*.lock")}
 
     def claimed(self) -> set[str]:
         """Return the node names that launchers on this machine are currently using."""
@@ -256,7 +250,7 @@ class JobDirectory(ControlDirectory):
 
     @contextlib.contextmanager
     def _update_run_file(self) -> Iterator[RunFile]:
-        with _locked(self.path / "run.lock", math.inf):
+        with locked(self.path / "run.lock", math.inf):
             runs = self.runs()
             runs.nodes = {name: run for name, run in runs.nodes.items() if run.launcher.alive}
             yield runs
@@ -335,60 +329,6 @@ class Home:
         except OSError:
             return []
         return sorted(jobs, key=lambda job: (not job.running, -job.last_used_at, job.name))
-
-
-@contextlib.contextmanager
-def _locked(path: Path, wait: float = 0.0, holder: str = "") -> Iterator[bool]:
-    """Lock a file for the duration of the context, and yield whether that has succeeded."""
-    fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
-    try:
-        is_acquired = lock(fd, wait)
-        if is_acquired and holder:
-            write_lock_holder(fd, holder)
-        yield is_acquired
-    finally:
-        os.close(fd)
-
-
-def _is_locked(path: Path) -> bool:
-    with _locked(path) as is_acquired:
-        return not is_acquired
-
-
-def lock(fd: int, wait: float = 0.0) -> bool:
-    """Take an exclusive lock on an open file.
-
-    Return False if it is not available within `wait` seconds.
-    """
-    deadline = time.monotonic() + wait
-    while True:
-        try:
-            _lock_or_raise(fd)
-            return True
-        except BlockingIOError:
-            if time.monotonic() >= deadline:
-                return False
-            time.sleep(0.02)
-
-
-def _lock_or_raise(fd: int) -> None:
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except OSError as error:
-        if error.errno not in (errno.ENOSYS, errno.ENOTSUP):
-            raise
-        # This kind of lock also belongs to the open file, so a child process can inherit it.
-        fcntl.fcntl(fd, _F_OFD_SETLK, _WHOLE_FILE)
-
-
-def write_lock_holder(fd: int, holder: str) -> None:
-    """Write the name of its holder to a lock file.
-
-    The lock also works if a full disk prevents that.
-    """
-    with contextlib.suppress(OSError):
-        # Truncating first would release the file's block.
-        os.truncate(fd, os.pwrite(fd, holder.encode(), 0))
 
 
 def stored_secret(file: Path) -> str:

@@ -21,8 +21,8 @@ import xxhash
 from reknit._utils import state_files
 from reknit._utils.atomic_file import DurableFile, make_directory, own_directory
 from reknit._utils.background_writer import BackgroundWriter
+from reknit._utils.file_locks import lock
 from reknit.bus.streams import LEDGER
-from reknit.config.home import lock
 
 from ._nats_server_compat import has_known_layout, log_files, newest_blocks
 

@@ -25,10 +25,11 @@ import msgspec
 from reknit._utils import state_files
 from reknit._utils.backoff import polls
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, UsageError
+from reknit._utils.file_locks import lock, write_lock_holder
 from reknit._utils.formats import FIRST_FORMAT, check_format
 from reknit._utils.processes import with_parent_death_signal
 from reknit.config.child_process_env import Endpoint
-from reknit.config.home import lock, write_lock_holder, write_private
+from reknit.config.home import write_private
 from reknit.config.hosts import join
 from reknit.config.sockets import loopback
 from reknit.security.key_file import BROKER_NAME, broker_context, key_path, read_key

@@ -25,6 +25,7 @@ from typing import Literal
 
 from reknit._compat import torch_features
 from reknit._utils.errors import ReknitError
+from reknit._utils.formatting import format_bytes
 from reknit.config.child_process_env import usable_cores
 from reknit.config.home import Home
 from reknit.config.resolve import unknown_env
@@ -33,11 +34,10 @@ from reknit.config.sockets import check_socket_directory, family_of, loopback
 
 from .storage_checks import HOME_HINT, probe_directory, probe_home
 
-_GIB = 2**30
 _GPUS = "dev/nvidia[0-9]*"
 _MIN_PORTS = 1000
 _MIN_DESCRIPTORS = 1024
-_MIN_DISK_GIB = 1.0
+_MIN_DISK_BYTES = 1 << 30
 _EARLIEST_PLAUSIBLE_TIME = 1_700_000_000  # November 2023.
 _TORCH_PROBE_TIMEOUT = 300.0  # Importing torch from a network file system can take minutes.
 
@@ -211,9 +211,8 @@ def _check_home(home: Home) -> str:
 
 
 def _check_disk(home: Home) -> str:
-    free = shutil.disk_usage(home.root if home.root.exists() else "/").free / _GIB
-    if free < _MIN_DISK_GIB:
-        raise _Warning(
-            f"{free:.2f} GiB free", hint="free disk space for checkpoints and the event log"
-        )
-    return f"{free:.0f} GiB free"
+    free = shutil.disk_usage(home.root if home.root.exists() else "/").free
+    found = f"{format_bytes(free)} free"
+    if free < _MIN_DISK_BYTES:
+        raise _Warning(found, hint="free disk space for checkpoints and the event log")
+    return found

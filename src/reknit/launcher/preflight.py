@@ -27,7 +27,7 @@ import xxhash
 
 from reknit._utils import memfd, output
 from reknit._utils.errors import UsageError
-from reknit._utils.formatting import exception_line, format_count
+from reknit._utils.formatting import exception_line, format_bytes, format_count
 from reknit.config.resolve import parse_setting
 from reknit.config.settings import Settings
 from reknit.config.text_files import read_text
@@ -271,15 +271,11 @@ def oversubscription_warning(workers: int, cores: int, available: int) -> str | 
         return None
 
     warning = (
-        f"{workers} workers on {format_count(cores, 'core')} need about {_format_memory(needed)} "
+        f"{workers} workers on {format_count(cores, 'core')} need about {format_bytes(needed)} "
         "of memory without a model"
     )
     if available:
-        warning += f", and {_format_memory(available)} is available"
+        warning += f", and {format_bytes(available)} is available"
     if lacks_cores:
         warning += "; workers that share cores do not train faster"
     return f"{warning} (--nproc-per-node auto starts one per core)"
-
-
-def _format_memory(count: int) -> str:
-    return f"{count / 2**30:.1f} GiB" if count >= 2**30 else f"{count / 2**20:.0f} MiB"

@@ -18,6 +18,7 @@ from pathlib import Path
 from reknit._utils import output
 from reknit._utils.atomic_file import make_directory, own_directory
 from reknit._utils.errors import CheckpointError, ReknitError, StoreUnreachable, UsageError
+from reknit._utils.file_locks import lock
 from reknit._utils.mounts import mount_of
 from reknit._utils.state_files import is_out_of_space
 from reknit.checkpoint.local_cache import CACHE_PERMISSIONS, local_directory
@@ -31,7 +32,7 @@ from reknit.checkpoint.storage import (
     is_outage,
     storage_path,
 )
-from reknit.config.home import Home, JobDirectory, lock
+from reknit.config.home import Home, JobDirectory
 
 HOME_HINT = "set REKNIT_HOME to a writable directory that supports file locks and renaming"
 _PROBE_DATA = bytes(4096)

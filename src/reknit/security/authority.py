@@ -16,7 +16,6 @@ from __future__ import annotations
 import contextlib
 import json
 import math
-import os
 import secrets
 import time
 from collections.abc import Iterator, Sequence
@@ -38,9 +37,10 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from reknit._utils.atomic_file import make_directory
 from reknit._utils.errors import UsageError
+from reknit._utils.file_locks import locked
 from reknit._utils.formats import FIRST_FORMAT, check_format
 from reknit._utils.formatting import did_you_mean
-from reknit.config.home import lock, write_private
+from reknit.config.home import write_private
 from reknit.events.subjects import valid_name
 
 from .key_file import (
@@ -367,7 +367,7 @@ def create(directory: Path) -> None:
     """
     for path in (directory / "keys", directory / "broker"):
         make_directory(path, 0o700)
-    with _locked(directory):
+    with locked(directory / "lock", math.inf):
         if not (directory / _STATE_FILE).exists():
             created = Authority(seed=secrets.token_hex(32), issuers=[Issuer.new()])
             created.add(CONTROL, role="service", days=MAX_DAYS)
@@ -383,7 +383,7 @@ def editing(directory: Path) -> Iterator[Authority]:
     On exit, save it and regenerate all credentials files.
     """
     read_authority(directory)  # Report a missing authority before creating the lock file.
-    with _locked(directory):
+    with locked(directory / "lock", math.inf):
         authority = read_authority(directory)
         before = set(authority.holders)
         for file in (key_path(directory, name) for name in before):
@@ -399,10 +399,3 @@ def editing(directory: Path) -> Iterator[Authority]:
             write_private(key_path(directory, name), contents)
         for name in before - authority.holders.keys():
             key_path(directory, name).unlink(missing_ok=True)
-
-
-@contextlib.contextmanager
-def _locked(directory: Path) -> Iterator[None]:
-    with os.fdopen(os.open(directory / "lock", os.O_RDWR | os.O_CREAT, 0o600), "wb") as file:
-        lock(file.fileno(), math.inf)
-        yield

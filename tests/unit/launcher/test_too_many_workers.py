@@ -24,7 +24,7 @@ def test_warning_when_cores_are_oversubscribed() -> None:
 
 def test_warning_when_memory_is_insufficient() -> None:
     warning = oversubscription_warning(4, 8, 100 * 2**20)
-    assert "160 MiB of memory without a model, and 100 MiB is available" in warning
+    assert "160.0 MiB of memory without a model, and 100.0 MiB is available" in warning
     assert "share cores" not in warning
 
 
