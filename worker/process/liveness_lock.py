@@ -24,6 +24,7 @@ from typing import Any, Self
 
 from reknit._compat import stdlib_internals
 from reknit._utils import libc, memfd
+from reknit._utils.errors import describe_error
 
 _PAGE_BYTES = mmap.PAGESIZE
 # The offset of `_Values` in the shared page. The mutex at its start takes about 40 bytes.
@@ -217,7 +218,7 @@ def unsupported_reason() -> str | None:
             return None
     except (OSError, ValueError, AttributeError) as error:
         # AttributeError means that the C library lacks a function.
-        return f"{type(error).__name__}: {error}"
+        return describe_error(error)
     # Keep the page mapped, because the kernel may still refer to the mutex in it.
     return "this kernel does not report the death of a robust lock's owner"
 

@@ -140,6 +140,12 @@ class DurableFile:
             self.temp.unlink()
 
 
+def write_file(path: Path, data: bytes, mode: int = 0o666) -> None:
+    """Write a whole `DurableFile`."""
+    with DurableFile(path, mode) as file:
+        file.write(data)
+
+
 def temporary_path(path: Path) -> Path:
     """Return the name under which this process writes a `DurableFile`."""
     return path.with_name(f".{path.name}.{os.getpid()}-{_TAG}{TEMP_SUFFIX}")

@@ -188,6 +188,11 @@ class StoreUnreachable(ReknitError):
     exit_code = 75
 
 
+def describe_error(error: BaseException) -> str:
+    """Return the type of an error, and its message if it has one."""
+    return f"{type(error).__name__}: {error}".removesuffix(": ")
+
+
 @contextlib.contextmanager
 def parsing(subject: str) -> Iterator[None]:
     """Convert the errors of code that parses malformed data to `WireError`.
@@ -197,7 +202,7 @@ def parsing(subject: str) -> Iterator[None]:
     try:
         yield
     except MALFORMED as error:
-        raise WireError(f"{subject} is malformed ({type(error).__name__}: {error})") from error
+        raise WireError(f"{subject} is malformed ({describe_error(error)})") from error
 
 
 # Tracebacks show the names under which a script can catch these exceptions. Pickle looks them up

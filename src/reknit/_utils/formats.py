@@ -7,12 +7,16 @@ all releases agree on, so a reader checks it before it decodes, replaces or dele
 from __future__ import annotations
 
 import json
+from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
 from .errors import MALFORMED, UnsupportedFormat
+from .non_utf8_text import from_json
 from .version import VERSION
 
+T = TypeVar("T")
 FIRST_FORMAT = 1  # Also the format of data without a number.
 
 
@@ -45,3 +49,16 @@ def check_format(data: bytes, source: object, supported: int = FIRST_FORMAT) -> 
     """Return a JSON document unchanged, or raise `NewerFormat`."""
     refuse_newer(source, format_of(data), supported)
     return data
+
+
+def decode_stored(data: bytes, source: object, kind: type[T]) -> T:
+    """Decode a JSON document of the first format, or raise `NewerFormat` or `DecodeError`."""
+    return msgspec.json.decode(check_format(data, source), type=kind)
+
+
+def read_if_valid(file: Path, kind: type[T]) -> T | None:
+    """Read a file of `to_json`, or return None if it is missing or damaged."""
+    try:
+        return from_json(check_format(file.read_bytes(), file), kind)
+    except (OSError, ValueError):
+        return None

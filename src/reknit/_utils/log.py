@@ -26,6 +26,7 @@ from datetime import UTC, datetime
 from pathlib import PurePath
 
 from .background_writer import BackgroundWriter
+from .errors import describe_error
 
 FORMAT = "REKNIT_LOG_FORMAT"
 LEVEL = "REKNIT_LOG_LEVEL"
@@ -115,7 +116,7 @@ def _exception_fields(error: BaseException, *, with_traceback: bool) -> dict[str
     """Return the exception's summary and innermost frames."""
     frames = traceback.extract_tb(error.__traceback__)[-_FRAMES:]
     fields = {
-        "error": f"{type(error).__name__}: {error}",
+        "error": describe_error(error),
         "at": " > ".join(
             f"{PurePath(frame.filename).name}:{frame.lineno} {frame.name}" for frame in frames
         ),

@@ -17,7 +17,7 @@ from typing import Any, TypeVar, overload
 import msgpack
 import msgspec
 
-from .errors import WireError
+from .errors import WireError, describe_error
 from .non_utf8_text import BYTES
 
 T = TypeVar("T")
@@ -42,7 +42,7 @@ def unpack(data: bytes | memoryview) -> Any:
     try:
         return msgpack.unpackb(data, strict_map_key=False, unicode_errors="surrogateescape")
     except Exception as error:  # msgpack raises several unrelated exception types for invalid data.
-        raise WireError(f"not a msgpack message ({type(error).__name__}: {error})") from error
+        raise WireError(f"not a msgpack message ({describe_error(error)})") from error
 
 
 def encode(value: Any) -> bytes:

@@ -47,11 +47,6 @@ _STATES_BY_COLOR: dict[Color, tuple[str, ...]] = {
 _COLOR_OF = {word: color for color, words in _STATES_BY_COLOR.items() for word in words}
 
 
-def _color_of(word: str) -> Color:
-    """Return the color for a state such as `running`, or an empty string for any other word."""
-    return _COLOR_OF.get(word, "")
-
-
 def is_terminal(stream: TextIO) -> bool:
     """Return True if the stream is a terminal that can redraw a line."""
     try:
@@ -129,22 +124,23 @@ def _finite(value: Any) -> Any:
 def table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Print a table to stdout with aligned columns.
 
-    Values are never truncated, and states such as `failed` are colored.
+    Values are never truncated, and states such as `failed` are colored. A table of rich would wrap
+    them at the terminal's width and pad the ends of lines, which hinders `grep` and copying.
     """
     texts = [[str(cell) for cell in row] for row in rows]
     headings = [column.upper() for column in columns]
-    widths = [max(cell_len(row[i]) for row in [headings, *texts]) for i in range(len(columns))]
-    data(paint(_aligned(headings, headings, widths), "dim", sys.stdout))
+    widths = [max(map(cell_len, column)) for column in zip(headings, *texts, strict=True)]
+
+    def align(row: Sequence[str]) -> str:
+        cells = [
+            paint(text, _COLOR_OF.get(text, ""), sys.stdout) + " " * (width - cell_len(text))
+            for text, width in zip(row, widths, strict=True)
+        ]
+        return "  ".join(cells).rstrip()
+
+    data(paint(align(headings), "dim", sys.stdout))
     for row in texts:
-        shown = [paint(cell, _color_of(cell), sys.stdout) for cell in row]
-        data(_aligned(row, shown, widths))
-
-
-def _aligned(row: Sequence[str], shown: Sequence[str], widths: Sequence[int]) -> str:
-    cells = []
-    for text, painted, width in zip(row, shown, widths, strict=True):
-        cells.append(painted + " " * (width - cell_len(text)))
-    return "  ".join(cells).rstrip()
+        data(align(row))
 
 
 def _write(stream: TextIO, text: str) -> None:
@@ -166,7 +162,9 @@ def _redirect_to_null(stream: TextIO) -> None:
 class Screen:
     """Displays the output of a run.
 
-    On a terminal, lines scroll above a status line that holds the progress bar.
+    On a terminal, lines scroll above a status line that holds the progress bar. `rich.live`
+    would send the workers' stdout to the status line's stream, and leave the cursor hidden after a
+    SIGKILL. Its import also takes about 30 ms.
 
     A background thread does the writing, so a blocked terminal (Ctrl-S, a pager) never blocks the
     run. If more than 100,000 lines are queued, the oldest are dropped and counted. The constructor

@@ -34,6 +34,7 @@ from reknit._utils.errors import (
     StaleWorld,
     UsageError,
     WireError,
+    describe_error,
 )
 from reknit.config.child_process_env import Endpoint
 from reknit.events import (
@@ -64,7 +65,6 @@ from .connection import (
     RequestError,
     Subscriber,
     connection_id,
-    describe_error,
     is_worth_logging,
 )
 from .envelope import (

@@ -35,7 +35,7 @@ from nats.aio.subscription import Subscription
 from reknit._utils import log
 from reknit._utils.background_tasks import Tasks, resolve, wait_for_event, wait_for_first
 from reknit._utils.backoff import jitter, pauses
-from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, Unauthorized
+from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, Unauthorized, describe_error
 from reknit.config.child_process_env import Endpoint
 from reknit.security.key_file import BROKER_NAME, tls_context
 
@@ -552,11 +552,6 @@ def random_token() -> str:
 def status_of(message: Msg) -> str | None:
     """Return the code of a status message from the broker."""
     return (message.headers or {}).get("Status")
-
-
-def describe_error(error: Exception) -> str:
-    """Return the type of an error, and its message if it has one."""
-    return f"{type(error).__name__}: {error}".removesuffix(": ")
 
 
 def is_worth_logging(count: int) -> bool:

@@ -2,6 +2,10 @@
 
 A *consumer* is JetStream's server-side cursor. A failure raises `RequestError` or `JetStreamError`,
 and `Stream` retries it.
+
+nats-py's `JetStreamManager` is unsuitable. It bypasses `Connection.request`, so after a disconnect,
+an election or a denied subject it waits for its timeout. Its types also drop unknown fields, such
+as the broker's time, and an update would thus reset an operator's newer settings of a stream.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ from typing import Any, Generic, TypeVar
 from reknit import telemetry
 from reknit._utils import log
 from reknit._utils.background_tasks import Tasks, until_next_period, wait_for_event, wait_for_first
-from reknit._utils.errors import ReknitError
+from reknit._utils.errors import ReknitError, describe_error
 from reknit._utils.formatting import format_count
 from reknit._utils.procfs import resident_bytes
 from reknit._utils.version import VERSION
@@ -48,7 +48,7 @@ from reknit.events.subjects import service_subject
 from reknit.job.run import lifecycle
 
 from .bus import Bus, Received, sender_of
-from .connection import Forbidden, describe_error, is_worth_logging
+from .connection import Forbidden, is_worth_logging
 from .reducer_types import Decision, Disconnected, ReducerInput, Tick
 from .service_outputs import OutputQueue, publish
 

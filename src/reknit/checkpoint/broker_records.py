@@ -16,7 +16,7 @@ import re
 import msgspec
 
 from reknit._utils.errors import CheckpointError
-from reknit._utils.formats import check_format
+from reknit._utils.formats import decode_stored
 from reknit.job.run.failover import BrokerLease, BrokerRecord
 
 from .directory import RUN_RECORDS
@@ -68,8 +68,7 @@ class BrokerRecords:
         """Return a record's lease, or None if it is missing or is being written."""
         path = self._path(record.number, "lease")
         try:
-            data = check_format(read_if_exists(path) or b"", path)
-            return msgspec.json.decode(data, type=BrokerLease)
+            return decode_stored(read_if_exists(path) or b"", path, BrokerLease)
         except msgspec.DecodeError:
             return None
 
@@ -87,7 +86,7 @@ class BrokerRecords:
     def _read(self, number: int) -> BrokerRecord:
         path = self._path(number, "json")
         try:
-            return msgspec.json.decode(check_format(path.read_bytes(), path), type=BrokerRecord)
+            return decode_stored(path.read_bytes(), path, BrokerRecord)
         except msgspec.DecodeError as error:
             raise CheckpointError(
                 f"failed to read {path}: {error}", hint="delete the file while the job is stopped"

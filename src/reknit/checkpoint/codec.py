@@ -25,7 +25,13 @@ import torch
 
 from reknit._compat import torch_internals
 from reknit._utils import msgpack_codec
-from reknit._utils.errors import RESTART_MODE_HINT, ReknitError, StateError, WireError
+from reknit._utils.errors import (
+    RESTART_MODE_HINT,
+    ReknitError,
+    StateError,
+    WireError,
+    describe_error,
+)
 from reknit._utils.non_utf8_text import SURROGATE
 
 from .description import ITEM_BYTES
@@ -259,7 +265,7 @@ def decode(encoded: Any, load_tensor: Callable[[int], torch.Tensor]) -> Any:
     except (ReknitError, torch.OutOfMemoryError, torch.AcceleratorError):
         raise
     except Exception as error:  # Malformed input can make any of the constructors raise.
-        raise WireError(f"malformed serialized state ({type(error).__name__}: {error})") from error
+        raise WireError(f"malformed serialized state ({describe_error(error)})") from error
 
 
 def _decode(  # noqa: C901, PLR0911, PLR0912 - one case per type

@@ -21,7 +21,6 @@ can then recognize that A has written the manifest too late.
 from __future__ import annotations
 
 import contextlib
-import json
 import re
 import time
 from collections.abc import Callable, Collection
@@ -32,7 +31,8 @@ from msgspec.structs import replace
 
 from reknit._utils.atomic_file import sync_directory
 from reknit._utils.errors import CheckpointError
-from reknit._utils.formats import check_format
+from reknit._utils.formats import check_format, decode_stored
+from reknit._utils.non_utf8_text import from_json, to_json
 from reknit.events import JobSubmitted
 from reknit.job.run import terms
 from reknit.job.run.terms import RunRecord
@@ -365,8 +365,7 @@ class RunRecords:
         for term, path in _numbered(self._leases, _LEASE):
             if term >= since_term and (data := read_if_exists(path)) is not None:
                 try:
-                    check_format(data, path)
-                    leases[path.name] = msgspec.json.decode(data, type=terms.LauncherLease)
+                    leases[path.name] = decode_stored(data, path, terms.LauncherLease)
                 except msgspec.DecodeError:
                     leases[path.name] = None
         return leases
@@ -408,8 +407,8 @@ class RunRecords:
         if data is None:
             return None
         try:
-            return msgspec.convert(json.loads(check_format(data, path)), RunRecord)
-        except (ValueError, msgspec.ValidationError) as error:
+            return from_json(check_format(data, path), RunRecord)
+        except ValueError as error:
             raise CheckpointError(
                 f"failed to {action}: {error}",
                 hint="add --resume latest to resume from the latest checkpoint, or --resume never "
@@ -417,8 +416,7 @@ class RunRecords:
             ) from error
 
     def _store(self, record: RunRecord, *, overwrite: bool) -> None:
-        # Unlike msgspec, the json module accepts paths that are not valid UTF-8.
-        text = json.dumps(msgspec.to_builtins(record.redacted()), indent=2)
+        text = to_json(record.redacted(), indent=2).decode()
         _write(self._path(record.term), text, overwrite=overwrite)
 
     def _path(self, term: int) -> StoragePath:

@@ -23,9 +23,9 @@ from pathlib import Path
 import msgspec
 import xxhash
 
-from reknit._utils.atomic_file import TEMP_SUFFIX, DurableFile, sync_directory
+from reknit._utils.atomic_file import TEMP_SUFFIX, sync_directory, write_file
 from reknit._utils.errors import MALFORMED, CheckpointError, UnsupportedFormat
-from reknit._utils.formats import check_format
+from reknit._utils.formats import decode_stored
 from reknit.job.run.history import RecordedChange
 from reknit.job.run.terms import is_late
 
@@ -77,8 +77,7 @@ _TEMPORARY_FILE = re.compile(r"\.(.+)\.[^.]*\.tmp")  # See `atomic_file.temporar
 
 def write_manifest(path: Path, manifest: Manifest) -> None:
     """Durably write `manifest.json` to a checkpoint's directory, which commits the checkpoint."""
-    with DurableFile(path / MANIFEST) as file:
-        file.write(encode_manifest(manifest))
+    write_file(path / MANIFEST, encode_manifest(manifest))
 
 
 def read_manifest(path: StoragePath) -> Manifest:
@@ -268,7 +267,7 @@ def read_changes(job_directory: StoragePath) -> list[RecordedChange]:
         if data is None:
             return changes
         try:
-            changes.append(msgspec.json.decode(check_format(data, path), type=RecordedChange))
+            changes.append(decode_stored(data, path, RecordedChange))
         except MALFORMED as error:
             raise CheckpointError(
                 f"the record of a rollback or skip, {path}, is damaged: {error}",

@@ -32,7 +32,7 @@ from .lineage import (
 )
 from .local_cache import list_checkpoints
 from .manifest import MANIFEST, Manifest, parse_directory
-from .storage import StoragePath, call_with_retries, is_address, is_outage
+from .storage import OUTAGE_HINT, StoragePath, call_with_retries, is_address, is_outage
 
 T = TypeVar("T")
 JobLocation = tuple[str, str]  # The checkpoint directory or URL of all jobs, and the job's name.
@@ -121,9 +121,7 @@ def _read_latest(
             raise  # The checkpoint is not damaged, so falling back to an older one would be wrong.
         except ReknitError as error:
             if is_outage(error):
-                raise StoreUnreachable(
-                    str(error), hint="check that the checkpoint storage is available"
-                ) from error
+                raise StoreUnreachable(str(error), hint=OUTAGE_HINT) from error
             skipped.append(str(error))
 
     if skipped:

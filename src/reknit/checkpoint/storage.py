@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from reknit._utils import log
-from reknit._utils.atomic_file import DurableFile, make_directory, sync_directory
+from reknit._utils.atomic_file import make_directory, sync_directory, write_file
 from reknit._utils.background_writer import resolve
 from reknit._utils.backoff import pauses
 from reknit._utils.errors import CheckpointError, StoreUnreachable, UsageError
@@ -50,6 +50,7 @@ CHECKPOINT_DIR_HINT = (
 )
 OUTAGE_HINT = "check that the checkpoint storage is available on this node"
 _URL_HINT = "use a local directory or an s3:// or gs:// URL"
+# Unlike `OUTAGE_HINT`, these apply only to object stores.
 _STORE_HINTS = {
     Failure.NO_BUCKET: "create the bucket or correct its name",
     Failure.UNSUPPORTED: "use a local directory, or a store that supports this operation",
@@ -337,8 +338,7 @@ def write_record(
     make_directory(path.parent)
     # The name is random, because launchers in different containers can have the same PID.
     draft = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
-    with DurableFile(draft) as file:
-        file.write(data)
+    write_file(draft, data)
     if overwrite:
         draft.replace(path)
     else:

@@ -34,11 +34,11 @@ from pathlib import Path
 import msgspec
 
 from reknit._utils import procfs
-from reknit._utils.atomic_file import DurableFile
+from reknit._utils.atomic_file import write_file
 from reknit._utils.errors import UsageError
 from reknit._utils.file_locks import is_locked, locked
-from reknit._utils.formats import FIRST_FORMAT, NewerFormat, check_format
-from reknit._utils.non_utf8_text import from_json, to_json
+from reknit._utils.formats import FIRST_FORMAT, NewerFormat, check_format, read_if_valid
+from reknit._utils.non_utf8_text import to_json
 from reknit._utils.version import VERSION
 from reknit.events.subjects import valid_name
 
@@ -127,11 +127,7 @@ class ControlDirectory:
 
     def endpoint(self) -> Endpoint | None:
         """Return the broker's URL and credentials, or None if their file is missing or damaged."""
-        file = self.endpoint_file
-        try:
-            return from_json(check_format(file.read_bytes(), file), Endpoint)
-        except (OSError, ValueError):
-            return None
+        return read_if_valid(self.endpoint_file, Endpoint)
 
     def save_endpoint(self, endpoint: Endpoint) -> None:
         """Save the broker's URL and credentials in a file that only the user can read."""
@@ -219,10 +215,7 @@ class JobDirectory(ControlDirectory):
 
     def runs(self) -> RunFile:
         """Return the contents of `run.json`, or an empty record if it is missing or damaged."""
-        try:
-            return from_json(check_format(self.run_file.read_bytes(), self.run_file), RunFile)
-        except (OSError, ValueError):
-            return RunFile(job=self.name)
+        return read_if_valid(self.run_file, RunFile) or RunFile(job=self.name)
 
     def checkpoint_dir(self) -> str:
         """Return the checkpoint directory of the job's latest run on this machine."""
@@ -368,7 +361,6 @@ def secret_check(secret: str, job: str) -> str:
 def write_private(file: Path, data: bytes) -> None:
     """Atomically write a file that only its owner can read."""
     try:
-        with DurableFile(file, 0o600) as out:
-            out.write(data)
+        write_file(file, data, 0o600)
     except OSError as error:
         raise UsageError(f"failed to write {file}: {error.strerror or error}") from error

@@ -19,7 +19,7 @@ from pathlib import Path
 import xxhash
 
 from reknit._utils import state_files
-from reknit._utils.atomic_file import DurableFile, make_directory, own_directory
+from reknit._utils.atomic_file import make_directory, own_directory, write_file
 from reknit._utils.background_writer import BackgroundWriter
 from reknit._utils.file_locks import lock
 from reknit.bus.streams import LEDGER
@@ -162,7 +162,7 @@ class BrokerStorage:
     def _claim_store(self, path: Path) -> None:
         """Write the pointer file once. Later, raise `OSError` if another broker has changed it."""
         if path not in self._claimed:
-            _replace(self._pointer_file, bytes(path))
+            write_file(self._pointer_file, bytes(path), 0o600)
             self._claimed.add(path)
         elif self._pointer_file.read_bytes() != bytes(path):
             raise OSError("another broker has taken over the directory")
@@ -190,7 +190,7 @@ class BrokerStorage:
         self._reserve_due_at = time.monotonic() + _RESERVE_INTERVAL
         # The reserve must not itself fill the file system, which may compress zeros.
         if not self._reserve.exists() and shutil.disk_usage(self._store).free >= 2 * _RESERVE_BYTES:
-            _replace(self._reserve, os.urandom(_RESERVE_BYTES))
+            write_file(self._reserve, os.urandom(_RESERVE_BYTES), 0o600)
 
 
 class LogCopy:
@@ -276,7 +276,7 @@ class LogCopy:
 
         if digest != xxhash.xxh3_128_intdigest(data[:size]):
             make_directory(target.parent, 0o700)
-            _replace(target, data)
+            write_file(target, data, 0o600)
         elif len(data) > size:
             with target.open("ab") as file:
                 file.write(data[size:])
@@ -291,11 +291,6 @@ def _kind_of(log_file: Path) -> tuple[bool, str]:
     # kinds of stream: the event log and the sample ledger.
     is_ledger = any(part.startswith(LEDGER.prefix) for part in log_file.parts)
     return is_ledger, log_file.suffix
-
-
-def _replace(path: Path, data: bytes) -> None:
-    with DurableFile(path, 0o600) as file:
-        file.write(data)
 
 
 def _has_space(directory: Path) -> bool:

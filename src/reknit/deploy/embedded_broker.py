@@ -26,7 +26,7 @@ from reknit._utils import state_files
 from reknit._utils.backoff import polls
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, UsageError
 from reknit._utils.file_locks import lock, write_lock_holder
-from reknit._utils.formats import FIRST_FORMAT, check_format
+from reknit._utils.formats import FIRST_FORMAT, decode_stored
 from reknit._utils.processes import with_parent_death_signal
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import write_private
@@ -420,7 +420,7 @@ def _lock_store(store: Path) -> int:
 
 def _load_or_generate(file: Path) -> BrokerCredentials:
     try:
-        return msgspec.json.decode(check_format(file.read_bytes(), file), type=BrokerCredentials)
+        return decode_stored(file.read_bytes(), file, BrokerCredentials)
     except FileNotFoundError:
         return BrokerCredentials(
             server_name=f"reknit-{secrets.token_hex(6)}",

@@ -16,8 +16,8 @@ from reknit._utils import output, state_files
 from reknit._utils.background_tasks import Tasks
 from reknit._utils.backoff import polls
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, Unauthorized, UsageError
-from reknit._utils.formats import FIRST_FORMAT, check_format
-from reknit._utils.non_utf8_text import from_json, to_json
+from reknit._utils.formats import FIRST_FORMAT, read_if_valid
+from reknit._utils.non_utf8_text import to_json
 from reknit._utils.processes import kill_descendants
 from reknit.bus.bus import Bus
 from reknit.config.child_process_env import Endpoint
@@ -51,11 +51,7 @@ class UpFile(msgspec.Struct, frozen=True, kw_only=True):
 
 def read_up_file(directory: ControlDirectory) -> UpFile | None:
     """Read up.json, or return None if the file is missing or invalid."""
-    file = directory.path / UP_FILE
-    try:
-        return from_json(check_format(file.read_bytes(), file), UpFile)
-    except (OSError, ValueError):
-        return None
+    return read_if_valid(directory.path / UP_FILE, UpFile)
 
 
 def start(settings: Settings, *, foreground: bool) -> int:

@@ -38,7 +38,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from reknit._utils.atomic_file import make_directory
 from reknit._utils.errors import UsageError
 from reknit._utils.file_locks import locked
-from reknit._utils.formats import FIRST_FORMAT, check_format
+from reknit._utils.formats import FIRST_FORMAT, check_format, decode_stored
 from reknit._utils.formatting import did_you_mean
 from reknit.config.home import write_private
 from reknit.events.subjects import valid_name
@@ -346,7 +346,7 @@ def read_authority(directory: Path) -> Authority:
     """
     file = directory / _STATE_FILE
     try:
-        return msgspec.json.decode(check_format(file.read_bytes(), file), type=Authority)
+        return decode_stored(file.read_bytes(), file, Authority)
     except FileNotFoundError:
         hint = (
             "create one with `reknit secure init`, or run this command on the machine where that "

@@ -22,7 +22,7 @@ import msgspec
 from reknit._utils import memfd
 from reknit._utils.background_writer import BackgroundWriter
 from reknit._utils.errors import MALFORMED, Unauthorized, UsageError
-from reknit._utils.formats import FIRST_FORMAT, check_format
+from reknit._utils.formats import FIRST_FORMAT, decode_stored
 from reknit.config.text_files import read_text
 
 # The role of a credentials file. The `agent` role also lets the node's workers connect with the
@@ -206,7 +206,7 @@ def _load(path: str) -> None:
     )
     try:
         data = read_text(Path(path), "the credentials file", hint).encode()
-        key = msgspec.json.decode(check_format(data, path), type=Key)
+        key = decode_stored(data, path, Key)
         for credentials in key.credentials:
             tls_context(credentials.identity, credentials.authority)
         _last_read[path] = key

@@ -18,6 +18,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from reknit._utils.errors import describe_error
 from reknit.worker.process import cpu_priority
 
 from . import channel, collector
@@ -107,7 +108,7 @@ def _repeat(entry: Import, script_directory: str, agent: socket.socket) -> None:
     except BaseException as error:  # noqa: BLE001 - The process is in an unknown state, whatever was raised.
         if isinstance(error, SystemExit) and error.code == 128 + signal.SIGTERM:
             os._exit(1)  # The standby was stopped, which is no fault of the module.
-        summary = f"{type(error).__name__}: {error}"
+        summary = describe_error(error)
         channel.send(agent, channel.ImportFailed(entry.module, summary[:_MAX_ERROR_CHARACTERS]))
         os._exit(1)
     _update_environment(replaced)

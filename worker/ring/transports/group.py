@@ -29,6 +29,7 @@ from torch import Tensor
 from torch.distributed import Store  # type: ignore[attr-defined]  # It is public, but not in `__all__`.
 
 from reknit._compat import torch_features, torch_internals
+from reknit._utils.background_writer import resolve
 from reknit._utils.errors import ReknitError, UnsupportedInRingMode, UsageError
 from reknit.config.hosts import split
 from reknit.network.links.ring_links import LinkBroken, RingLinks
@@ -413,14 +414,8 @@ def _checksums(sums: Sequence[Tensor | None]) -> list[Tensor]:
 def _start(function: Callable[..., T], *args: object) -> Future[T]:
     """Call a function on a thread that, unlike that of an executor, can be abandoned."""
     future: Future[T] = Future()
-
-    def run() -> None:
-        try:
-            future.set_result(function(*args))
-        except BaseException as error:  # noqa: BLE001 - The waiting thread raises it.
-            future.set_exception(error)
-
-    threading.Thread(target=run, name="ring-group", daemon=True).start()
+    work = functools.partial(function, *args)
+    threading.Thread(target=resolve, args=(future, work), name="ring-group", daemon=True).start()
     return future
 
 
