@@ -50,6 +50,16 @@ def key_of(process: Member | Worker | WorkerStarted | Failure) -> WorkerIncarnat
     return process.worker, process.incarnation
 
 
+def names_of(workers: Iterable[Member | Worker]) -> tuple[str, ...]:
+    """Return the IDs of workers, in the same order."""
+    return tuple(worker.worker for worker in workers)
+
+
+def nodes_of(workers: Iterable[Member | Worker]) -> set[str]:
+    """Return the nodes on which workers run."""
+    return {worker.node for worker in workers}
+
+
 @functools.lru_cache(maxsize=1 << 16)
 def natural_sort_key(name: str) -> tuple[tuple[int, int | str], ...]:
     """Return a key that orders n2 before n10, and numbers before text."""

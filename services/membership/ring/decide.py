@@ -7,17 +7,14 @@ worker has registered, or a spare can be promoted. A joiner receives the state a
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any, TypeAlias
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 import msgspec
 
-from reknit._utils.formatting import format_count, format_names
+from reknit._utils.formatting import format_count
 from reknit.bus.reducer_types import Decision, Publication
 from reknit.events import (
     DrainRequested,
-    Evidence,
     JobInexact,
     JobScaled,
     JobStopRequested,
@@ -26,7 +23,6 @@ from reknit.events import (
     WorkerUnreachable,
     WorldChanged,
 )
-from reknit.job.status.incidents import trace_name
 from reknit.job.status.text import describe_group_size
 from reknit.services.membership.evidence import make_evidence
 from reknit.services.membership.observations import LocalObservations
@@ -45,11 +41,20 @@ from reknit.services.membership.state import (
     Worker,
     WorkerIncarnation,
     key_of,
-    natural_sort_key,
+    names_of,
+    nodes_of,
 )
 from reknit.services.membership.targets import propose_targets
 
-from .failure_detector import MAX_DELAY, MAX_NAMES, Verdict
+from .explanations import (
+    clause,
+    describe_additions,
+    describe_awaited,
+    describe_break,
+    describe_departures,
+    join_names,
+)
+from .failure_detector import MAX_DELAY, Verdict
 from .order import (
     MAX_TRIES,
     exploratory_order,
@@ -63,6 +68,7 @@ from .order import (
 from .registration import minority_datasets
 from .run_outcome import next_attempt_at, outcome
 from .topology import Topology
+from .traces import incident_trace, trace_for_change
 
 # All durations are in seconds.
 JOIN_WINDOW = 0.1  # Each join pauses the ring, so joiners wait this long for each other.
@@ -80,29 +86,6 @@ RECHECK_DELAY = 0.02  # Until a worker that is about to be declared dead is chec
 # An unpublished eviction with uncertain evidence expires, because the worker may have responded.
 EVICTION_TTL = 1.0
 _WAKEUP_MARGIN = 0.001  # Keeps rounding from waking the service before a deadline.
-
-_GROUP_SUMMARIES = {
-    "exit": "processes exited or scripts raised exceptions",
-    "dying": "processes have ended",
-    "refused": "connections refused",
-    "leave": "agents left",
-    "verification": "rejected by the job",
-    "join": "replaced, or their agents were restarted",
-    "disconnect": "unresponsive, confirmed by a second source",
-    "heartbeat": "unresponsive, confirmed by a second source",
-    "progress": "blocking other workers",
-}
-
-# The name of an evicted worker's span, by its first evidence. The default is "unresponsive".
-_SPANS_OF_EVIDENCE = {
-    "exit": "raised an exception",
-    "refused": "refused a connection",
-    "verification": "failed an audit",
-    "join": "replaced",
-    "progress": "hung",
-}
-
-_Workers: TypeAlias = Collection[Member | Worker]
 
 
 def final_membership(state: MembershipState) -> WorldChanged | None:
@@ -136,7 +119,7 @@ class RingTick:
         self._has_ring = log_state.has_ring and bool(verdict.staying)
         self._wakeups = [RECHECK_DELAY] if verdict.is_death_imminent else []
         # The explanation of the next membership:
-        self._clauses = _describe_departures(verdict)
+        self._clauses = describe_departures(verdict)
         self._evidence = [item for items in verdict.dead.values() for item in items]
         self._partitioned: tuple[str, ...] = ()
 
@@ -194,7 +177,7 @@ class RingTick:
         """Yield the most urgent change of the run and any new targets, each with its reason."""
         state, log_state, local, verdict = self._state, self._log_state, self._local, self._verdict
         if end := outcome(log_state, local, verdict.staying):
-            name = _incident_trace(state) if end.outcome == "failed" else ""
+            name = incident_trace(state) if end.outcome == "failed" else ""
             yield publication(state, end, trace_name=name), f"{end.outcome}: {end.reason}"
             return
         timeout = log_state.spec.join_timeout
@@ -224,7 +207,7 @@ class RingTick:
         if self._missing_nodes > 0:
             return format_count(self._missing_nodes, "more node")
         if self._log_state.breaks:
-            cause = _describe_break(self._log_state)
+            cause = describe_break(self._log_state)
             return f"a working network: {cause}; check the firewalls and the MTU"
         return None  # The latest ring may work, and be in a long step.
 
@@ -280,7 +263,7 @@ class RingTick:
         ):
             return None
 
-        held_nodes = _nodes_of(self._waiting).intersection(self._quarantined)
+        held_nodes = nodes_of(self._waiting).intersection(self._quarantined)
         if held_nodes and not _can_run(log_state, [*verdict.staying, *joiners]):
             joiners = self._waiting  # Admitting quarantined workers is better than pausing.
             held_nodes.clear()
@@ -289,7 +272,7 @@ class RingTick:
         else:
             members = _next_members(log_state, verdict.gone, joiners)
 
-        self._clauses += _describe_additions(log_state.members, members, joiners)
+        self._clauses += describe_additions(log_state.members, members, joiners)
         if must_save:
             self._clauses.append("resuming to save a checkpoint before workers leave")
         for node in sorted(held_nodes):
@@ -325,15 +308,17 @@ class RingTick:
             log_state.partitioned,
         )
         evicted = (
-            sorted(_names(set(members) - set(survivors))) if _can_run(log_state, survivors) else []
+            sorted(names_of(set(members) - set(survivors)))
+            if _can_run(log_state, survivors)
+            else []
         )
         members = _next_members(log_state, evicted, joiners)
 
         break_counts = log_state.count_breaks()
-        failed = history.among(_names(members)).failed_links
+        failed = history.among(names_of(members)).failed_links
         if failed and (order := order_without(members, history.failed_links, break_counts)):
             paths = {"→".join(log_state.workers[name].node for name in link) for link in failed}
-            names = _join_names(sorted(paths))
+            names = join_names(sorted(paths))
             remedy = f"cannot connect {names}, so reordering the ring" if order != members else None
         elif failed and (order := exploratory_order(members, history)):
             remedy = "no ring order avoids the failed links, so trying untested links"
@@ -342,15 +327,15 @@ class RingTick:
 
         if evicted:
             self._partitioned = tuple(evicted)
-            subject = _clause(evicted, "is", "are")
+            subject = clause(evicted, "is", "are")
             remedy = f"network partition: {subject} evicted until connectivity is restored"
             for worker in evicted:
-                self._evidence += partition_evidence(worker, _names(members), history)
+                self._evidence += partition_evidence(worker, names_of(members), history)
         else:
             self._evidence += [
                 make_evidence("ring", report.peer, report.worker, report.error) for report in breaks
             ]
-        self._clauses += [_describe_break(log_state), remedy]
+        self._clauses += [describe_break(log_state), remedy]
         return order
 
     # -------------------------------------------------------------- Starting or awaiting a new ring
@@ -387,13 +372,13 @@ class RingTick:
             else None
         )
 
-    def _may_start(self, workers: _Workers) -> bool:
+    def _may_start(self, workers: Collection[Member | Worker]) -> bool:
         log_state = self._log_state
         if not _has_quorum(log_state, workers):
             return False
         expected = log_state.max_active
         # A rejected worker will not join, so the start does not wait for it.
-        refused = {name for name, _ in log_state.refusals}.difference(_names(workers))
+        refused = {name for name, _ in log_state.refusals}.difference(names_of(workers))
         if log_state.status == "paused" and log_state.has_committed:
             # All members were lost. Only the nodes that are still present will start new workers.
             if capacity := sum(node.nproc for node in log_state.present_nodes.values()):
@@ -436,7 +421,7 @@ class RingTick:
         return (
             not world
             or world.members != members
-            or world.awaiting != _describe_awaited(log_state, members)
+            or world.awaiting != describe_awaited(log_state, members)
         )
 
     # ------------------------------------------------------------------------------------ The event
@@ -445,9 +430,11 @@ class RingTick:
         """Return the next membership, which is paused if it lacks the quorum or is `awaiting`."""
         log_state = self._log_state
         if not _can_run(log_state, members):
-            awaiting = _describe_awaited(log_state, members)
+            awaiting = describe_awaited(log_state, members)
         keys = set(map(key_of, members))
-        added = _names(member for member in members if key_of(member) not in log_state.member_keys)
+        added = names_of(
+            member for member in members if key_of(member) not in log_state.member_keys
+        )
         self._evidence += [
             make_evidence("join", name, name, "registered", certain=False) for name in added
         ]
@@ -477,10 +464,10 @@ class RingTick:
             reason="; ".join(filter(None, [*self._clauses, outlook])),
             evidence=tuple(self._evidence),
             decided_by=self._state.proposer,
-            removed=_names(member for member in log_state.members if key_of(member) not in keys),
+            removed=names_of(member for member in log_state.members if key_of(member) not in keys),
             added=added,
             awaiting=awaiting,
-            leaving=_names(filter(log_state.is_leaving, members)),
+            leaving=names_of(filter(log_state.is_leaving, members)),
             restarts=log_state.restarts,
             planned=not awaiting and self._can_finish_step(),
             partitioned=self._partitioned,
@@ -512,59 +499,6 @@ def probe_workers(
         for worker in suspects
         if local.start_probe(*worker.key, urgent=urgent)
     ]
-
-
-def _incident_trace(state: MembershipState) -> str:
-    """Return the name of the trace to which a failure would belong now, or "" if there is none."""
-    world = state.log_state.world
-    if world and world.status == "running":
-        return trace_name(world.run, world.generation)
-    return state.local.failure_trace
-
-
-def trace_for_change(
-    state: MembershipState, world: WorldChanged, dead: Mapping[str, Sequence[Evidence]]
-) -> dict[str, Any]:
-    """Return the fields of a `Publication` that select the trace and the spans of a change."""
-    log_state, local = state.log_state, state.local
-    if log_state.members and world.follows_ring_failure and (dead or log_state.status == "running"):
-        span = "evict workers" if world.removed else "rebuild the ring"
-        return {
-            "trace_name": _incident_trace(state),
-            "new_trace": "incident (failure)",  # The monitor sees none during a graceful pause.
-            "span": span if world.status == "running" else "evict and pause",
-            "error": world.reason,
-            "failed": tuple(dict.fromkeys(_unreported_failures(state, dead))),
-        }
-    error = world.reason if log_state.breaks else ""  # An admission may also repair a broken link.
-    if world.added and local.failure_trace:
-        return {"trace_name": local.failure_trace, "span": "admit replacement", "error": error}
-    if world.removed:
-        return {"new_trace": "worker.left", "span": "remove workers"}
-    if world.status != "running":
-        return {}
-    traces = filter(None, (local.join_traces.get(member.worker) for member in world.members))
-    return {
-        "trace": next(traces, ""),
-        "new_trace": "worker.joined" if world.added else "ring.changed",
-        "span": "admit workers" if world.added else "rebuild the ring",
-        "error": error,
-    }
-
-
-def _unreported_failures(
-    state: MembershipState, dead: Mapping[str, Sequence[Evidence]]
-) -> Iterator[tuple[str, str]]:
-    """Yield the subject and the name of a span for each death that no agent has reported."""
-    log_state, local = state.log_state, state.local
-    for member in log_state.members:
-        if member.worker not in dead:
-            continue
-        first = dead[member.worker][0]
-        if log_state.has_left(member.node) or local.is_gone(member.node):
-            yield f"node {member.node}", "lost"
-        elif first.source not in ("exit", "dying") or first.observer == member.worker:
-            yield f"worker {member.worker}", _SPANS_OF_EVIDENCE.get(first.source, "unresponsive")
 
 
 def _worker_events(
@@ -609,26 +543,18 @@ def _worker_events(
 # ---------------------------------------------------------------------------------- Quorum and size
 
 
-def _names(workers: Iterable[Member | Worker]) -> tuple[str, ...]:
-    return tuple(worker.worker for worker in workers)
+def _has_quorum(log_state: LogState, workers: Collection[Member | Worker]) -> bool:
+    return len(nodes_of(workers)) >= max(1, log_state.spec.min_nodes)
 
 
-def _nodes_of(workers: _Workers) -> set[str]:
-    return {worker.node for worker in workers}
-
-
-def _has_quorum(log_state: LogState, workers: _Workers) -> bool:
-    return len(_nodes_of(workers)) >= max(1, log_state.spec.min_nodes)
-
-
-def _can_run(log_state: LogState, workers: _Workers) -> bool:
+def _can_run(log_state: LogState, workers: Collection[Member | Worker]) -> bool:
     # Results do not depend on the number of nodes, so fewer may finish or save before they leave.
     if workers and log_state.completions:
         return True
     return _has_quorum(log_state, workers) or _has_unsaved_leaver(log_state, workers)
 
 
-def _has_unsaved_leaver(log_state: LogState, workers: _Workers) -> bool:
+def _has_unsaved_leaver(log_state: LogState, workers: Collection[Member | Worker]) -> bool:
     return any(worker.unsaved for worker in log_state.workers_of(workers))
 
 
@@ -681,92 +607,6 @@ def _can_remediate(log_state: LogState, request: JobScaled | DrainRequested) -> 
         return not joining and minimum <= request.workers <= log_state.slots
     target = request.target
     if request.replace:
-        return not joining and target in _names(members)
-    remaining = _nodes_of(members) - {target}
+        return not joining and target in names_of(members)
+    remaining = nodes_of(members) - {target}
     return target in log_state.staying_nodes and joining <= {target} and len(remaining) >= minimum
-
-
-# ------------------------------------------------------------------------ Explanations for the user
-
-
-def _join_names(names: Sequence[str]) -> str:
-    """Format names as `a`, `a and b` or `a, b and c`, truncating long lists."""
-    if len(names) > MAX_NAMES:
-        return format_names(names, MAX_NAMES - 1)
-    *others, last = names
-    return f"{', '.join(others)} and {last}" if others else last
-
-
-def _clause(names: Sequence[str], singular: str, plural: str | None = None) -> str | None:
-    if not names:
-        return None
-    return f"{_join_names(names)} {plural if plural and len(names) > 1 else singular}"
-
-
-def _describe_departures(verdict: Verdict) -> list[str | None]:
-    # Workers share a clause if there are many, or if they were replaced for the same reason.
-    groups = defaultdict(list)
-    for name, evidence in verdict.dead.items():
-        if len(verdict.dead) >= MAX_NAMES:
-            source = max(evidence, key=lambda item: item.certain).source
-            group = _GROUP_SUMMARIES.get(source, source), ""
-        else:
-            group = _summarize(evidence), "" if evidence[0].source == "join" else name
-        groups[group].append(name)
-    clauses = [_clause(names, f"died: {cause}") for (cause, _), names in groups.items()]
-    finished = [name for name, ending in verdict.done.items() if ending.complete]
-    left = [name for name in verdict.done if name not in finished]
-    # A worker that has not announced its departure may have been killed after the grace period.
-    ended = [name for name in left if verdict.done[name].evidence.source != "leave"]
-    return [
-        *clauses,
-        _clause([name for name in left if name not in ended], "left gracefully"),
-        _clause(ended, "ended after a request to leave"),
-        _clause(finished, "finished"),
-    ]
-
-
-def _summarize(evidence: Sequence[Evidence]) -> str:
-    details = [item.detail for item in evidence if item.source != "ring"]
-    from_neighbors = [item.detail for item in evidence if item.source == "ring"]
-    if len(from_neighbors) > 1:
-        from_neighbors = ["ring neighbors lost their connections"]
-    return ", ".join(dict.fromkeys(details + from_neighbors))
-
-
-def _describe_additions(
-    before: Sequence[Member], members: Sequence[Member], joiners: Sequence[Worker]
-) -> Iterator[str | None]:
-    active = _names(member for member in members if member.role == "active")
-    spares = _names(member for member in before if member.role == "spare")
-    promoted = [name for name in active if name in spares]
-    yield _clause(promoted, "was promoted from spare", "were promoted from spare")
-    new = _names(worker for worker in joiners if worker.state_step is None)
-    yield _clause([name for name in new if name in active], "joined")
-    yield _clause(
-        [name for name in new if name not in active], "joined as a spare", "joined as spares"
-    )
-    for worker in joiners:
-        if worker.state_step is not None:
-            yield f"{worker.worker} rejoined with the state of step {worker.state_step}"
-
-
-def _describe_break(log_state: LogState) -> str:
-    report = max(log_state.breaks, key=lambda report: report.diverged)
-    name = report.worker
-    if report.diverged:
-        return f"{name} reset the ring because results differ ({report.error})"
-    cause = f": {report.error}" if report.error else ""
-    return (
-        f"link {name}–{report.peer} broke ({name} lost its {report.side}{cause}), but no worker "
-        "died"
-    )
-
-
-def _describe_awaited(log_state: LogState, members: _Workers) -> str:
-    minimum = log_state.spec.min_nodes
-    present = sorted(_nodes_of(members), key=natural_sort_key)
-    if not present:
-        return "a worker" if minimum == 1 else f"{minimum} nodes"
-    missing = format_count(minimum - len(present), "more node")
-    return f"{missing} (minimum {minimum}; present: {', '.join(present)})"

@@ -58,6 +58,7 @@ from reknit.services.membership.state import (
     Worker,
     WorkerIncarnation,
     key_of,
+    names_of,
 )
 
 from .registration import on_refused, on_registered
@@ -154,7 +155,7 @@ def _record_commit(log_state: LogState, generation: int, step: int) -> None:
     log_state.committed = max(log_state.committed, step + 1)
     if generation == log_state.generation:  # The ring works, so its failures to connect are over.
         _forget_rebuilds(log_state)
-        log_state.partitioned -= {member.worker for member in log_state.members}
+        log_state.partitioned.difference_update(names_of(log_state.members))
 
 
 def _forget_rebuilds(log_state: LogState) -> None:
@@ -241,7 +242,7 @@ def _monitor_new_ring(state: MembershipState, world: WorldChanged) -> None:
     local = state.local
     local.removal = None
     local.breaks_since = local.joins_since = local.ready_since = None
-    names = {worker.worker for worker in state.log_state.waiting}
+    names = set(names_of(state.log_state.waiting))
     for name, incarnation in state.log_state.member_keys:
         names.add(name)
         heartbeat = local.worker_heartbeats.get(name)
