@@ -1,7 +1,8 @@
 """The membership service, which decides which processes take part in a job, and how a run ends.
 
-Read `decide` first. It leaves the next membership to the package of the job's mode, `restart` or
-`ring`. Only `app` and `job_expiry` perform I/O or read a clock.
+Read `decide` first. It is the only module that checks the run's mode, and leaves the next
+membership to that mode's package, `restart` or `ring`. Each of them extends `state` and `targets`.
+Only `app` and `job_expiry` perform I/O or read a clock.
 
 * A *membership* (`WorldChanged`) lists the processes that train. Its *generation* numbers it.
 * An *incarnation* distinguishes the processes that have used one worker ID.

@@ -8,7 +8,7 @@ compare-and-set, which accepts only the first one.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Any, Literal
 
 import xxhash
 from msgspec import Struct
@@ -19,25 +19,21 @@ from reknit.events import (
     AgentLeft,
     DrainRequested,
     Event,
-    GrowthDeferred,
     JobFinished,
     JobScaled,
     NodeJudged,
-    ResizePlanned,
-    SizeLimited,
     TargetsSet,
     WorkerFailed,
     WorkerUnreachable,
     WorldChanged,
 )
 
-from .state import MembershipState
+from .state import LogState, MembershipState
 from .targets import unlisted_nodes
 
 # All durations are in seconds.
 LOST_AFTER = 60.0  # Without heartbeats, until a node without live workers is declared lost.
 COOLDOWN = 5.0  # Between two remediations.
-REPLACEMENT_TIMEOUT = 300.0  # The cooldown while a worker still waits for its replacement.
 # Before each connection attempt of a probe. A dying process may keep its port open briefly.
 PROBE_DELAYS = (0.0, 0.004, 0.006, 0.009, 0.014, 0.02, 0.03, 0.045, 0.07, 0.1, 0.15)
 PROBE_TIMEOUT = 0.5  # For one connection attempt.
@@ -63,21 +59,21 @@ class TcpProbe(Struct, frozen=True):
 
 
 def decide_to_publish(
-    state: MembershipState,
+    state: MembershipState[LogState],
     publications: Iterable[Publication],
     reason: str,
     probes: Iterable[TcpProbe] = (),
     wake: float | None = None,
-) -> Decision[MembershipState]:
+) -> Decision[MembershipState[LogState]]:
     """Return a decision with the publications that have not been requested recently."""
     local = state.local
     new, local.requested_at = not_yet_requested(publications, local.requested_at, local.now)
     return Decision(state, new, reason if new else "", tuple(probes), wake)
 
 
-def publication(state: MembershipState, event: Event, **options: Any) -> Publication:
+def publication(state: MembershipState[LogState], event: Event, **options: Any) -> Publication:
     """Give a decision about the run its message ID, and a compare-and-set if it needs one."""
-    job, attempt = state.job, state.log_state.attempts.latest
+    job = state.job
     last = None
     if isinstance(event, WorldChanged | TargetsSet | JobScaled | DrainRequested):
         last = state.log_state.last_seq(type(event))
@@ -95,12 +91,6 @@ def publication(state: MembershipState, event: Event, **options: Any) -> Publica
             name = f"failed/{job}/{event.worker}/{event.incarnation}"
         case NodeJudged():
             name = f"judged/{event.run}/{event.node}/{event.number}"
-        case ResizePlanned() if attempt:
-            name = f"planned/{job}/{event.generation}/{attempt.layout_announcements}"
-        case SizeLimited() if attempt:
-            name = f"limited/{job}/{event.generation}/{attempt.limit_announcements}"
-        case GrowthDeferred() if attempt:
-            name = f"deferred/{job}/{event.generation}/{attempt.deferral_announcements}"
         case _:
             assert isinstance(event, JobFinished)
             name = f"finished/{job}/{event.run}"
@@ -109,7 +99,28 @@ def publication(state: MembershipState, event: Event, **options: Any) -> Publica
     return Publication(event, name, last, **options)
 
 
-def node_events(state: MembershipState, monitored: Iterable[str]) -> Iterator[Publication]:
+def next_world(
+    state: MembershipState[LogState],
+    status: Literal["running", "paused", "finished"],
+    reason: str,
+    **fields: Any,
+) -> WorldChanged:
+    """Return the run's next membership."""
+    log_state = state.log_state
+    return WorldChanged(
+        log_state.next_generation,
+        log_state.run,
+        status,
+        reason=reason,
+        decided_by=state.proposer,
+        restarts=log_state.restarts,
+        **fields,
+    )
+
+
+def node_events(
+    state: MembershipState[LogState], monitored: Iterable[str]
+) -> Iterator[Publication]:
     """Yield the events about nodes that are lost, quarantined or no longer on the host list.
 
     The caller's own failure detection covers the `monitored` nodes.
@@ -133,11 +144,11 @@ def node_events(state: MembershipState, monitored: Iterable[str]) -> Iterator[Pu
         yield Publication(drain, f"unlisted/{job}/{node.node}/{node.seq}")
 
 
-def due_remediations(state: MembershipState) -> Iterator[JobScaled | DrainRequested]:
+def due_remediations(
+    state: MembershipState[LogState], cooldown: float = COOLDOWN
+) -> Iterator[JobScaled | DrainRequested]:
     """Yield the remediations that the settings and the cooldown allow. They may still be unsafe."""
     log_state = state.log_state
-    is_replacing = any(process not in log_state.endings for process in log_state.replacing.items())
-    cooldown = REPLACEMENT_TIMEOUT if is_replacing else COOLDOWN
     if state.local.broker_time - log_state.remediated_at < cooldown:
         return
     for incident, alert in log_state.remediations.items():

@@ -39,7 +39,6 @@ from reknit.events import (
     LeaseLoopChanged,
     NodeJudged,
     NodeQuarantined,
-    NodeReady,
     RunEndRequested,
     RunRefused,
     RunRemembered,
@@ -47,11 +46,8 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.run.lifecycle import REPLACED, generation_of
-from reknit.job.run.sizes import is_usable
 
-from .attempts import Attempt
-from .observations import node_key
-from .state import LogState, MembershipState, Worker, key_of
+from .state import LogState, MembershipState
 
 # A waiting launcher repeats its request for a run, so an older request (in seconds) is abandoned.
 REQUEST_LIFETIME = 15.0
@@ -60,7 +56,7 @@ REQUEST_LIFETIME = 15.0
 GENERATIONS_PER_LOG = 1_000_000
 
 
-def apply(state: MembershipState, event: Event, at: float) -> bool:
+def apply(state: MembershipState[LogState], event: Event, at: float) -> bool:
     """Record an event that the log state already includes, and return whether it is relevant."""
     runs, log_state = state.runs, state.log_state
     match event:
@@ -93,7 +89,7 @@ def apply(state: MembershipState, event: Event, at: float) -> bool:
     return True
 
 
-def propose(state: MembershipState) -> JobFinished | list[Publication]:
+def propose(state: MembershipState[LogState]) -> JobFinished | list[Publication]:
     """Return the end of the current run, or the events that must precede any other decision."""
     runs, log_state = state.runs, state.log_state
     if log_state.open and (request := runs.end_request):
@@ -111,14 +107,14 @@ def propose(state: MembershipState) -> JobFinished | list[Publication]:
     return []
 
 
-def _can_withdraw(state: MembershipState) -> bool:
+def _can_withdraw(state: MembershipState[LogState]) -> bool:
     """Return whether the open run has never started. A continued run may have, in the lost log."""
     log_state = state.log_state
     return not log_state.spec.continuation and state.runs.last_started_run != log_state.run
 
 
 def _submit(
-    state: MembershipState, spec: JobSubmitted, reason: str
+    state: MembershipState[LogState], spec: JobSubmitted, reason: str
 ) -> JobFinished | list[Publication]:
     """Submit `spec`. If a run is open, only end it for `reason`; a later tick then submits."""
     log_state = state.log_state
@@ -153,7 +149,7 @@ def _recency(memory: RunRemembered) -> tuple[int, int]:
 
 
 def _continue_or_refuse(
-    state: MembershipState, memory: RunRemembered
+    state: MembershipState[LogState], memory: RunRemembered
 ) -> JobFinished | list[Publication]:
     spec, current = memory.spec, state.log_state.spec
     current_term = current.term or 0
@@ -178,7 +174,7 @@ def _continue_or_refuse(
     return _submit(state, continued, f"other nodes continue run {spec.run}")
 
 
-def _restate(state: MembershipState, memory: RunRemembered) -> list[Publication]:
+def _restate(state: MembershipState[LogState], memory: RunRemembered) -> list[Publication]:
     log_state, world = state.log_state, memory.world
     prefix = f"remembered/{log_state.run}"
     # A remembered size, for example, must not overwrite one that the user has requested since.
@@ -198,84 +194,12 @@ def _restate(state: MembershipState, memory: RunRemembered) -> list[Publication]
     return publications
 
 
-def _is_missing(state: MembershipState, exclusion: NodeQuarantined | NodeJudged) -> bool:
+def _is_missing(state: MembershipState[LogState], exclusion: NodeQuarantined | NodeJudged) -> bool:
     """Return whether this log lacks a remembered exclusion of one of its nodes."""
     log_state = state.log_state
     if exclusion.node not in log_state.nodes:
         return False
     if isinstance(exclusion, NodeJudged):
-        return exclusion.is_bad and exclusion.node not in log_state.attempts.judgments
+        return exclusion.is_bad and exclusion.node not in log_state.judgments
     is_announced = (exclusion.node, exclusion.cause) in log_state.announced_quarantines
     return not is_announced and state.local.broker_time < exclusion.until
-
-
-def reregister_node(log_state: LogState, event: AgentJoined, seq: int) -> bool:
-    """Retain the workers of an agent that joins a new log, and return whether it was present."""
-    for worker in log_state.workers.values():
-        if worker.node == event.node:
-            # A worker that has arrived before its node would appear to have a previous agent.
-            worker.seq = max(worker.seq, seq)
-    node = log_state.nodes.get(event.node)
-    if not node or node.left:
-        return False
-    node.client_id, node.seq = event.client_id, seq
-    return True
-
-
-def inherit_membership(log_state: LogState, world: WorldChanged, seq: int) -> None:
-    """Adopt the restarts of an inherited membership, and register the members of its ring."""
-    log_state.restarts = max(log_state.restarts, world.restarts)
-    if not log_state.is_ring:
-        return
-    # A member that has died meanwhile does not register again, but needs an entry to be evicted.
-    for member in world.members:
-        name, key = member.worker, key_of(member)
-        inherited = Worker(
-            *key, member.node, member.pid, member.address, seq=seq, is_inherited=True
-        )
-        if log_state.workers.setdefault(name, inherited).key != key:
-            log_state.end_process(key, "died", "join", name, "replaced by another process")
-
-
-def inherit_attempt(state: MembershipState, attempt: Attempt, world: WorldChanged) -> None:
-    """Adopt the attempt that was running when the broker lost its event log.
-
-    A script that is known to resume restarts, because the reports of its ranks are lost. The ranks
-    of any other script keep running, and their agents repeat the exits so far.
-    """
-    log_state = state.log_state
-    attempts = log_state.attempts
-    attempts.reset_rollbacks(world.numerical_checks)
-    if is_usable(attempts.size_limits, attempt.size):
-        attempts.set_fallback(attempt)  # It is assumed to have trained.
-    # An agent that has missed the original start still offers the attempt's processes as idle. It
-    # starts them when it reads `world`.
-    members = set(world.members)
-    attempts.ready = {
-        node: report
-        for node, report in attempts.ready.items()
-        if members.isdisjoint(report.members)
-    }
-
-    if log_state.spec.known_to_resume:
-        has_moved = log_state.spec.fails_over
-        reason = "the control plane has moved" if has_moved else "the event log was lost"
-        attempt.planned_stop_reason = reason
-        for node in attempt.by_node:
-            attempt.lose(node, reason)
-        return
-    for departure in attempts.inherited_reports:
-        attempt.record_departure(departure, is_inherited=True)
-    for node in list(attempt.running):
-        if node in attempts.ready:  # A node with new idle processes no longer runs the old ranks.
-            attempt.lose(node, "its agent was restarted")
-        elif node not in log_state.nodes:  # It may never register with the new log.
-            state.local.start_monitoring(node_key(node))
-
-
-def has_missed_start(log_state: LogState, ready: NodeReady) -> bool:
-    """Return whether a node offers processes that are already ranks of the inherited attempt."""
-    attempt = log_state.attempts.latest
-    if not (log_state.is_inherited and attempt and ready.node in attempt.running):
-        return False
-    return set(ready.members).issubset(attempt.members)

@@ -77,7 +77,7 @@ class SyntheticJob:
 
     @property
     def _attempt(self) -> Any:
-        return self.states["membership"].log_state.attempts.latest
+        return self.states["membership"].log_state.attempt
 
     def restart(self) -> None:
         """Kill the last rank, so that all ranks fail, and start the next attempt."""

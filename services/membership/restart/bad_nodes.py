@@ -52,10 +52,9 @@ from msgspec.structs import replace
 
 from reknit._utils.formatting import format_count
 from reknit.events import NodeFault, NodeJudged
-from reknit.services.membership.attempts import Attempt
-from reknit.services.membership.state import LogState
 
 from .root_cause import is_accelerator_error
+from .state import Attempt, RestartState
 
 HOUR = 3600.0
 DAY = 24 * HOUR
@@ -73,9 +72,9 @@ class Verdict(NamedTuple):
     until: float = math.inf  # On the broker's clock.
 
 
-def judge(log_state: LogState, now: float) -> dict[str, Verdict]:
+def judge(log_state: RestartState, now: float) -> dict[str, Verdict]:
     """Return the verdict on each bad node."""
-    from_faults = _judge_faults(log_state.attempts.node_faults)
+    from_faults = _judge_faults(log_state.node_faults)
     verdicts = {node: verdict for node, verdict in from_faults.items() if now < verdict.until}
     for node, verdict in _judge_reports(log_state):
         if verdict.is_conclusive or node not in verdicts:
@@ -83,12 +82,11 @@ def judge(log_state: LogState, now: float) -> dict[str, Verdict]:
     return verdicts
 
 
-def _judge_reports(log_state: LogState) -> Iterator[tuple[str, Verdict]]:
+def _judge_reports(log_state: RestartState) -> Iterator[tuple[str, Verdict]]:
     """Yield the verdicts from the problems that the agents currently report."""
-    attempts = log_state.attempts
-    failed_checks = dict(attempts.failed_device_checks)
+    failed_checks = dict(log_state.failed_device_checks)
     blocked = []
-    for node, report in attempts.unhealthy.items():
+    for node, report in log_state.unhealthy.items():
         if report.cause == "health-check":
             failed_checks[node] = report.description
         else:
@@ -96,16 +94,16 @@ def _judge_reports(log_state: LogState) -> Iterator[tuple[str, Verdict]]:
 
     # A check that all nodes fail is no evidence against any of them, because its cause is probably
     # a wrong command or a broken switch.
-    peers = attempts.latest.nodes if attempts.latest else log_state.nodes.keys()
+    peers = log_state.attempt.nodes if log_state.attempt else log_state.nodes.keys()
     if not _affects_all(failed_checks, peers):
         for node, evidence in failed_checks.items():
             yield node, Verdict(evidence, is_conclusive=True, is_hardware=True)
     # A file system that hangs also makes processes unkillable, but on all nodes that run ranks.
     # Such reports are therefore ignored if several nodes send them, or during a storage alert. A
     # node that is already excluded keeps its verdict.
-    may_be_storage = attempts.storage_alerts or sum(each.node in peers for each in blocked) > 1
+    may_be_storage = log_state.storage_alerts or sum(each.node in peers for each in blocked) > 1
     for report in blocked:
-        was_excluded = report.node not in peers and report.node in attempts.judgments
+        was_excluded = report.node not in peers and report.node in log_state.judgments
         if was_excluded or (report.node in peers and not may_be_storage):
             is_final = report.cause == "unkillable"
             yield report.node, Verdict(report.description, is_final, is_hardware=is_final)
@@ -137,14 +135,13 @@ def _judge_node(node: str, faults: tuple[NodeFault, ...]) -> Verdict | None:
     return None
 
 
-def record_fault(log_state: LogState, fault: NodeFault, nodes: Collection[str]) -> None:
+def record_fault(log_state: RestartState, fault: NodeFault, nodes: Collection[str]) -> None:
     """Record a fault of the latest attempt against the nodes that had it, or against the script.
 
     Empty `nodes` attribute it to the script.
     """
-    attempts = log_state.attempts
-    assert attempts.latest
-    faults = [each for each in attempts.node_faults if fault.at - each.at < DAY]
+    assert log_state.attempt
+    faults = [each for each in log_state.node_faults if fault.at - each.at < DAY]
     related = [each for each in faults if _recurs(each, fault)]
 
     is_ordinary = fault.kind == "failure" and not is_accelerator_error(fault.signature)
@@ -163,12 +160,12 @@ def record_fault(log_state: LogState, fault: NodeFault, nodes: Collection[str]) 
         # The first error stops the other ranks, so an error that all nodes share may appear on one
         # node at a time. Once all nodes have had it, it no longer counts as a hardware error.
         related = [each for each in faults if _recurs(each, fault)]
-        if fault.kind == "device" and _affects_all(_nodes_of(related), attempts.latest.nodes):
+        if fault.kind == "device" and _affects_all(_nodes_of(related), log_state.attempt.nodes):
             faults = [replace(each, kind="failure") if each in related else each for each in faults]
     for node in (None, *nodes):
         for oldest in [each for each in faults if each.node == node][:-_MAX_FAULTS_PER_NODE]:
             faults.remove(oldest)
-    attempts.node_faults = tuple(faults)
+    log_state.node_faults = tuple(faults)
 
 
 def _recurs(earlier: NodeFault, fault: NodeFault) -> bool:
@@ -195,9 +192,9 @@ def _has_moved(fault: NodeFault, nodes: Collection[str], related: Collection[Nod
     return None in suspected or (is_elsewhere and turns > (fault.kind == "device"))
 
 
-def start_trial(log_state: LogState, *, would_end_run: bool) -> None:
+def start_trial(log_state: RestartState, *, would_end_run: bool) -> None:
     """Put nodes on trial, if the failure that was just recorded justifies that."""
-    faults = log_state.attempts.node_faults
+    faults = log_state.node_faults
     fault = faults[-1]
     related = [each for each in faults if _recurs(each, fault)]
     is_alone = sum(each.node != fault.node for each in related) <= 1
@@ -211,21 +208,23 @@ def start_trial(log_state: LogState, *, would_end_run: bool) -> None:
         tried = recent
     else:
         return
-    log_state.attempts.node_faults = tuple(
+    log_state.node_faults = tuple(
         replace(each, at=fault.at, is_on_trial=True) if each.node and each in tried else each
         for each in faults
     )
 
 
-def record_slowness(log_state: LogState, attempt: Attempt, node: str, evidence: str) -> None:
+def record_slowness(log_state: RestartState, attempt: Attempt, node: str, evidence: str) -> None:
     """Record that the monitor proposes to replace a slow node."""
     rank = attempt.members.index(attempt.by_node[node][0])
     record_fault(log_state, NodeFault("slow", log_state.clock, evidence, rank), {node})
 
 
-def announcements(log_state: LogState, now: float, used: Collection[str]) -> Iterator[NodeJudged]:
+def announcements(
+    log_state: RestartState, now: float, used: Collection[str]
+) -> Iterator[NodeJudged]:
     """Yield the verdicts that have changed, given the nodes that the job uses."""
-    verdicts, announced = judge(log_state, now), log_state.attempts.judgments
+    verdicts, announced = judge(log_state, now), log_state.judgments
     state: Literal["left", "needed", "cleared", "expired"]
     for node in sorted(verdicts.keys() | announced.keys()):
         event = previous = announced.get(node) or NodeJudged(node, log_state.run, "cleared")

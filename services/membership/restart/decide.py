@@ -8,7 +8,7 @@ that rank 1 is killed:
     service    world.changed (paused)   _while_ranks_run     Attempt.stopping
     agents     worker.exited (others)                        Attempt.exits, until none is running
     service    worker.failed (rank 1)   _after_ranks_exited  Attempt.failure, and handle_failure
-    agents     node.ready                                    Attempts.ready
+    agents     node.ready                                    RestartState.ready
     service    world.changed (running)  _start               a new Attempt
 
 This is one possible order, because the other exits and `node.ready` race with the service's events.
@@ -41,11 +41,13 @@ from reknit.events import (
     HistoryChanged,
     JobFinished,
     JobRestartRequested,
+    JobScaled,
     NodeJudged,
     NodeReady,
     NodeUnhealthy,
     NumericalFaultReported,
     ResizePlanned,
+    SizeLimited,
     TargetsSet,
     WorkerExited,
     WorkerFailed,
@@ -58,21 +60,22 @@ from reknit.job.run.retries import explain_no_restart, spec_after
 from reknit.job.run.sizes import limits_after
 from reknit.job.status.incidents import trace_name
 from reknit.services.membership import runs
-from reknit.services.membership.attempts import Attempt, Attempts
 from reknit.services.membership.observations import node_key
 from reknit.services.membership.publications import (
     TcpProbe,
     decide_to_publish,
+    next_world,
     node_events,
     publication,
 )
 from reknit.services.membership.quarantine import CLOCK_TOLERANCE
-from reknit.services.membership.state import MembershipState
-from reknit.services.membership.targets import propose_targets
+from reknit.services.membership.state import LogState, MembershipState, key_of
 
-from . import bad_nodes, growth, resizing, retries, world_sizes
+from . import bad_nodes, growth, inheritance, resizing, retries, world_sizes
 from .nodes import Nodes
 from .root_cause import detect_hang, root_cause
+from .state import Attempt, RestartState
+from .targets import largest_share, propose_targets
 
 _ANNOUNCE_AFTER = 1.0  # Seconds from a membership change to the announcement of missing nodes.
 _STORAGE_ALERTS = ("checkpoint-failed", "checkpoint-overdue", "state-directory-failing")
@@ -81,24 +84,23 @@ _STORAGE_ALERTS = ("checkpoint-failed", "checkpoint-overdue", "state-directory-f
 class RestartTick:
     """One decision about an open run."""
 
-    def __init__(self, state: MembershipState) -> None:
+    def __init__(self, state: MembershipState[RestartState]) -> None:
         self._state = state
         self._log_state = state.log_state
-        self._attempts = state.log_state.attempts
         self._local = state.local
         self._nodes = Nodes(state)
 
-    def decide(self) -> Decision[MembershipState]:
+    def decide(self) -> Decision[MembershipState[LogState]]:
         """Return the events to publish, and the agents to probe."""
-        state, log_state, attempt = self._state, self._log_state, self._attempts.latest
-        publications = list(node_events(state, self._attempts.running_nodes))
+        state, log_state, attempt = self._state, self._log_state, self._log_state.attempt
+        publications = list(node_events(state, self._log_state.running_nodes))
         # New targets make the agents restart their ranks.
         targets = propose_targets(state) if log_state.spec.may_resize or not attempt else None
         deferred = None
         if targets and attempt:
             deferred = growth.deferral_of_targets(state, attempt, targets)
             if deferred and deferred != attempt.announced_deferral:
-                publications.append(publication(state, deferred))
+                publications.append(resizing.announcement(state.job, attempt, deferred))
 
         event: Event | None
         if targets and not deferred:
@@ -118,7 +120,7 @@ class RestartTick:
 
     def _judgments(self, event: Event | None) -> Iterable[NodeJudged]:
         """Return the changed verdicts, once it is known which nodes the job uses after `event`."""
-        attempt = self._attempts.latest
+        attempt = self._log_state.attempt
         used = attempt.nodes if attempt else set(self._log_state.nodes)
         if isinstance(event, WorldChanged) and event.status == "running":
             used = {member.node for member in event.members}
@@ -157,9 +159,9 @@ class RestartTick:
         return self._world("paused", step, planned=True) if isinstance(step, str) else step
 
     def _after_ranks_exited(self, attempt: Attempt | None) -> Event | None:  # noqa: PLR0911 - One per rule.
-        log_state, nodes, ready = self._log_state, self._nodes, self._attempts.ready
+        log_state, nodes, ready = self._log_state, self._nodes, self._log_state.ready
         end = retries.failure_of_run(log_state, nodes.live)
-        skip = retries.skip_instead(self._attempts, end)
+        skip = retries.skip_instead(self._log_state, end)
         # A bad node may have caused the numerical fault. The job therefore waits for the health
         # checks before it skips steps, just as it does before it ends the run.
         if end and (not skip or nodes.delays_end(end)):
@@ -207,7 +209,7 @@ class RestartTick:
         if nodes.has_timed_out:
             return self._time_out()
         if nodes.is_waiting:
-            is_announced = nodes.shortage == self._attempts.awaiting
+            is_announced = nodes.shortage == self._log_state.awaiting
             if is_announced or local.is_recent(local.world_at, _ANNOUNCE_AFTER):
                 return None
             return self._world("paused", "nodes are missing", awaiting=nodes.shortage)
@@ -247,13 +249,13 @@ class RestartTick:
             f"started {size}",
             members=members,
             added=tuple(member.worker for member in members if member.worker not in before),
-            spare_announcements=self._attempts.spare_announcements,
+            spare_announcements=self._log_state.spare_announcements,
         )
         if not previous:
             return world
         cause = previous.failure.error if previous.failure else previous.planned_stop_reason
         reason = f"restarted {size}, because {cause}"
-        if previous.has_hang_expired and not self._attempts.stuck_factor:
+        if previous.has_hang_expired and not self._log_state.stuck_factor:
             reason += "; the script may need more time there, so only its own timeout applies now"
         return replace(
             world,
@@ -268,7 +270,7 @@ class RestartTick:
         if not (bad and self._log_state.spec.exit_on_bad_node):
             return None
         reason = "; ".join(f"node {node} must be replaced ({bad[node].evidence})" for node in bad)
-        run, faults = self._log_state.run, self._attempts.node_faults
+        run, faults = self._log_state.run, self._log_state.node_faults
         return JobFinished(run, "failed", reason, bad_nodes=tuple(bad), node_faults=faults)
 
     def _time_out(self, lost: tuple[Evidence, ...] = ()) -> WorldChanged:
@@ -279,27 +281,24 @@ class RestartTick:
         self, status: Literal["running", "paused"], reason: str, **fields: Any
     ) -> WorldChanged:
         """Return the next membership, with the run's totals for readers that skip old attempts."""
-        log_state, attempts = self._log_state, self._attempts
-        return WorldChanged(
-            log_state.next_generation,
-            log_state.run,
+        log_state = self._log_state
+        return next_world(
+            self._state,
             status,
+            reason,
             mode="restart",
-            reason=reason,
-            decided_by=self._state.proposer,
-            restarts=log_state.restarts,
-            worked_seconds=attempts.worked_seconds,
-            restarts_without_progress=attempts.restarts_without_progress,
-            numerical_checks=attempts.numerical_checks,
-            size_limits=attempts.size_limits,
-            node_faults=attempts.node_faults,
-            stuck_factor=attempts.stuck_factor,
+            worked_seconds=log_state.worked_seconds,
+            restarts_without_progress=log_state.restarts_without_progress,
+            numerical_checks=log_state.numerical_checks,
+            size_limits=log_state.size_limits,
+            node_faults=log_state.node_faults,
+            stuck_factor=log_state.stuck_factor,
             **fields,
         )
 
     def _with_span(self, event: Event) -> Publication:
         """Return a publication, as a span of the trace of its restart if it belongs to one."""
-        ending = None if self._log_state.stop_request else self._attempts.latest
+        ending = None if self._log_state.stop_request else self._log_state.attempt
         if not ending:
             return publication(self._state, event)
         span = error = ""
@@ -316,6 +315,8 @@ class RestartTick:
             case WorldChanged():
                 span = "stop all ranks" if ending.running else "delay the restart"
                 lost += [evidence.about for evidence in event.evidence]
+            case ResizePlanned() | SizeLimited() | GrowthDeferred():
+                return resizing.announcement(self._state.job, ending, event)
             case _ if not (isinstance(event, JobFinished) and event.outcome == "failed"):
                 return publication(self._state, event)
         if not ending.planned_stop_reason:
@@ -337,7 +338,7 @@ def _log_line(event: Event | None) -> str:
     return ""
 
 
-def on_disconnect(state: MembershipState, client: Disconnected) -> list[TcpProbe]:
+def on_disconnect(state: MembershipState[RestartState], client: Disconnected) -> list[TcpProbe]:
     """Probe an agent that has lost the broker. A refusal proves its death without any timeout."""
     role, _, name = client.name.partition("/")
     node = state.log_state.nodes.get(name)
@@ -347,8 +348,8 @@ def on_disconnect(state: MembershipState, client: Disconnected) -> list[TcpProbe
     return _probe_agents(state, {name})
 
 
-def _probe_agents(state: MembershipState, nodes: Collection[str]) -> list[TcpProbe]:
-    attempt = state.log_state.attempts.latest
+def _probe_agents(state: MembershipState[RestartState], nodes: Collection[str]) -> list[TcpProbe]:
+    attempt = state.log_state.attempt
     if not attempt:
         return []
     # A failure is published as `WorkerUnreachable`, so each probe names the node's first rank.
@@ -364,22 +365,21 @@ def _probe_agents(state: MembershipState, nodes: Collection[str]) -> list[TcpPro
 # ----------------------------------------------------------------------------- Recording the events
 
 
-def apply(state: MembershipState, event: Event, seq: int, at: float) -> bool:
+def apply(state: MembershipState[RestartState], event: Event, seq: int, at: float) -> bool:
     """Record an event of an open run, and return whether it is relevant.
 
     The caller has already recorded the generation of a `WorldChanged`, and has marked the node of
     an `AgentLeft` as departed.
     """
     log_state = state.log_state
-    attempts = log_state.attempts
-    spec, attempt, dead_agents = log_state.spec, attempts.latest, attempts.dead_agents
-    was_running = bool(attempts.running_nodes)
+    spec, attempt, dead_agents = log_state.spec, log_state.attempt, log_state.dead_agents
+    was_running = bool(log_state.running_nodes)
 
     log_state.spec = spec_after(spec, event)
     if attempt or isinstance(event, WorldChanged):
-        attempts.size_limits = limits_after(attempts.size_limits, event, log_state.run)
+        log_state.size_limits = limits_after(log_state.size_limits, event, log_state.run)
     is_relevant = _record(state, event, seq) or log_state.spec is not spec
-    if not attempt or attempt is not attempts.latest:
+    if not attempt or attempt is not log_state.attempt:
         return is_relevant
 
     is_relevant |= resizing.apply(log_state, attempt, event)
@@ -391,104 +391,109 @@ def apply(state: MembershipState, event: Event, seq: int, at: float) -> bool:
             retries.handle_failure(log_state, attempt, attempt.failure)
     retries.reconsider_failed_start(log_state, attempt)
     growth.apply(log_state, attempt, event, at)
-    if attempts.dead_agents != dead_agents:
-        growth.record_departures(log_state.growth, attempts.dead_agents)
+    if log_state.dead_agents != dead_agents:
+        growth.record_departures(log_state.growth, log_state.dead_agents)
     return is_relevant
 
 
-def _record(state: MembershipState, event: Event, seq: int) -> bool:  # noqa: C901, PLR0912, PLR0915 - One case per event.
+def _record(state: MembershipState[RestartState], event: Event, seq: int) -> bool:  # noqa: C901, PLR0912, PLR0915 - One case per event.
     log_state = state.log_state
-    attempts = log_state.attempts
-    attempt = attempts.latest
+    attempt = log_state.attempt
     match event:
         case WorkerExited() | WorkerLeaving():
             if isinstance(event, WorkerExited):
-                attempts.discard_idle_process(event)
+                log_state.discard_idle_process(event)
             if log_state.is_inherited:
-                attempts.inherited_reports.append(event)
+                log_state.inherited_reports.append(event)
             if attempt:
                 attempt.record_departure(event, is_inherited=log_state.is_inherited)
         case WorldChanged(run=log_state.run, generation=log_state.generation):
             _record_membership(state, event)
         case WorkerFailed(is_root_cause=True) if attempt and not attempt.failure:
-            if (event.worker, event.incarnation) in attempt.ranks:
+            if key_of(event) in attempt.ranks:
                 attempt.failure = event
                 attempt.has_hang_expired = bool(attempt.running)
-                attempts.blamed |= {member.node: attempt.generation for member in attempt.suspects}
+                log_state.blamed |= {member.node: attempt.generation for member in attempt.suspects}
                 if not attempt.running:
                     retries.handle_failure(log_state, attempt, event)
         case NodeReady(run=log_state.run, node=node):
-            attempts.unhealthy.pop(node, None)
-            attempts.failed_device_checks.pop(node, None)
+            log_state.unhealthy.pop(node, None)
+            log_state.failed_device_checks.pop(node, None)
             if event.device_fault:
-                attempts.failed_device_checks[node] = event.device_fault
-            if not runs.has_missed_start(log_state, event):
-                attempts.end_processes(node, "its agent restarted the ranks")
-                attempts.dead_agents -= {node}
-                attempts.ready[node], attempts.ready_seqs[node] = event, seq
+                log_state.failed_device_checks[node] = event.device_fault
+            if not inheritance.has_missed_start(log_state, event):
+                log_state.end_processes(node, "its agent restarted the ranks")
+                log_state.dead_agents -= {node}
+                log_state.ready[node], log_state.ready_seqs[node] = event, seq
 
         case AgentJoined(run=log_state.run, node=node, is_reregistration=False):
-            attempts.end_processes(node, "its agent was restarted")
-            attempts.forget_node(node)
+            log_state.end_processes(node, "its agent was restarted")
+            log_state.forget_node(node)
         case AgentLeft(node=node) if log_state.has_left(node):
-            attempts.end_processes(node, event.reason or "its agent exited")
+            log_state.end_processes(node, event.reason or "its agent exited")
         case WorkerUnreachable(refused=True):
             for node, record in log_state.nodes.items():
                 if record.liveness_address == event.address:
                     # The kernel kills the ranks of an agent that has died.
-                    attempts.end_processes(node, "its agent has died")
-                    attempts.dead_agents |= {node}
+                    log_state.end_processes(node, "its agent has died")
+                    log_state.dead_agents |= {node}
         case NodeUnhealthy(run=log_state.run, node=node):
-            attempts.ready.pop(node, None)
-            attempts.unhealthy[node] = event
+            log_state.ready.pop(node, None)
+            log_state.unhealthy[node] = event
             if attempt and node in attempt.by_node:
                 attempt.has_unhealthy_node = True
         case NodeJudged(run=log_state.run, node=node):
-            attempts.judgments[node] = event
+            log_state.judgments[node] = event
         case Alert(state="raised") if event.alert in _STORAGE_ALERTS:
-            attempts.storage_alerts.add(event.incident)
+            log_state.storage_alerts.add(event.incident)
         case Alert(state="cleared"):
-            attempts.storage_alerts.discard(event.incident)
+            log_state.storage_alerts.discard(event.incident)
         case Alert(remedy="replace", target=node) if attempt and node in attempt.running:
             if log_state.spec.predict_failures == "act":
                 bad_nodes.record_slowness(log_state, attempt, node, event.reason)
 
+        case JobScaled():
+            log_state.requested_per_node = largest_share(log_state, max(0, event.workers))
         case JobRestartRequested(run=log_state.run) if attempt:
-            retries.record_requested_restart(attempts, attempt, event.reason)
+            retries.record_requested_restart(log_state, attempt, event.reason)
         case NumericalFaultReported(run=log_state.run) if attempt:
-            retries.record_fault(attempts, attempt, event)
+            retries.record_fault(log_state, attempt, event)
         case HistoryChanged(run=log_state.run):
             # An operator has changed the steps that led to the latest fault or failure.
-            attempts.reset_rollbacks(replace(attempts.numerical_checks, replay=None))
+            log_state.reset_rollbacks(replace(log_state.numerical_checks, replay=None))
             if event.request.rollback_to is not None:
-                attempts.last_steps = None
+                log_state.last_steps = None
         case _:
             return False
     return True
 
 
-def _record_membership(state: MembershipState, world: WorldChanged) -> None:
+def _record_membership(state: MembershipState[RestartState], world: WorldChanged) -> None:
     log_state = state.log_state
-    attempts = log_state.attempts
-    attempt = attempts.latest
-    attempts.awaiting = world.awaiting
+    attempt = log_state.attempt
+    log_state.awaiting = world.awaiting
+    for alert in list(log_state.remediations.values()):
+        if alert.remedy == "replace":  # A restart replaces all ranks.
+            del log_state.remediations[alert.incident]
     if world.missing_nodes:
-        attempts.end = JobFinished(world.run, "failed", world.reason, missing_nodes=True)
+        log_state.pending_end = JobFinished(world.run, "failed", world.reason, missing_nodes=True)
     if not attempt:  # Earlier attempts may have been skipped by the replay, or lost with their log.
         log_state.restarts = max(log_state.restarts, world.restarts)
-        attempts.worked_seconds = world.worked_seconds
-        attempts.restarts_without_progress = world.restarts_without_progress
-        attempts.node_faults = world.node_faults
-        attempts.stuck_factor = world.stuck_factor
-        attempts.reset_rollbacks(world.numerical_checks)
+        log_state.worked_seconds = world.worked_seconds
+        log_state.restarts_without_progress = world.restarts_without_progress
+        log_state.node_faults = world.node_faults
+        log_state.stuck_factor = world.stuck_factor
+        log_state.reset_rollbacks(world.numerical_checks)
 
     if world.status == "running":
-        attempts.latest = new = Attempt.start(world, log_state.clock)
+        log_state.attempt = new = Attempt.start(world, log_state.clock)
         if log_state.is_inherited:
-            runs.inherit_attempt(state, new, world)
+            inheritance.inherit_attempt(state, new, world)
         else:
-            _use_idle_processes(attempts, new)
-        attempts.spare_announcements = tuple(attempts.ready_seqs[node] for node in attempts.ready)
+            _use_idle_processes(log_state, new)
+        log_state.spare_announcements = tuple(
+            log_state.ready_seqs[node] for node in log_state.ready
+        )
         if attempt:
             growth.record_restart(log_state, attempt, new)
     elif attempt:
@@ -501,11 +506,11 @@ def _record_membership(state: MembershipState, world: WorldChanged) -> None:
             attempt.lose(evidence.about, evidence.detail)
 
 
-def _use_idle_processes(attempts: Attempts, attempt: Attempt) -> None:
+def _use_idle_processes(log_state: RestartState, attempt: Attempt) -> None:
     for node, ranks in attempt.by_node.items():
-        report = attempts.ready.get(node)
+        report = log_state.ready.get(node)
         if report and set(ranks).issuperset(report.members):
-            del attempts.ready[node]
+            del log_state.ready[node]
             if report.checked_generation is not None:
                 attempt.checked_nodes.add(node)
         else:

@@ -33,9 +33,10 @@ from reknit.events import (
     TargetsSet,
     WorldChanged,
 )
-from reknit.services.membership.attempts import Attempt, Growth
 from reknit.services.membership.quarantine import CLOCK_TOLERANCE
-from reknit.services.membership.state import LogState, MembershipState
+from reknit.services.membership.state import MembershipState
+
+from .state import Attempt, Growth, RestartState
 
 # The highest cost in seconds that counts. It exceeds the default timeouts of torch's collectives.
 MAX_COST = 3600.0
@@ -45,7 +46,7 @@ ARRIVAL_WINDOWS = 3  # A series of arrivals postpones growth for at most this ma
 
 
 def deferral(
-    state: MembershipState, attempt: Attempt, waiting: Collection[str]
+    state: MembershipState[RestartState], attempt: Attempt, waiting: Collection[str]
 ) -> GrowthDeferred | None:
     """Return why a running attempt does not restart for the waiting nodes yet, if it does not."""
     log_state, now = state.log_state, state.local.broker_time
@@ -75,7 +76,7 @@ def deferral(
 
 
 def deferral_of_targets(
-    state: MembershipState, attempt: Attempt, proposed: TargetsSet
+    state: MembershipState[RestartState], attempt: Attempt, proposed: TargetsSet
 ) -> GrowthDeferred | None:
     """Return why the ranks of an earlier ``reknit scale`` do not move to new nodes yet, if so."""
     log_state = state.log_state
@@ -87,9 +88,9 @@ def deferral_of_targets(
     return None
 
 
-def withheld_nodes(log_state: LogState) -> set[str]:
+def withheld_nodes(log_state: RestartState) -> set[str]:
     """Return the nodes to omit, so that a flapping node misses the restart that it has caused."""
-    growth, attempt = log_state.growth, log_state.attempts.latest
+    growth, attempt = log_state.growth, log_state.attempt
     if not attempt or attempt.running or not _has_lost_new_node(log_state, attempt):
         return set()
     _, remaining = _setup_and_remaining_backoff(log_state, attempt)
@@ -99,7 +100,7 @@ def withheld_nodes(log_state: LogState) -> set[str]:
     return log_state.nodes.keys() - trusted
 
 
-def backoff_end(log_state: LogState, attempt: Attempt) -> float:
+def backoff_end(log_state: RestartState, attempt: Attempt) -> float:
     """Return the time from which a running attempt may restart in order to grow."""
     setup = log_state.growth.setup_seconds
     backoff = _backoff(log_state, setup)
@@ -109,38 +110,38 @@ def backoff_end(log_state: LogState, attempt: Attempt) -> float:
     return attempt.started_at + (MAX_COST if _awaits_first_step(log_state) else setup) + backoff
 
 
-def _backoff(log_state: LogState, setup: float) -> float:
+def _backoff(log_state: RestartState, setup: float) -> float:
     """Return the seconds that the latest attempt must train before growth; possibly negative."""
     growth, multiple = log_state.growth, log_state.spec.grow_after
     added = multiple * (growth.downtime + setup) * growth.cost_factor
     return min(growth.carried_backoff + added, multiple * MAX_COST)
 
 
-def _awaits_first_step(log_state: LogState) -> bool:
-    return log_state.attempts.uses_state and not log_state.growth.has_stepped
+def _awaits_first_step(log_state: RestartState) -> bool:
+    return log_state.uses_state and not log_state.growth.has_stepped
 
 
-def _arrival_window(log_state: LogState) -> float:
+def _arrival_window(log_state: RestartState) -> float:
     # If a restart takes 20 s and two nodes arrive 10 s apart, waiting is cheaper than two restarts.
     restart_seconds = log_state.growth.setup_seconds if log_state.spec.grow_after else 0.0
     return max(log_state.spec.last_call, min(restart_seconds, MAX_ARRIVAL_WINDOW))
 
 
-def _spares(log_state: LogState, attempt: Attempt) -> set[str]:
+def _spares(log_state: RestartState, attempt: Attempt) -> set[str]:
     return log_state.present_nodes.keys() - attempt.nodes
 
 
-def _survivors(log_state: LogState, attempt: Attempt) -> set[str]:
+def _survivors(log_state: RestartState, attempt: Attempt) -> set[str]:
     draining = {name for name, node in log_state.nodes.items() if node.draining}
     return attempt.nodes - log_state.growth.departed - draining
 
 
-def _has_lost_new_node(log_state: LogState, attempt: Attempt) -> bool:
+def _has_lost_new_node(log_state: RestartState, attempt: Attempt) -> bool:
     growth = log_state.growth
     return growth.was_flapping or not growth.new_nodes <= _survivors(log_state, attempt)
 
 
-def _setup_and_remaining_backoff(log_state: LogState, ended: Attempt) -> tuple[float, float]:
+def _setup_and_remaining_backoff(log_state: RestartState, ended: Attempt) -> tuple[float, float]:
     growth = log_state.growth
     duration = 0.0 if growth.stopped_at is None else max(0.0, growth.stopped_at - ended.started_at)
     setup = growth.setup_seconds
@@ -156,7 +157,7 @@ def _setup_and_remaining_backoff(log_state: LogState, ended: Attempt) -> tuple[f
 # ----------------------------------------------------------------------------- Recording the events
 
 
-def apply(log_state: LogState, attempt: Attempt, event: Event, at: float) -> None:
+def apply(log_state: RestartState, attempt: Attempt, event: Event, at: float) -> None:
     """Record an event that has not started a new attempt."""
     growth = log_state.growth
     match event:
@@ -200,7 +201,7 @@ def record_end(growth: Growth, attempt: Attempt, at: float) -> None:
     growth.stopped_at = at - min(idle, default=0.0)
 
 
-def record_restart(log_state: LogState, previous: Attempt, attempt: Attempt) -> None:
+def record_restart(log_state: RestartState, previous: Attempt, attempt: Attempt) -> None:
     """Carry the backoff over to a new attempt, and record the cost of its start."""
     old = log_state.growth
     setup, remaining = _setup_and_remaining_backoff(log_state, previous)

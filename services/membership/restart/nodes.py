@@ -22,13 +22,13 @@ from reknit._utils.formatting import format_count, format_names
 from reknit.events import Evidence, JobFinished, NodeReady
 from reknit.events.job import JOIN_TIMEOUT
 from reknit.job.run.sizes import in_effect, without_failures
-from reknit.services.membership.attempts import Attempt
 from reknit.services.membership.evidence import make_evidence
 from reknit.services.membership.observations import node_key
 from reknit.services.membership.state import MembershipState, natural_sort_key
 
 from .bad_nodes import judge
 from .growth import withheld_nodes
+from .state import Attempt, RestartState
 from .world_sizes import (
     can_run,
     last_resort,
@@ -53,22 +53,21 @@ MAX_NAMES = 8  # The most nodes that a message lists.
 class Nodes:
     """The condition of a job's nodes on one tick. The constructor updates the run's timers."""
 
-    def __init__(self, state: MembershipState) -> None:
+    def __init__(self, state: MembershipState[RestartState]) -> None:
         self._state = state
         self._log_state = log_state = state.log_state
         self._local = local = state.local
-        self._attempts = attempts = log_state.attempts
-        self.limits = in_effect(attempts.size_limits, local.broker_time)
-        present, running = log_state.present_nodes, attempts.running_nodes
+        self.limits = in_effect(log_state.size_limits, local.broker_time)
+        present, running = log_state.present_nodes, log_state.running_nodes
         self._gone = set(filter(local.is_gone, log_state.nodes))
-        self._joined = present.keys() - attempts.dead_agents
+        self._joined = present.keys() - log_state.dead_agents
 
         # These send no heartbeats, but their agents are not known to have exited.
         self.unresponsive = {
             name
             for name, node in log_state.nodes.items()
             if node.lost or (not node.left and (name in self._gone or self._lags_behind(name)))
-        } - attempts.dead_agents
+        } - log_state.dead_agents
         # An outage suspends hang detection, resizes and remediations.
         self.is_in_outage = local.is_local_outage or not self.unresponsive.isdisjoint(running)
         if self.is_in_outage:
@@ -76,7 +75,7 @@ class Nodes:
 
         # These may run ranks, although their heartbeats may be late.
         self.live = {name for name in log_state.staying_nodes if log_state.targets.get(name) != 0}
-        self.live -= attempts.unhealthy.keys() | self._gone
+        self.live -= log_state.unhealthy.keys() | self._gone
         self.bad = judge(log_state, local.broker_time)
         self._quarantined = set(log_state.quarantined_nodes(local.broker_time))
         for node, verdict in self.bad.items():
@@ -85,8 +84,8 @@ class Nodes:
                 self._quarantined.add(node)
         self._being_checked = {
             node
-            for node, report in attempts.ready.items()
-            if report.awaits_health_check(attempts.blamed.get(node, 0))
+            for node, report in log_state.ready.items()
+            if report.awaits_health_check(log_state.blamed.get(node, 0))
         }
 
         # Only these count toward `--nnodes`. An agent can send heartbeats although it never starts
@@ -94,7 +93,7 @@ class Nodes:
         self.usable = (self.live & self._joined) - self.unresponsive
         local.idle_since = local.timer(local.idle_since, not running)
         if local.idle_since is not None and local.now - local.idle_since > RETURN_TIMEOUT:
-            self.usable.intersection_update(attempts.ready)
+            self.usable.intersection_update(log_state.ready)
 
         self._are_too_few = not can_run(log_state, self.usable, last_resort(self.limits))
         self.shortage = self._describe_shortage()
@@ -137,11 +136,11 @@ class Nodes:
             details = f"{len(usable)} of {needed} present"
             if usable:
                 details += f": {_names(usable)}"
-            if unhealthy := self._attempts.unhealthy.keys() & self._joined:
+            if unhealthy := self._log_state.unhealthy.keys() & self._joined:
                 details += f"; unhealthy: {_names(unhealthy)}"
             return f"{format_count(needed - len(usable), 'more node')} ({details})"
         if self._are_too_few:
-            counts, limits = rank_counts(log_state, sorted(usable)), self._attempts.size_limits
+            counts, limits = rank_counts(log_state, sorted(usable)), self._log_state.size_limits
             # The ranks may reject 5 nodes because of the batch size, and may have crashed on 4.
             # The user needs to see the crash, so describe the largest size that the ranks accept.
             largest = select(log_state, counts, without_failures(limits))
@@ -154,7 +153,7 @@ class Nodes:
     def evidence_of_losses(self, attempt: Attempt) -> tuple[Evidence, ...]:
         """Return the evidence against each node with running ranks that is no longer awaited."""
         local = self._local
-        for node, report in self._attempts.unhealthy.items():
+        for node, report in self._log_state.unhealthy.items():
             is_replaceable = node in self.bad and self.spares(attempt)
             if node in attempt.running and (report.cause == "unkillable" or is_replaceable):
                 return (make_evidence("frozen", node, node, report.description),)
@@ -195,7 +194,7 @@ class Nodes:
 
     def delays_end(self, end: JobFinished) -> bool:
         """Return whether a failed run still awaits health checks or parts of its snapshot."""
-        log_state, local, attempt = self._log_state, self._local, self._attempts.latest
+        log_state, local, attempt = self._log_state, self._local, self._log_state.attempt
         if attempt and not log_state.stop_request:
             # A failed check could still explain the end.
             may_be_hardware = end.numerical_fault or attempt.has_failed_to_start
@@ -211,7 +210,7 @@ class Nodes:
         if live & self._being_checked:
             return True  # The agents enforce the timeout of the check.
         may_return = not self._local.has_elapsed(self._local.idle_since, RETURN_TIMEOUT)
-        return may_return and bool(live.difference(self._attempts.ready))
+        return may_return and bool(live.difference(self._log_state.ready))
 
     # ------------------------------------------------------------------------------------ Bad nodes
 
@@ -228,7 +227,7 @@ class Nodes:
             is_incomplete = len(log_state.nodes) < allocated
             return is_incomplete and local.is_recent(local.idle_since, RETURN_TIMEOUT)
         # The ranks can fail before a spare that was started along with them has joined.
-        is_last_restart = self._attempts.latest and not log_state.spec.known_to_resume
+        is_last_restart = self._log_state.attempt and not log_state.spec.known_to_resume
         return bool(is_last_restart) and local.is_recent(local.idle_since, _SPARE_TIMEOUT)
 
     def to_replace(self) -> set[str]:
@@ -258,13 +257,13 @@ class Nodes:
         nodes = self._log_state.nodes
         return {
             name: report
-            for name, report in self._attempts.ready.items()
+            for name, report in self._log_state.ready.items()
             if name in nodes and not nodes[name].draining and name not in excluded
         }
 
     def select(self) -> dict[str, int]:
         """Return the available nodes that the next attempt would use, with their rank counts."""
-        log_state, limits, previous = self._log_state, self.limits, self._attempts.latest
+        log_state, limits, previous = self._log_state, self.limits, self._log_state.attempt
         counts = rank_counts(log_state, self.available)
         if not self.suffice(self.usable):
             return select(log_state, counts, last_resort(limits))
@@ -275,7 +274,7 @@ class Nodes:
 
     def awaits_more(self, selected: Collection[str]) -> bool:
         """Return whether a possible start waits for nodes that would each cost another restart."""
-        log_state, local, previous = self._log_state, self._local, self._attempts.latest
+        log_state, local, previous = self._log_state, self._local, self._log_state.attempt
         ready = self.available
         waited = 0.0 if local.ready_since is None else local.now - local.ready_since
         is_last_call = waited < log_state.spec.last_call
@@ -309,7 +308,7 @@ class Nodes:
 
     def _holders(self, sources: Collection[str]) -> set[str]:
         """Return the latest attempt's nodes that may hold a part which all `sources` lack."""
-        attempt = self._attempts.latest
+        attempt = self._log_state.attempt
         parts = {node: each.snapshot_parts for node, each in self._local.node_heartbeats.items()}
         known = {part for held in parts.values() for part in held}
         if not attempt or not known:

@@ -15,6 +15,7 @@ The layout is only a prediction. If the next attempt differs, its ranks import t
 from __future__ import annotations
 
 from reknit._utils.formatting import format_count, format_names
+from reknit.bus.reducer_types import Publication
 from reknit.events import (
     DrainRequested,
     Event,
@@ -34,17 +35,19 @@ from reknit.job.run.sizes import (
     without_failures,
     without_temporary,
 )
-from reknit.services.membership.attempts import Attempt
 from reknit.services.membership.publications import due_remediations
-from reknit.services.membership.state import LogState, MembershipState
-from reknit.services.membership.targets import target_worker_counts
+from reknit.services.membership.state import MembershipState
 
 from .growth import backoff_end, deferral
 from .nodes import MAX_NAMES, Nodes
+from .state import Attempt, RestartState
+from .targets import distribute_request
 from .world_sizes import RankCounts, keep_positions, reason_against_nodes, select, size_of
 
 
-def next_step(state: MembershipState, nodes: Nodes, attempt: Attempt) -> Event | str | None:
+def next_step(
+    state: MembershipState[RestartState], nodes: Nodes, attempt: Attempt
+) -> Event | str | None:
     """Return the next announcement about the job's size, or the reason to stop the ranks now."""
     log_state, requests = state.log_state, attempt.resize_requests
     waiting = {node: each for node, each in nodes.available.items() if node not in attempt.by_node}
@@ -84,7 +87,12 @@ def next_step(state: MembershipState, nodes: Nodes, attempt: Attempt) -> Event |
 
 
 def _explain_size(
-    log_state: LogState, attempt: Attempt, counts: RankCounts, limits: SizeLimits, *, may_grow: bool
+    log_state: RestartState,
+    attempt: Attempt,
+    counts: RankCounts,
+    limits: SizeLimits,
+    *,
+    may_grow: bool,
 ) -> SizeLimited:
     """Explain why the job differs from its requested size or keeps spare nodes, if it does."""
     size, requested = attempt.size, log_state.requested_workers
@@ -98,7 +106,8 @@ def _explain_size(
         has_settled = requested != size == size_of(log_state.targets)
         if has_settled and (cause := reason_against(limits, requested)):
             reason = f"running {format_count(size, 'rank')} instead of {requested}: {cause}"
-        is_deferred = target_worker_counts(log_state, lift_temporary=True) != log_state.targets
+        lifted = without_temporary(log_state.size_limits)
+        is_deferred = distribute_request(log_state, requested, lifted) != log_state.targets
     elif (
         (spares := counts.keys() - attempt.nodes)
         and not could_grow(limits)
@@ -109,7 +118,7 @@ def _explain_size(
     return SizeLimited(log_state.run, attempt.generation, reason, is_deferred)
 
 
-def slow_node(state: MembershipState, nodes: Nodes, attempt: Attempt) -> str | None:
+def slow_node(state: MembershipState[RestartState], nodes: Nodes, attempt: Attempt) -> str | None:
     """Return a node that the monitor proposes to replace, if a spare is ready for that."""
     if state.log_state.growth.has_stepped and nodes.spares(attempt).intersection(nodes.available):
         for request in due_remediations(state):
@@ -121,7 +130,7 @@ def slow_node(state: MembershipState, nodes: Nodes, attempt: Attempt) -> str | N
 
 
 def remediate(
-    state: MembershipState, nodes: Nodes, attempt: Attempt
+    state: MembershipState[RestartState], nodes: Nodes, attempt: Attempt
 ) -> JobScaled | DrainRequested | None:
     """Return the first remediation that is due, loses no step, and leaves a usable size."""
     log_state = state.log_state
@@ -138,14 +147,25 @@ def remediate(
         else:
             remaining = attempt.nodes.union(nodes.available) - {request.target}
             is_safe = request.target in log_state.staying_nodes and nodes.suffice(remaining)
-        if is_safe and not any(map(log_state.is_leaving, attempt.members)):
+        if is_safe and not any(
+            log_state.is_drained(each.worker, each.node) for each in attempt.members
+        ):
             return request
     return None
 
 
-def apply(log_state: LogState, attempt: Attempt, event: Event) -> bool:
+def announcement(
+    job: str, attempt: Attempt, event: ResizePlanned | SizeLimited | GrowthDeferred
+) -> Publication:
+    """Give an announcement a message ID, which changes once one of its type has been stored."""
+    kind = type(event)
+    return Publication(
+        event, f"{kind.__name__}/{job}/{event.generation}/{attempt.announcements[kind]}"
+    )
+
+
+def apply(log_state: RestartState, attempt: Attempt, event: Event) -> bool:
     """Record an event about the size of the latest attempt, and return whether it is one."""
-    attempts = log_state.attempts
     match event:
         case NodeResizing(generation=attempt.generation):
             attempt.resize_requests[event.node] = event.ranks
@@ -153,15 +173,12 @@ def apply(log_state: LogState, attempt: Attempt, event: Event) -> bool:
             if event.layout != attempt.layout:
                 attempt.prepared.clear()
             attempt.layout, attempt.is_layout_ready = event.layout, event.ready
-            attempt.layout_announcements += 1
         case NodePrepared(generation=attempt.generation, layout=attempt.layout):
             attempt.prepared.add(event.node)
         case SizeLimited(run=log_state.run, generation=attempt.generation):
             attempt.announced_limit = event
-            attempt.limit_announcements += 1
         case GrowthDeferred(run=log_state.run, generation=attempt.generation):
             attempt.announced_deferral = event
-            attempt.deferral_announcements += 1
         case UsableSizesReported(run=log_state.run, generation=attempt.generation):
             if event.usable and event.excludes(attempt.size):
                 attempt.rejection = describe_unusable(event.usable, attempt.size)
@@ -169,9 +186,10 @@ def apply(log_state: LogState, attempt: Attempt, event: Event) -> bool:
         case MilestoneReached(run=log_state.run, generation=attempt.generation):
             if event.milestone == "restore":
                 attempt.restored_step = event.step
-                attempts.uses_state = True
+                log_state.uses_state = True
         case JobScaled(is_manual=True):
-            attempts.size_limits = without_failures(attempts.size_limits)
+            log_state.size_limits = without_failures(log_state.size_limits)
         case _:
             return False
+    attempt.announcements[type(event)] += 1
     return True

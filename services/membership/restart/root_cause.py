@@ -20,10 +20,11 @@ from msgspec.structs import replace
 from reknit.events import Stall, WorkerExited, WorkerFailed
 from reknit.job.run.hangs import NO_SUSPECT_TEXT, diagnose, find_hang, limit_for_hangs
 from reknit.job.status.text import describe_exit_code
-from reknit.services.membership.attempts import Attempt
 from reknit.services.membership.observations import LocalObservations
 from reknit.services.membership.quarantine import is_external
-from reknit.services.membership.state import LogState, key_of
+from reknit.services.membership.state import key_of
+
+from .state import Attempt, RestartState
 
 # torch has neither an exception type nor an exit code for a timeout. Its messages are the only
 # evidence for the waits that the flight recorder does not show.
@@ -92,11 +93,11 @@ def root_cause(attempt: Attempt) -> WorkerFailed | None:
 
 
 def detect_hang(
-    attempt: Attempt, local: LocalObservations, log_state: LogState
+    attempt: Attempt, local: LocalObservations, log_state: RestartState
 ) -> WorkerFailed | None:
     """Return the root cause of a running attempt whose heartbeats show a hang."""
     reported = {
-        (rank.worker, rank.incarnation): rank.stall
+        key_of(rank): rank.stall
         for heartbeat in local.node_heartbeats.values()
         for rank in heartbeat.ranks
         if rank.stall
@@ -105,7 +106,7 @@ def detect_hang(
     # A node that has not preloaded the script's imports starts much later than its peers.
     if any(stall and stall.initializing for stall in stalls):
         return None
-    timeout = limit_for_hangs(log_state.spec, log_state.attempts.stuck_factor, stalls)
+    timeout = limit_for_hangs(log_state.spec, log_state.stuck_factor, stalls)
     # Ranks block in their collectives during an outage, and then get the full timeout to continue.
     if not timeout or local.is_recent(local.outage_at, timeout):
         return None
@@ -189,7 +190,7 @@ def _was_in_collective(exit_: WorkerExited) -> bool:
 
 
 def _exit_failure(attempt: Attempt, exit_: WorkerExited) -> WorkerFailed:
-    rank = attempt.ranks[exit_.worker, exit_.incarnation]
+    rank = attempt.rank_of(exit_)
     subject = f"rank {rank} on {exit_.node}"
     signature = signature_of(exit_) or ""
     if error := exit_.error:
@@ -213,11 +214,7 @@ def _exit_failure(attempt: Attempt, exit_: WorkerExited) -> WorkerFailed:
 
 def _timeout_failure(attempt: Attempt, timed_out: Sequence[WorkerExited]) -> WorkerFailed:
     symptom = _exit_failure(attempt, timed_out[0])
-    overdue = sorted(
-        attempt.ranks[exit_.worker, exit_.incarnation]
-        for exit_ in timed_out
-        if _was_in_collective(exit_)
-    )
+    overdue = sorted(attempt.rank_of(exit_) for exit_ in timed_out if _was_in_collective(exit_))
     if not overdue:
         text = f"after a timeout, {symptom.error}; {NO_SUSPECT_TEXT}"
         return _hang_failure(attempt, None, text, symptom.traceback)
@@ -245,7 +242,7 @@ def _secondary_failure(attempt: Attempt, failed: Sequence[WorkerExited]) -> Work
     text = failure.error
     finished = [exit_ for exit_ in attempt.exits.values() if not (exit_.code or exit_.error)]
     if finished and not aborts:
-        early = attempt.ranks[finished[0].worker, finished[0].incarnation]
+        early = attempt.rank_of(finished[0])
         text = f"rank {early} exited with code 0 while other ranks still needed it, and {text}"
     if own_aborts or len(attempt.nodes) == 1:
         return replace(failure, error=text)

@@ -26,10 +26,10 @@ from reknit._utils.formatting import format_count
 from reknit.events import FailedSize, SizeLimits, WorkerFailed
 from reknit.job.run.retries import MIN_WORK, retry_pause, retry_period
 from reknit.job.run.sizes import is_usable, reason_against, without_failures, without_temporary
-from reknit.services.membership.attempts import Attempt, Attempts
-from reknit.services.membership.state import LogState, natural_sort_key
+from reknit.services.membership.state import natural_sort_key
 
 from .bad_nodes import judge
+from .state import Attempt, RestartState
 
 # Seconds for which the job avoids a failed size. The minimum exceeds the default `join_timeout`,
 # so that a wait for nodes can time out before a retry of the failed size interrupts it.
@@ -44,7 +44,7 @@ _KILLS_BY_CHANCE = 3
 RankCounts = Mapping[str, int]  # By node.
 
 
-def permitted_node_counts(log_state: LogState) -> Sequence[int]:
+def permitted_node_counts(log_state: RestartState) -> Sequence[int]:
     """Return the numbers of nodes in ascending order. A scale request replaces a range's end."""
     spec = log_state.spec
     if log_state.requested_workers is None or spec.node_counts:
@@ -53,9 +53,9 @@ def permitted_node_counts(log_state: LogState) -> Sequence[int]:
     return range(spec.min_nodes, max(spec.min_nodes, with_ranks) + 1)
 
 
-def rank_counts(log_state: LogState, nodes: Iterable[str]) -> dict[str, int]:
+def rank_counts(log_state: RestartState, nodes: Iterable[str]) -> dict[str, int]:
     """Return the ranks that each node is expected to run, from the most direct evidence."""
-    ready, attempt = log_state.attempts.ready, log_state.attempts.latest
+    ready, attempt = log_state.ready, log_state.attempt
 
     def count(node: str) -> int:
         if node in ready:
@@ -69,7 +69,7 @@ def rank_counts(log_state: LogState, nodes: Iterable[str]) -> dict[str, int]:
     return {node: count(node) for node in nodes}
 
 
-def can_run(log_state: LogState, nodes: Iterable[str], limits: SizeLimits) -> bool:
+def can_run(log_state: RestartState, nodes: Iterable[str], limits: SizeLimits) -> bool:
     """Return whether some of these nodes give a size that `limits` allows."""
     return bool(select(log_state, rank_counts(log_state, sorted(nodes)), limits))
 
@@ -79,7 +79,7 @@ def last_resort(limits: SizeLimits) -> SizeLimits:
     return replace(limits, failed=tuple(entry for entry in limits.failed if entry.is_persistent))
 
 
-def select(log_state: LogState, counts: RankCounts, limits: SizeLimits) -> dict[str, int]:
+def select(log_state: RestartState, counts: RankCounts, limits: SizeLimits) -> dict[str, int]:
     """Return the nodes of the largest usable size; empty if there is none.
 
     Suppose that a job grows from nodes a and b to a, b and c, and a rank on c crashes. Either the
@@ -87,7 +87,7 @@ def select(log_state: LogState, counts: RankCounts, limits: SizeLimits) -> dict[
     """
     selected = _select_largest(log_state, counts, limits)
     suspects = {entry.node for entry in limits.failed if entry.node}
-    suspects.difference_update(log_state.attempts.fallback_nodes)  # They have worked before.
+    suspects.difference_update(log_state.fallback_nodes)  # They have worked before.
     if not suspects:
         return selected
     trusted = {node: count for node, count in counts.items() if node not in suspects}
@@ -101,7 +101,9 @@ def size_of(counts: RankCounts) -> int:
     return sum(counts.values())
 
 
-def _select_largest(log_state: LogState, counts: RankCounts, limits: SizeLimits) -> dict[str, int]:
+def _select_largest(
+    log_state: RestartState, counts: RankCounts, limits: SizeLimits
+) -> dict[str, int]:
     preferred = _preferred(log_state, counts, max(_possible_counts(log_state, counts), default=0))
     if not preferred or is_usable(limits, size_of(preferred)):
         return preferred
@@ -110,7 +112,7 @@ def _select_largest(log_state: LogState, counts: RankCounts, limits: SizeLimits)
 
 
 def select_size(
-    log_state: LogState, counts: RankCounts, candidates: Iterable[int]
+    log_state: RestartState, counts: RankCounts, candidates: Iterable[int]
 ) -> dict[str, int]:
     """Return the fewest nodes that give the first possible candidate; empty if none is possible."""
     numbers = _possible_counts(log_state, counts)
@@ -136,22 +138,21 @@ def select_size(
     return selected
 
 
-def _possible_counts(log_state: LogState, nodes: Collection[str]) -> list[int]:
+def _possible_counts(log_state: RestartState, nodes: Collection[str]) -> list[int]:
     return [number for number in permitted_node_counts(log_state) if number <= len(nodes)]
 
 
 def _preferred(
-    log_state: LogState, counts: RankCounts, number: int | None = None
+    log_state: RestartState, counts: RankCounts, number: int | None = None
 ) -> dict[str, int]:
     """Return the first `number` nodes, preferring good ones that hold snapshots and standbys."""
-    attempts = log_state.attempts
     nodes = list(counts)
-    if attempt := attempts.latest:
+    if attempt := log_state.attempt:
         # The nodes that were added for a failed size may be faulty, and do not hold the snapshot.
-        proven = attempts.fallback_nodes if attempt.has_failed_size else ()
-        failed = {entry.node for entry in attempts.size_limits.failed}
+        proven = log_state.fallback_nodes if attempt.has_failed_size else ()
+        failed = {entry.node for entry in log_state.size_limits.failed}
         # A node whose verdict has expired may still be broken, so other spares come first.
-        nodes.sort(key=lambda node: node in failed or node in attempts.judgments)
+        nodes.sort(key=lambda node: node in failed or node in log_state.judgments)
         nodes = [*proven, *attempt.by_node, *dict(attempt.layout), *nodes]
     if verdicts := judge(log_state, log_state.clock):
         severity = {node: 1 + verdict.is_conclusive for node, verdict in verdicts.items()}
@@ -160,7 +161,9 @@ def _preferred(
     return dict(itertools.islice(ordered.items(), number))
 
 
-def reason_against_nodes(log_state: LogState, counts: RankCounts, limits: SizeLimits) -> str | None:
+def reason_against_nodes(
+    log_state: RestartState, counts: RankCounts, limits: SizeLimits
+) -> str | None:
     """Return why the job cannot use all these nodes up to its maximum, if it cannot."""
     permitted = permitted_node_counts(log_state)
     nodes = _preferred(log_state, counts, permitted[-1])
@@ -169,9 +172,9 @@ def reason_against_nodes(log_state: LogState, counts: RankCounts, limits: SizeLi
     return reason_against(limits, size_of(nodes))
 
 
-def could_ever_run(log_state: LogState) -> bool:
+def could_ever_run(log_state: RestartState) -> bool:
     """Return whether new targets, or more or fewer nodes, could give a size that is accepted."""
-    limits = log_state.attempts.size_limits
+    limits = log_state.size_limits
     if log_state.targets and is_usable(limits, size_of(log_state.targets)):
         return True  # The agents are changing their numbers of ranks.
     # Future nodes are assumed to have `--nproc-per-node` ranks, or as many as some known node.
@@ -224,31 +227,31 @@ def _contains(mask: int, size: int) -> bool:
 # ------------------------------------------------------------------------------------- Failed sizes
 
 
-def record_end(log_state: LogState, attempt: Attempt) -> None:
+def record_end(log_state: RestartState, attempt: Attempt) -> None:
     """Make the size of an ended attempt the fallback if the attempt has trained."""
-    attempts, saved_size = log_state.attempts, log_state.spec.resume_size
-    if saved_size and not attempts.size_limits.fallback:
+    saved_size = log_state.spec.resume_size
+    if saved_size and not log_state.size_limits.fallback:
         # A job that saved with 8 ranks and is requeued with 12 can return to 8. With only 4, it
         # gets no fallback. Otherwise, a bug in the script would be blamed on size 4, and the job
         # would wait for 8 ranks, time out and be requeued indefinitely.
         counts = rank_counts(log_state, sorted(log_state.healthy_nodes))
         if nodes := select_size(log_state, counts, [saved_size]):
-            attempts.size_limits = replace(attempts.size_limits, fallback=saved_size)
-            attempts.fallback_nodes = tuple(nodes)
-            attempts.uses_state = True  # Only `reknit.State` writes checkpoints.
+            log_state.size_limits = replace(log_state.size_limits, fallback=saved_size)
+            log_state.fallback_nodes = tuple(nodes)
+            log_state.uses_state = True  # Only `reknit.State` writes checkpoints.
 
     has_failed = attempt.must_stop and not (attempt.lost or attempt.planned_stop_reason)
     may_be_setup = (
-        has_failed and not attempts.uses_state and attempt.worked_seconds < _SETUP_SECONDS
+        has_failed and not log_state.uses_state and attempt.worked_seconds < _SETUP_SECONDS
     )
-    has_trained = _may_have_trained(attempts, attempt) and not may_be_setup
-    is_first_fallback = not (attempts.size_limits.fallback or has_failed)
+    has_trained = _may_have_trained(log_state, attempt) and not may_be_setup
+    is_first_fallback = not (log_state.size_limits.fallback or has_failed)
     if not attempt.rejection and (has_trained or is_first_fallback):
-        attempts.set_fallback(attempt)
+        log_state.set_fallback(attempt)
 
 
-def _may_have_trained(attempts: Attempts, attempt: Attempt) -> bool:
-    if not attempts.uses_state:
+def _may_have_trained(log_state: RestartState, attempt: Attempt) -> bool:
+    if not log_state.uses_state:
         return attempt.worked_seconds >= MIN_WORK
     restored = attempt.restored_step
     if restored is None or attempt.rejection:
@@ -261,21 +264,21 @@ def _may_have_trained(attempts: Attempts, attempt: Attempt) -> bool:
 
 
 def blame_size(
-    log_state: LogState, attempt: Attempt, failure: WorkerFailed, *, would_end_run: bool
+    log_state: RestartState, attempt: Attempt, failure: WorkerFailed, *, would_end_run: bool
 ) -> bool:
     """Count a failure against the attempt's size, or return False if it has another cause."""
-    attempts, size, now = log_state.attempts, attempt.size, log_state.clock
+    size, now = attempt.size, log_state.clock
     # A temporary rejection keeps the job at this size, and must not prevent its return.
-    limits = without_temporary(attempts.size_limits)
+    limits = without_temporary(log_state.size_limits)
     fallback = limits.fallback
     if attempt.lost or not fallback or fallback == size or not is_usable(limits, fallback):
         return False
 
-    may_have_trained = _may_have_trained(attempts, attempt)
+    may_have_trained = _may_have_trained(log_state, attempt)
     if failure.is_script_failure:
-        is_suspect = not may_have_trained or failure.signature == attempts.last_signature
+        is_suspect = not may_have_trained or failure.signature == log_state.last_signature
     else:  # A SIGKILL may be an out-of-memory kill that the agent has not recognized.
-        is_suspect = attempts.restarts_without_progress >= _KILLS_BY_CHANCE
+        is_suspect = log_state.restarts_without_progress >= _KILLS_BY_CHANCE
     # Before the run ends, the fallback is worth an attempt even without evidence against the size.
     if not (is_suspect or would_end_run) and is_usable(limits, size):
         return False
@@ -285,7 +288,7 @@ def blame_size(
     count, first_at, is_persistent = 1, now, failure.fatal
     if earlier := failed.get(size):
         count, first_at = earlier.count + 1, earlier.first_at
-        is_persistent |= now - first_at >= retry_period(attempts.worked_seconds)
+        is_persistent |= now - first_at >= retry_period(log_state.worked_seconds)
         node = node if node == earlier.node else None
     failed[size] = FailedSize(size, failure.error, node, count, first_at, is_persistent)
     # All sizes share one backoff. With separate ones, size A could become usable again while size B
@@ -298,8 +301,8 @@ def blame_size(
     is_fixed = log_state.requested_workers is None
     if may_have_trained and is_fixed and not can_run(log_state, log_state.healthy_nodes, limits):
         return False
-    attempts.size_limits = limits
+    log_state.size_limits = limits
     attempt.has_failed_size = True
     # This shorter pause applies only if the nodes allow no other size, so that this one is retried.
-    attempt.retry_pause = retry_pause(count, attempts.worked_seconds)
+    attempt.retry_pause = retry_pause(count, log_state.worked_seconds)
     return True

@@ -27,24 +27,17 @@ from reknit.job.status.text import describe_group_size
 from reknit.services.membership.evidence import make_evidence
 from reknit.services.membership.observations import LocalObservations
 from reknit.services.membership.publications import (
+    COOLDOWN,
     LOST_AFTER,
     TcpProbe,
     decide_to_publish,
     due_remediations,
+    next_world,
     node_events,
     publication,
 )
 from reknit.services.membership.runs import describe_join_timeout
-from reknit.services.membership.state import (
-    LogState,
-    MembershipState,
-    Worker,
-    WorkerIncarnation,
-    key_of,
-    names_of,
-    nodes_of,
-)
-from reknit.services.membership.targets import propose_targets
+from reknit.services.membership.state import LogState, MembershipState, WorkerIncarnation, key_of
 
 from .explanations import (
     clause,
@@ -67,6 +60,8 @@ from .order import (
 )
 from .registration import minority_datasets
 from .run_outcome import next_attempt_at, outcome
+from .state import RingState, Worker, names_of, nodes_of
+from .targets import propose_targets
 from .topology import Topology
 from .traces import incident_trace, trace_for_change
 
@@ -85,33 +80,28 @@ LINK_PROBE_DELAY = 0.005  # From a broken link to a probe, so that a crash is re
 RECHECK_DELAY = 0.02  # Until a worker that is about to be declared dead is checked again.
 # An unpublished eviction with uncertain evidence expires, because the worker may have responded.
 EVICTION_TTL = 1.0
+REPLACEMENT_TIMEOUT = 300.0  # The cooldown while a worker still waits for its replacement.
 _WAKEUP_MARGIN = 0.001  # Keeps rounding from waking the service before a deadline.
 
 
-def final_membership(state: MembershipState) -> WorldChanged | None:
-    """Return the last membership of an ended run, unless it has been published or is not needed.
+def after_run(state: MembershipState[RingState]) -> Decision[MembershipState[LogState]]:
+    """Publish the last membership of an ended run, unless it is stored or not needed.
 
     It still lists all workers, so that none of them concludes that it was evicted.
     """
     log_state = state.log_state
     end = log_state.finish_event
-    if not end or not log_state.world or log_state.world.status == "finished":
-        return None
-    return WorldChanged(
-        generation=log_state.next_generation,
-        run=log_state.run,
-        status="finished",
-        members=log_state.members,
-        reason=f"run {end.outcome}: {end.reason}" if end.reason else end.outcome,
-        decided_by=state.proposer,
-        restarts=log_state.restarts,
-    )
+    if not end or log_state.status in (None, "finished"):
+        return Decision(state)
+    reason = f"run {end.outcome}: {end.reason}" if end.reason else end.outcome
+    world = next_world(state, "finished", reason, members=log_state.members)
+    return decide_to_publish(state, [publication(state, world)], "the run has ended")
 
 
 class RingTick:
     """One decision about an open run. The constructor assesses the run and updates its timers."""
 
-    def __init__(self, state: MembershipState) -> None:
+    def __init__(self, state: MembershipState[RingState]) -> None:
         self._log_state = log_state = state.log_state
         self._state = state
         self._local = local = state.local
@@ -149,7 +139,7 @@ class RingTick:
         lacks_nodes = self._missing_nodes > 0 or log_state.rebuilds_without_progress > MAX_TRIES
         local.missing_since = local.timer(local.missing_since, lacks_nodes)
 
-    def decide(self) -> Decision[MembershipState]:
+    def decide(self) -> Decision[MembershipState[LogState]]:
         """Return the events to publish, the workers to probe, and the time of the next decision."""
         state, log_state = self._state, self._log_state
         mismatched = {}
@@ -196,7 +186,10 @@ class RingTick:
             ttl = None if verdict.is_certain else EVICTION_TTL
             yield publication(state, world, ttl=ttl, **tracing), world.reason
         elif not verdict.gone:
-            for request in due_remediations(state):
+            is_replacing = log_state.replacing.items() - log_state.endings.keys()
+            for request in due_remediations(
+                state, REPLACEMENT_TIMEOUT if is_replacing else COOLDOWN
+            ):
                 if _can_remediate(log_state, request):
                     yield publication(state, request), f"{request.alert}: {request.reason}"
                     break
@@ -450,25 +443,22 @@ class RingTick:
                 outlook += "s"
 
         # Until training starts, each paused membership names itself as the first generation.
-        generation = first_generation = log_state.next_generation
+        first_generation = log_state.next_generation
         previous = log_state.world
         if previous and not (
             log_state.status == "paused" and previous.first_generation == previous.generation
         ):
             first_generation = previous.first_generation
-        return WorldChanged(
-            generation=generation,
-            run=log_state.run,
-            status="paused" if awaiting else "running",
+        return next_world(
+            self._state,
+            "paused" if awaiting else "running",
+            "; ".join(filter(None, [*self._clauses, outlook])),
             members=members,
-            reason="; ".join(filter(None, [*self._clauses, outlook])),
             evidence=tuple(self._evidence),
-            decided_by=self._state.proposer,
             removed=names_of(member for member in log_state.members if key_of(member) not in keys),
             added=added,
             awaiting=awaiting,
             leaving=names_of(filter(log_state.is_leaving, members)),
-            restarts=log_state.restarts,
             planned=not awaiting and self._can_finish_step(),
             partitioned=self._partitioned,
             first_generation=first_generation,
@@ -502,7 +492,7 @@ def probe_workers(
 
 
 def _worker_events(
-    state: MembershipState, mismatched: dict[WorkerIncarnation, str]
+    state: MembershipState[RingState], mismatched: dict[WorkerIncarnation, str]
 ) -> Iterator[Publication]:
     """Yield the events about joining workers that are rejected, differ in numerics or are lost."""
     log_state, local = state.log_state, state.local
@@ -516,10 +506,9 @@ def _worker_events(
                 error=reason,
             )
     for (name, incarnation), difference in log_state.inexact_workers.items():
-        if (name, incarnation) not in log_state.inexact_announced:
-            node = log_state.workers[name].node
-            inexact = JobInexact(log_state.run, name, incarnation, node, difference)
-            yield Publication(inexact, f"inexact/{state.job}/{name}/{incarnation}")
+        node = log_state.workers[name].node
+        inexact = JobInexact(log_state.run, name, incarnation, node, difference)
+        yield Publication(inexact, f"inexact/{state.job}/{name}/{incarnation}")
 
     # Probes of a lost machine time out instead of being refused, and only members are evicted.
     for worker in log_state.waiting:
@@ -543,22 +532,22 @@ def _worker_events(
 # ---------------------------------------------------------------------------------- Quorum and size
 
 
-def _has_quorum(log_state: LogState, workers: Collection[Member | Worker]) -> bool:
+def _has_quorum(log_state: RingState, workers: Collection[Member | Worker]) -> bool:
     return len(nodes_of(workers)) >= max(1, log_state.spec.min_nodes)
 
 
-def _can_run(log_state: LogState, workers: Collection[Member | Worker]) -> bool:
+def _can_run(log_state: RingState, workers: Collection[Member | Worker]) -> bool:
     # Results do not depend on the number of nodes, so fewer may finish or save before they leave.
     if workers and log_state.completions:
         return True
     return _has_quorum(log_state, workers) or _has_unsaved_leaver(log_state, workers)
 
 
-def _has_unsaved_leaver(log_state: LogState, workers: Collection[Member | Worker]) -> bool:
+def _has_unsaved_leaver(log_state: RingState, workers: Collection[Member | Worker]) -> bool:
     return any(worker.unsaved for worker in log_state.workers_of(workers))
 
 
-def _has_starting_workers(log_state: LogState) -> bool:
+def _has_starting_workers(log_state: RingState) -> bool:
     """Return whether workers are still starting, on enough nodes to reach the quorum."""
     processes = log_state.live_process_nodes
     if all(map(log_state.is_registered, processes)):
@@ -566,7 +555,7 @@ def _has_starting_workers(log_state: LogState) -> bool:
     return len(set(processes.values())) >= log_state.spec.min_nodes
 
 
-def _count_missing_nodes(state: MembershipState) -> int:
+def _count_missing_nodes(state: MembershipState[RingState]) -> int:
     """Return how many more agents must respond before an idle job has its minimum of nodes."""
     log_state = state.log_state
     if log_state.status == "running" or log_state.leasing_workers.intersection(
@@ -579,7 +568,7 @@ def _count_missing_nodes(state: MembershipState) -> int:
 
 
 def _next_members(
-    log_state: LogState, gone: Collection[str], joiners: Sequence[Worker]
+    log_state: RingState, gone: Collection[str], joiners: Sequence[Worker]
 ) -> tuple[Member, ...]:
     holders = {name for name, worker in log_state.workers.items() if worker.has_state}
     return next_order(
@@ -592,7 +581,7 @@ def _next_members(
     )
 
 
-def _can_remediate(log_state: LogState, request: JobScaled | DrainRequested) -> bool:
+def _can_remediate(log_state: RingState, request: JobScaled | DrainRequested) -> bool:
     """Return whether the ring is stable, and remains viable after a remediation."""
     members, minimum = log_state.members, log_state.spec.min_nodes
     is_changing = log_state.breaks or any(map(log_state.is_leaving, members))

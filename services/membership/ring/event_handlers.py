@@ -17,9 +17,12 @@ A handler returns False if it ignores its event.
 from __future__ import annotations
 
 from reknit._utils.errors import EXTERNAL_EXIT_CODES
-from reknit.bus.reducer_types import Disconnected, ReducerInput
+from reknit.bus.reducer_types import Disconnected
 from reknit.events import (
+    AgentJoined,
+    AgentLeft,
     CheckpointRestored,
+    DrainRequested,
     Event,
     JobInexact,
     LeaseLoopChanged,
@@ -45,32 +48,37 @@ from reknit.job.run.lifecycle import suspect_after
 from reknit.job.sampling.sample_order import known_schedule
 from reknit.job.status.incidents import trace_name
 from reknit.job.status.text import exit_line, failure_line
-from reknit.services.membership import quarantine
+from reknit.services.membership import common_events, quarantine
 from reknit.services.membership.evidence import make_evidence
 from reknit.services.membership.observations import node_key
-from reknit.services.membership.state import (
-    Failure,
-    LinkHistory,
-    LogState,
-    MembershipState,
-    Termination,
-    TerminationKind,
-    Worker,
-    WorkerIncarnation,
-    key_of,
-    names_of,
-)
+from reknit.services.membership.state import MembershipState, WorkerIncarnation, key_of
 
 from .registration import on_refused, on_registered
 from .run_outcome import count_against_attempt
+from .state import Failure, LinkHistory, RingState, Termination, TerminationKind, Worker, names_of
 
 _KEPT_FAILURES = 256  # Limits the size of the state in a long run.
 
 
-def apply(state: MembershipState, event: Event, seq: int) -> bool:  # noqa: C901, PLR0911, PLR0912 - One case per event.
-    """Apply an event about the steps, or about a worker of a ring."""
+def apply(state: MembershipState[RingState], event: Event, seq: int, trace: str) -> bool:  # noqa: C901, PLR0911, PLR0912 - One case per event.
+    """Apply an event to a run in ring mode. `trace` is the traceparent of its publisher."""
     log_state = state.log_state
     match event:
+        case WorldChanged():
+            if common_events.on_world_changed(state, event):
+                _on_ring_changed(state, event, seq)
+        case AgentJoined(run=log_state.run):
+            _on_node_joined(state, event, seq)
+        case AgentLeft():
+            return _on_node_left(log_state, event)
+        case WorkerStarted() if log_state.open:
+            _on_started(log_state, event)
+            return common_events.apply(state, event, seq)
+        case DrainRequested(replace=True) if log_state.open:
+            if worker := log_state.live_worker(event.target):
+                log_state.replacing[worker.worker] = worker.incarnation
+            return common_events.apply(state, event, seq)
+
         case StepsCommitted(run=log_state.run):
             seconds = event.seconds
             if not log_state.worked_seconds:  # Extrapolate to the steps that a replay has skipped.
@@ -90,16 +98,18 @@ def apply(state: MembershipState, event: Event, seq: int) -> bool:  # noqa: C901
         case WorkerRegistered():
             if not on_registered(log_state, event, seq):
                 return False
-            if (event.worker, event.incarnation) not in log_state.member_keys:
+            if key_of(event) not in log_state.member_keys:
                 state.local.start_monitoring(event.worker)
+            if trace:  # The worker's admission may continue it.
+                state.local.join_traces[event.worker] = trace
         case WorkerRefused():
             on_refused(log_state, event)
         case JobInexact(run=log_state.run):
-            log_state.inexact_announced.add((event.worker, event.incarnation))
+            log_state.inexact_workers.pop(key_of(event), None)
         case LeaseLoopChanged(has_ended=False) if log_state.open:
-            log_state.leasing_workers.add((event.worker, event.incarnation))
+            log_state.leasing_workers.add(key_of(event))
         case LeaseLoopChanged() if log_state.open:
-            log_state.leasing_workers.discard((event.worker, event.incarnation))
+            log_state.leasing_workers.discard(key_of(event))
 
         case WorkerDying() if log_state.open:
             return _on_dying(log_state, event)
@@ -117,17 +127,11 @@ def apply(state: MembershipState, event: Event, seq: int) -> bool:  # noqa: C901
             worker = log_state.live_worker(event.worker, event.incarnation)
             return worker is not None and _apply_to_live_worker(state, worker, event)
         case _:
-            return False
+            return common_events.apply(state, event, seq)
     return True
 
 
-def record_join_trace(state: MembershipState, accepted: ReducerInput) -> None:
-    """Record the trace of a joining worker, which its admission may continue."""
-    if isinstance(accepted.event, WorkerRegistered) and accepted.trace:
-        state.local.join_traces[accepted.event.worker] = accepted.trace
-
-
-def on_disconnect(state: MembershipState, client: Disconnected) -> list[Worker]:
+def on_disconnect(state: MembershipState[RingState], client: Disconnected) -> list[Worker]:
     """Record that a worker or its agent has lost the broker, and return the workers to probe."""
 
     def is_client(name: str, client_id: int) -> bool:
@@ -150,7 +154,7 @@ def on_disconnect(state: MembershipState, client: Disconnected) -> list[Worker]:
 # ----------------------------------------------------------------------------------------- The ring
 
 
-def _record_commit(log_state: LogState, generation: int, step: int) -> None:
+def _record_commit(log_state: RingState, generation: int, step: int) -> None:
     log_state.has_committed = True
     log_state.committed = max(log_state.committed, step + 1)
     if generation == log_state.generation:  # The ring works, so its failures to connect are over.
@@ -158,12 +162,12 @@ def _record_commit(log_state: LogState, generation: int, step: int) -> None:
         log_state.partitioned.difference_update(names_of(log_state.members))
 
 
-def _forget_rebuilds(log_state: LogState) -> None:
+def _forget_rebuilds(log_state: RingState) -> None:
     log_state.rebuilds_without_progress = 0
     log_state.link_history = LinkHistory()
 
 
-def _on_restored(log_state: LogState, event: CheckpointRestored) -> None:
+def _on_restored(log_state: RingState, event: CheckpointRestored) -> None:
     log_state.committed = event.step
     log_state.suspect = suspect_after(log_state.suspect, event)
     if not log_state.has_committed:  # A later restore is a recovery.
@@ -174,7 +178,7 @@ def _on_restored(log_state: LogState, event: CheckpointRestored) -> None:
         restorer.has_state = True
 
 
-def _on_ring_broken(state: MembershipState, event: RingBroken) -> bool:
+def _on_ring_broken(state: MembershipState[RingState], event: RingBroken) -> bool:
     incarnations = dict(state.log_state.member_keys)
     if incarnations.pop(event.worker, None) != event.incarnation or event.peer not in incarnations:
         return False
@@ -186,9 +190,21 @@ def _on_ring_broken(state: MembershipState, event: RingBroken) -> bool:
     return True
 
 
-def on_ring_changed(state: MembershipState, world: WorldChanged) -> None:
-    """Apply a new membership of the current run."""
+def _inherit_members(log_state: RingState, world: WorldChanged, seq: int) -> None:
+    # A member that has died meanwhile does not register again, but needs an entry to be evicted.
+    for member in world.members:
+        name, key = member.worker, key_of(member)
+        inherited = Worker(
+            *key, member.node, member.pid, member.address, seq=seq, is_inherited=True
+        )
+        if log_state.workers.setdefault(name, inherited).key != key:
+            log_state.end_process(key, "died", "join", name, "replaced by another process")
+
+
+def _on_ring_changed(state: MembershipState[RingState], world: WorldChanged, seq: int) -> None:
     log_state = state.log_state
+    if log_state.is_inherited:
+        _inherit_members(log_state, world, seq)
     before, after = log_state.member_keys, set(map(key_of, world.members))
     if after < before and not world.partitioned:  # Removing a dead worker repairs no other link.
         log_state.link_history = log_state.link_history.among(dict(after))
@@ -219,7 +235,7 @@ def on_ring_changed(state: MembershipState, world: WorldChanged) -> None:
     _monitor_new_ring(state, world)
 
 
-def _track_failure(state: MembershipState, world: WorldChanged) -> None:
+def _track_failure(state: MembershipState[RingState], world: WorldChanged) -> None:
     local, previous = state.local, state.log_state.world
     if previous and previous.status == "running" and world.follows_ring_failure:
         local.failure_trace = trace_name(world.run, previous.generation)
@@ -228,7 +244,7 @@ def _track_failure(state: MembershipState, world: WorldChanged) -> None:
         local.failure_trace, local.size_before_failure = "", 0
 
 
-def _evict(log_state: LogState, member: Member, world: WorldChanged) -> None:
+def _evict(log_state: RingState, member: Member, world: WorldChanged) -> None:
     key = key_of(member)
     if evidence := [item for item in world.evidence if item.about == member.worker]:
         log_state.endings[key] = Termination("evicted", evidence[0])
@@ -238,7 +254,7 @@ def _evict(log_state: LogState, member: Member, world: WorldChanged) -> None:
         _count_against_node(log_state, member.node, f"{member.worker} hung")
 
 
-def _monitor_new_ring(state: MembershipState, world: WorldChanged) -> None:
+def _monitor_new_ring(state: MembershipState[RingState], world: WorldChanged) -> None:
     local = state.local
     local.removal = None
     local.breaks_since = local.joins_since = local.ready_since = None
@@ -264,7 +280,42 @@ def _monitor_new_ring(state: MembershipState, world: WorldChanged) -> None:
 # ----------------------------------------------------------------------------- The life of a worker
 
 
-def on_started(log_state: LogState, event: WorkerStarted) -> None:
+def _on_node_joined(state: MembershipState[RingState], event: AgentJoined, seq: int) -> None:
+    log_state = state.log_state
+    for worker in log_state.workers.values() if event.is_reregistration else ():
+        if worker.node == event.node:
+            # A worker that has arrived before its node would appear to have a previous agent.
+            worker.seq = max(worker.seq, seq)
+    if common_events.on_node_joined(state, event, seq):
+        log_state.last_exit = None
+        for process in list(log_state.started_processes.values()):
+            if process.node == event.node:  # It belongs to the previous agent.
+                del log_state.started_processes[process.worker]
+
+
+def _on_node_left(log_state: RingState, event: AgentLeft) -> bool:
+    name = event.node
+    processes = [key for key, node in log_state.live_process_nodes.items() if node == name]
+    has_live_process = any(
+        key in log_state.leasing_workers or log_state.is_registered(key) for key in processes
+    )
+    if not common_events.on_node_left(log_state, event, has_live_process=has_live_process):
+        return False
+    if event.lost:
+        return True  # The node may only be partitioned, so its starting workers may still register.
+
+    log_state.last_exit = event
+    for process in processes:
+        if event.is_from_subreaper and not log_state.stop_request:
+            detail = f"{event.reason}; remaining processes on node {name} were killed"
+            log_state.end_process(process, "died", "dying", f"subreaper of {name}", detail)
+        else:
+            cause = f": {event.reason}" if event.reason else ""
+            log_state.end_process(process, "left", "leave", name, f"agent of {name} left{cause}")
+    return True
+
+
+def _on_started(log_state: RingState, event: WorkerStarted) -> None:
     """Record a forked process, and mark the processes that it supersedes as dead."""
     log_state.started_processes[event.worker] = event
     node = log_state.nodes.get(event.node)
@@ -283,7 +334,7 @@ def on_started(log_state: LogState, event: WorkerStarted) -> None:
         log_state.end_process(worker.key, "died", "join", event.node, detail)
 
 
-def _apply_to_live_worker(state: MembershipState, worker: Worker, event: Event) -> bool:
+def _apply_to_live_worker(state: MembershipState[RingState], worker: Worker, event: Event) -> bool:
     log_state, local, name, key = state.log_state, state.local, worker.worker, worker.key
     match event:
         case WorkerLeaving(idle=True):  # It has handed over its slots.
@@ -319,35 +370,35 @@ def _apply_to_live_worker(state: MembershipState, worker: Worker, event: Event) 
     return True
 
 
-def _is_exit_requested(log_state: LogState, worker: Worker) -> bool:
+def _is_exit_requested(log_state: RingState, worker: Worker) -> bool:
     if log_state.completions and not worker.has_state:
         return True  # No peer remains to send the state, so the worker exits by itself.
     return bool(log_state.stop_request) or log_state.is_leaving(worker)
 
 
-def _is_last_step(log_state: LogState, step: int) -> bool:
+def _is_last_step(log_state: RingState, step: int) -> bool:
     if not log_state.terms:
         return False
     schedule = known_schedule(log_state.terms)  # An invalid configuration schedules no steps.
     return schedule is None or step >= schedule.steps
 
 
-def _ended_process(log_state: LogState, event: WorkerDying | WorkerExited) -> WorkerIncarnation:
+def _ended_process(log_state: RingState, event: WorkerDying | WorkerExited) -> WorkerIncarnation:
     # A worker that was evicted and has rejoined has a higher incarnation than its agent reports.
     worker = log_state.workers.get(event.worker)
     if worker and worker.is_process(event.node, event.pid):
         return event.worker, max(worker.incarnation, event.incarnation)
-    return event.worker, event.incarnation
+    return key_of(event)
 
 
-def _is_from_current_run(log_state: LogState, process: WorkerIncarnation) -> bool:
+def _is_from_current_run(log_state: RingState, process: WorkerIncarnation) -> bool:
     forked = log_state.started_processes.get(process[0])
     if forked and key_of(forked) == process:
         return True
     return process in log_state.endings or log_state.is_registered(process)
 
 
-def _on_dying(log_state: LogState, event: WorkerDying) -> bool:
+def _on_dying(log_state: RingState, event: WorkerDying) -> bool:
     exiting = [log_state.live_worker(*_ended_process(log_state, event))]
     # One membership change also removes the workers that were killed with this one.
     for name, pid in event.others.items():
@@ -362,8 +413,8 @@ def _on_dying(log_state: LogState, event: WorkerDying) -> bool:
     return any(exiting)
 
 
-def _on_failed(log_state: LogState, event: WorkerFailed) -> bool:
-    process = event.worker, event.incarnation
+def _on_failed(log_state: RingState, event: WorkerFailed) -> bool:
+    process = key_of(event)
     ending = log_state.endings.get(process)
     is_explained = ending and (ending.how != "died" or _failures_of(log_state, process))
     if is_explained or not _is_from_current_run(log_state, process):
@@ -380,7 +431,7 @@ def _on_failed(log_state: LogState, event: WorkerFailed) -> bool:
     return True
 
 
-def _on_exited(log_state: LogState, event: WorkerExited) -> bool:
+def _on_exited(log_state: RingState, event: WorkerExited) -> bool:
     process = _ended_process(log_state, event)
     ending = log_state.endings.get(process)
     if (ending and ending.code is not None) or not _is_from_current_run(log_state, process):
@@ -398,7 +449,9 @@ def _on_exited(log_state: LogState, event: WorkerExited) -> bool:
     return True
 
 
-def _is_graceful_exit(log_state: LogState, process: WorkerIncarnation, event: WorkerExited) -> bool:
+def _is_graceful_exit(
+    log_state: RingState, process: WorkerIncarnation, event: WorkerExited
+) -> bool:
     if event.expected or log_state.stop_request:
         return True
     if event.code == 0 and (log_state.completions or not log_state.is_registered(process)):
@@ -411,7 +464,7 @@ def _is_graceful_exit(log_state: LogState, process: WorkerIncarnation, event: Wo
 
 
 def _count_unexpected_exit(
-    log_state: LogState, process: WorkerIncarnation, event: WorkerExited
+    log_state: RingState, process: WorkerIncarnation, event: WorkerExited
 ) -> None:
     # A worker that waits on a quarantined node uses up no restart. This must be checked first,
     # because its failure may itself quarantine the node.
@@ -430,16 +483,11 @@ def _count_unexpected_exit(
         log_state.restarts += 1
 
 
-def _failures_of(log_state: LogState, process: WorkerIncarnation) -> list[Failure]:
-    name, incarnation = process
-    return [
-        each
-        for each in log_state.failures
-        if each.worker == name and each.incarnation == incarnation
-    ]
+def _failures_of(log_state: RingState, process: WorkerIncarnation) -> list[Failure]:
+    return [each for each in log_state.failures if key_of(each) == process]
 
 
-def _add_failure(log_state: LogState, process: WorkerIncarnation, text: str, step: int) -> Failure:
+def _add_failure(log_state: RingState, process: WorkerIncarnation, text: str, step: int) -> Failure:
     # A worker can fail before the earlier steps have been reported. Its exception would then look
     # like an error before the first step, which ends the run without a retry.
     log_state.has_committed |= step > log_state.start_step
@@ -456,7 +504,7 @@ def _add_failure(log_state: LogState, process: WorkerIncarnation, text: str, ste
     return failure
 
 
-def _count_failure(log_state: LogState, failure: Failure) -> None:
+def _count_failure(log_state: RingState, failure: Failure) -> None:
     if failure.leased or failure.cause == "external":
         return  # A failure in a leased shard counts against the shard instead.
     if failure.is_script_error:
@@ -466,6 +514,6 @@ def _count_failure(log_state: LogState, failure: Failure) -> None:
         _count_against_node(log_state, owner.node, failure.text)
 
 
-def _count_against_node(log_state: LogState, node: str, text: str) -> None:
+def _count_against_node(log_state: RingState, node: str, text: str) -> None:
     alone = len(log_state.present_nodes) <= 1
     quarantine.record_failure(log_state.node_histories, node, log_state.clock, text, alone=alone)

@@ -10,15 +10,10 @@ from reknit.events import (
     Evidence,
     Member,
 )
-from reknit.services.membership.state import (
-    LogState,
-    Worker,
-    names_of,
-    natural_sort_key,
-    nodes_of,
-)
+from reknit.services.membership.state import natural_sort_key
 
 from .failure_detector import MAX_NAMES, Verdict
+from .state import RingState, Worker, names_of, nodes_of
 
 _GROUP_SUMMARIES = {
     "exit": "processes exited or scripts raised exceptions",
@@ -98,7 +93,7 @@ def describe_additions(
             yield f"{worker.worker} rejoined with the state of step {worker.state_step}"
 
 
-def describe_break(log_state: LogState) -> str:
+def describe_break(log_state: RingState) -> str:
     """Describe why the current ring has broken, although no worker has died."""
     report = max(log_state.breaks, key=lambda report: report.diverged)
     name = report.worker
@@ -111,7 +106,7 @@ def describe_break(log_state: LogState) -> str:
     )
 
 
-def describe_awaited(log_state: LogState, members: Collection[Member | Worker]) -> str:
+def describe_awaited(log_state: RingState, members: Collection[Member | Worker]) -> str:
     """Describe what a ring with these members lacks for its quorum."""
     minimum = log_state.spec.min_nodes
     present = sorted(nodes_of(members), key=natural_sort_key)

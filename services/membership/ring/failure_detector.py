@@ -30,7 +30,8 @@ from reknit.services.membership.observations import (
     PendingRemoval,
     node_key,
 )
-from reknit.services.membership.state import LogState, Termination, Worker
+
+from .state import RingState, Termination, Worker
 
 # A stall counts against a worker on an unresponsive node after this many seconds and step times.
 MIN_STALL_SECONDS = 1.0
@@ -58,7 +59,7 @@ _cached_observers = functools.lru_cache(maxsize=16)(observers)
 class Verdict:
     """The condition of a ring's members at one moment."""
 
-    def __init__(self, log_state: LogState, local: LocalObservations) -> None:
+    def __init__(self, log_state: RingState, local: LocalObservations) -> None:
         self._log_state = log_state
         self._local = local
         self._now = local.now

@@ -17,8 +17,9 @@ import msgspec
 
 from reknit.events import Evidence, Member
 from reknit.services.membership.evidence import make_evidence
-from reknit.services.membership.state import Link, LinkHistory, Worker, natural_sort_key, ring_links
+from reknit.services.membership.state import natural_sort_key
 
+from .state import Link, LinkHistory, Worker, ring_links
 from .topology import Topology
 
 REROUTE_AFTER = 2  # The number of breaks of a link between live workers after which it is avoided.

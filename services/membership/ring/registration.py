@@ -17,7 +17,9 @@ import msgspec
 from reknit.events import DatasetFingerprint, RunConfiguration, WorkerRefused, WorkerRegistered
 from reknit.events.common import Order
 from reknit.job.sampling.dataset_content import find_differences, is_same_data
-from reknit.services.membership.state import LogState, Worker, WorkerIncarnation
+from reknit.services.membership.state import WorkerIncarnation, key_of
+
+from .state import RingState, Worker
 
 # The fields of `RunConfiguration` whose values are shown if they differ.
 _PLAIN_FIELDS = (
@@ -42,7 +44,7 @@ _HARDWARE = ("device_model", "machine", "cpu_capability", "nnpack")
 _MAX_SAMPLES = 4  # The most samples that a message lists.
 
 
-def on_registered(log_state: LogState, event: WorkerRegistered, seq: int) -> bool:
+def on_registered(log_state: RingState, event: WorkerRegistered, seq: int) -> bool:
     """Accept or reject a worker's request to join the job. Return False if it is obsolete."""
     name, terms = event.worker, event.terms
     worker = Worker(
@@ -97,7 +99,7 @@ def on_registered(log_state: LogState, event: WorkerRegistered, seq: int) -> boo
     return True
 
 
-def _register_again(log_state: LogState, previous: Worker, worker: Worker) -> None:
+def _register_again(log_state: RingState, previous: Worker, worker: Worker) -> None:
     """Handle a process that registers a second time, after an eviction or in a new event log."""
     if _is_evicted(log_state, previous):
         log_state.node_histories[worker.node].record_worker_rejoin(log_state.clock)
@@ -112,14 +114,14 @@ def _register_again(log_state: LogState, previous: Worker, worker: Worker) -> No
         previous.source_digests = worker.source_digests
 
 
-def _is_evicted(log_state: LogState, worker: Worker) -> bool:
+def _is_evicted(log_state: RingState, worker: Worker) -> bool:
     ending = log_state.termination_of(worker)
     return ending is not None and ending.how == "evicted"
 
 
-def on_refused(log_state: LogState, event: WorkerRefused) -> None:
+def on_refused(log_state: RingState, event: WorkerRefused) -> None:
     """Record that a worker was rejected, either when it registered or later by its peers."""
-    key = event.worker, event.incarnation
+    key = key_of(event)
     log_state.announced_refusals.add(key)
     # After a rejected registration, a live worker with the same key is a different process.
     if log_state.live_worker(*key) and key not in log_state.refusals:
@@ -128,7 +130,7 @@ def on_refused(log_state: LogState, event: WorkerRefused) -> None:
         log_state.refusals[key] = event.reason
 
 
-def _rejection_reason(log_state: LogState, event: WorkerRegistered) -> str | None:
+def _rejection_reason(log_state: RingState, event: WorkerRegistered) -> str | None:
     if event.run != log_state.run:
         return f"the worker belongs to run {event.run}, but the current run is {log_state.run}"
     other = log_state.live_worker(event.worker)
@@ -155,7 +157,7 @@ def _rejection_reason(log_state: LogState, event: WorkerRegistered) -> str | Non
     return None
 
 
-def _tolerated_difference(log_state: LogState, terms: RunConfiguration) -> str | None:
+def _tolerated_difference(log_state: RingState, terms: RunConfiguration) -> str | None:
     """Describe why an accepted worker may prevent bitwise identical results."""
     if log_state.terms:
         return numerics_difference(log_state.terms, terms)
@@ -248,7 +250,7 @@ def numerics_difference(
 # ------------------------------------------------------------------------------- Script and dataset
 
 
-def _script_difference(log_state: LogState, event: WorkerRegistered) -> str | None:
+def _script_difference(log_state: RingState, event: WorkerRegistered) -> str | None:
     """Compare a worker's script, which it lists first, and its modules with those of its peers.
 
     Modules may legitimately differ between nodes, for example in local paths. A module is therefore
@@ -287,16 +289,6 @@ def minority_datasets(workers: Iterable[Worker]) -> dict[WorkerIncarnation, str]
         for worker in group
         if (reason := _dataset_difference(groups[0][0], worker.dataset))
     }
-
-
-def dataset_fingerprint(log_state: LogState) -> DatasetFingerprint:
-    """Return the fingerprint of the job's dataset, with which a resumed run detects changes."""
-    if not log_state.has_committed:
-        return log_state.resumed_fingerprint
-    for worker in log_state.workers.values():
-        if worker.key not in log_state.refusals and worker.dataset.samples:
-            return worker.dataset
-    return DatasetFingerprint()
 
 
 def _by_arrival(workers: Iterable[Worker]) -> list[Worker]:

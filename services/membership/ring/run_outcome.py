@@ -15,10 +15,12 @@ from reknit._utils.formatting import format_count
 from reknit.events import JobFinished, Member
 from reknit.job.run.lifecycle import describe_nan_weights, describe_unsaved_result
 from reknit.job.status.text import describe_unverified
-from reknit.services.membership.attempts import FailureSeries
+from reknit.services.membership.failure_series import FailureSeries
 from reknit.services.membership.observations import LocalObservations
 from reknit.services.membership.quarantine import CLOCK_TOLERANCE
-from reknit.services.membership.state import Failure, LogState, RingAttempt, key_of
+from reknit.services.membership.state import key_of
+
+from .state import Failure, RingAttempt, RingState
 
 STOP_TIMEOUT = 5.0  # Seconds after which an immediate stop ends the run despite unreported exits.
 MAX_RETRIES = 3  # The number of restarts after identical failures without progress.
@@ -43,7 +45,7 @@ _SECONDARY_ERRORS = {
 }
 
 
-def count_against_attempt(log_state: LogState, failure: Failure) -> None:
+def count_against_attempt(log_state: RingState, failure: Failure) -> None:
     """Add a failure of the script to the latest attempt, or start a new attempt.
 
     For example, with the workers a and b::
@@ -74,7 +76,7 @@ def count_against_attempt(log_state: LogState, failure: Failure) -> None:
     log_state.ring_attempt = RingAttempt(series, step, now, pause, key, {name: incarnation})
 
 
-def next_attempt_at(log_state: LogState, broker_time: float) -> float | None:
+def next_attempt_at(log_state: RingState, broker_time: float) -> float | None:
     """Return the broker time before which no new ring starts, or ``None`` if it may start now."""
     attempt = log_state.ring_attempt
     if not attempt or not attempt.pause or log_state.committed > attempt.step:
@@ -85,7 +87,7 @@ def next_attempt_at(log_state: LogState, broker_time: float) -> float | None:
 
 
 def outcome(  # noqa: PLR0911 - One return per way to end.
-    log_state: LogState, local: LocalObservations, alive: Collection[Member]
+    log_state: RingState, local: LocalObservations, alive: Collection[Member]
 ) -> JobFinished | None:
     """Return the event that ends an open run, or ``None`` if the run continues."""
     finished = functools.partial(JobFinished, log_state.run, step=log_state.committed)
@@ -124,7 +126,7 @@ def outcome(  # noqa: PLR0911 - One return per way to end.
     return finished("failed", f"{root.worker}: {root.text}", root_worker=root.worker)
 
 
-def _after_last_step(log_state: LogState) -> JobFinished:
+def _after_last_step(log_state: RingState) -> JobFinished:
     """Complete the run, unless its weights are suspect, or its script or its final save failed."""
     endings = log_state.completions
     step = max(ending.step for ending in endings)
@@ -165,7 +167,7 @@ def _after_last_step(log_state: LogState) -> JobFinished:
     )
 
 
-def _has_succeeded_without_ring(log_state: LogState) -> bool:
+def _has_succeeded_without_ring(log_state: RingState) -> bool:
     """Return whether all scripts have exited cleanly without registering, not all on request."""
     nodes, processes = log_state.nodes.values(), log_state.started_processes.values()
     if (
@@ -186,7 +188,7 @@ def _has_succeeded_without_ring(log_state: LogState) -> bool:
     return has_script_ended
 
 
-def _recurring_failure(log_state: LogState) -> JobFinished | None:  # noqa: PLR0911 - One per rule.
+def _recurring_failure(log_state: RingState) -> JobFinished | None:  # noqa: PLR0911 - One per rule.
     """Fail the run if a restart would only repeat a failure."""
     # The shards service handles the failures in work items of `reknit.lease`.
     failures = [failure for failure in log_state.failures if not failure.leased]
@@ -241,7 +243,7 @@ def _is_startup_error(failure: Failure) -> bool:
     return failure.cause == "exception" if failure.registered else failure.is_script_error
 
 
-def _has_retried_enough(log_state: LogState) -> bool:
+def _has_retried_enough(log_state: RingState) -> bool:
     """Return whether the retry period of a job without ``--max-restarts`` has expired."""
     attempt = log_state.ring_attempt
     if not attempt or not log_state.spec.stop_on_repeat:
@@ -250,7 +252,7 @@ def _has_retried_enough(log_state: LogState) -> bool:
     return attempt.series.is_exhausted(attempt.failed_at, log_state.worked_seconds, repeated=True)
 
 
-def _no_restarts_left(log_state: LogState, alive: Collection[Member]) -> JobFinished | None:
+def _no_restarts_left(log_state: RingState, alive: Collection[Member]) -> JobFinished | None:
     """Fail the run at its restart limit, or if all agents have stopped restarting their workers."""
     restarts, limit = log_state.restarts, log_state.spec.max_restarts
     nodes = log_state.nodes.values()
@@ -281,7 +283,7 @@ def _root_cause(failures: Sequence[Failure]) -> Failure:
     return min(failures, key=lambda failure: failure.error_type in _SECONDARY_ERRORS)
 
 
-def _failed(log_state: LogState, related: Sequence[Failure], reason: str) -> JobFinished:
+def _failed(log_state: RingState, related: Sequence[Failure], reason: str) -> JobFinished:
     root, last = _root_cause(related), related[-1]
     where = f" (log: {root.log})" if root.log else ""
     # An exception in step 50 proves that 50 steps were committed, even if none reported the last.

@@ -10,9 +10,9 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.status.incidents import trace_name
-from reknit.services.membership.state import (
-    MembershipState,
-)
+from reknit.services.membership.state import MembershipState
+
+from .state import RingState
 
 # The name of an evicted worker's span, by its first evidence. The default is "unresponsive".
 _SPANS_OF_EVIDENCE = {
@@ -24,7 +24,7 @@ _SPANS_OF_EVIDENCE = {
 }
 
 
-def incident_trace(state: MembershipState) -> str:
+def incident_trace(state: MembershipState[RingState]) -> str:
     """Return the name of the trace to which a failure would belong now, or "" if there is none."""
     world = state.log_state.world
     if world and world.status == "running":
@@ -33,7 +33,7 @@ def incident_trace(state: MembershipState) -> str:
 
 
 def trace_for_change(
-    state: MembershipState, world: WorldChanged, dead: Mapping[str, Sequence[Evidence]]
+    state: MembershipState[RingState], world: WorldChanged, dead: Mapping[str, Sequence[Evidence]]
 ) -> dict[str, Any]:
     """Return the fields of a `Publication` that select the trace and the spans of a change."""
     log_state, local = state.log_state, state.local
@@ -63,7 +63,7 @@ def trace_for_change(
 
 
 def _unreported_failures(
-    state: MembershipState, dead: Mapping[str, Sequence[Evidence]]
+    state: MembershipState[RingState], dead: Mapping[str, Sequence[Evidence]]
 ) -> Iterator[tuple[str, str]]:
     """Yield the subject and the name of a span for each death that no agent has reported."""
     log_state, local = state.log_state, state.local

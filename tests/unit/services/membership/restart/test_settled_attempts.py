@@ -7,7 +7,6 @@ from __future__ import annotations
 import dataclasses
 import random
 
-import msgspec
 import pytest
 
 from reknit.bus.reducer_types import Decision, ReducerInput
@@ -23,7 +22,7 @@ from reknit.events import (
 from reknit.events.subscriptions import ATTEMPT_KINDS, SETTLED_AFTER, find_cut
 from reknit.job.status.model import Status
 from reknit.services.membership.decide import decide
-from reknit.services.membership.state import MembershipState
+from reknit.services.membership.state import LogState, MembershipState
 from support.restart_cluster import Cluster
 
 
@@ -63,15 +62,17 @@ class Job(Cluster):
         ]
 
 
-def recovered(log: list[ReducerInput]) -> tuple[object, ...]:
+def recovered(log: list[ReducerInput]) -> dict[str, object]:
     state = MembershipState("j", "membership")
     for item in log:
         state = decide(state, item).state
     known = state.log_state
     # A node has passed its health check before any later attempt, and the steps of a settled
     # failure were exceeded.
-    attempts = msgspec.structs.replace(known.attempts, blamed={}, last_steps=None)
-    return attempts, known.restarts, known.generation, known.last_seqs, known.nodes
+    known.blamed, known.last_steps = {}, None
+    own = set(known.__struct_fields__).difference(LogState.__struct_fields__, ["growth"])
+    common = "worked_seconds", "judgments", "restarts", "generation", "last_seqs", "nodes"
+    return {name: getattr(known, name) for name in (*own, *common)}
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -118,5 +119,5 @@ def test_spare_is_not_ready_when_its_process_has_exited_in_the_last_settled_atte
     for _ in range(2):
         job.train(SETTLED_AFTER)
         job.restart()
-    assert not recovered(job.log)[0].ready
+    assert not recovered(job.log)["ready"]
     assert recovered(job.abridged()) == recovered(job.log)

@@ -26,8 +26,8 @@ from reknit.events import (
     WorkerUnreachable,
 )
 from reknit.job.run.lifecycle import remember
+from reknit.services.membership.restart.state import RestartState
 from reknit.services.membership.restart.world_sizes import MIN_BACKOFF, select
-from reknit.services.membership.state import LogState
 from support.restart_cluster import VALUE_ERROR, Cluster
 
 FATAL = msgspec.structs.replace(VALUE_ERROR, fatal=True)
@@ -85,7 +85,9 @@ def test_selection_matches_exhaustive_search_when_nodes_differ() -> None:
             reports=(UsableSizesReported("r", 0, "batch", UsableSizes(usable, "")),)
         )
         selected = select(
-            LogState(spec=JobSubmitted(run="r", script="", node_counts=permitted)), counts, limits
+            RestartState(spec=JobSubmitted(run="r", script="", node_counts=permitted)),
+            counts,
+            limits,
         )
         sums = {
             sum(subset)

@@ -12,7 +12,7 @@ import pytest
 from reknit.events import DatasetFingerprint, JobInexact, RunConfiguration, WorkerRefused
 from reknit.job.sampling.dataset_content import combine
 from reknit.services.membership.ring.registration import minority_datasets
-from reknit.services.membership.state import Worker
+from reknit.services.membership.ring.state import Worker
 from support.membership.fake_cluster import TERMS, FakeCluster
 
 ROWS = {n: 1000 + n for n in range(50)}

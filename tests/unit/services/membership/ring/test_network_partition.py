@@ -18,7 +18,7 @@ from reknit.services.membership.ring.order import (
     order_without,
     surviving_partition,
 )
-from reknit.services.membership.state import Link, LinkHistory, Worker, ring_links
+from reknit.services.membership.ring.state import Link, LinkHistory, Worker, ring_links
 from support.membership.fake_cluster import FakeCluster
 
 

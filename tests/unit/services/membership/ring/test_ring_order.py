@@ -11,8 +11,9 @@ from hypothesis import strategies as st
 from reknit.config.hosts import LEVELS
 from reknit.events import Member
 from reknit.services.membership.ring.order import first_order, neighbors, next_order, route_around
+from reknit.services.membership.ring.state import Worker
 from reknit.services.membership.ring.topology import Topology, round_latency
-from reknit.services.membership.state import Node, Worker, natural_sort_key
+from reknit.services.membership.state import Node, natural_sort_key
 
 
 def worker(name: str, node: str = "") -> Worker:

@@ -1,10 +1,11 @@
-"""The part of the log state that describes a run's attempts. The `restart` package updates it."""
+"""The log state of a run in restart mode."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Set as AbstractSet
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from reknit.events import (
@@ -13,7 +14,6 @@ from reknit.events import (
     Layout,
     Member,
     NodeFault,
-    NodeJudged,
     NodeReady,
     NodeUnhealthy,
     NumericalChecks,
@@ -25,13 +25,8 @@ from reknit.events import (
     WorkerLeaving,
     WorldChanged,
 )
-from reknit.job.run.retries import retry_pause, retry_period
-
-# The minimum sum of pauses, in seconds, before a job gives up on failures that differ.
-_MIN_TOTAL_PAUSE = 10.0
-# The longest pause before the last restart that `--max-restarts` permits. It is limited because the
-# job is idle for the whole pause, even if the outage ends immediately.
-_MAX_LAST_PAUSE = 120.0
+from reknit.services.membership.failure_series import FailureSeries
+from reknit.services.membership.state import LogState, WorkerIncarnation, key_of
 
 
 class Attempt(Struct):
@@ -40,7 +35,7 @@ class Attempt(Struct):
     generation: int
     members: tuple[Member, ...]  # In rank order.
     started_at: float
-    ranks: dict[tuple[str, int], int] = {}  # By worker and incarnation.
+    ranks: dict[WorkerIncarnation, int] = {}
     by_node: dict[str, list[Member]] = {}
     restored_step: int | None = None  # Where `reknit.State` has started or resumed.
 
@@ -70,10 +65,8 @@ class Attempt(Struct):
     is_layout_ready: bool = False  # Whether the agents may stop their ranks.
     announced_limit: SizeLimited | None = None
     announced_deferral: GrowthDeferred | None = None
-    # These counts make the message IDs of the announcements unique.
-    layout_announcements: int = 0
-    limit_announcements: int = 0
-    deferral_announcements: int = 0
+    # The number of events of each type about this attempt's size, which makes message IDs unique.
+    announcements: Counter[type] = field(default_factory=Counter)
 
     @classmethod
     def start(cls, world: WorldChanged, at: float) -> Attempt:
@@ -124,9 +117,13 @@ class Attempt(Struct):
             return ()
         return self.members if self.failure.unattributed else (self.members[self.failure.rank],)
 
+    def rank_of(self, exit_: WorkerExited) -> int:
+        """Return the rank of one of the `exits`."""
+        return self.ranks[key_of(exit_)]
+
     def record_departure(self, event: WorkerLeaving | WorkerExited, *, is_inherited: bool) -> None:
         """Record that a rank leaves or has exited, which may start a planned stop."""
-        if (event.worker, event.incarnation) not in self.ranks:
+        if key_of(event) not in self.ranks:
             return
         if isinstance(event, WorkerLeaving):
             if not self.must_stop:
@@ -156,40 +153,6 @@ class Attempt(Struct):
             self.planned_stop_reason = reason
 
 
-class FailureSeries(Struct):
-    """The script's failures since the last progress, in either mode.
-
-    The *retry period* limits how long a job without ``--max-restarts`` retries. It grows with the
-    seconds that the run has `worked`, because a script that has trained for a long time is more
-    likely to fail from an outage than from a bug. See docs/design/restart-mode.md.
-    """
-
-    started_at: float
-    count: int = 0
-    total_pause: float = 0.0
-
-    def with_failure(self) -> FailureSeries:
-        """Return a copy with one more failed attempt."""
-        return replace(self, count=self.count + 1)
-
-    def is_exhausted(self, now: float, worked: float, *, repeated: bool) -> bool:
-        """Return whether to give up. `repeated` means that the last two failures are the same."""
-        period = retry_period(worked)
-        if repeated and now - self.started_at >= period:
-            return True
-        # Different failures may be unrelated and far apart, so only the pauses count.
-        return self.total_pause >= max(period, _MIN_TOTAL_PAUSE)
-
-    def next_pause(self, now: float, worked: float, *, is_last_restart: bool) -> float:
-        """Return the seconds until the next attempt."""
-        pause = retry_pause(self.count, worked)
-        # The last restart gives an outage time to end. A single failure indicates no outage.
-        if is_last_restart and self.count > 1:
-            remaining = self.started_at + retry_period(worked) - now
-            return max(pause, min(remaining, _MAX_LAST_PAUSE))
-        return pause
-
-
 class StepRange(Struct, frozen=True):
     """The numbers of steps that the slowest and the fastest rank of an attempt have completed."""
 
@@ -197,15 +160,43 @@ class StepRange(Struct, frozen=True):
     fastest: int
 
 
-class Attempts(Struct):
-    """What outlives an attempt in restart mode."""
+class Growth(Struct):
+    """What the resizes of a run have cost. `restart.growth` defines the terms."""
 
-    latest: Attempt | None = None
-    worked_seconds: float = 0.0  # The training time of the attempts that have ended.
+    # Set when the latest attempt starts:
+    setup_seconds: float = 0.0  # The latest measurement.
+    carried_backoff: float = float("-inf")  # The first growth has an unlimited credit.
+    downtime: float = 0.0  # The seconds without training before the start.
+    cost_factor: int = 0  # The multiple of the start's cost that counts; 0 unless it is a resize.
+    rejections: int = 0  # The rejected sizes since the job last trained with a new node.
+    was_flapping: bool = False
+    new_nodes: set[str] = set()
+    stable_spares: set[str] = set()
+    requested: set[str] = set()
+
+    # What has happened since:
+    has_stepped: bool = False
+    stopped_at: float | None = None  # When training stopped, which precedes any hang or timeout.
+    has_waited: bool = False  # For missing nodes or for a retry.
+    departed: set[str] = set()  # The nodes that have left or were lost, even if they have returned.
+    # The latest series of joining nodes.
+    first_arrival: float = float("-inf")
+    latest_arrival: float = float("-inf")
+
+
+class RestartState(LogState):
+    """A run's latest attempt, and what outlives an attempt.
+
+    `worked_seconds` includes only the attempts that have ended.
+    """
+
+    attempt: Attempt | None = None
+    growth: Growth = field(default_factory=Growth)
+    requested_per_node: int = 0  # The most that the latest scale request needed on one node.
     uses_state: bool = False  # Whether any attempt has reached a loop of `reknit.State`.
     awaiting: str = ""  # What the latest membership waits for.
     # The failure of the run, which is published after all ranks have exited.
-    end: JobFinished | None = None
+    pending_end: JobFinished | None = None
     # The reports about the attempt of a lost event log, which can precede its membership.
     inherited_reports: list[WorkerLeaving | WorkerExited] = []
 
@@ -221,7 +212,6 @@ class Attempts(Struct):
     node_faults: tuple[NodeFault, ...] = ()
     failed_device_checks: dict[str, str] = {}  # From each node's latest `node.ready`.
     storage_alerts: set[str] = set()  # The active incidents.
-    judgments: dict[str, NodeJudged] = {}  # The latest one about each node.
 
     last_steps: StepRange | None = None  # At the latest failure for which they are known.
     last_signature: str | None = None
@@ -241,21 +231,24 @@ class Attempts(Struct):
     @property
     def running_nodes(self) -> AbstractSet[str]:
         """The nodes that have running ranks."""
-        return self.latest.running.keys() if self.latest else set()
+        return self.attempt.running.keys() if self.attempt else set()
+
+    @property
+    def healthy_nodes(self) -> list[str]:
+        """The staying nodes, except those with a dead agent or a failed health check."""
+        faulty = self.unhealthy.keys() | self.dead_agents
+        return [name for name in self.staying_nodes if name not in faulty]
 
     def end_processes(self, node: str, reason: str) -> None:
         """Record that all ranks and idle processes of a node have terminated."""
         self.ready.pop(node, None)
-        if self.latest and node in self.latest.running:
-            self.latest.lose(node, reason)
+        if self.attempt and node in self.attempt.running:
+            self.attempt.lose(node, reason)
 
     def discard_idle_process(self, exit_: WorkerExited) -> None:
         """Withdraw the readiness of a node on which an idle process has exited."""
         report = self.ready.get(exit_.node)
-        if report and any(
-            (idle.worker, idle.incarnation) == (exit_.worker, exit_.incarnation)
-            for idle in report.members
-        ):
+        if report and key_of(exit_) in map(key_of, report.members):
             del self.ready[exit_.node]
 
     def forget_node(self, node: str) -> None:
@@ -282,27 +275,3 @@ class Attempts(Struct):
         failed = tuple(entry for entry in self.size_limits.failed if entry.size != attempt.size)
         self.size_limits = replace(self.size_limits, fallback=attempt.size, failed=failed)
         self.fallback_nodes = tuple(attempt.by_node)
-
-
-class Growth(Struct):
-    """What the resizes of a run have cost. `restart.growth` defines the terms."""
-
-    # Set when the latest attempt starts:
-    setup_seconds: float = 0.0  # The latest measurement.
-    carried_backoff: float = float("-inf")  # The first growth has an unlimited credit.
-    downtime: float = 0.0  # The seconds without training before the start.
-    cost_factor: int = 0  # The multiple of the start's cost that counts; 0 unless it is a resize.
-    rejections: int = 0  # The rejected sizes since the job last trained with a new node.
-    was_flapping: bool = False
-    new_nodes: set[str] = set()
-    stable_spares: set[str] = set()
-    requested: set[str] = set()
-
-    # What has happened since:
-    has_stepped: bool = False
-    stopped_at: float | None = None  # When training stopped, which precedes any hang or timeout.
-    has_waited: bool = False  # For missing nodes or for a retry.
-    departed: set[str] = set()  # The nodes that have left or were lost, even if they have returned.
-    # The latest series of joining nodes.
-    first_arrival: float = float("-inf")
-    latest_arrival: float = float("-inf")
