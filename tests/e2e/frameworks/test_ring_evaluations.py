@@ -59,8 +59,13 @@ def test_evaluation_that_cannot_be_divided_has_the_same_result(
     compare_with_python(sandbox, 3, features, {})
 
 
-def test_metric_from_a_global_variable_is_computed_again(sandbox: Sandbox) -> None:
-    compare_with_python(sandbox, 2, "global list", {})
+@pytest.mark.parametrize("features", ["global list", "late global", "closure"])
+def test_variables_of_the_script_cover_all_batches(sandbox: Sandbox, features: str) -> None:
+    compare_with_python(sandbox, 2, features, {})
+
+
+def test_metric_from_an_object_of_a_library_is_computed_again(sandbox: Sandbox) -> None:
+    compare_with_python(sandbox, 2, "library", {})
 
 
 def test_unseeded_augmentation_evicts_no_worker(sandbox: Sandbox) -> None:

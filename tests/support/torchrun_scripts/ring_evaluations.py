@@ -4,6 +4,7 @@ It writes `$OUT/result.json`, and records each evaluated batch in `$OUT.events`.
 main process dies in a batch of the second evaluation, and then another worker in the third.
 """
 
+import io
 import json
 import os
 import signal
@@ -17,6 +18,8 @@ from transformers import Trainer, TrainingArguments, set_seed
 OUT = os.environ["OUT"]
 FEATURES = os.environ.get("FEATURES", "").split(",")
 collected = []
+mistakes = []
+library = io.StringIO()  # reknit cannot see the contents of such an object.
 
 
 def record(event, **fields):
@@ -78,6 +81,10 @@ class Collecting(Trainer):
             self.total += loss.item()
         if "global list" in FEATURES:
             collected.append(loss.item())
+        if "late global" in FEATURES and inputs["number"][0] % 1000 >= 20:
+            mistakes.append(loss.item())
+        if "library" in FEATURES:
+            library.write(f"{loss.item()} ")
         if "main appends" in FEATURES and self.is_world_process_zero():
             self.losses.append(loss.item())
         if "error" in FEATURES and self.state.global_step == 12 and inputs["number"][0] == 1024:
@@ -96,7 +103,8 @@ class Collecting(Trainer):
 
 def metrics(result):
     order = np.arange(len(result.label_ids))
-    total, collected[:] = sum(collected), []
+    total = sum(map(float, library.getvalue().split()))
+    library.seek(library.truncate(0))
     return {
         "collected": total,
         "weighted": float(((result.predictions == result.label_ids) * order).sum()),
@@ -115,6 +123,19 @@ class BatchMetrics:
             return {"value": value}
 
 
+def reducer():
+    rows = 0
+
+    def reduce(logits, _labels):
+        nonlocal rows
+        if "closure" in FEATURES:
+            rows += len(logits)
+        return logits.argmax(-1)
+
+    return reduce, lambda: rows
+
+
+reduce, count_rows = reducer()
 set_seed(0)
 options = {
     "max_steps": 16,
@@ -138,7 +159,7 @@ trainer = Collecting(
     train_dataset=Rows(0, 60),
     eval_dataset=evaluated,
     compute_metrics=BatchMetrics() if arguments.batch_eval_metrics else metrics,
-    preprocess_logits_for_metrics=lambda logits, _labels: logits.argmax(-1),
+    preprocess_logits_for_metrics=reduce,
 )
 trainer.train()
 final = trainer.evaluate()
@@ -146,6 +167,7 @@ speeds = ("runtime", "second", "train_loss")
 result = {
     "weights": trainer.model.weight.tolist(),
     "collected": [trainer.losses, trainer.examples, trainer.total],
+    "variables": [collected, mistakes, count_rows()],
     "logs": [
         {name: value for name, value in entry.items() if not name.endswith(speeds)}
         for entry in trainer.state.log_history

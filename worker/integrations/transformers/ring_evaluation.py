@@ -7,6 +7,7 @@ The Trainer's own loop runs on every worker. It iterates over placeholders, and 
 from __future__ import annotations
 
 import copy
+import functools
 import itertools
 import numbers
 from collections.abc import Callable, Iterator, Mapping
@@ -26,7 +27,7 @@ from reknit.worker.integrations.trainers import wrapped
 from reknit.worker.process.global_generators import preserve_rng
 from reknit.worker.process.script_misuse import warn_once
 from reknit.worker.ring.attributes.appends import Appends
-from reknit.worker.ring.attributes.effects import name_places
+from reknit.worker.ring.attributes.effects import name_places, refusal
 from reknit.worker.ring.attributes.sharing import sample_digest
 from reknit.worker.ring.data.batches import Seeder, derive_seed
 from reknit.worker.ring.data.live_sources import Item, LiveSource, Plan
@@ -35,6 +36,7 @@ from reknit.worker.ring.ordered_work import OrderedWork
 from reknit.worker.ring.trainer_loop import TrainerLoop
 from reknit.worker.state.attributes.descriptions import Place, pack, unpack
 from reknit.worker.state.attributes.item import ChangedAttributes
+from reknit.worker.state.attributes.variables import ScriptVariables, name_variables
 from reknit.worker.state.items.items import accessors
 from reknit.worker.state.loaders import WithIterator, is_dispatched, is_prepared
 from reknit.worker.state.tensors import content_digest
@@ -74,6 +76,7 @@ class Evaluations:
         self.loop = loop
         self.decisions = decisions
         self.callbacks = callbacks
+        self.attributes = attributes
         self.appends = Appends(attributes, _compat.metric_places(trainer))
         self.starts: dict[tuple[str, bool], _Start] = {}
         self._undivided: set[str] = set()  # The evaluation sets whose metrics have differed.
@@ -149,6 +152,10 @@ class _Evaluation:
         self._obstacles: set[Place] = set()
         common.appends.forget()
 
+    @functools.cached_property
+    def _variables(self) -> ScriptVariables:
+        return ScriptVariables(self._common.attributes.owners, self._source.seeder.generators)
+
     def run(self, original: Callable[[Any], Any]) -> Any:
         loader, demand = self._loader, self._source.demand
         demand.is_wanted = self._is_wanted
@@ -181,7 +188,7 @@ class _Evaluation:
     def compare_metrics(self, metrics: Mapping[str, Any]) -> list[str]:
         """Return the metrics that differ between the workers, although they had the same outputs.
 
-        Such a metric may read a global variable, in which each has collected only its own batches.
+        Such a metric may read a library's object, in which each has collected only its own batches.
         """
         if self._work is None:
             return []
@@ -229,6 +236,8 @@ class _Evaluation:
             return original(model, inputs, *args, **kwargs)
         self._predict = lambda batch: original(model, batch, *args, **kwargs)
         number = self._number
+        if self._is_shareable and not self._is_shared(number):
+            self._variables.accept()
         if not number and self._is_shareable:
             self._load_first()
         result = self._receive(number, model) if self._is_shared(number) else None
@@ -291,6 +300,10 @@ class _Evaluation:
         appends = self._common.appends
         appends.start()
         result = self._compute(number)
+        if changes := self._variables.changes():
+            self._is_shareable = False
+            self._common.notify(f"its batches change the variable {name_variables(changes)}")
+            return result
         changes = appends.changes(self._source.seeder.generators())
         places = {change.place for change in changes}
         earlier = self._always_changed
@@ -308,6 +321,7 @@ class _Evaluation:
             return None
         appends = self._common.appends
         appends.start()
+        self._variables.accept()
         result = None
         with suppress(Exception):  # All workers then raise it, at the same point of their loops.
             result = self._compute(number)
@@ -315,6 +329,13 @@ class _Evaluation:
         described = result and appends.describe(changes, result, _MAX_OUTPUT_BYTES)
         packed = described and pack(described)
         appends.undo(changes)
+        if changes := self._variables.changes():
+            packed = None
+            if not self._variables.undo(changes):
+                raise refusal(
+                    "only some batches of an evaluation change the variable "
+                    f"{name_variables(changes)}, which is too large to restore"
+                )
         return (item.keys_digest, packed) if packed else None
 
     def _receive(self, number: int, model: nn.Module) -> _Result | None:

@@ -12,5 +12,6 @@ See "Changed attributes" in docs/design/integrations.md.
 ``item.ChangedAttributes`` is the interface. It finds the owners with `owners`, notices changes with
 `watch`, sets aside those of the process with `classification`, and describes and restores values
 with `descriptions`, which uses `functions` and `modules` for those that the training has created.
-Restart mode uses it through ``moments.ResumedAttributes``.
+`variables` notices changes outside the owners. Restart mode uses the item through
+``moments.ResumedAttributes``.
 """

@@ -190,6 +190,10 @@ class Describer:
                 if type(member) not in SCALARS:
                     yield from self.opaque_parts(member, depth - 1)
 
+    def is_opaque(self, value: Any) -> bool:
+        """Return whether a value cannot be described at all."""
+        return any(True for _ in self.opaque_parts(value, depth=0))
+
     def can_recreate(self, value: Any) -> bool:
         """Return whether one of the `opaque_parts` is a function or a module that can be saved."""
         if not modules.is_module(value):
@@ -374,7 +378,7 @@ class Describer:
         match description:
             case ("reference" | "id" as kind, name) if name in self._objects:
                 return self._objects[name] if kind == "reference" else id(self._objects[name])
-            case ("opaque", _) if next(self.opaque_parts(live, depth=0), ABSENT) is not ABSENT:
+            case ("opaque", _) if self.is_opaque(live):
                 return live
             case ("tensor" | "array" | "generator", *_):
                 return self._restore_contents(description, live)

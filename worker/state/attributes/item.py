@@ -98,6 +98,11 @@ class ChangedAttributes:
         self._polled_at = dict.fromkeys(roots, _Instant.now())
 
     @property
+    def owners(self) -> Mapping[str, Any]:
+        """The watched objects, by path."""
+        return self._owners
+
+    @property
     def modules(self) -> dict[str, nn.Module]:
         """The modules among the watched objects, by path."""
         owners = self._owners.items()
