@@ -164,7 +164,8 @@ def test_startup_failure_is_reported(
     assert agent.wait() == 1
     assert len(agent.events(WorkerStarted)) == 1
     last = agent.output().rstrip().splitlines()[-1]
-    assert (text in last) or not text
+    assert f"exited with code {code}" in last
+    assert text in (last if failed else agent.output())
 
 
 def test_traceback_starts_with_user_frames(make_agent: Make) -> None:
