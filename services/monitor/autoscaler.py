@@ -49,7 +49,7 @@ def measure(view: View) -> None:
     status = view.status
     if not status.spec or not status.spec.autoscale or not _is_steady(view):
         return
-    progress = status.reported
+    progress = status.restart.reported
     if status.mode == "ring":
         view.ring_speed.measure(view.computing, status.slots, view.now)
     elif progress.step is not None and progress.step_seconds is not None:
@@ -87,7 +87,7 @@ def _better_size(view: View) -> Findings | None:
         return []
     if view.lacks_state:
         # A script that runs no collectives may be in a long setup, and create its `State` later.
-        if not status.reported.collective_rate:
+        if not status.restart.reported.collective_rate:
             return []
         reason = (
             "--autoscale has no effect, because the script has not started a loop of reknit.State"
@@ -152,7 +152,9 @@ def _choose(
 
 def _usable_sizes(view: View, spec: JobSubmitted) -> list[int]:
     """Return the usable world sizes of whole nodes, ignoring limits that end with the epoch."""
-    limits = sizes.without_temporary(sizes.in_effect(view.status.size_limits, view.broker_time))
+    limits = sizes.without_temporary(
+        sizes.in_effect(view.status.restart.size_limits, view.broker_time)
+    )
     permitted = (nodes * spec.nproc_per_node for nodes in spec.permitted_node_counts)
     return [size for size in permitted if sizes.is_usable(limits, size)]
 

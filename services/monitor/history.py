@@ -217,7 +217,7 @@ class History:
         self.curves["workers"].add(time, status.completed_steps or 0, size, burst=0.0)
 
     def _add_steps(self, event: StepsCommitted, status: Status, before: int, time: float) -> None:
-        step = status.committed
+        step = status.ring.committed
         micro_batch = status.terms.micro_batch if status.terms else 0
         self._samples += (step - before) * status.slots * (micro_batch or 1)
         self.curves["samples"].add(time, step, self._samples)

@@ -161,7 +161,7 @@ class View:
         at = item.broker_time or item.now + self.clock_offset
         if isinstance(event, NodesRequested):  # The broker also counts a late one of another run.
             self.node_request_seq = item.seq
-        committed, own_incidents = status.committed, status.timeline.incidents[:1]
+        committed, own_incidents = status.ring.committed, status.timeline.incidents[:1]
         # Only these events can start a run.
         before = copy.copy(status) if isinstance(event, JobSubmitted | WorldChanged) else status
         if not status.apply(
@@ -270,7 +270,7 @@ class View:
                     # The node of rank 0 sets the pace of the curves, regardless of the job's size.
                     has_rank_0 = any(status.ranks.get(rank.worker) == 0 for rank in heartbeat.ranks)
                     if has_rank_0 and status.is_running:
-                        self.history.add_progress(status.reported, now + self.clock_offset)
+                        self.history.add_progress(status.restart.reported, now + self.clock_offset)
             case _:
                 return  # A reduction server can outlive the nodes, and must not hide their loss.
         if now - self.last_heartbeat > OUTAGE_SECONDS:

@@ -123,7 +123,7 @@ class LiveStatus:
         return {alert.alert for alert in sort_by_severity(self._status.alerts)}
 
     def committed_steps(self) -> int:
-        return self._status.committed
+        return self._status.ring.committed
 
     def saved_step(self) -> int:
         return self._status.saving.step or 0

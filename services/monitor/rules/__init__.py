@@ -107,6 +107,6 @@ def _can_remove(view: View, node: str) -> bool:
     ranks = list(by_node.values())
     # This is an estimate if the nodes differ in size, because it tries only one order of them.
     return any(
-        nodes <= len(ranks) and sizes.is_usable(status.size_limits, sum(ranks[:nodes]))
+        nodes <= len(ranks) and sizes.is_usable(status.restart.size_limits, sum(ranks[:nodes]))
         for nodes in status.spec.permitted_node_counts
     )

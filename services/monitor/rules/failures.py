@@ -172,9 +172,9 @@ def _is_expected(status: Status, name: str) -> bool:
 
 def _is_recovering(status: Status) -> bool:
     """Return whether a ring has not committed a step since its latest membership change."""
-    if not status.world or not status.is_running or status.progressed_at is None:
+    if not status.world or not status.is_running or status.ring.progressed_at is None:
         return False
-    return len(status.worlds) > 1 and status.commit_generation < status.world.generation
+    return len(status.worlds) > 1 and status.ring.commit_generation < status.world.generation
 
 
 @rule(AlertType.SYNC_STALLED, AlertType.RECOVERY_STALLED)
@@ -222,9 +222,9 @@ def _paused_job(view: View) -> Findings:
 
 @rule(AlertType.RESIZE_FAILED)
 def _failed_sizes(view: View) -> Findings:
-    status = view.status
-    is_training = status.reported.step_seconds is not None or status.reported.collective_rate
-    for failed in sizes.in_effect(status.size_limits, view.broker_time).failed:
+    status, reported = view.status, view.status.restart.reported
+    is_training = reported.step_seconds is not None or reported.collective_rate
+    for failed in sizes.in_effect(status.restart.size_limits, view.broker_time).failed:
         subject = f"size-{failed.size}"
         # Training at the size clears the alert. It stays cleared while the ranks run, even if a
         # restarted monitor has no heartbeats yet.

@@ -125,7 +125,7 @@ def _missed(subject: str, reason: str, hint: str = "", hold: float = 0.0) -> Fin
 
 @rule(AlertType.REDUCTION_SERVER_LOST, heartbeats=PROCESS_TIMEOUT)
 def _lost_servers(view: View) -> Findings:
-    for name, server in view.status.servers.items():
+    for name, server in view.status.ring.servers.items():
         age = view.now - (server.last_heartbeat or server.since)
         if age > PROCESS_TIMEOUT and not server.is_draining:
             yield Finding(
@@ -230,7 +230,7 @@ def _quarantined_nodes(view: View) -> Findings:
                 "repair or replace the machine; it is admitted again as soon as it recovers",
                 details=node.unhealthy.output,
             )
-        elif (judgment := view.status.judgments.get(name)) and judgment.is_bad:
+        elif (judgment := view.status.restart.judgments.get(name)) and judgment.is_bad:
             yield _bad_node(judgment)
 
 

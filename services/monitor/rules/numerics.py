@@ -7,7 +7,7 @@ import math
 from reknit.events import StepNotFinite
 from reknit.job.run.history import describe_report
 from reknit.job.status.alerts import AlertType
-from reknit.job.status.model import Status
+from reknit.job.status.restart import RestartStatus
 from reknit.job.status.text import (
     advise_rollback,
     describe_check,
@@ -101,7 +101,7 @@ def _repeated_divergence(view: View) -> Findings:
                 f"run `reknit drain {node}`, and then test the node's memory (memtest86+, "
                 "edac-util, rasdaemon)"
             )
-            if any(view.status.inexact):  # A worker was admitted although its numerics differ.
+            if any(view.status.ring.inexact):  # A worker was admitted although its numerics differ.
                 hint = f"{_MIXED_WORKERS_HINT}. Otherwise {hint}"
             else:
                 reason += "; faulty memory is likely"
@@ -110,7 +110,7 @@ def _repeated_divergence(view: View) -> Findings:
 
 @rule(AlertType.RUN_NONDETERMINISTIC)
 def _nondeterminism(view: View) -> Findings:
-    for worker, difference in view.status.inexact.items():
+    for worker, difference in view.status.ring.inexact.items():
         yield Finding(
             AlertType.RUN_NONDETERMINISTIC,
             worker or view.job,
@@ -121,14 +121,14 @@ def _nondeterminism(view: View) -> Findings:
 
 @rule(AlertType.RESUME_DIFFERS, outlasts_run=True)
 def _inexact_resume(view: View) -> Findings:
-    if check := view.status.resumes.mismatch:
+    if check := view.status.restart.resumes.mismatch:
         hint = "`reknit report` shows the likely cause; check a correction with --test-resume"
         yield Finding(AlertType.RESUME_DIFFERS, view.job, describe_check(check), hint)
 
 
 @rule(AlertType.LOSS_SPIKE, outlasts_run=True)
 def _loss_spikes(view: View) -> Findings:
-    for spike in view.status.loss_spikes:
+    for spike in view.status.restart.loss_spikes:
         if not spike.has_recovered:
             command = f"reknit restart --job {view.job} --rollback-to {spike.good_step}"
             hint = advise_rollback(spike, view.job, command)
@@ -139,7 +139,7 @@ def _loss_spikes(view: View) -> Findings:
 @rule(AlertType.TRANSIENT_FAULT)
 def _corrected_faults(view: View) -> Findings:
     world = view.status.world
-    for report in view.status.numerical_faults.latest.values():
+    for report in view.status.restart.numerical_faults.latest.values():
         if report.outcome == "transient" and world and world.generation == report.generation:
             subject = report.fault.node or view.job
             yield Finding(AlertType.TRANSIENT_FAULT, subject, describe_report(report))
@@ -147,14 +147,14 @@ def _corrected_faults(view: View) -> Findings:
 
 @rule(AlertType.NON_FINITE_STATE, outlasts_run=True)
 def _non_finite_state(view: View) -> Findings:
-    report = view.status.numerical_faults.latest.get("non-finite")
+    report = view.status.restart.numerical_faults.latest.get("non-finite")
     if report and report.outcome in ("recurred", "ignored"):
         yield Finding(AlertType.NON_FINITE_STATE, view.job, describe_report(report))
 
 
 @rule(AlertType.REPLICAS_DIFFER, AlertType.REPLICA_OUTLIER, outlasts_run=True)
 def _different_replicas(view: View) -> Findings:
-    report = view.status.numerical_faults.latest.get("replicas-differ")
+    report = view.status.restart.numerical_faults.latest.get("replicas-differ")
     if not report or report.outcome not in ("recurred", "ignored"):
         return
     reason = describe_report(report)
@@ -171,10 +171,10 @@ def _different_replicas(view: View) -> Findings:
 
 @rule(AlertType.NON_FINITE_LOSS, AlertType.NON_FINITE_GRADIENT, outlasts_run=True)
 def _non_finite_steps(view: View) -> Findings:
-    losses, saving = view.status.losses, view.status.saving
+    losses, saving = view.status.ring.losses, view.status.saving
     since, steps = losses.non_finite_since, losses.not_finite
     if view.status.mode == "restart":
-        yield from _non_finite_logged_loss(view.status)
+        yield from _non_finite_logged_loss(view.job, view.status.restart)
     elif since is not None:
         kind = " (nan)" if math.isnan(losses.latest or 0.0) else ""
         reason = f"the loss has been non-finite{kind} since step {since}"
@@ -197,18 +197,20 @@ def _non_finite_steps(view: View) -> Findings:
         )
 
 
-def _non_finite_logged_loss(status: Status) -> Findings:
-    loss = status.reported.metrics.get("loss")
+def _non_finite_logged_loss(job: str, restart: RestartStatus) -> Findings:
+    loss = restart.reported.metrics.get("loss")
     if not loss or math.isfinite(loss.value):
         return
-    is_rolling_back = any(report.ends_attempt for report in status.numerical_faults.latest.values())
-    was_undone = (loss.step or 0) > (status.reported.step or 0)
+    is_rolling_back = any(
+        report.ends_attempt for report in restart.numerical_faults.latest.values()
+    )
+    was_undone = (loss.step or 0) > (restart.reported.step or 0)
     if not is_rolling_back and not was_undone:
         # `loss.step` counts the steps that were complete when the script logged the loss.
         where = "" if loss.step is None else f" in step {loss.step + 1}"
         yield Finding(
             AlertType.NON_FINITE_LOSS,
-            status.job,
+            job,
             f"the script has logged a loss of {loss.value}{where}",
             "check the data and the learning rate",
             hold=3.0,  # A script may log such a loss for a single step, which it then skips.

@@ -109,11 +109,11 @@ def _missing_steps(view: View, limit: float) -> Findings:
                 "inspect it with py-spy dump; the other workers continue without it",
             )
 
-    step = status.committed - 1
+    step = status.ring.committed - 1
     phases = {worker.phase for worker in view.heartbeats}
     alert = AlertType.NO_PROGRESS
     hint = "check the phase of each worker with `reknit status`"
-    if status.progressed_at is None:
+    if status.ring.progressed_at is None:
         limit = user_code_limit
         reason = f"the first step has not been committed for more than {limit:.0f} s"
     elif "warmup" in phases:
@@ -130,7 +130,7 @@ def _missing_steps(view: View, limit: float) -> Findings:
     else:
         reason = f"no step after step {step} has been committed for more than {limit:.0f} s"
     # Evaluations and micro-batches count as progress, so a step may take longer than the limit.
-    progressed_at = max(status.progressed_at or 0.0, view.computed_at)
+    progressed_at = max(status.ring.progressed_at or 0.0, view.computed_at)
     since = max(progressed_at, status.running_since, view.subscribed_at)
     if view.now - since > limit and status.members:
         yield Finding(alert, view.job, reason, hint)

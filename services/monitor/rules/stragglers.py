@@ -143,7 +143,7 @@ def _slow_ranks(view: View) -> Findings:
 
 def _has_proposal_expired(view: View, node: str) -> bool:
     key = ("straggler", node)
-    alert, judgment = view.status.alerts.get(key), view.status.judgments.get(node)
+    alert, judgment = view.status.alerts.get(key), view.status.restart.judgments.get(node)
     if not (alert and alert.remedy and judgment and judgment.until):
         return False
     return view.status.raised_at[key] < judgment.until < view.broker_time

@@ -149,7 +149,7 @@ async def _end_without_nodes(reader: JobReader, run: str, reason: str) -> None:
 def _report_unsaved_steps(status: Status) -> None:
     """Print a notice if a job has unsaved steps, but no worker left to save them."""
     saved = status.saving.resumable_step
-    if status.members or status.committed <= (saved or 0):
+    if status.members or status.ring.committed <= (saved or 0):
         return
 
     latest = "the run has no checkpoint"
@@ -157,7 +157,7 @@ def _report_unsaved_steps(status: Status) -> None:
         latest = f"the latest checkpoint is at step {saved}"
     output.note(
         "cannot save a final checkpoint, because no worker has the state of step "
-        f"{status.committed}; {latest}"
+        f"{status.ring.committed}; {latest}"
     )
 
 
@@ -319,7 +319,7 @@ async def scale(
     target = format_worker_counts(workers, status.spec.spares if status.spec else 0)
     output.note(f"requested scaling job {status.job} from {current} to {target}")
     # A scale request makes the job retry sizes that have failed, so those do not limit it.
-    if cause := sizes.reason_against(sizes.without_failures(status.size_limits), workers):
+    if cause := sizes.reason_against(sizes.without_failures(status.restart.size_limits), workers):
         output.note(f"the request is rounded to a usable size (down, if possible): {cause}")
 
 

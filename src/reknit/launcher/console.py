@@ -21,6 +21,7 @@ from reknit.events import (
     JobSubmitted,
     LeaseLoopChanged,
     MilestoneReached,
+    NodeProgress,
     ReductionSelected,
     SizeLimited,
     StepsCommitted,
@@ -141,7 +142,7 @@ class Console(Screen):
             case CheckpointFailed() if status.saving.failures != before.saving.failures:
                 self.warn(f"checkpoint failed: {event.reason}")
             case CheckpointRestored():
-                self._show_restore(event, before.committed)
+                self._show_restore(event, before.ring.committed)
             case LeaseLoopChanged() if text := describe_resumed(before.leases, status.leases):
                 self.warn(text)
             case ReductionSelected(run=spec.run):
@@ -310,9 +311,9 @@ class Console(Screen):
             self._has_shown_throughput |= is_first
             self.note(live_line(status, started=started))
 
-    def show_rank_progress(self, status: Status) -> None:
+    def show_rank_progress(self, reported: NodeProgress) -> None:
         """Print the progress in restart mode, if it has changed."""
-        line = restart_mode_line(status)
+        line = restart_mode_line(reported)
         if line and line != self._progress:
             self._progress = line
             self.note(line)
@@ -340,13 +341,14 @@ def mode_line(spec: JobSubmitted) -> str:
     return line
 
 
-def restart_mode_line(status: Status) -> str:
+def restart_mode_line(reported: NodeProgress) -> str:
     """Describe the progress of a run in restart mode. The line is empty if nothing is known."""
-    reported = status.reported
     parts = []
     if reported.step is not None:
         parts.append(f"step {reported.step}")
-    loss_first = sorted(metrics_of(status).items(), key=lambda metric: metric[0] != "loss")
+    loss_first = sorted(
+        metrics_of(reported.metrics).items(), key=lambda metric: metric[0] != "loss"
+    )
     metrics = loss_first[:_MAX_METRICS_IN_LINE]
     parts += [format_metric(name, value) for name, value in metrics]
     if reported.step_seconds is not None:
@@ -366,7 +368,7 @@ def is_in_progress(status: Status) -> bool:
     members = status.world.members if status.world else ()
     incarnations = {member.worker: member.incarnation for member in members}
     return any(
-        worker.heartbeat.committed > 0 or not status.committed
+        worker.heartbeat.committed > 0 or not status.ring.committed
         for worker in status.members
         if worker.heartbeat and incarnations.get(worker.worker) == worker.incarnation
     )
@@ -409,15 +411,15 @@ def live_line(status: Status, *, started: bool = True, compact: bool = False) ->
         line = (
             f"starting: {format_worker_counts(joining)}, {ready} ready" if joining else "starting"
         )
-        if status.committed:
-            part = f"{status.committed} of " if status.steps else ""
-            steps = format_count(status.steps or status.committed, "step")
+        if status.ring.committed:
+            part = f"{status.ring.committed} of " if status.steps else ""
+            steps = format_count(status.steps or status.ring.committed, "step")
             line += f"; {part}{steps} already committed"
         return line
     waiting = f"waiting for {world.awaiting or 'workers'}"
     if status.workers and not joining:
         waiting += f" ({ADD_WORKERS_HINT})"
-    if not world.members and not status.committed:
+    if not world.members and not status.ring.committed:
         return waiting
 
     size = describe_group_size(world.members, status.slots)
@@ -441,7 +443,7 @@ def _training_line(status: Status, size: str, *, compact: bool) -> str:
     if leader and not compact and epochs > 1 and status.steps_per_epoch:
         epoch = min(max(step - 1, 0) // status.steps_per_epoch + 1, epochs)
         line += f"  epoch {epoch}/{epochs}" if total else f"  epoch {epoch}"
-    loss = leader.loss if leader and leader.loss is not None else status.losses.latest
+    loss = leader.loss if leader and leader.loss is not None else status.ring.losses.latest
     if loss is not None:
         line += f"  loss {loss:.4g}"
     if leader and leader.rate > 0:
@@ -468,7 +470,7 @@ def _leader(status: Status) -> tuple[WorkerHeartbeat | None, int]:
     """Return the most advanced heartbeat and the committed steps, which it reports first."""
     heartbeats = [worker.heartbeat for worker in status.members if worker.heartbeat]
     leader = max(heartbeats, key=lambda heartbeat: heartbeat.committed, default=None)
-    return leader, max(status.committed, leader.committed if leader else 0)
+    return leader, max(status.ring.committed, leader.committed if leader else 0)
 
 
 def _indented(text: str) -> str:

@@ -110,7 +110,7 @@ def _has_finished_work(status: Status, node: str) -> bool:
             return False
     if not exits or not status.terms:  # Without a ring, there is no step count to compare.
         return any(end and not end.asked_to_leave for end in exits)
-    return 0 < status.steps <= status.committed and not status.failures.unsaved_result
+    return 0 < status.steps <= status.ring.committed and not status.failures.unsaved_result
 
 
 async def serve_remaining_nodes(run: Participation, console: Console) -> bool:

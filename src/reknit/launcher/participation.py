@@ -252,9 +252,7 @@ class Participation:
             sampled.set()
             if isinstance(heartbeat, NodeHeartbeat) and heartbeat.progress:
                 # The model ignores the progress of ranks that are being stopped.
-                status = copy.copy(self.status)
-                status.reported = heartbeat.progress
-                self._console.show_rank_progress(status)
+                self._console.show_rank_progress(heartbeat.progress)
 
         while True:
             await asyncio.sleep(_PROGRESS_INTERVAL)
@@ -374,7 +372,7 @@ class Participation:
         if decision != "completed":
             if self._disconnected_at and self.bus.server_name != self._broker:
                 # A ring's heartbeats end before a silent connection counts as broken.
-                since = min(self._disconnected_at, self.status.progressed_at or math.inf)
+                since = min(self._disconnected_at, self.status.ring.progressed_at or math.inf)
                 memory = replace(memory, outage_seconds=time.monotonic() - since)
             else:
                 memory = replace(memory, host="")  # The broker's node has lost only the log.

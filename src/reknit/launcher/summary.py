@@ -112,7 +112,7 @@ async def update_status_from_storage(run: Participation, console: Console) -> No
     """
     spec, status = run.spec, run.status
     is_ring = spec.mode == "ring"
-    if not is_ring and not spec.resume and status.reported.step is None:
+    if not is_ring and not spec.resume and status.restart.reported.step is None:
         return  # The script does not use `State`.
     try:
         listed = await in_thread(list_within, spec.checkpoint_dir, run.job)
@@ -133,7 +133,7 @@ async def update_status_from_storage(run: Participation, console: Console) -> No
         status.saving = status.saving.after_commit(
             latest.step, latest.checkpoint, str(usable[0].path), None, finite=latest.finite
         )
-        status.committed = max(status.committed, latest.step)
+        status.ring.committed = max(status.ring.committed, latest.step)
     if status.finished and status.finished.outcome == "completed" and not console.is_quiet:
         console.note(describe_stored(listed))
 
@@ -176,7 +176,7 @@ class RunSummary:
             text = "left"
         elif not status.finished and (text == "stopped" or self.fatal_error):
             text = "interrupted"
-        step = status.reached_step if status.mode == "ring" else status.committed
+        step = status.reached_step if status.mode == "ring" else status.ring.committed
         if text != "completed" and step:
             text += f" at step {step}"
             if status.steps:
@@ -208,9 +208,9 @@ class RunSummary:
             if output.best_checkpoint:
                 yield f"  the Trainer has loaded its best model from {output.best_checkpoint}", ""
         if self.outcome != "failed":
-            for line in status.numerical_faults.summarize():
+            for line in status.restart.numerical_faults.summarize():
                 yield f"  {line}", "yellow"
-        if skipped := status.history.skipped_steps:
+        if skipped := status.restart.history.skipped_steps:
             yield f"  steps that this run skips: {skipped}", "yellow"
         for node in status.timeline.bad_nodes.values():
             yield f"  {describe_bad_node(node)}", "yellow"
@@ -277,9 +277,11 @@ class RunSummary:
             status, ended=self.outcome != "drained", detail=is_completed, verified=False
         )
         test = decisive_test(status)
-        is_verified = test and test.verdict == "verified" and not status.resumes.inconclusive
+        is_verified = (
+            test and test.verdict == "verified" and not status.restart.resumes.inconclusive
+        )
         color = _OUTCOME_COLORS.get(self.outcome, "yellow")
-        if status.resumes.mismatch:
+        if status.restart.resumes.mismatch:
             color = "red"
         elif checks and is_completed and not is_verified:
             color = "yellow"
@@ -297,7 +299,7 @@ class RunSummary:
             yield format_count(status.membership_changes, "membership change")
         if status.world and status.world.restarts:
             yield format_count(status.world.restarts, "restart")
-        if rollbacks := status.numerical_faults.rollbacks:
+        if rollbacks := status.restart.numerical_faults.rollbacks:
             yield format_count(rollbacks, "rollback")
         if is_ring and (saved := self._describe_saved_steps()):
             yield saved
@@ -313,7 +315,11 @@ class RunSummary:
         if saved is None:
             if unsaved:
                 return f"no checkpoint; {bound}{format_count(unsaved, 'step')} not saved"
-            return "no checkpoint" if unsaved is None and status.reported.step is not None else None
+            return (
+                "no checkpoint"
+                if unsaved is None and status.restart.reported.step is not None
+                else None
+            )
         if status.saving.is_elsewhere:
             return None  # `lines` explains why the checkpoint is of no use here.
         text = f"latest checkpoint at step {saved}"
@@ -341,7 +347,7 @@ class RunSummary:
         if commands:
             yield f"  next: {' or '.join(commands)}", ""
 
-        for spike in most_important(status.loss_spikes):
+        for spike in most_important(status.restart.loss_spikes):
             advice = advise_rollback(spike, job, command(rollback_flags(status, spike.good_step)))
             yield f"  {describe_spike(spike)}; {advice}", "" if spike.has_recovered else "yellow"
 
@@ -352,7 +358,7 @@ class RunSummary:
             return
         if fault.skip_steps:
             # Without a checkpoint, the next run does not inherit the steps that this run skips.
-            steps = status.history.skipped_steps | StepRanges.of([fault.skip_steps])
+            steps = status.restart.history.skipped_steps | StepRanges.of([fault.skip_steps])
             skipping = command({"--skip-steps": str(steps)})
             yield f"  to skip the data that leads to the fault: `{skipping}`", ""
             remedy = "replace it and keep the dataset's length"
@@ -463,7 +469,7 @@ def rollback_flags(status: Status, step: int) -> dict[str, str]:
     `--resume` names a new run. This function adds that flag if it is needed.
     """
     flags = {"--rollback-to": str(step)}
-    if status.spec is not None and step in status.history.rollback_steps:
+    if status.spec is not None and step in status.restart.history.rollback_steps:
         flags["--resume"] = run_of(status.saving.checkpoint) or status.spec.resume_run
     return flags
 

@@ -509,7 +509,7 @@ def test_run_stopped_after_last_step_completes_only_when_saved(
 ) -> None:
     ended = status(exited("w1", 0, expected=True))
     ended = dataclasses.replace(ended, terms=TERMS, stop_reason="a stop was requested")
-    ended = dataclasses.replace(ended, committed=ended.steps)
+    ended.ring.committed = ended.steps
     finished = WorkerFinished(
         worker="w1", incarnation=1, generation=1, step=ended.steps, save_error=error
     )
@@ -602,7 +602,7 @@ def test_error_in_the_setup_is_repeated_only_for_another_node() -> None:
 
 def test_stopped_ring_has_reached_the_step_of_its_checkpoint() -> None:
     found = status(JobFinished(run="r", outcome="stopped", step=10))
-    found.committed = 10
+    found.ring.committed = 10
     found.saving = dataclasses.replace(found.saving, step=11)
     assert "(11 steps, " in summary_lines(found, "stopped", "SIGTERM")[0]
     assert RunSummary(found, "stopped", "SIGTERM").brief() == "stopped at step 11"
@@ -611,6 +611,8 @@ def test_stopped_ring_has_reached_the_step_of_its_checkpoint() -> None:
 def test_trainer_in_restart_mode_has_a_total_and_a_time_left() -> None:
     found = status(TrainerOutput("r", "n", "/out", total_steps=100))
     found.mode = "restart"
-    found.reported = msgspec.structs.replace(found.reported, step=40, step_seconds=0.5)
+    found.restart.reported = msgspec.structs.replace(
+        found.restart.reported, step=40, step_seconds=0.5
+    )
     progress = report(found, 0.0)["progress"]
     assert (progress["steps"], progress["seconds_left"]) == (100, 30.0)

@@ -28,7 +28,6 @@ from reknit.events import (
     NodeUnhealthy,
     ProcessStateChanged,
     RunConfiguration,
-    ServerHeartbeat,
     WorkerCaughtUp,
     WorkerExited,
     WorkerFailed,
@@ -130,19 +129,6 @@ class NodeStatus:
     restarts: int = 0  # Unexpected exits of workers, whether or not a restart has followed.
     quarantines: dict[str, NodeQuarantined] = field(default_factory=dict)  # The latest, by cause.
     unhealthy: NodeUnhealthy | None = None  # The latest health check, if it has failed.
-
-
-@dataclass(slots=True)
-class ServerStatus:
-    """A reduction server. The address distinguishes processes that share a name."""
-
-    server: str
-    address: str
-    pid: int = 0
-    since: float = 0.0
-    is_draining: bool = False
-    heartbeat: ServerHeartbeat | None = None
-    last_heartbeat: float | None = None
 
 
 @dataclass(slots=True)

@@ -13,11 +13,19 @@ from typing import Any, Literal
 
 from reknit._utils.formatting import format_names, format_time_of_day
 from reknit.config.hosts import HostIndex
-from reknit.events import ResumeChecked, ServerHeartbeat, ShardsPlanned, WorkerFailed, WorldChanged
+from reknit.events import (
+    LoggedValue,
+    ResumeChecked,
+    ServerHeartbeat,
+    ShardsPlanned,
+    WorkerFailed,
+    WorldChanged,
+)
 from reknit.job.leases.progress import progress_of
 
-from .cluster import GONE, UNRESPONSIVE_SECONDS, NodeStatus, ServerStatus, WorkerStatus
-from .model import Status, finite_or_none, sort_by_severity
+from .cluster import GONE, UNRESPONSIVE_SECONDS, NodeStatus, WorkerStatus
+from .model import Status, sort_by_severity
+from .ring import ServerStatus, finite_or_none
 from .text import count_spares, describe_check
 
 NO_STEP = -1  # The step of a checkpoint that does not exist.
@@ -115,7 +123,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
     spec = status.spec
     finished = status.finished
     saving = status.saving
-    faults = status.numerical_faults
+    faults = status.restart.numerical_faults
     progress = _ring_progress if status.mode == "ring" else _restart_progress
     return {
         **_fields(status, "job", "run", "mode", "state"),
@@ -125,7 +133,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
         "reason": _reason(status),
         "failure": _failure(status.restart.failure),
         "resume": {
-            "mismatch": _check(status.resumes.mismatch),
+            "mismatch": _check(status.restart.resumes.mismatch),
             "test": _check(decisive_test(status)),
             "summary": summarize_checks(status, ended=finished is not None),
         },
@@ -133,22 +141,22 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
         "progress": {
             **dict.fromkeys(_PROGRESS_KEYS),
             **progress(status, now),
-            "metrics": metrics_of(status),
+            "metrics": metrics_of(status.ring.metrics or status.restart.reported.metrics),
         },
         "world": _world(status),
         "workers": list(_workers(status, now)),
         "deferred_growth": _deferred_growth(status),
         "lost": dict(status.lost),
-        "inexact": dict(status.inexact),
+        "inexact": dict(status.ring.inexact),
         "nodes": [_node(node) for node in status.nodes.values()],
         "services": {} if finished else dict(status.services),
         "hosts": _hosts(status),
         "gradient_dtype": spec.gradient_dtype if spec else "fp32",
         "reduction": {
-            "reason": status.reduction.reason if status.reduction else "",
+            "reason": status.ring.reduction.reason if status.ring.reduction else "",
             "servers": [] if finished else list(_servers(status, now)),
         },
-        "plan": _plan(status.plan) if status.plan else {},
+        "plan": _plan(status.ring.plan) if status.ring.plan else {},
         "leases": progress_of(status.leases),
         "checkpoint": {
             "id": saving.checkpoint,
@@ -214,19 +222,16 @@ def _failure(failure: WorkerFailed | None) -> dict[str, Any] | None:
 # --- Progress ---
 
 
-def metrics_of(status: Status) -> dict[str, float | None]:
+def metrics_of(metrics: Mapping[str, LoggedValue]) -> dict[str, float | None]:
     """Return the latest value of each metric, sorted by name.
 
     A value that is NaN or infinite is None.
     """
-    return {
-        name: finite_or_none(logged.value)
-        for name, logged in sorted(status.reported.metrics.items())
-    }
+    return {name: finite_or_none(logged.value) for name, logged in sorted(metrics.items())}
 
 
 def _restart_progress(status: Status, now: float | None) -> dict[str, Any]:
-    reported = status.reported
+    reported = status.restart.reported
     progress: dict[str, Any] = {"committed": reported.step, "steps": status.steps or None}
     if loss := reported.metrics.get("loss"):
         progress.update(loss=finite_or_none(loss.value), loss_finite=math.isfinite(loss.value))
@@ -240,9 +245,9 @@ def _restart_progress(status: Status, now: float | None) -> dict[str, Any]:
 def _ring_progress(status: Status, now: float | None) -> dict[str, Any]:
     committed = status.reached_step or 0
     progress: dict[str, Any] = {
-        "loss": finite_or_none(status.losses.latest),
-        "loss_finite": status.losses.non_finite_since is None,
-        "computed_again": None if status.is_abridged else status.computed_again,
+        "loss": finite_or_none(status.ring.losses.latest),
+        "loss_finite": status.ring.losses.non_finite_since is None,
+        "computed_again": None if status.is_abridged else status.ring.computed_again,
     }
     # Steps are logged in batches, so the heartbeats are usually more recent.
     heartbeats = [worker.heartbeat for worker in status.members if worker.heartbeat]
@@ -299,7 +304,9 @@ def _check(check: ResumeChecked | None) -> dict[str, Any] | None:
 def decisive_test(status: Status) -> ResumeChecked | None:
     """Return the latest resume test that was not verified, or else the latest test."""
     return max(
-        status.resumes.tests, key=lambda test: (test.verdict != "verified", test.step), default=None
+        status.restart.resumes.tests,
+        key=lambda test: (test.verdict != "verified", test.step),
+        default=None,
     )
 
 
@@ -313,7 +320,7 @@ def summarize_checks(
         detail: Whether to include what differs.
         verified: Whether to list the tests that have passed.
     """
-    resumes = status.resumes
+    resumes = status.restart.resumes
     tests = resumes.tests
     lines = [
         describe_check(check, detail=detail)
@@ -389,8 +396,8 @@ def _workers(status: Status, now: float | None) -> Iterator[dict[str, Any]]:
 
 
 def _servers(status: Status, now: float | None) -> Iterator[dict[str, Any]]:
-    in_use = status.reduction.servers if status.reduction else ()
-    for name, server in sorted(status.servers.items()):
+    in_use = status.ring.reduction.servers if status.ring.reduction else ()
+    for name, server in sorted(status.ring.servers.items()):
         heartbeat = server.heartbeat or ServerHeartbeat(name, server.address)
         state = "draining" if server.is_draining or heartbeat.draining else "up"
         if server.heartbeat is None or _is_overdue(server, now):
@@ -486,7 +493,7 @@ def describe_nodes(
 def _condition_while_up(status: Status, node: NodeStatus, wall: float | None) -> tuple[str, str]:
     if node.unhealthy is not None:
         return "quarantined", node.unhealthy.description
-    if (judgment := status.judgments.get(node.node)) and judgment.is_bad:
+    if (judgment := status.restart.judgments.get(node.node)) and judgment.is_bad:
         if judgment.state == "left":
             return "quarantined", judgment.evidence
         return "up", f"still needed despite this evidence: {judgment.evidence}"

@@ -1,5 +1,7 @@
 """The status of a job, which its events and heartbeats update in place.
 
+This module has what both modes share. `ring` and `restart` have what belongs to one mode.
+
 Example::
 
     status = Status(job)
@@ -10,10 +12,8 @@ Example::
 from __future__ import annotations
 
 import contextlib
-import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
-from typing import NamedTuple
 
 from msgspec import structs
 
@@ -31,40 +31,22 @@ from reknit.events import (
     CheckpointRestored,
     CleanupFailed,
     Event,
-    FaultKind,
-    GrowthDeferred,
-    History,
     HistoryChanged,
     HostsListed,
     IncidentsCarried,
     JobFinished,
-    JobInexact,
     JobScaled,
     JobStopRequested,
     JobSubmitted,
-    LastStepReported,
     ListedHost,
-    LoggedValue,
-    LossSpike,
-    LossSpikesChanged,
     MilestoneReached,
     NodeHeartbeat,
     NodeJudged,
-    NodeProgress,
     NodeQuarantined,
     NodeReady,
     NodeUnhealthy,
-    NumericalFaultReported,
-    ReductionSelected,
-    ReductionServerJoined,
-    ReductionServerLeft,
-    ResumeChecked,
     RingRecovered,
     ServerHeartbeat,
-    ShardsPlanned,
-    SizeLimited,
-    SizeLimits,
-    StepNotFinite,
     StepsCommitted,
     TrainerOutput,
     WorkerFailed,
@@ -72,174 +54,20 @@ from reknit.events import (
     WorkerRegistered,
     WorkerUnreachable,
     WorldChanged,
-    merge_metrics,
 )
 from reknit.job.leases import state as lease_state
-from reknit.job.run import history, lifecycle, retries, sizes
-from reknit.job.run.history import describe_report
+from reknit.job.run import lifecycle, retries
 from reknit.job.sampling.sample_order import known_schedule
 
-from .cluster import GONE, Cluster, NodeStatus, ServerStatus, WorkerEvent
+from .cluster import GONE, Cluster, NodeStatus, WorkerEvent
 from .deaths import Deaths, Eviction
 from .failures import Failures
+from .restart import RestartStatus
+from .ring import RingStatus
+from .saving import SavingStatus
 from .timeline import EarlierTimeline, Timeline
 
 AlertKey = tuple[str, str]  # (alert, subject)
-
-
-@dataclass(frozen=True, slots=True)
-class SavingStatus:
-    """A run's latest committed checkpoint, and what has happened since that commit."""
-
-    step: int | None = None
-    checkpoint: str = ""
-    path: str = ""
-    at: float | None = None
-    finite: bool = True  # False if the weights contain NaN or Inf.
-    # If this checkpoint is not finite, the step and the path of the latest one that is.
-    last_good: tuple[int, str] | None = None
-    requested: bool = False
-    failures: int = 0
-    failure_reason: str = ""
-    failed_id: str = ""
-    restored: int | None = None  # The step of the checkpoint from which the run resumed.
-    latest_restore: tuple[int, float] | None = None  # Restart mode: the step and the time.
-    is_elsewhere: bool = False  # A launcher has not found the checkpoint in its own directory.
-
-    @property
-    def resumable_step(self) -> int | None:
-        """The latest step that the run has saved or restored, if any."""
-        return max((step for step in (self.step, self.restored) if step is not None), default=None)
-
-    def covers(self, step: int) -> bool:
-        """Return whether the latest checkpoint is at `step` or later."""
-        return self.step is not None and self.step >= step
-
-    def after_commit(
-        self, step: int, checkpoint: str, path: str, at: float | None, *, finite: bool
-    ) -> SavingStatus:
-        """Return the status after a further checkpoint has been committed."""
-        last_good = self.last_good
-        if self.finite and self.step is not None:
-            last_good = (self.step, self.path)
-        return SavingStatus(step, checkpoint, path, at, finite, None if finite else last_good)
-
-    @property
-    def non_finite_warning(self) -> str:
-        """A warning that names the last good checkpoint; empty if the latest one is finite."""
-        if self.finite:
-            return ""
-        problem = f"the checkpoint of step {self.step} contains NaN or Inf"
-        if self.last_good is None:
-            return f"{problem}; this run has saved no recent checkpoint with finite weights"
-        step, path = self.last_good
-        return f"{problem}; the last good checkpoint is at step {step}: {path}"
-
-
-@dataclass
-class RestartStatus:
-    """Why the latest failed attempt has ended, and why the run does not use all of its nodes."""
-
-    failure: WorkerFailed | None = None  # The root cause of the latest failed attempt.
-    recovery_generation: int | None = None  # The first attempt after `failure`.
-    last_step_generation: int | None = None  # The latest attempt that has reported its last step.
-    size_limit_reason: str | None = None
-    deferred_growth: GrowthDeferred | None = None
-
-
-@dataclass
-class ResumeVerdicts:
-    """The results of comparing the steps that were repeated after a resume with the originals."""
-
-    mismatch: ResumeChecked | None = None  # The first of the most serious differences.
-    tests: tuple[ResumeChecked, ...] = ()  # From `--test-resume` and `--test-resume-at`.
-    inconclusive: ResumeChecked | None = None
-    unverified: ResumeChecked | None = None  # Nondeterministic or not compared.
-
-    def add(self, check: ResumeChecked) -> None:
-        """Record a further comparison."""
-        is_most_serious = self.mismatch is None or check.severity > self.mismatch.severity
-        if check.verdict == "differs" and is_most_serious:
-            self.mismatch = check
-        if check.test:
-            # A difference that is found after the repeated steps replaces the verdict of its test.
-            self.tests = (*(test for test in self.tests if test.step != check.step), check)
-        elif check.verdict == "inconclusive":
-            self.inconclusive = check
-        elif check.verdict not in ("verified", "differs"):
-            self.unverified = check
-
-
-@dataclass
-class NumericalFaults:
-    """The non-finite values and differing replicas that a run in restart mode has found."""
-
-    latest: dict[FaultKind, NumericalFaultReported] = field(default_factory=dict)
-    rollbacks: int = 0  # An operator's rollbacks do not count.
-    ended_attempt: int | None = None  # The latest attempt that a fault has ended.
-
-    def add(self, report: NumericalFaultReported) -> None:
-        """Record a report. Only the first report that ends an attempt counts."""
-        if self.ended_attempt is not None and report.generation <= self.ended_attempt:
-            return
-        self.latest[report.fault.kind] = report
-        if report.outcome == "detected":
-            self.rollbacks += 1
-        if report.ends_attempt:
-            self.ended_attempt = report.generation
-
-    def on_history_changed(self, rollback_to: int | None) -> None:
-        """Drop the faults that an operator's rollback or skip makes obsolete.
-
-        The request replaces the automatic recovery from any fault that has ended an attempt. A
-        rollback also undoes the ignored faults of later steps.
-        """
-        for kind, report in list(self.latest.items()):
-            is_undone = rollback_to is not None and report.fault.step > rollback_to
-            if report.ends_attempt or (report.outcome == "ignored" and is_undone):
-                del self.latest[kind]
-
-    def summarize(self) -> list[str]:
-        """Return a line for the latest fault of each kind."""
-        return [describe_report(report) for report in self.latest.values()]
-
-
-class NonFiniteSteps(NamedTuple):
-    """Consecutive steps in which a slot had non-finite values."""
-
-    first: StepNotFinite
-    latest: StepNotFinite
-
-
-@dataclass
-class LossStatus:
-    """The loss in ring mode. Heartbeats and records report it, in any order."""
-
-    latest: float | None = None  # From the latest record. It may be NaN or Inf.
-    non_finite_since: int | None = None  # While the loss is not finite, the first such step.
-    finite_steps: int = 0  # The number of steps in the latest heartbeat with a finite loss.
-    not_finite: NonFiniteSteps | None = None
-
-    def on_heartbeat(self, heartbeat: WorkerHeartbeat) -> None:
-        """Apply the heartbeat of the most advanced worker."""
-        # `loss_finite` is also true if the worker has no loss to report.
-        if heartbeat.loss_finite and finite_or_none(heartbeat.loss) is not None:
-            self.non_finite_since = None
-            self.finite_steps = heartbeat.committed
-        elif not heartbeat.loss_finite and self.non_finite_since is None:
-            self.non_finite_since = max(heartbeat.committed - 1, 0)
-
-    def on_record(self, step: int, loss: float | None) -> None:
-        """Apply a record, without contradicting a heartbeat about a later step."""
-        if loss is not None:
-            self.latest = loss
-            if self.non_finite_since is None:
-                if not math.isfinite(loss) and step + 1 >= self.finite_steps:
-                    self.non_finite_since = step
-            elif math.isfinite(loss) and self.non_finite_since <= step:
-                self.non_finite_since = None
-        if self.not_finite and self.not_finite.latest.step < step and self.non_finite_since is None:
-            self.not_finite = None
 
 
 @dataclass
@@ -265,35 +93,17 @@ class Status(Cluster):
     saves_since_cleanup_error: int = 0
     hosts: tuple[ListedHost, ...] = ()  # From a discovery script or a host file.
 
-    # --- Restart mode ---
-    reported: NodeProgress = field(default_factory=NodeProgress)  # Ring mode sets only `metrics`.
-    # For each metric, the lowest rank of this attempt that has reported it. The key None stands for
-    # the step count.
-    _reporters: dict[str | None, int] = field(default_factory=dict)
+    # Both parts always exist and receive each event, so a reader need not check the mode first.
+    ring: RingStatus = field(default_factory=RingStatus)
     restart: RestartStatus = field(default_factory=RestartStatus)
-    judgments: dict[str, NodeJudged] = field(default_factory=dict)  # The latest one, by node.
-    size_limits: SizeLimits = field(default_factory=SizeLimits)
-    history: History = field(default_factory=History)  # The rollbacks and the skipped steps.
-    resumes: ResumeVerdicts = field(default_factory=ResumeVerdicts)
-    numerical_faults: NumericalFaults = field(default_factory=NumericalFaults)
-    loss_spikes: tuple[LossSpike, ...] = ()  # The spikes for which a checkpoint is retained.
-
-    # --- Ring mode ---
-    committed: int = 0  # The number of steps, according to the records.
-    commit_generation: int = 0  # The generation of the latest step.
-    heartbeat_progress: tuple[int, int] = (0, 0)  # The highest (generation, committed steps).
-    progressed_at: float | None = None
-    computed_again: int = 0  # Micro-batches that were recomputed after failures.
-    losses: LossStatus = field(default_factory=LossStatus)
-    plan: ShardsPlanned | None = None
-    servers: dict[str, ServerStatus] = field(default_factory=dict)
-    reduction: ReductionSelected | None = None
-    # How the numerics of each admitted worker differ. The key "" concerns the whole job.
-    inexact: dict[str, str] = field(default_factory=dict)
 
     alerts: dict[AlertKey, Alert] = field(default_factory=dict)  # Only the active ones.
     raised_at: dict[AlertKey, float] = field(default_factory=dict)  # Unix times.
     alert_numbers: dict[AlertKey, int] = field(default_factory=dict)
+
+    def __copy__(self) -> Status:
+        """Return a shallow copy whose count of steps no later event changes."""
+        return replace(self, ring=replace(self.ring))
 
     def apply(
         self,
@@ -320,8 +130,8 @@ class Status(Cluster):
             if event.mode == "ring" and event.removed:
                 event = structs.replace(event, reason=self.deaths.explain(event, self, stored))
             self._record_world(event, wall, stored, self.completed_steps or 0, trace)
-        self.history = history.with_event(self.history, self.run, event)
-        self.size_limits = sizes.limits_after(self.size_limits, event, self.run)
+        self.ring.apply(event, now)
+        self.restart.apply(event, self.run)
         if self.spec is not None:
             self.spec = retries.spec_after(self.spec, event)
 
@@ -413,21 +223,18 @@ class Status(Cluster):
 
     def _apply_worker_event(self, event: WorkerEvent, now: float, wall: float) -> bool:
         match event:
-            case WorkerFailed() if event.is_root_cause or event.unattributed:
-                self.restart.failure = event
-                self.restart.recovery_generation = None
-                if event.unattributed:
-                    return True  # The named worker is only one of the affected ranks.
+            case WorkerFailed(unattributed=True):
+                return True  # The named worker is only one of the affected ranks.
             case WorkerUnreachable(refused=True):
                 self._on_connection_refused(event.address, wall)
             case WorkerUnreachable(lost=False):
                 return True  # A timeout alone does not prove that the worker has failed.
         return self._on_worker_event(event, now)
 
-    def _apply_job_event(self, event: Event, now: float, wall: float, seq: int) -> bool:  # noqa: C901, PLR0912
+    def _apply_job_event(self, event: Event, now: float, wall: float, seq: int) -> bool:  # noqa: C901, PLR0912, PLR0915
         match event:
             case StepsCommitted():
-                return self._on_steps_committed(event, now)
+                return self.ring.on_steps_committed(event, now)
             case Alert():
                 return self._on_alert(event, wall)
             case IncidentsCarried():
@@ -454,13 +261,12 @@ class Status(Cluster):
             case JobFinished():
                 self.finished = event
                 self._forget_losses()
-                if event.outcome != "failed":
-                    self.losses.not_finite = None
             case CheckpointRequested():
                 self.saving = replace(self.saving, requested=not self.saving.covers(event.at_step))
             case CheckpointCommitted():
                 self._on_checkpoint(event, now)
-                self._advance_reported_step(event.step)
+                if self.mode == "restart":
+                    self.restart.advance(event.step)
                 self.saves_since_cleanup_error += 1
             case CleanupFailed() if not self.finished:
                 # After the run, the user may move the checkpoints, so a failure is no longer a
@@ -480,82 +286,23 @@ class Status(Cluster):
                     failure_reason=event.reason,
                     failed_id=event.checkpoint,
                 )
-        self._apply_restart_event(event, now)
-        self._apply_ring_event(event, now)
-        return True
-
-    def _apply_restart_event(self, event: Event, now: float) -> None:  # noqa: C901, PLR0912
-        restart = self.restart
-        match event:
-            case WorldChanged(mode="restart", size_limits=limits):
-                if event.status == "running" and restart.recovery_generation is None:
-                    restart.recovery_generation = event.generation
-                restart.size_limit_reason = None
-                self.size_limits = structs.replace(
-                    self.size_limits, failed=limits.failed, retry_at=limits.retry_at
-                )
-                self.reported = structs.replace(
-                    self.reported, step_seconds=None, collective_rate=None
-                )
-                self._reporters.clear()
+            # Only one mode publishes each of the following events, but they change the common part.
             case NodeReady():
                 self._on_node_ready(event, now)
             case NodeUnhealthy() if event.node in self.nodes:
                 self.nodes[event.node].unhealthy = event
-            case NodeJudged():
-                self.judgments[event.node] = event
-            case GrowthDeferred():
-                restart.deferred_growth = event
-            case SizeLimited(generation=self.size_limits.generation):
-                restart.size_limit_reason = event.reason
             case MilestoneReached(milestone="restore", step=step):
-                # The restore has undone the later steps, including their loss spikes.
-                self.reported = structs.replace(self.reported, step=step)
-                self.loss_spikes = tuple(spike for spike in self.loss_spikes if spike.step <= step)
                 self.saving = replace(self.saving, latest_restore=(step, now))
-            case LastStepReported():
-                restart.last_step_generation = max(
-                    event.generation, restart.last_step_generation or 0
-                )
-                self._advance_reported_step(event.step)
-            case LossSpikesChanged():
-                self.loss_spikes = event.spikes
-            case ResumeChecked():
-                self.resumes.add(event)
-            case NumericalFaultReported():
-                self.numerical_faults.add(event)
-            case HistoryChanged():
-                self.numerical_faults.on_history_changed(event.request.rollback_to)
-                if event.target is not None:
-                    self.saving = SavingStatus()
-                    self._on_checkpoint(event.target, now)
-
-    def _apply_ring_event(self, event: Event, now: float) -> None:
-        match event:
-            case ShardsPlanned():
-                self.plan = event
+            case HistoryChanged() if event.target is not None:
+                self.saving = SavingStatus()
+                self._on_checkpoint(event.target, now)
             case RingRecovered():
-                self.commit_generation = max(event.generation, self.commit_generation)
                 for record in self.worlds:
                     if record.generation == event.generation:
                         record.recovery_seconds = event.seconds
             case CheckpointRestored():
                 self._on_restored(event)
-            case StepNotFinite():
-                earlier = self.losses.not_finite
-                self.losses.not_finite = NonFiniteSteps(earlier.first if earlier else event, event)
-            case JobInexact():
-                self.inexact[event.worker] = event.difference
-            case ReductionSelected():
-                self.reduction = event
-            case ReductionServerJoined():
-                self.servers[event.server] = ServerStatus(
-                    event.server, event.address, event.pid, now
-                )
-            case ReductionServerLeft():
-                server = self.servers.get(event.server)
-                if server is not None and server.address == event.address:
-                    server.is_draining = True
+        return True
 
     def _on_alert(self, alert: Alert, wall: float) -> bool:
         key = (alert.alert, alert.subject)
@@ -591,32 +338,7 @@ class Status(Cluster):
             event.step, event.checkpoint, event.path, now, finite=event.finite
         )
 
-    def _advance_reported_step(self, step: int | None) -> None:
-        if self.mode == "restart" and step is not None and step >= (self.reported.step or 0):
-            self.reported = structs.replace(self.reported, step=step)
-
-    def _log_metrics(self, metrics: Mapping[str, LoggedValue]) -> None:
-        if metrics:
-            merged = merge_metrics([metrics, self.reported.metrics])
-            self.reported = structs.replace(self.reported, metrics=merged)
-
-    def _on_steps_committed(self, event: StepsCommitted, now: float) -> bool:
-        self._log_metrics(
-            {name: LoggedValue(value, event.last) for name, value in event.metrics.items()}
-        )
-        if event.generation < self.commit_generation or event.last < self.committed:
-            return False
-        self.committed = event.last + 1
-        self.commit_generation = event.generation
-        self.progressed_at = now
-        self.computed_again += event.computed_again
-        self.losses.on_record(event.last, event.loss)
-        return True
-
     def _on_restored(self, event: CheckpointRestored) -> None:
-        self.committed = event.step
-        self.commit_generation = event.generation
-        self.losses = LossStatus()
         if event.checkpoint:
             self.saving = replace(self.saving, restored=event.step)
         worker = self.workers.get(event.worker)
@@ -634,59 +356,28 @@ class Status(Cluster):
                     return
                 worker.heartbeat = heartbeat
                 worker.last_heartbeat = now
-                progress = (heartbeat.generation, heartbeat.committed)
-                if progress > self.heartbeat_progress:
-                    self.heartbeat_progress = progress
-                    self.losses.on_heartbeat(heartbeat)
-                    if heartbeat.committed > 0:
-                        self.progressed_at = now
+                self.ring.on_worker_heartbeat(heartbeat, now)
             case NodeHeartbeat():
                 node = self._node(heartbeat.node)
                 node.heartbeat = heartbeat
                 node.last_heartbeat = now
                 for rank in heartbeat.ranks:
                     self.apply_heartbeat(rank, now)
-                self._apply_node_progress(heartbeat)
+                ranks = [
+                    self.ranks[rank.worker]
+                    for rank in heartbeat.ranks
+                    if self.find_member(rank.worker, rank.incarnation)
+                ]
+                if heartbeat.progress and ranks and self.is_running:
+                    self.restart.on_progress(heartbeat.progress, min(ranks))
             case ServerHeartbeat():
-                server = self.servers.get(heartbeat.server)
-                if server is not None and server.address == heartbeat.address:
-                    server.heartbeat = heartbeat
-                    server.last_heartbeat = now
-
-    def _apply_node_progress(self, heartbeat: NodeHeartbeat) -> None:
-        """Take each value from the lowest rank of the current attempt that reports it."""
-        progress = heartbeat.progress
-        ranks = [
-            self.ranks[rank.worker]
-            for rank in heartbeat.ranks
-            if self.find_member(rank.worker, rank.incarnation)
-        ]
-        if progress is None or not ranks or not self.is_running:
-            return
-        lowest = min(ranks)
-
-        def has_precedence(key: str | None) -> bool:
-            self._reporters[key] = min(lowest, self._reporters.get(key, lowest))
-            return self._reporters[key] == lowest
-
-        self._log_metrics(
-            {name: value for name, value in progress.metrics.items() if has_precedence(name)}
-        )
-        if has_precedence(None):
-            previous = self.reported
-            snapshot_step = (
-                previous.snapshot_step if progress.step is None else progress.snapshot_step
-            )
-            self.reported = structs.replace(
-                progress, step=previous.step, snapshot_step=snapshot_step, metrics=previous.metrics
-            )
-            self._advance_reported_step(progress.step)
+                self.ring.on_server_heartbeat(heartbeat, now)
 
     def adopt_history(self, complete: Status) -> None:
         """Take what an abridged replay lacks from a replay of the whole log."""
         self.is_abridged = False
         self.timeline = complete.timeline
-        self.computed_again = complete.computed_again
+        self.ring.computed_again = complete.ring.computed_again
         self.missing_nodes = complete.missing_nodes
         self.worlds = complete.worlds
         self.world_count = complete.world_count
@@ -698,7 +389,7 @@ class Status(Cluster):
     @property
     def completed_steps(self) -> int | None:
         """The number of completed steps, or None if a script in restart mode reports none."""
-        return self.committed if self.mode == "ring" else self.reported.step
+        return self.ring.committed if self.mode == "ring" else self.restart.reported.step
 
     @property
     def reached_step(self) -> int | None:
@@ -706,7 +397,7 @@ class Status(Cluster):
         if self.mode == "ring":
             # Steps are logged in batches, and a worker that is killed loses its last batch.
             saved = 0 if self.is_running else self.saving.step or 0
-            return max(self.committed, saved, self.finished.step if self.finished else 0)
+            return max(self.ring.committed, saved, self.finished.step if self.finished else 0)
         world = self.world
         if (
             self.finished
@@ -714,7 +405,7 @@ class Status(Cluster):
             or not world.members
             or self.restart.last_step_generation == world.generation
         ):
-            return self.reported.step or 0
+            return self.restart.reported.step or 0
         return None
 
     def unsaved_steps(self, outcome: str) -> int | None:
@@ -802,10 +493,3 @@ def sort_by_severity(alerts: Mapping[AlertKey, Alert]) -> list[Alert]:
         alerts.values(),
         key=lambda alert: (severity_order[alert.severity], alert.alert, alert.subject),
     )
-
-
-def finite_or_none(value: float | None) -> float | None:
-    """Return `value`, or None if it is NaN or infinite, which JSON cannot represent."""
-    if value is None or not math.isfinite(value):
-        return None
-    return value

@@ -37,7 +37,7 @@ def drain(
     if status.ringless:  # The workers only process leased work items, and are not members.
         present = [worker for worker in status.workers.values() if worker.state not in GONE]
     targets = sorted({*nodes, *(worker.worker for worker in present)})
-    if target in status.servers and target not in targets:
+    if target in status.ring.servers and target not in targets:
         raise UsageError(
             f"{target} is a reduction server", hint="to drain it, send SIGTERM to its process"
         )
@@ -91,7 +91,7 @@ def _check_worker_can_leave(status: Status, target: str) -> None:
                 f"replace the worker with `reknit drain {target} --replace --job {job}`"
             ),
         )
-    if cause := sizes.reason_against(status.size_limits, len(status.members) - 1):
+    if cause := sizes.reason_against(status.restart.size_limits, len(status.members) - 1):
         raise UsageError(
             f"cannot drain {target}: {cause}", hint="drain its node, or use `reknit scale`"
         )
@@ -172,7 +172,8 @@ def restart(status: Status, request: HistoryRequest | None) -> JobRestartRequest
     if request is None:
         return JobRestartRequested(run=status.run, reason="an operator ran `reknit restart`")
     flags = history.format_flags(request)
-    if status.reported.step is None:
+    step, changes = status.restart.reported.step, status.restart.history
+    if step is None:
         raise UsageError(
             f"cannot apply {flags}: job {job!r} has not reported a step",
             hint=(
@@ -180,8 +181,8 @@ def restart(status: Status, request: HistoryRequest | None) -> JobRestartRequest
                 "later"
             ),
         )
-    if not status.history.pending:  # A pending rollback will change the step.
-        history.check_skips(request, status.history.skipped_steps, status.reported.step)
+    if not changes.pending:  # A pending rollback will change the step.
+        history.check_skips(request, changes.skipped_steps, step)
     return JobRestartRequested(
         run=status.run, reason=f"an operator ran `reknit restart {flags}`", request=request
     )

@@ -64,7 +64,7 @@ def reason_against_requeue(record: Record, status: Status) -> str | None:
     """Return why a requeue would be in vain, if it would."""
     # A bad node is exempt from the next rule, because the membership service ends a run to replace
     # a node only if the script is known to resume or has not trained yet.
-    may_have_trained = status.size_limits.generation and record.cause != "bad node"
+    may_have_trained = status.restart.size_limits.generation and record.cause != "bad node"
     if may_have_trained and status.spec and not status.spec.known_to_resume:
         return explain_no_restart(status.spec)
     if record.cause == "communication failure" and record.requeues_without_progress:
@@ -80,7 +80,7 @@ def record_of_end(
     """Return the record of an allocation that has lasted for `seconds`, with no new bad nodes."""
     step = status.saving.step or previous.checkpoint_step
     has_progressed = step != previous.checkpoint_step
-    if not step and status.reported.step is None and status.size_limits.generation:
+    if not step and status.restart.reported.step is None and status.restart.size_limits.generation:
         has_progressed = seconds >= _ASSUMED_PROGRESS
     count = previous.requeues_without_progress
     # A job in a preemptible partition may be interrupted any number of times.
@@ -105,11 +105,11 @@ def with_bad_nodes(
         faults = tuple(replace(each, at=each.at - now) for each in latest.node_faults)
     tried = {each.node for each in faults if each.is_on_trial}
     nodes = {name_from(node): node for node in hosts}
-    cleared = {name for name, each in status.judgments.items() if each.state == "cleared"}
+    cleared = {name for name, each in status.restart.judgments.items() if each.state == "cleared"}
     # Forget an earlier bad node if it was cleared, or if it is part of this allocation, whose own
     # verdict then applies.
     bad = [node for node in record.bad_nodes if name_from(node) not in cleared.union(nodes)]
-    for name, judgment in status.judgments.items():
+    for name, judgment in status.restart.judgments.items():
         if (judgment.is_faulty or name in tried) and name in nodes.keys() - cleared:
             bad.append(nodes[name])
     absent = nodes.keys() - status.nodes.keys()

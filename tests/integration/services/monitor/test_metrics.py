@@ -195,7 +195,7 @@ def test_process_stats_are_summed_and_foreign_services_ignored() -> None:
 def test_documented_metrics_match_scraped_metrics() -> None:
     ring, restart = job_with_all_metrics(), job_with_all_metrics()
     progress = NodeProgress(5, 0.1, 4, 20.0, {"accuracy": LoggedValue(0.5)})
-    restart.state.status.mode, restart.state.status.reported = "restart", progress
+    restart.state.status.mode, restart.state.status.restart.reported = "restart", progress
     found = [
         family for job in (ring, restart) for family in text_string_to_metric_families(scrape(job))
     ]

@@ -109,7 +109,10 @@ def test_server_disappears_when_drained_or_run_has_finished() -> None:
 
 def test_server_is_unaffected_by_the_process_that_it_replaced() -> None:
     status = status_after(JOINED, ReductionServerJoined(run="r1", server="s", address="h:2"), LEFT)
-    assert (status.servers["s"].is_draining, status.servers["s"].heartbeat) == (False, None)
+    assert (status.ring.servers["s"].is_draining, status.ring.servers["s"].heartbeat) == (
+        False,
+        None,
+    )
 
 
 def test_launcher_prints_choice() -> None:

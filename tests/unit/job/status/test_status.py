@@ -76,7 +76,7 @@ def test_job_state_follows_run_lifecycle() -> None:
     running = status_after(*start_events(), record(0), record(1))
     assert running.state == "running"
     assert states(running) == {"a": "active", "b": "active"}
-    assert (running.committed, running.steps) == (2, 30)
+    assert (running.ring.committed, running.steps) == (2, 30)
     lost = status_after(
         *start_events(), record(0), world(2, member("a"), removed=("b",), reason="b died")
     )
@@ -122,7 +122,7 @@ def test_joining_worker_is_syncing_until_caught_up() -> None:
     status.apply_heartbeat(make_heartbeat("c", 0), 21.0)
     status.apply(WorkerCaughtUp("c", incarnation=0, generation=1, step=1), 22.0)
     assert (states(status)["c"], shown(status)["note"]) == ("syncing", "receiving the state")
-    assert (status.committed, report(status, 30.0)["progress"]["committed"]) == (20, 20)
+    assert (status.ring.committed, report(status, 30.0)["progress"]["committed"]) == (20, 20)
     status.apply(WorkerCaughtUp("c", incarnation=1, generation=2, step=20), 22.0)
     assert (states(status)["c"], shown(status)["note"]) == ("active", "caught up at step 20")
     assert report(status)["world"]["planned"] is True
@@ -263,7 +263,7 @@ def test_new_run_resets_progress_but_keeps_alerts() -> None:
         *start_events(), record(0), JobFinished(run="r1", outcome="failed"), alert
     )
     status.apply(JobSubmitted(run="r2", script="t.py"), 9.0)
-    assert (status.run, status.committed, len(status.worlds)) == ("r2", 0, 0)
+    assert (status.run, status.ring.committed, len(status.worlds)) == ("r2", 0, 0)
     assert status.alert_numbers == {("job-failed", "j"): 3}
 
 
@@ -271,17 +271,17 @@ def test_restore_rolls_back_progress_and_ignores_stale_records() -> None:
     status = status_after(*start_events(), *(record(i) for i in range(10)))
     back = CheckpointRestored(run="r1", checkpoint="c", step=4, worker="c", generation=2)
     status.apply(back, 20.0)
-    assert (status.committed, status.losses.latest) == (4, None)
+    assert (status.ring.committed, status.ring.losses.latest) == (4, None)
     assert (
         after_event(
             status,
             CheckpointRestored(run="r1", checkpoint="", step=0, worker="c", generation=3),
             21.0,
-        ).losses.latest
+        ).ring.losses.latest
         is None
     )
-    assert after_event(status, record(10, generation=1), 21.0).committed == 4
-    assert after_event(status, record(4, generation=2), 21.0).committed == 5
+    assert after_event(status, record(10, generation=1), 21.0).ring.committed == 4
+    assert after_event(status, record(4, generation=2), 21.0).ring.committed == 5
 
 
 def test_heartbeat_from_other_incarnation_is_ignored() -> None:
@@ -435,7 +435,7 @@ def test_rejected_worker_shows_reason() -> None:
 def test_status_matches_event_log_for_random_histories(seed: int) -> None:
     history = random_history(seed)
     status = status_after(*history.events)
-    assert status.committed == status.steps == history.schedule.steps
+    assert status.ring.committed == status.steps == history.schedule.steps
     assert status.state == "completed"
     assert status.world is not None
     assert {m.worker for m in status.world.members} == set(history.workers)

@@ -95,7 +95,7 @@ def test_unknown_values_are_not_shown_as_zero() -> None:
         "metrics": {}
     }
     assert ("steps", "unknown") in status_lines.summary_lines(summary)
-    assert restart_mode_line(status) == ""
+    assert restart_mode_line(status.restart.reported) == ""
     metrics = Sources(lambda: {"job": View(status)}, None).collect()
     names = {family.name for family in metrics}
     assert not {
@@ -119,17 +119,17 @@ def test_each_metric_comes_from_the_lowest_rank_that_logs_it() -> None:
         status, "a", step=10, metrics={"loss": LoggedValue(2.0), "accuracy": LoggedValue(0.5)}
     )
     assert (
-        restart_mode_line(status)
+        restart_mode_line(status.restart.reported)
         == "step 9  loss 1  accuracy 0.5  250 ms per step  snapshot of step 8"
     )
 
 
 def test_step_decreases_at_a_restore_and_ignores_the_previous_attempt() -> None:
     status = after(reported(running(), "b", step=50, step_seconds=1.0), attempt(2))
-    assert (status.reported.step, status.reported.step_seconds) == (50, None)
+    assert (status.restart.reported.step, status.restart.reported.step_seconds) == (50, None)
     status = after(status, MilestoneReached("r", 2, "restore", 40))
-    assert reported(status, "b", incarnation=1, step=50).reported.step == 40
-    assert reported(status, "b", incarnation=2, step=41).reported.step == 41
+    assert reported(status, "b", incarnation=1, step=50).restart.reported.step == 40
+    assert reported(status, "b", incarnation=2, step=41).restart.reported.step == 41
 
 
 def test_non_finite_loss_is_named_and_is_valid_json() -> None:
