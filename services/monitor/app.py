@@ -13,6 +13,8 @@ from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from pathlib import Path
 
+import msgspec
+
 from reknit import telemetry
 from reknit._utils import state_files
 from reknit._utils.background_tasks import Tasks
@@ -26,8 +28,8 @@ from reknit.config.settings import MonitorSettings
 from reknit.deploy.service_health import UNDELIVERED_FILE, ServiceWatcher
 from reknit.events import Event
 from reknit.job.status.incidents import FAILURES
-from reknit.job.status.json_report import report
 from reknit.job.status.model import Status
+from reknit.job.status.reporting import report
 
 from .alerting import Notification
 from .autoscaler import ProviderRequest
@@ -142,7 +144,7 @@ async def _reply_with_status(runner: Runner[View], request: bytes) -> bytes:
         )
     job = request.decode()
     if view := runner.states.get(job):
-        reply = report(view.status, time.monotonic())
+        reply = msgspec.to_builtins(report(view.status, time.monotonic()))
     else:
         reply = {"job": job, "state": "unknown", "known": sorted(runner.states)}
     return json.dumps(reply).encode()

@@ -17,7 +17,8 @@ from reknit.bus.bus import Bus
 from reknit.deploy.service_health import ServiceWatcher
 from reknit.job.sampling.step_time_histogram import LAST_BUCKET, bound
 from reknit.job.status.cluster import GONE
-from reknit.job.status.json_report import report
+from reknit.job.status.report import MeasuredWorkerReport, StatusReport
+from reknit.job.status.reporting import report
 
 from .history import Histogram
 from .notifications import Sender
@@ -171,7 +172,7 @@ _HISTOGRAMS = {
 }
 METRICS = {"gauge": _GAUGES, "counter": _COUNTERS, "histogram": _HISTOGRAMS}
 
-# The key in the `progress` of the JSON status that supplies each of these metrics.
+# The field of `ProgressReport` that supplies each of these metrics.
 _PROGRESS = {
     "step": "committed",
     "planned_steps": "steps",
@@ -265,51 +266,48 @@ def _add_sample(metric: Metric, labels: dict[str, str], value: float | Histogram
 # The next three functions omit the first label, which is the name of the job.
 
 
-def _job(view: View, summary: dict[str, Any]) -> Samples:
+def _job(view: View, summary: StatusReport) -> Samples:
     for state in STATES:
-        yield "job_state", state == summary["state"], state
-    for name, key in _PROGRESS.items():
-        yield name, summary["progress"][key]
-    for name, value in summary["progress"]["metrics"].items():
+        yield "job_state", state == summary.state, state
+    for name, field_name in _PROGRESS.items():
+        yield name, getattr(summary.progress, field_name)
+    for name, value in summary.progress.metrics.items():
         yield "script_metric", math.nan if value is None else value, name
-    yield "world_generation", summary["world"]["generation"]
-    yield "checkpoint_step", summary["checkpoint"]["step"]
+    yield "world_generation", summary.world.generation
+    yield "checkpoint_step", summary.checkpoint.step
     yield "workers_wanted", view.status.requested_workers
-    for state, count in Counter(worker["state"] for worker in summary["workers"]).items():
+    for state, count in Counter(worker.state for worker in summary.workers).items():
         yield "workers", count, state
-    alerts = Counter((alert.alert, alert.severity) for alert in view.status.alerts.values())
-    for labels, count in alerts.items():
+    for labels, count in Counter((alert.alert, alert.severity) for alert in summary.alerts).items():
         yield "alerts", count, *labels
 
 
-def _cluster(view: View, summary: dict[str, Any]) -> Samples:
-    for row in summary["workers"]:
-        name = row["worker"]
+def _cluster(view: View, summary: StatusReport) -> Samples:
+    for row in summary.workers:
+        name = row.worker
         worker = view.status.workers[name].heartbeat
-        if worker and row["state"] not in GONE:
-            yield "worker_slots", row["slots"], name
-            yield "worker_slot_duration_seconds", row["compute_seconds"], name
-            yield "worker_heartbeat_age_seconds", row["silent"], name
+        if worker and isinstance(row, MeasuredWorkerReport) and row.state not in GONE:
+            yield "worker_slots", row.slots, name
+            yield "worker_slot_duration_seconds", row.compute_seconds, name
+            yield "worker_heartbeat_age_seconds", row.silent, name
             yield from _process(worker.rss, worker.cpu_seconds, "worker", name)
 
-    nodes = [node for node in view.status.nodes.values() if node.up]
-    yield "nodes", len(nodes)
-    for node in nodes:
-        if agent := node.heartbeat:
-            yield "node_memory_available_bytes", agent.memory_free, node.node
-            yield "node_load1", agent.load, node.node
-            yield from _process(agent.rss, agent.cpu_seconds, "agent", node.node)
+    yield "nodes", len(view.status.nodes_up)
+    for name, agent in view.status.node_heartbeats.items():
+        yield "node_memory_available_bytes", agent.memory_free, name
+        yield "node_load1", agent.load, name
+        yield from _process(agent.rss, agent.cpu_seconds, "agent", name)
 
-    for server in summary["reduction"]["servers"]:
-        name = server["server"]
-        is_up = server["state"] != "silent"
+    for server in summary.reduction.servers:
+        name = server.server
+        is_up = server.state != "silent"
         yield "reduction_server_up", is_up, name
-        yield "reduction_server_share", server["share"], name
+        yield "reduction_server_share", server.share, name
         if is_up:  # Only heartbeats report the totals.
-            yield "reduction_server_chunks", server["chunks"], name
-            yield "reduction_server_received_bytes", server["received_bytes"], name
-            yield "reduction_server_failed_rounds", server["failed_rounds"], name
-            yield "reduction_server_rejected_connections", server["rejected"], name
+            yield "reduction_server_chunks", server.chunks, name
+            yield "reduction_server_received_bytes", server.received_bytes, name
+            yield "reduction_server_failed_rounds", server.failed_rounds, name
+            yield "reduction_server_rejected_connections", server.rejected, name
 
 
 def _totals(view: View) -> Samples:

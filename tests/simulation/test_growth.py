@@ -13,7 +13,7 @@ from reknit.events import (
     UsableSizesReported,
 )
 from reknit.job.status import requests
-from reknit.job.status.json_report import report
+from reknit.job.status.reporting import report
 from reknit.services.membership.state import MembershipState
 from support.simulation.elastic_job import ElasticJob
 
@@ -70,7 +70,7 @@ def test_job_trains_for_a_multiple_of_its_restart_time_before_it_grows_again(
     assert "must train for 44 s" in line
     job.run(10)
     assert job.sizes == [2, 3, 4]
-    assert report(job.status(), None)["deferred_growth"] is None
+    assert report(job.status(), None).deferred_growth is None
 
 
 def test_scale_command_is_not_delayed() -> None:

@@ -1,7 +1,8 @@
 """Converts a view to the JSON values that the scripts in `static/` read.
 
-A *snapshot* holds everything except the curves and the report. Its collections are objects instead
-of lists, so that a patch contains only the entries that have changed.
+A *snapshot* is the job's `StatusReport`, together with what only the dashboard shows. Its large
+collections are objects instead of lists, so that a patch contains only the entries that have
+changed.
 """
 
 from __future__ import annotations
@@ -9,9 +10,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+import msgspec
+
 from reknit._utils.formatting import format_names
 from reknit.job.status.cluster import GONE, MembershipRecord, NodeStatus
-from reknit.job.status.json_report import report
+from reknit.job.status.report import MeasuredWorkerReport, WorkerReport
+from reknit.job.status.reporting import report
 from reknit.services.monitor.history import History, Point, Series
 from reknit.services.monitor.state import View
 
@@ -21,6 +25,7 @@ MIN_DISPLAY_SECONDS = 2.0  # A shorter routine phase or heartbeat gap would flic
 MIN_RATE_INTERVAL = 0.5
 MAX_POINTS = 2000
 MAX_SILENCE = 5.0  # Seconds without a heartbeat from any node, after which the state is unknown.
+_ROUTINE_PHASES = ("compute", "reduce", "user", "trainer")
 
 
 def state_of(view: View, now: float | None) -> tuple[str, str]:
@@ -32,8 +37,7 @@ def state_of(view: View, now: float | None) -> tuple[str, str]:
     if status.spec and not status.finished and not status.interrupted:
         if now is None:
             return "unknown", ""
-        is_training = status.state in ("running", "degraded", "stopping")
-        if is_training and now - view.last_heartbeat > MAX_SILENCE:
+        if status.is_training and now - view.last_heartbeat > MAX_SILENCE:
             return "unknown", "no heartbeat arrives from any node"
     return status.state, ""
 
@@ -41,46 +45,31 @@ def state_of(view: View, now: float | None) -> tuple[str, str]:
 def snapshot(view: View, now: float | None) -> Json:
     """Return a job's snapshot. `now` is None if only its stored event log is available."""
     status, history = view.status, view.history
-    details = report(status, now)
+    summary = report(status, now)
     state, reason = state_of(view, now)
+    if state != summary.state:
+        summary.state, summary.reason = state, reason
+    summary.progress.rate = _rounded(summary.progress.rate, 3)
     is_over = status.finished is not None
     is_live = now is not None and not is_over and not status.interrupted
 
-    progress = details["progress"]
-    runs = {run: summary.row for run, summary in history.runs(status)}
+    runs = {run: each.row for run, each in history.runs(status)}
     if status.run:
         runs[status.run].update(outcome=state, ended=0.0 if is_live else history.active_until)
-    fields = {
-        **_select(details, "job run script mode root_worker state_hash services"),
-        "state": state,
-        "reason": details["reason"] if state == details["state"] else reason,
+    fields = msgspec.structs.asdict(summary) | {
+        "workers": {
+            worker.worker: _steady(worker, is_over=is_over) for worker in summary.listed_workers
+        },
+        "nodes": {name: _node(node, now, is_over=is_over) for name, node in status.nodes.items()},
+        "alerts": {f"{alert.alert} {alert.subject}": alert for alert in summary.alerts},
+        "worlds": {world.generation: _change(world) for world in status.worlds},
+        "servers": [server.cells for server in summary.reduction.servers],
         "live": is_live,
         "is_copy": now is None,
-        "resume": details["resume"]["mismatch"] or details["resume"]["test"],
-        "rollbacks": details["numerical_faults"]["rollbacks"],
+        "slots": status.slots,
         "started": history.started,
         "training_started": history.training_started,
         "latest": history.latest,
-        "progress": {
-            **_select(progress, "committed steps epoch epochs loss loss_finite step_seconds"),
-            **_select(progress, "computed_again snapshot_step"),
-            "rate": _rounded(progress["rate"], 3),
-            "collective_rate": _rounded(progress["collective_rate"], 3),
-            "seconds_left": _rounded(progress["seconds_left"]),
-        },
-        "world": _select(details["world"], "generation status size spares awaiting restarts"),
-        "slots": status.slots,
-        "ring": details["world"]["members"],
-        "workers": {
-            worker["worker"]: _worker(worker, is_over=is_over) for worker in details["workers"]
-        },
-        "nodes": {name: _node(node, now, is_over=is_over) for name, node in status.nodes.items()},
-        "leases": {lease["lease"]: lease for lease in details["leases"]},
-        "servers": {server["server"]: server for server in details["reduction"]["servers"]},
-        "reduction": details["reduction"]["reason"],
-        "alerts": {f"{alert['alert']} {alert['subject']}": alert for alert in details["alerts"]},
-        "changes": {str(world.generation): _change(world) for world in status.worlds},
-        "checkpoint": _select(details["checkpoint"], "requested failed"),
         "checkpoints": {
             name: {"time": time, "step": event.step, "bytes": event.bytes, "path": event.path}
             for name, (time, event) in history.checkpoints.items()
@@ -89,28 +78,25 @@ def snapshot(view: View, now: float | None) -> Json:
         "curves": {"logged": list(history.logged), "measured": list(history.evaluations)},
         "runs": runs,
     }
-    return _without_none(fields)
+    return dict(msgspec.to_builtins(fields, str_keys=True))
 
 
-def _worker(worker: Json, *, is_over: bool) -> Json:
-    row = {name: worker[name] for name in ("node", "state", "pid", "stuck", "note") if worker[name]}
-    if "rank" in worker:
-        row.setdefault("note", f"rank {worker['rank']}")
-    has_left = worker["state"] in {*GONE, "refused"}
+def _steady(worker: WorkerReport, *, is_over: bool) -> WorkerReport:
+    """Drop or round the values that change in each step, so that a patch omits most workers."""
+    has_left = worker.state in {*GONE, "refused"}
     if is_over and not has_left:
-        row["state"] = "run ended"
-    if phase := worker.get("phase"):
-        row.update(
-            slots=worker["slots"],
-            slot_seconds=_rounded(worker["compute_seconds"]),
-            memory=_rounded(worker["rss"]),
-        )
-        if is_over or has_left:
-            return row
-        row["silent"] = _if_long(worker["silent"])
-        if phase not in ("compute", "reduce", "user", "trainer") or _if_long(worker["in_phase"]):
-            row.update(phase=phase, in_phase=int(worker["in_phase"]))
-    return row
+        worker.state = "run ended"
+    if isinstance(worker, MeasuredWorkerReport):
+        worker.step = worker.rate = worker.step_seconds = worker.loss = None
+        worker.compute_seconds = _rounded(worker.compute_seconds)
+        worker.rss = _rounded(worker.rss)
+        is_present = not is_over and not has_left
+        worker.silent = _if_long(worker.silent) if is_present else None
+        if is_present and (worker.phase not in _ROUTINE_PHASES or _if_long(worker.in_phase)):
+            worker.in_phase = int(worker.in_phase or 0)
+        else:
+            worker.phase, worker.in_phase = "", None
+    return worker
 
 
 def _node(node: NodeStatus, now: float | None, *, is_over: bool) -> Json:
@@ -118,8 +104,8 @@ def _node(node: NodeStatus, now: float | None, *, is_over: bool) -> Json:
         "host": node.host,
         "up": node.up and not is_over,
         "restarts": node.restarts,
-        "left": node.leave_reason or None,
-        "labels": node.labels or None,
+        "left": node.leave_reason,
+        "labels": node.labels,
     }
     if heartbeat := node.heartbeat:
         row.update(
@@ -145,10 +131,6 @@ def _change(world: MembershipRecord) -> Json:
     }
 
 
-def _select(fields: Json, names: str) -> Json:
-    return {name: fields[name] for name in names.split()}
-
-
 def _if_long(seconds: float | None) -> int | None:
     return int(seconds) if seconds and seconds >= MIN_DISPLAY_SECONDS else None
 
@@ -158,23 +140,19 @@ def _rounded(value: float | None, digits: int = 2) -> float | None:
     return None if value is None else float(f"{value:.{digits}g}")
 
 
-def _without_none(fields: Json) -> Json:
-    """Return a copy without None, which marks a deletion in a patch."""
-    return {
-        name: _without_none(value) if isinstance(value, dict) else value
-        for name, value in fields.items()
-        if value is not None
-    }
-
-
 def patch(before: Json, after: Json) -> Json:
-    """Return the JSON merge patch (RFC 7386) that turns one snapshot into another."""
-    changes: Json = {name: None for name in before if name not in after}
-    for name, value in after.items():
-        old = before.get(name)
-        if old != value:
-            are_objects = isinstance(old, dict) and isinstance(value, dict)
-            changes[name] = patch(before[name], value) if are_objects else value
+    """Return the JSON merge patch (RFC 7386) that turns one snapshot into another.
+
+    None marks a deletion in a patch, so the browser's copy omits the values that are None.
+    """
+    changes = {}
+    for name in before | after:
+        old, new = before.get(name), after.get(name)
+        if old == new:
+            continue
+        if isinstance(new, dict):
+            new = patch(old if isinstance(old, dict) else {}, new)
+        changes[name] = new
     return changes
 
 

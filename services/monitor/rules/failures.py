@@ -180,8 +180,8 @@ def _is_recovering(status: Status) -> bool:
 @rule(AlertType.SYNC_STALLED, AlertType.RECOVERY_STALLED)
 def _stalled_recovery(view: View) -> Findings:
     """Find a ring that pauses for too long. A state transfer has its own limit."""
-    members, world = view.status.members, view.status.world
-    syncing = [worker for worker in members if worker.state == "syncing"]
+    world = view.status.world
+    syncing = [worker for worker in view.status.members if worker.state == "syncing"]
     for worker in syncing:
         yield Finding(
             AlertType.SYNC_STALLED,
@@ -191,7 +191,7 @@ def _stalled_recovery(view: View) -> Findings:
             hold=SYNC_SECONDS,
         )
     if world and not syncing and _is_recovering(view.status):
-        step_times = [worker.heartbeat.step_seconds for worker in members if worker.heartbeat]
+        step_times = [heartbeat.step_seconds for heartbeat in view.status.member_heartbeats]
         hold = max(RECOVERY_SECONDS, RECOVERY_STEPS * max(step_times, default=0.0))
         yield Finding(
             AlertType.RECOVERY_STALLED,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 
 from reknit._utils.formatting import format_names
-from reknit.events import NodeHeartbeat, NodeJudged
+from reknit.events import NodeJudged
 from reknit.job.status.alerts import AlertType
 from reknit.job.status.text import (
     describe_missing_service,
@@ -39,11 +39,6 @@ DISK_HORIZON = 900.0
 MIN_DISK_GROWTH = 16 * MIB
 MIN_FREE_DISK = 64 * MIB
 PRESSURE_THRESHOLD = 0.25  # The share of time in which all tasks were stalled on memory (PSI).
-
-
-def _node_heartbeats(view: View) -> dict[str, NodeHeartbeat]:
-    nodes = view.status.nodes.values()
-    return {node.node: node.heartbeat for node in nodes if node.up and node.heartbeat}
 
 
 @rule(AlertType.SERVICE_MISSING)
@@ -143,7 +138,7 @@ def _nodes_without_gossip(view: View) -> Findings:
     current = []
     reasons = {}
     reports = {}
-    for name, heartbeat in _node_heartbeats(view).items():
+    for name, heartbeat in view.status.node_heartbeats.items():
         if not view.is_current(view.status.nodes[name].last_heartbeat):
             continue
         current.append(name)
@@ -262,7 +257,7 @@ def _memory_growth(view: View) -> Findings:
         trend = view.memory.get((worker.worker, worker.incarnation))
         if trend and (slope := trend.slope(MIN_MEMORY_GROWTH)):
             growing[worker.node].append((slope, worker.worker, trend))
-    heartbeats = _node_heartbeats(view)
+    heartbeats = view.status.node_heartbeats
     for node, workers in growing.items():
         free = heartbeats[node].memory_free if node in heartbeats else 0
         left = free / sum(slope for slope, _, _ in workers)
@@ -283,7 +278,7 @@ def _memory_growth(view: View) -> Findings:
 
 @rule(AlertType.MEMORY_PRESSURE, heartbeats=MIN_TREND_SECONDS)
 def _memory_pressure(view: View) -> Findings:
-    for node, heartbeat in _node_heartbeats(view).items():
+    for node, heartbeat in view.status.node_heartbeats.items():
         share = heartbeat.pressure.get("memory", 0.0)
         if share >= PRESSURE_THRESHOLD:
             finding = Finding(
@@ -300,7 +295,7 @@ def _memory_pressure(view: View) -> Findings:
 @rule(AlertType.DISK_SPACE_LOW, heartbeats=MIN_TREND_SECONDS)
 def _full_disks(view: View) -> Findings:
     problems = {}
-    for node, heartbeat in _node_heartbeats(view).items():
+    for node, heartbeat in view.status.node_heartbeats.items():
         free = heartbeat.disk_free
         if free is None:
             continue
@@ -328,7 +323,7 @@ def _full_disks(view: View) -> Findings:
 
 @rule(AlertType.STATE_DIRECTORY_FAILING, heartbeats=2.0)
 def _failing_state_directory(view: View) -> Findings:
-    heartbeats = _node_heartbeats(view)
+    heartbeats = view.status.node_heartbeats
     # The nodes usually share the directory, so they share an alert.
     if nodes := sorted(node for node in heartbeats if heartbeats[node].state_directory_problem):
         yield Finding(

@@ -31,6 +31,7 @@ from reknit.config.value_types import InvalidValueError, convert
 from reknit.launcher.os_errors import explain_os_error
 
 _Function = TypeVar("_Function", bound=Callable[..., Any])
+_Row = TypeVar("_Row")
 
 COMMAND_SECTIONS = {
     "Training": ("run", "stop", "restart", "scale", "drain", "checkpoints", "rm"),
@@ -257,9 +258,9 @@ def parser_for(kind: Any) -> Callable[[str | float], Any]:
 
 
 def print_rows(
-    rows: Sequence[dict[str, Any]],
+    rows: Sequence[_Row],
     if_empty: str = "",
-    cells: Callable[[dict[str, Any]], dict[str, Any]] = dict,
+    cells: Callable[[_Row], dict[str, Any]] = output.plain,
     *,
     as_json: bool,
 ) -> None:

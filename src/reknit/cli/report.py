@@ -15,7 +15,7 @@ from reknit.config.settings import Settings
 from reknit.deploy.broker_finder import JobNotRunning
 from reknit.deploy.job_reader import JobReader, read_job, read_timeline, with_heartbeats
 from reknit.job.status.goodput import explain_goodput, summarize
-from reknit.job.status.json_report import displayed_state
+from reknit.job.status.liveness import displayed_state
 from reknit.launcher.summary import describe_bad_node
 
 from .app import (
@@ -74,8 +74,7 @@ async def _read(reader: JobReader) -> dict[str, Any]:
     # A running job is measured up to the present, on the broker's clock like its events.
     now = time.monotonic() + reader.bus.clock_offset if liveness.state == "running" else None
     summary = summarize(status, now)
-    replacement = displayed_state(status, liveness)
-    if replacement is not None:
+    if replacement := displayed_state(status, liveness):
         summary["state"], _ = replacement
     return summary
 

@@ -20,8 +20,9 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.status.cluster import MembershipRecord
-from reknit.job.status.json_report import describe_nodes, status_report
 from reknit.job.status.model import Status
+from reknit.job.status.report import DetailedNodeReport, StatusReport
+from reknit.job.status.reporting import describe_nodes, status_report
 from reknit.job.status.text import ADD_WORKERS_HINT, count_spares, describe_missing_service
 
 from . import status_lines
@@ -134,18 +135,15 @@ def status(  # noqa: PLR0912 - One branch per view.
             _show(summary)
 
 
-def _show(summary: dict[str, Any]) -> None:
+def _show(summary: StatusReport) -> None:
     """Print a job's status report as text."""
     for name, text in status_lines.summary_lines(summary):
         output.data(f"{name:<8} {text}")
-    for columns, rows in (
-        (status_lines.worker_columns(summary), status_lines.workers(summary)),
-        (status_lines.SERVER_COLUMNS, status_lines.servers(summary)),
-        (status_lines.ALERT_COLUMNS, status_lines.alerts(summary)),
-    ):
+    servers = [server.cells for server in summary.reduction.servers]
+    for rows in status_lines.workers(summary), servers, status_lines.alerts(summary):
         if rows:
             output.data("")
-            output.table(columns, rows)
+            print_rows(rows, as_json=False)
 
 
 def _show_jobs(home: Home, *, as_json: bool) -> None:
@@ -186,13 +184,13 @@ def _show_jobs(home: Home, *, as_json: bool) -> None:
     )
 
 
-def _show_members(world: WorldChanged | None, summary: dict[str, Any]) -> None:
+def _show_members(world: WorldChanged | None, summary: StatusReport) -> None:
     if world is None:
         output.note("the job has no members yet, because no worker has registered")
         return
-    state = summary["state"]
+    state = summary.state
     if state in {"degraded", "unknown"}:
-        state += f" ({summary['reason']})"
+        state += f" ({summary.reason})"
     output.data(f"generation {world.generation}, {state}{_graceful_suffix(world)}: {world.reason}")
     if world.awaiting and state == "paused":
         output.data(f"waiting for {world.awaiting}: {ADD_WORKERS_HINT}")
@@ -258,7 +256,7 @@ def _show_history(
     output.table(("generation", "time", "status", "workers", "spares", "recovered", "reason"), rows)
 
 
-async def _read_nodes(reader: JobReader) -> tuple[list[dict[str, Any]], float]:
+async def _read_nodes(reader: JobReader) -> tuple[list[DetailedNodeReport], float]:
     """Return the nodes, and the Unix time on the broker's clock, by which quarantines expire."""
     job, liveness = await build_status(reader)
     live = liveness.state != "absent"  # A node that may be running is `unresponsive`, not `gone`.
@@ -272,22 +270,22 @@ async def _read_nodes(reader: JobReader) -> tuple[list[dict[str, Any]], float]:
     return describe_nodes(job, now, broker_time if live else None, live=live), broker_time
 
 
-def node_row(node: dict[str, Any], now: float) -> dict[str, Any]:
+def node_row(node: DetailedNodeReport, now: float) -> dict[str, Any]:
     """Return a node's cells in the table of `--nodes`."""
     cells = {
-        key: node[key]
+        key: getattr(node, key)
         for key in ("node", "host", "state", "workers", "members", "restarts", "flaps")
     }
-    cells |= {"quarantined until": "", "seen": "", "reason": node["reason"]}
-    until = node["quarantined_until"]
-    if until > now and node["state"] != "gone":
+    cells |= {"quarantined until": "", "seen": "", "reason": node.reason}
+    until = node.quarantined_until
+    if until > now and node.state != "gone":
         cells["quarantined until"] = f"{format_time(until, '%T')} ({until - now:.0f} s)"
-    if node["silent"] is not None:
-        cells["seen"] = f"{node['silent']:.1f} s ago"
-    elif node["seen"]:  # Heartbeats are not stored, and none has arrived during this command.
-        cells["seen"] = format_time(node["seen"], "last event %T")
-    if not node["up"] and node["gone_at"]:
-        cells["state"] += format_time(node["gone_at"], " since %T")
+    if node.silent is not None:
+        cells["seen"] = f"{node.silent:.1f} s ago"
+    elif node.seen:  # Heartbeats are not stored, and none has arrived during this command.
+        cells["seen"] = format_time(node.seen, "last event %T")
+    if not node.up and node.gone_at:
+        cells["state"] += format_time(node.gone_at, " since %T")
     return cells
 
 

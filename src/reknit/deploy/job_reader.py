@@ -30,7 +30,7 @@ from reknit.events import (
     ServerHeartbeat,
 )
 from reknit.events.subjects import valid_name
-from reknit.job.status.json_report import ABSENT, RUNNING, Liveness, liveness_without_heartbeats
+from reknit.job.status.liveness import ABSENT, RUNNING, Liveness, liveness_without_heartbeats
 from reknit.job.status.model import Status
 from reknit.security.key_file import read_key
 

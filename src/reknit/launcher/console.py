@@ -31,8 +31,8 @@ from reknit.events import (
 )
 from reknit.job.leases.progress import describe_resumed, progress_of, short_summaries
 from reknit.job.status.cluster import GONE
-from reknit.job.status.json_report import metrics_of
 from reknit.job.status.model import Status
+from reknit.job.status.reporting import metrics_of
 from reknit.job.status.text import (
     ADD_WORKERS_HINT,
     describe_group_size,
@@ -383,8 +383,8 @@ def progress_bar(status: Status, width: int, *, started: bool = True, unicode: b
     total = status.steps if started else 0
     if status.ringless:
         leases = progress_of(status.leases)
-        done = sum(lease["done"] for lease in leases)
-        total = sum(lease["shards"] for lease in leases)
+        done = sum(lease.done for lease in leases)
+        total = sum(lease.shards for lease in leases)
     length = min(_MAX_BAR_WIDTH, (width - len(text) - 1) // _BAR_INCREMENT * _BAR_INCREMENT)
     if not total or length <= 0:
         return text
@@ -462,14 +462,13 @@ def progress_key(status: Status, *, started: bool = True) -> tuple[object, ...]:
     if not status.members or not started:
         startup = sorted(worker.state == "starting" for worker in status.workers.values())
     _, step = _leader(status)
-    tenths = [10 * lease["done"] // lease["shards"] for lease in progress_of(status.leases)]
+    tenths = [10 * lease.done // lease.shards for lease in progress_of(status.leases)]
     return status.state, status.world and status.world.generation, step, startup, started, tenths
 
 
 def _leader(status: Status) -> tuple[WorkerHeartbeat | None, int]:
     """Return the most advanced heartbeat and the committed steps, which it reports first."""
-    heartbeats = [worker.heartbeat for worker in status.members if worker.heartbeat]
-    leader = max(heartbeats, key=lambda heartbeat: heartbeat.committed, default=None)
+    leader = max(status.member_heartbeats, key=lambda heartbeat: heartbeat.committed, default=None)
     return leader, max(status.ring.committed, leader.committed if leader else 0)
 
 

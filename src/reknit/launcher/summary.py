@@ -32,8 +32,8 @@ from reknit.events import HistoryRequest, JobFinished, StepRanges
 from reknit.job.leases.progress import progress_of, summary_lines
 from reknit.job.status.failures import WorkerFailure
 from reknit.job.status.goodput import describe_goodput, summarize
-from reknit.job.status.json_report import decisive_test, summarize_checks
 from reknit.job.status.model import Status
+from reknit.job.status.reporting import summarize_checks
 from reknit.job.status.text import (
     advise_rollback,
     describe_spike,
@@ -276,12 +276,11 @@ class RunSummary:
         checks = summarize_checks(
             status, ended=self.outcome != "drained", detail=is_completed, verified=False
         )
-        test = decisive_test(status)
-        is_verified = (
-            test and test.verdict == "verified" and not status.restart.resumes.inconclusive
-        )
+        resumes = status.restart.resumes
+        test = resumes.decisive_test
+        is_verified = test and test.verdict == "verified" and not resumes.inconclusive
         color = _OUTCOME_COLORS.get(self.outcome, "yellow")
-        if status.restart.resumes.mismatch:
+        if resumes.mismatch:
             color = "red"
         elif checks and is_completed and not is_verified:
             color = "yellow"

@@ -30,7 +30,9 @@ from reknit.job.run import history
 from reknit.job.run.lifecycle import remember
 from reknit.job.run.terms import RunRecord
 from reknit.job.status import requests
-from reknit.job.status.model import SavingStatus, Status
+from reknit.job.status.model import Status
+from reknit.job.status.restart import RestartStatus
+from reknit.job.status.saving import SavingStatus
 from reknit.launcher.starting_point import choose_starting_point, create_request
 from reknit.launcher.summary import advise_resubmission, rollback_flags
 from reknit.services.checkpoint.app import clean_up_checkpoints
@@ -213,7 +215,7 @@ def test_suggested_rollback_differs_from_a_requeue_when_the_spike_has_returned()
     spec = JobSubmitted("b", "t")
     status = Status(
         "j",
-        history=history.with_event(History(), "b", CHANGED),
+        restart=RestartStatus(history=history.with_event(History(), "b", CHANGED)),
         spec=spec,
         saving=SavingStatus(checkpoint="b-g3n1"),
     )

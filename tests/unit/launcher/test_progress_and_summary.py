@@ -37,8 +37,8 @@ from reknit.events import (
 )
 from reknit.job.sampling.micro_batch_assignment import split
 from reknit.job.status.failures import Failures
-from reknit.job.status.json_report import report
 from reknit.job.status.model import Status
+from reknit.job.status.reporting import report
 from reknit.job.status.text import ADD_WORKERS_HINT
 from reknit.launcher.console import (
     REPEAT_INTERVAL,
@@ -614,5 +614,5 @@ def test_trainer_in_restart_mode_has_a_total_and_a_time_left() -> None:
     found.restart.reported = msgspec.structs.replace(
         found.restart.reported, step=40, step_seconds=0.5
     )
-    progress = report(found, 0.0)["progress"]
-    assert (progress["steps"], progress["seconds_left"]) == (100, 30.0)
+    progress = report(found, 0.0).progress
+    assert (progress.steps, progress.seconds_left) == (100, 30.0)

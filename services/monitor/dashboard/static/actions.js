@@ -83,7 +83,7 @@ export function drain(target) {
 }
 
 function scale() {
-  const now = (job.ring ?? []).length - (job.world?.spares ?? 0);
+  const now = (job.world?.members ?? []).length - (job.world?.spares ?? 0);
   request({ action: "scale" }, `Scale ${job.job}`, [
     make("p", {}, `The job has ${count(now, "worker")}${job.slots ? `, and can use at most ${job.slots} (one per slot)` : ""}. In restart mode, scaling restarts all ranks.`),
     make("label", {}, "Number of workers, excluding spares", make("input", { type: "number", name: "workers", min: 1, max: job.slots || null, value: now || 1, required: "" })),

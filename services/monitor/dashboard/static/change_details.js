@@ -27,7 +27,7 @@ function close() {
 }
 
 function render() {
-  const generation = selected, change = job.changes?.[generation];
+  const generation = selected, change = job.worlds?.[generation];
   if (!change) return close();
   const panel = $("change");
   panel.hidden = false;
@@ -52,5 +52,5 @@ function closeAndRefocus() {
   $("marks").children[at]?.focus(); // The click replaced the marker's element.
 }
 
-on(["changes"], () => { if (selected) render(); });
+on(["worlds"], () => { if (selected) render(); });
 document.addEventListener("keydown", event => { if (event.key === "Escape" && selected && !$("dialog").open) closeAndRefocus(); });

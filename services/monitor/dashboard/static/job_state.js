@@ -2,7 +2,7 @@
 
 import { fetchWithToken } from "./token.js";
 
-export const job = {}; // See services/monitor/dashboard/snapshot.py for the fields.
+export const job = {}; // The fields are those of `StatusReport`, and those that snapshot.py adds.
 const subscribers = [];
 const RETRY_DELAY = 3000; // Milliseconds.
 const MAX_SILENCE = 12000; // Milliseconds. The monitor sends a keep-alive comment every 3 seconds.

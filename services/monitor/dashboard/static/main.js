@@ -33,8 +33,9 @@ function jobs() {
 }
 
 function stats() {
-  const { progress = {}, world = {}, live, mode, resume } = job, { committed = 0, steps, epochs } = progress;
-  const leases = Object.values(job.leases ?? {}), sum = part => leases.reduce((all, lease) => all + lease[part], 0);
+  const { progress = {}, world = {}, live, mode } = job, { committed = 0, steps, epochs } = progress;
+  const resume = job.resume?.mismatch ?? job.resume?.test, rollbacks = job.numerical_faults?.rollbacks;
+  const leases = job.leases ?? [], sum = part => leases.reduce((all, lease) => all + lease[part], 0);
   const of = (value, total) => [value, total ? `of ${total}` : ""];
   const loss = ["loss", progress.loss_finite === false ? "not finite" : short(progress.loss)];
   const stepTime = ["step time", isCurrent() ? seconds(progress.step_seconds) : ""];
@@ -47,7 +48,7 @@ function stats() {
     ["collectives/s", isCurrent() && progress.committed === undefined ? short(progress.collective_rate, 3) : ""],
     ["snapshot", progress.snapshot_step === undefined ? "" : `step ${number(progress.snapshot_step)}`],
     ["restarts", number(world.restarts)],
-    ["rollbacks", job.rollbacks ? number(job.rollbacks) : ""],
+    ["rollbacks", rollbacks ? number(rollbacks) : ""],
     ["resume", ...(resume ? [resume.verdict, `after step ${number(resume.step)}`] : [""])],
   ] : [
     ...leases.map(lease => [`shards: ${lease.lease}`, number(lease.done), `of ${number(lease.shards)}` +
@@ -87,5 +88,5 @@ on(["state", "reason", "job", "is_copy"], header);
 on(["mode"], () => { document.body.dataset.mode = job.mode ?? ""; }); // style.css hides the panels of the other mode.
 on(["services"], services);
 on(["jobs", "job"], jobs);
-on(["progress", "world", "live", "state", "runs", "leases", "resume", "rollbacks"], stats);
+on(["progress", "world", "live", "state", "runs", "leases", "resume", "numerical_faults"], stats);
 connect(new URLSearchParams(location.search).get("job") ?? "", connection);

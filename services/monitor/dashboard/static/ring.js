@@ -13,6 +13,8 @@ export const isUnhealthy = worker => Boolean(worker.stuck || worker.silent || ["
 /** Return a worker's state. Only a final state remains valid while the job's state is unknown. */
 export const stateOf = worker => job.state === "unknown" && !["finished", "dead", "lost", "refused"].includes(worker.state) ? "unknown" : worker.state;
 
+export const noteOf = worker => worker.note || (worker.rank === undefined ? "" : `rank ${worker.rank}`);
+
 export function statusOf(worker, name) {
   if (isUnhealthy(worker)) return "unhealthy";
   if (warned.has(name)) return "warned";
@@ -20,8 +22,8 @@ export function statusOf(worker, name) {
 }
 
 function describe(name, worker) {
-  const slots = worker.slots ? `, ${count(worker.slots, "slot")} at ${seconds(worker.slot_seconds)} each` : "";
-  return `${name}: ${worker.stuck || stateOf(worker)}${slots}${worker.note ? `, ${worker.note}` : ""}`;
+  const slots = worker.slots ? `, ${count(worker.slots, "slot")} at ${seconds(worker.compute_seconds)} each` : "";
+  return `${name}: ${worker.stuck || stateOf(worker)}${slots}${noteOf(worker) ? `, ${noteOf(worker)}` : ""}`;
 }
 
 const position = (i, n, radius) => {
@@ -30,11 +32,11 @@ const position = (i, n, radius) => {
 };
 
 function ring() {
-  const names = job.ring ?? [], workers = names.map(name => job.workers?.[name] ?? { state: "starting" });
+  const names = job.world?.members ?? [], workers = names.map(name => job.workers?.[name] ?? { state: "starting" });
   const { world = {}, live } = job, spares = world.spares ?? 0;
   const headcount = names.length ? count(names.length - spares, "worker") + (spares ? ` and ${count(spares, "spare")}` : "") : "";
   const caption = job.state === "unknown" ? "state unknown" : !live ? "not running" : world.awaiting ? `waiting for ${world.awaiting}` : names.length ? `generation ${world.generation}` : "waiting for workers";
-  const signature = JSON.stringify([names, workers.map((w, i) => [statusOf(w, names[i]), w.phase, w.slots, w.slot_seconds, w.note]), caption, headcount]);
+  const signature = JSON.stringify([names, workers.map((w, i) => [statusOf(w, names[i]), w.phase, w.slots, w.compute_seconds, noteOf(w)]), caption, headcount]);
   if (signature === drawn) return;
   drawn = signature;
   const shapes = names.length > MAX_LABELED ? largeRing(names, workers) : smallRing(names, workers);
@@ -65,14 +67,14 @@ function smallRing(names, workers) {
 }
 
 function largeRing(names, workers) {
-  const times = workers.map(w => w.slot_seconds ?? 0).filter(Boolean).sort((a, b) => a - b);
+  const times = workers.map(w => w.compute_seconds ?? 0).filter(Boolean).sort((a, b) => a - b);
   const median = times[times.length >> 1] || 1, inner = 92;
   const width = Math.min(Math.max(2 * Math.PI * inner / names.length * .62, .45), 6);
   const present = new Set(names);
   for (const name of spokes.keys()) if (!present.has(name)) spokes.delete(name);
   return names.map((name, i) => {
     const worker = workers[i], status = statusOf(worker, name);
-    const length = Math.min(Math.max((worker.slot_seconds ?? median) / median, .3), 3.2) * 18;
+    const length = Math.min(Math.max((worker.compute_seconds ?? median) / median, .3), 3.2) * 18;
     const key = `${i} ${names.length} ${status} ${length.toFixed(1)}`;
     let line = spokes.get(name);
     if (!line) spokes.set(name, line = draw("line", { class: "worker" }, draw("title")));
@@ -89,4 +91,4 @@ function largeRing(names, workers) {
 on(["alerts"], () => {
   warned = new Set(Object.values(job.alerts ?? {}).filter(alert => alert.severity !== "info").map(alert => alert.subject));
 });
-on(["ring", "workers", "alerts", "world", "live", "state"], ring);
+on(["workers", "alerts", "world", "live", "state"], ring);

@@ -67,7 +67,7 @@ function groups() {
   const plot = charts.workers.plot, found = [], lastInRow = [];
   if (!plot) return found;
   const [from, to] = visibleRange(), edge = plot.bbox.left / devicePixelRatio;
-  for (const [generation, change] of Object.entries(job.changes ?? {})) {
+  for (const [generation, change] of Object.entries(job.worlds ?? {})) {
     if (change.time < from - 1 || change.time > to + 1) continue;
     const x = edge + Math.min(Math.max(plot.valToPos(change.time, "x"), 0), plot.bbox.width / devicePixelRatio);
     const entry = { generation, ...change };
@@ -119,7 +119,7 @@ function drawChangeLines(plot) {
   const { ctx, bbox } = plot, [from] = visibleRange(), style = getComputedStyle(document.documentElement);
   ctx.save();
   ctx.lineWidth = devicePixelRatio;
-  for (const [generation, change] of Object.entries(job.changes ?? {})) {
+  for (const [generation, change] of Object.entries(job.worlds ?? {})) {
     const x = Math.round(plot.valToPos(change.time, "x", true)) + .5;
     if (change.time < from || x > bbox.left + bbox.width) continue;
     ctx.strokeStyle = style.getPropertyValue(`--${COLORS[change.kind] ?? "idle"}`);
@@ -133,4 +133,4 @@ function drawChangeLines(plot) {
 }
 
 onCurves(updateCharts);
-on(["changes", "latest"], () => { ranges(); Object.values(charts).forEach(chart => chart.plot?.redraw(false)); });
+on(["worlds", "latest"], () => { ranges(); Object.values(charts).forEach(chart => chart.plot?.redraw(false)); });

@@ -4,7 +4,7 @@ import { drain } from "./actions.js";
 import { $, bytes, make, number, setText, seconds, short, table } from "./elements.js";
 import { isCurrent, job, on } from "./job_state.js";
 import { output } from "./output.js";
-import { isUnhealthy, stateOf, statusOf } from "./ring.js";
+import { isUnhealthy, noteOf, stateOf, statusOf } from "./ring.js";
 
 const MAX_ROWS = 30;
 const inOrder = new Intl.Collator("en", { numeric: true }).compare; // Sorts node2 before node10.
@@ -16,16 +16,13 @@ function searchFilter() {
   return text => !words.length || words.every(word => text.toLowerCase().includes(word));
 }
 
-/** While the job is running, workers that finished normally and left the ring are hidden. */
-const isListed = (worker, member) => worker.state !== "finished" || !job.live || member;
-
 const button = (name, label, click) => make("button", { type: "button", "data-act": name, "aria-label": label, click }, name);
 
 function workers() {
-  const matches = searchFilter(), place = new Map((job.ring ?? []).map((name, i) => [name, i]));
+  const matches = searchFilter(), place = new Map((job.world?.members ?? []).map((name, i) => [name, i]));
   const weight = ([name, w]) => (isUnhealthy(w) ? 0 : statusOf(w, name) === "active" ? 2 : 1) * 1e6 + (place.get(name) ?? 1e5);
   const rows = Object.entries(job.workers ?? {})
-    .filter(([name, w]) => isListed(w, place.has(name)) && matches(`${name} ${w.node ?? ""} ${w.state}`))
+    .filter(([name, w]) => matches(`${name} ${w.node ?? ""} ${w.state}`))
     .sort((a, b) => weight(a) - weight(b) || inOrder(a[0], b[0]));
   const shown = all ? rows : rows.slice(0, MAX_ROWS);
   table($("workers"), [
@@ -33,9 +30,9 @@ function workers() {
     ["node", ([, w]) => w.node],
     ["state", ([, w]) => [w.stuck || stateOf(w) + (w.phase && isCurrent() && job.mode === "ring" ? `, ${w.phase} for ${seconds(w.in_phase)}` : ""), isUnhealthy(w) ? "lost" : null]],
     ["slots", ([, w]) => number(w.slots), "number ring-only"],
-    ["time per slot", ([, w]) => seconds(w.slot_seconds), "number ring-only"],
-    ["memory", ([, w]) => bytes(w.memory), "number"],
-    ["", ([, w]) => w.silent ? [`no heartbeat for ${seconds(w.silent)}`, "warn"] : [w.note ?? "", "soft"]],
+    ["time per slot", ([, w]) => seconds(w.compute_seconds), "number ring-only"],
+    ["memory", ([, w]) => bytes(w.rss), "number"],
+    ["", ([, w]) => w.silent ? [`no heartbeat for ${seconds(w.silent)}`, "warn"] : [noteOf(w), "soft"]],
     ["", ([name, w]) => make("span", {}, button("output", `output of ${name}`, () => output(name)),
       job.live && place.has(name) && w.state !== "leaving" && button("drain", `drain ${name}`, () => drain(name))), "number"],
   ], shown, ([name]) => name);
@@ -66,20 +63,20 @@ function nodes() {
 }
 
 function servers() {
-  const rows = Object.entries(job.servers ?? {}).sort(([a], [b]) => inOrder(a, b));
+  const rows = [...job.servers ?? []].sort((a, b) => inOrder(a.server, b.server));
   $("servers-section").hidden = !rows.length;
   if (!rows.length) return;
   table($("servers"), [
-    ["server", ([name]) => name],
-    ["address", ([, s]) => s.address],
-    ["state", ([, s]) => s.state === "silent" ? ["not responding", "lost"] : stateOf(s)],
-    ["share", ([, s]) => `${number(100 * s.share)}%`, "number"],
-    ["chunks", ([, s]) => s.state === "silent" ? "" : number(s.chunks), "number"],
-  ], rows, ([name]) => name);
-  setText($("reduction"), job.reduction ? `Reason for these shares: ${job.reduction}` : "");
+    ["server", s => s.server],
+    ["address", s => s.address],
+    ["state", s => ["up", "draining"].includes(s.state) ? stateOf(s) : [s.state, "lost"]],
+    ["share", s => s.share, "number"],
+    ["chunks", s => number(s.chunks), "number"],
+  ], rows, s => s.server);
+  setText($("reduction"), job.reduction.reason ? `Reason for these shares: ${job.reduction.reason}` : "");
 }
 
 $("find").addEventListener("input", () => { workers(); nodes(); });
-on(["workers", "ring", "alerts", "live", "state"], workers);
+on(["workers", "world", "alerts", "live", "state"], workers);
 on(["nodes", "live", "state"], nodes);
 on(["servers", "reduction", "state"], servers);

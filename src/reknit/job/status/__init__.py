@@ -1,7 +1,8 @@
 """The model of a job, which the console, the commands, the alerts and the dashboard all read.
 
 Start with `model.Status`, which applies events and heartbeats in place, and then read `timeline`.
-`json_report` and `goodput` turn the model into the output of `reknit status` and `reknit report`.
+`reporting` turns the model into the `report.StatusReport` that `reknit status`, the dashboard and
+the metrics render. `goodput` turns it into the output of `reknit report`.
 Nothing here performs I/O or reads a clock.
 
 * A *member* is a worker that the latest `WorldChanged` event lists. A restarted worker keeps its

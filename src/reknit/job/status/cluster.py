@@ -130,6 +130,11 @@ class NodeStatus:
     quarantines: dict[str, NodeQuarantined] = field(default_factory=dict)  # The latest, by cause.
     unhealthy: NodeUnhealthy | None = None  # The latest health check, if it has failed.
 
+    @property
+    def quarantine(self) -> NodeQuarantined | None:
+        """The quarantine that ends last. It may already have ended."""
+        return max(self.quarantines.values(), key=lambda event: event.until, default=None)
+
 
 @dataclass(slots=True)
 class MembershipRecord:
@@ -193,6 +198,21 @@ class Cluster:
         members = self.world.members if self.world else ()
         return [self.workers[member.worker] for member in members if member.worker in self.workers]
 
+    @property
+    def member_heartbeats(self) -> list[WorkerHeartbeat]:
+        """The latest heartbeat of each member that has sent one."""
+        return [worker.heartbeat for worker in self.members if worker.heartbeat]
+
+    @property
+    def nodes_up(self) -> list[NodeStatus]:
+        """The nodes that have joined and have not left."""
+        return [node for node in self.nodes.values() if node.up]
+
+    @property
+    def node_heartbeats(self) -> dict[str, NodeHeartbeat]:
+        """The latest heartbeat of each node that is up and has sent one."""
+        return {node.node: node.heartbeat for node in self.nodes_up if node.heartbeat}
+
     def find_member(self, worker: str, incarnation: int | None = None) -> Member | None:
         """Return a worker's entry in the current membership, unless it has another incarnation."""
         if self.world is None or worker not in self.ranks:
@@ -248,8 +268,8 @@ class Cluster:
 
     def mark_launchers_exited(self, nodes: Collection[str]) -> None:
         """Mark nodes and their workers as gone, because a killed launcher cannot log its exit."""
-        for node in self.nodes.values():
-            if node.up and node.node in nodes:
+        for node in self.nodes_up:
+            if node.node in nodes:
                 node.up = False
                 node.leave_reason = "its launcher has exited"
                 node.left_at = node.last_event_at

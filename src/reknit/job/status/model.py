@@ -462,6 +462,11 @@ class Status(Cluster):
         return "degraded" if self.degraded_reason else "running"
 
     @property
+    def is_training(self) -> bool:
+        """Whether the job is in a state in which its workers complete steps."""
+        return self.state in ("running", "degraded", "stopping")
+
+    @property
     def degraded_reason(self) -> str:
         """The missing services and workers, delayed restores and alerts that degrade the job."""
         problems = [f"the {name} service is missing" for name in self.missing_services]

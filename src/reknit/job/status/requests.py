@@ -32,7 +32,7 @@ def drain(
             `replace` is used with a node, or if the ranks may not restart.
     """
     job = status.job
-    nodes = [node.node for node in status.nodes.values() if node.up]
+    nodes = [node.node for node in status.nodes_up]
     present = status.members
     if status.ringless:  # The workers only process leased work items, and are not members.
         present = [worker for worker in status.workers.values() if worker.state not in GONE]
@@ -74,7 +74,7 @@ def drain(
 
 def is_last_node(status: Status, target: str) -> bool:
     """Return whether draining `target` would leave the job without nodes, and so end it."""
-    return [node.node for node in status.nodes.values() if node.up] == [target]
+    return [node.node for node in status.nodes_up] == [target]
 
 
 def _check_worker_can_leave(status: Status, target: str) -> None:

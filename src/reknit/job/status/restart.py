@@ -52,6 +52,13 @@ class ResumeVerdicts:
         elif check.verdict not in ("verified", "differs"):
             self.unverified = check
 
+    @property
+    def decisive_test(self) -> ResumeChecked | None:
+        """The latest resume test that was not verified, or else the latest test."""
+        return max(
+            self.tests, key=lambda test: (test.verdict != "verified", test.step), default=None
+        )
+
 
 @dataclass
 class NumericalFaults:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from reknit.events import Alert, JobSubmitted
 from reknit.job.status.alerts import AlertType, group_alerts
-from reknit.job.status.json_report import report
 from reknit.job.status.model import Status
+from reknit.job.status.reporting import report
 from reknit.services.monitor.rules import RULES
 from support.services.history import member, world
 from support.status import after_event
@@ -45,11 +45,9 @@ def test_alert_type_has_a_unique_name_and_variant() -> None:
 
 def test_report_includes_alert_start() -> None:
     status = job(raised("straggler", "a"))
-    (alert,) = report(status)["alerts"]
-    assert alert["since"] == 1002.0
-    assert (
-        report(after_event(status, raised("straggler", "a", state="cleared"), 0.0))["alerts"] == []
-    )
+    (alert,) = report(status).alerts
+    assert alert.since == 1002.0
+    assert report(after_event(status, raised("straggler", "a", state="cleared"), 0.0)).alerts == []
 
 
 def test_alerts_of_same_type_are_grouped() -> None:

@@ -12,14 +12,9 @@ import pytest
 
 from reknit.events import JobFinished, JobSubmitted, WorldChanged
 from reknit.job.status.cluster import NodeStatus, WorkerStatus
-from reknit.job.status.json_report import (
-    ABSENT,
-    RUNNING,
-    Liveness,
-    liveness_without_heartbeats,
-    status_report,
-)
+from reknit.job.status.liveness import ABSENT, RUNNING, Liveness, liveness_without_heartbeats
 from reknit.job.status.model import Status
+from reknit.job.status.reporting import status_report
 from reknit.services.monitor.dashboard.snapshot import state_of
 from support.services.history import world
 
@@ -48,7 +43,7 @@ def test_job_is_interrupted_only_when_every_node_has_exited(
 ) -> None:
     status = job(None, **up)
     liveness = liveness_without_heartbeats(status, local, broker_reachable=broker_reachable)
-    assert status_report(status, liveness, time.monotonic())["state"] == state
+    assert status_report(status, liveness, time.monotonic()).state == state
 
 
 @pytest.mark.parametrize(("exited", "state"), [(["a"], "unknown"), (["a", "b"], "interrupted")])
@@ -67,14 +62,14 @@ def test_unknown_state_names_the_cause_and_the_nodes() -> None:
         liveness_without_heartbeats(status, {"a": False}, broker_reachable=False),
         time.monotonic(),
     )
-    assert report["reason"] == "the broker is unreachable, and training may be continuing on b"
+    assert report.reason == "the broker is unreachable, and training may be continuing on b"
 
 
 def test_interrupted_job_is_not_reported_as_waiting() -> None:
     report = status_report(
         job(world(2, status="paused", awaiting="a worker"), a=True), ABSENT, time.monotonic()
     )
-    assert (report["state"], report["reason"]) == (
+    assert (report.state, report.reason) == (
         "interrupted",
         "no process of the job is running",
     )
@@ -87,8 +82,8 @@ def test_workers_are_lost_only_if_the_job_is_interrupted(liveness: Liveness, sta
     status = job(a=True)
     status.workers["a-0"] = WorkerStatus("a-0", 1, "a", state="active")
     status.workers["a-1"] = WorkerStatus("a-1", 1, "a", state="finished")
-    workers = status_report(status, liveness, time.monotonic())["workers"]
-    assert [worker["state"] for worker in workers] == [state, "finished"]
+    workers = status_report(status, liveness, time.monotonic()).workers
+    assert [worker.state for worker in workers] == [state, "finished"]
 
 
 def test_dashboard_shows_only_the_workers_of_an_exited_launcher_as_lost() -> None:
@@ -100,10 +95,10 @@ def test_dashboard_shows_only_the_workers_of_an_exited_launcher_as_lost() -> Non
 
 
 def test_job_is_not_interrupted_when_a_node_responds() -> None:
-    assert status_report(job(a=False), RUNNING, time.monotonic())["state"] == "unknown"
+    assert status_report(job(a=False), RUNNING, time.monotonic()).state == "unknown"
 
 
 def test_finished_run_keeps_its_outcome_when_the_broker_is_unreachable() -> None:
     status = dataclasses.replace(job(b=True), finished=JobFinished(run="r1", outcome="completed"))
     liveness = liveness_without_heartbeats(status, {}, broker_reachable=False)
-    assert status_report(status, liveness, time.monotonic())["state"] == "completed"
+    assert status_report(status, liveness, time.monotonic()).state == "completed"

@@ -24,8 +24,9 @@ from reknit.events import (
     WorkerLeaving,
     WorkerStarted,
 )
-from reknit.job.status.json_report import Liveness, describe_nodes, report
+from reknit.job.status.liveness import Liveness
 from reknit.job.status.model import Status
+from reknit.job.status.reporting import describe_nodes, report
 from support.services.history import member, registered, world
 from support.services.watched import TERMS
 from support.status import after_event, after_heartbeat
@@ -69,8 +70,8 @@ def test_report_lists_only_the_nodes_with_the_latest_snapshot() -> None:
     status = status_after(submitted, agent_joined("a"), agent_joined("b"))
     status.apply_heartbeat(NodeHeartbeat(node="a", copied=4), 10.0)
     status.apply_heartbeat(NodeHeartbeat(node="b", copied=5), 10.0)
-    snapshot = report(status)["checkpoint"]["memory"]
-    assert (snapshot["step"], snapshot["nodes"]) == (5, ["b"])
+    snapshot = report(status).checkpoint.memory
+    assert (snapshot.step, snapshot.nodes) == (5, ["b"])
 
 
 def test_node_counts_rejoins_and_worker_restarts() -> None:
@@ -87,23 +88,23 @@ def test_node_counts_rejoins_and_worker_restarts() -> None:
         agent_joined("a"),
     )
     a, b = describe_nodes(status)
-    assert (a["node"], a["host"], a["state"], a["flaps"], a["restarts"]) == (
+    assert (a.node, a.host, a.state, a.flaps, a.restarts) == (
         "a",
         "host-a",
         "up",
         2,
         2,
     )
-    assert (b["flaps"], b["restarts"], b["seen"]) == (0, 0, 1002.0)
-    assert a["seen"] == 1009.0
-    assert [(n["node"], n["flaps"], n["restarts"]) for n in report(status)["nodes"]] == [
+    assert (b.flaps, b.restarts, b.seen) == (0, 0, 1002.0)
+    assert a.seen == 1009.0
+    assert [(n.node, n.flaps, n.restarts) for n in report(status).nodes] == [
         ("a", 2, 2),
         ("b", 0, 0),
     ]
 
 
 def states(status: Status, now: float | None = None) -> dict[str, str]:
-    return {w["worker"]: w["state"] for w in report(status, now)["workers"]}
+    return {w.worker: w.state for w in report(status, now).workers}
 
 
 def test_waiting_worker_is_dead_when_its_node_is_lost() -> None:
@@ -166,7 +167,7 @@ def test_expected_exits_do_not_count_as_restarts() -> None:
         status = status_after(
             JobSubmitted(run="r1", script="t.py"), agent_joined("a"), *before, end
         )
-        assert describe_nodes(status)[0]["restarts"] == 0, before
+        assert describe_nodes(status)[0].restarts == 0, before
 
 
 def test_quarantine_expires_by_the_broker_clock(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -184,7 +185,7 @@ def test_quarantine_expires_by_the_broker_clock(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(status_command, "time", local_clock)
     monkeypatch.setattr(status_command, "build_status", build_status)
     (node,), now = asyncio.run(status_command._read_nodes(reader))  # type: ignore[arg-type]
-    assert (node["state"], now) == ("quarantined", 1990.0)
+    assert (node.state, now) == ("quarantined", 1990.0)
 
 
 def test_quarantine_shows_reason_and_expiry() -> None:
@@ -194,7 +195,7 @@ def test_quarantine_shows_reason_and_expiry() -> None:
         quarantined("a", "flapping", 2000.0),
     )
     (a,) = describe_nodes(status, wall=1990.0)
-    assert (a["state"], a["quarantined_until"], a["reason"]) == (
+    assert (a.state, a.quarantined_until, a.reason) == (
         "quarantined",
         2000.0,
         "node is flapping",
@@ -203,14 +204,14 @@ def test_quarantine_shows_reason_and_expiry() -> None:
     assert "(10 s)" in str(node_row(a, 1990.0)["quarantined until"])
     status.apply(quarantined("a", "failing", 3000.0), 9.0, 1009.0)
     (a,) = describe_nodes(status, wall=1990.0)
-    assert (a["state"], a["quarantined_until"], a["reason"]) == (
+    assert (a.state, a.quarantined_until, a.reason) == (
         "quarantined",
         3000.0,
         "node is failing",
     )
     (a,) = describe_nodes(status, wall=3000.0)
-    assert (a["state"], a["reason"], node_row(a, 3000.0)["quarantined until"]) == ("up", "", "")
-    assert describe_nodes(status)[0]["state"] == "up", (
+    assert (a.state, a.reason, node_row(a, 3000.0)["quarantined until"]) == ("up", "", "")
+    assert describe_nodes(status)[0].state == "up", (
         "quarantine must not be shown without a current time"
     )
 
@@ -225,18 +226,18 @@ def test_departed_node_shows_reason_and_worker_count() -> None:
         world(1, member("a-0"), added=("a-0",)),
         AgentLeft(node="b", reason="drained: rack 3"),
     )
-    by = {n["node"]: n for n in describe_nodes(status, 10.0, 10.0)}
-    assert (by["b"]["state"], by["b"]["reason"], by["b"]["up"]) == (
+    by = {n.node: n for n in describe_nodes(status, 10.0, 10.0)}
+    assert (by["b"].state, by["b"].reason, by["b"].up) == (
         "gone",
         "drained: rack 3",
         False,
     )
-    assert (by["a"]["workers"], by["b"]["workers"]) == (1, 0)
-    assert by["b"]["gone_at"] == 1006.0
+    assert (by["a"].workers, by["b"].workers) == (1, 0)
+    assert by["b"].gone_at == 1006.0
     assert str(node_row(by["b"], 10.0)["state"]).startswith("gone since ")
     status = with_heartbeats(after_event(status, agent_joined("b"), 9.0, 1009.0, 9), "b")
-    by = {n["node"]: n for n in describe_nodes(status, 10.0, 10.0)}
-    assert (by["b"]["state"], by["b"]["reason"], by["b"]["flaps"], by["b"]["gone_at"]) == (
+    by = {n.node: n for n in describe_nodes(status, 10.0, 10.0)}
+    assert (by["b"].state, by["b"].reason, by["b"].flaps, by["b"].gone_at) == (
         "up",
         "",
         1,
@@ -255,24 +256,24 @@ def test_node_without_heartbeats_is_not_up() -> None:
         "b",
     )
     a, b = describe_nodes(status, 11.0, 1500.0)
-    assert (a["state"], b["state"]) == ("unresponsive", "quarantined")
-    assert "no heartbeat from its agent" in a["reason"]
+    assert (a.state, b.state) == ("unresponsive", "quarantined")
+    assert "no heartbeat from its agent" in a.reason
     a, b = describe_nodes(status, 14.0, 1500.0)
-    assert (b["state"], b["silent"]) == ("unresponsive", 4.0)
+    assert (b.state, b.silent) == ("unresponsive", 4.0)
     assert "until" not in str(node_row(b, 1500.0)["state"]), "the expiry belongs in its own column"
     assert node_row(b, 1500.0)["quarantined until"]
     status = with_heartbeats(status, "a", "b", now=15.0)
-    assert [n["state"] for n in describe_nodes(status, 15.0, 1500.0)] == ["up", "quarantined"]
+    assert [n.state for n in describe_nodes(status, 15.0, 1500.0)] == ["up", "quarantined"]
 
 
 def test_node_is_gone_when_job_is_not_live() -> None:
     status = status_after(JobSubmitted(run="r1", script="t.py"), agent_joined("a"))
     (a,) = describe_nodes(status, 99.0, live=False)
-    assert (a["state"], a["gone_at"]) == ("gone", 1001.0)
-    assert "did not report leaving" in a["reason"]
+    assert (a.state, a.gone_at) == ("gone", 1001.0)
+    assert "did not report leaving" in a.reason
     status.apply(JobFinished(run="r1", outcome="completed"), 3.0, 1003.0, 3)
     (a,) = describe_nodes(status, 99.0, live=False)
-    assert (a["state"], a["reason"]) == ("gone", "the run has finished")
+    assert (a.state, a.reason) == ("gone", "the run has finished")
 
 
 def test_late_events_about_previous_agent_are_ignored() -> None:
@@ -281,20 +282,20 @@ def test_late_events_about_previous_agent_are_ignored() -> None:
         JobSubmitted(run="r1", script="t.py"), agent_joined("a"), agent_joined("a")
     )
     for late in (AgentLeft(node="a", lost_join_seq=2), AgentLeft(node="a", own_join_seq=2)):
-        assert describe_nodes(after_event(initial, late, 4.0, 1004.0, 4))[0]["state"] == "up", late
+        assert describe_nodes(after_event(initial, late, 4.0, 1004.0, 4))[0].state == "up", late
     for end in (
         AgentLeft(node="a", lost_join_seq=3, reason="lost"),
         AgentLeft(node="a", own_join_seq=3),
         AgentLeft(node="a"),
     ):
         (a,) = describe_nodes(after_event(initial, end, 4.0, 1004.0, 4))
-        assert (a["state"], a["gone_at"]) == ("gone", 1004.0)
-        assert a["seen"] == (1002.0 if end.lost_join_seq else 1004.0), (
+        assert (a.state, a.gone_at) == ("gone", 1004.0)
+        assert a.seen == (1002.0 if end.lost_join_seq else 1004.0), (
             "an event from another publisher must not update the last-seen time"
         )
     working = after_event(initial, started("a"), 4.0, 1004.0, 4)
     end = AgentLeft(node="a", lost_join_seq=3)
-    assert describe_nodes(after_event(working, end, 5.0, 1005.0, 5))[0]["state"] == "up", (
+    assert describe_nodes(after_event(working, end, 5.0, 1005.0, 5))[0].state == "up", (
         "a running worker shows that the node is back"
     )
 
@@ -303,10 +304,10 @@ def test_lost_node_with_starting_worker_is_gone_until_the_worker_registers() -> 
     run = [JobSubmitted(run="r1", script="t.py"), agent_joined("a"), started("a")]
     run += [AgentLeft(node="a", lost_join_seq=2, lost=True)]
     lost = status_after(*run)
-    assert (describe_nodes(lost)[0]["state"], lost.workers["a-0"].state) == ("gone", "dead")
+    assert (describe_nodes(lost)[0].state, lost.workers["a-0"].state) == ("gone", "dead")
     registration = msgspec.structs.replace(registered("a-0", TERMS), node="a")
     found = status_after(*run, registration)
-    assert (describe_nodes(found)[0]["state"], found.workers["a-0"].state) == ("up", "ready")
+    assert (describe_nodes(found)[0].state, found.workers["a-0"].state) == ("up", "ready")
 
 
 def test_last_heartbeat_age_is_shown() -> None:
@@ -316,13 +317,13 @@ def test_last_heartbeat_age_is_shown() -> None:
         7.0,
     )
     (a,) = describe_nodes(status, 9.0)
-    assert (a["silent"], a["load"]) == (2.0, 1.5)
+    assert (a.silent, a.load) == (2.0, 1.5)
     assert node_row(a, 0.0)["seen"] == "2.0 s ago"
     (a,) = describe_nodes(
         status_after(JobSubmitted(run="r1", script="t.py"), agent_joined("a")), 9.0
     )
     at = time.strftime("%T", time.localtime(1001.0))
-    assert (a["state"], a["silent"], node_row(a, 0.0)["seen"]) == (
+    assert (a.state, a.silent, node_row(a, 0.0)["seen"]) == (
         "unresponsive",
         None,
         f"last event {at}",
@@ -343,4 +344,4 @@ def test_new_run_resets_node_counters() -> None:
     status = Status("j", nodes=status.nodes)
     status.apply(JobSubmitted(run="r2", script="t.py"), 5.0, 1005.0)
     (a,) = describe_nodes(status, wall=0.0)
-    assert (a["flaps"], a["state"]) == (0, "up")
+    assert (a.flaps, a.state) == (0, "up")

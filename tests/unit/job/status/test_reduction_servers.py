@@ -5,6 +5,7 @@ run`.
 from __future__ import annotations
 
 import pytest
+from msgspec import to_builtins
 
 from reknit._utils.errors import UsageError
 from reknit.bus.reducer_types import Decision, ReducerInput
@@ -19,8 +20,8 @@ from reknit.events import (
     ServerHeartbeat,
 )
 from reknit.job.status import requests
-from reknit.job.status.json_report import report
 from reknit.job.status.model import Status
+from reknit.job.status.reporting import report
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state import MembershipState
 from reknit.services.monitor.dashboard.snapshot import snapshot
@@ -48,7 +49,7 @@ def status_after(*events: Event) -> Status:
 
 
 def states(status: Status, now: float) -> list[str]:
-    return [server["state"] for server in report(status, now)["reduction"]["servers"]]
+    return [server.state for server in report(status, now).reduction.servers]
 
 
 def test_drain_command_explains_how_to_drain_a_server() -> None:
@@ -68,20 +69,21 @@ def test_status_lists_servers_and_choice() -> None:
         "share": 1.0,
     }
     server |= {"chunks": 64, "received_bytes": 4096, "failed_rounds": 1, "rejected": 2}
-    assert summary["reduction"] == {"reason": "it is faster", "servers": [server]}
-    assert status_lines.servers(summary) == [("s", "h:1", "up", "100%", 64)]
+    assert to_builtins(summary.reduction) == {"reason": "it is faster", "servers": [server]}
     assert (
         "exchange",
         "gradients are added on 1 reduction server: it is faster",
     ) in status_lines.summary_lines(summary)
-    assert snapshot(View(status), 1.0)["servers"] == {"s": server}
+    assert snapshot(View(status), 1.0)["servers"] == [
+        {"server": "s", "address": "h:1", "state": "up", "share": "100%", "chunks": 64}
+    ]
 
 
 def test_status_shows_nothing_when_run_has_no_servers() -> None:
     summary = report(
         status_after(ReductionServerJoined(run="earlier", server="s", address="h:1")), 1.0
     )
-    assert summary["reduction"] == {"reason": "", "servers": []}
+    assert to_builtins(summary.reduction) == {"reason": "", "servers": []}
     assert not {"exchange", "dtype"} & dict(status_lines.summary_lines(summary)).keys()
 
 
@@ -95,7 +97,7 @@ def test_status_shows_gradient_dtype_when_it_is_bf16() -> None:
 def test_server_is_not_responding_when_heartbeats_stop() -> None:
     status = status_after(JOINED)
     assert states(status, 10.0) == ["silent"]
-    assert status_lines.servers(report(status, 10.0))[0][2] == "not responding"
+    assert report(status, 10.0).reduction.servers[0].cells["state"] == "not responding"
 
 
 def test_server_disappears_when_drained_or_run_has_finished() -> None:

@@ -38,7 +38,7 @@ from reknit.events import (
     kind_of,
     subscriptions,
 )
-from reknit.job.status import json_report
+from reknit.job.status import reporting
 from reknit.job.status import timeline as timeline_module
 from reknit.job.status.goodput import explain_goodput, summarize
 from reknit.job.status.model import Status
@@ -585,9 +585,9 @@ def test_all_readers_agree_on_the_incidents() -> None:
     causes = [incident["cause"] for incident in report["incidents"]]
     assert causes == ["b failed", "b failed", "a failed"]
 
-    status = json_report.report(job.status)
-    assert status["failure"]["error"] == job.status.failures.root.description == causes[-1]
-    assert {node["node"]: node["restarts"] for node in status["nodes"]} == {
+    status = reporting.report(job.status)
+    assert status.failure.error == job.status.failures.root.description == causes[-1]
+    assert {node.node: node.restarts for node in status.nodes} == {
         node["node"]: node["failures"] for node in report["nodes"]
     }
 
@@ -604,8 +604,8 @@ def test_all_readers_agree_on_the_incidents() -> None:
         alerts |= {publication.event for publication in decision.publications}
     assert {alert.reason for alert in alerts if alert.alert == "worker-failed"} == set(causes)
     assert view.report() == report
-    assert list(snapshot(view, None)["changes"]) == [
-        str(world["generation"]) for world in status["worlds"]
+    assert list(snapshot(view, None)["worlds"]) == [
+        str(world.generation) for world in status.worlds
     ]
 
     metrics = {

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from reknit.cli import status_lines
 from reknit.events import (
     Alert,
@@ -15,8 +13,9 @@ from reknit.events import (
     WorkerStarted,
     WorldChanged,
 )
-from reknit.job.status.json_report import report
 from reknit.job.status.model import Status
+from reknit.job.status.report import StatusReport
+from reknit.job.status.reporting import report
 
 ERROR = "rank 1 on a was killed"
 
@@ -41,7 +40,7 @@ def attempt(number: int) -> list[Event]:
     ]
 
 
-def after_restart(*later: Event) -> dict[str, Any]:
+def after_restart(*later: Event) -> StatusReport:
     status = Status("j")
     for event in (
         JobSubmitted(run="r", script="train.py", mode="restart"),
@@ -59,10 +58,7 @@ def after_restart(*later: Event) -> dict[str, Any]:
 
 def test_status_shows_ranks() -> None:
     status_report = after_restart()
-    rows = [
-        dict(zip(status_lines.worker_columns(status_report), row, strict=True))
-        for row in status_lines.workers(status_report)
-    ]
+    rows = status_lines.workers(status_report)
     assert [(row["worker"], row["rank"], row["note"]) for row in rows] == [
         ("a-0", 0, ""),
         ("a-1", 1, ""),

@@ -9,6 +9,7 @@ import json
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec import to_builtins
 
 from reknit.events import (
     AgentJoined,
@@ -35,8 +36,8 @@ from reknit.events import (
     WorkerStarted,
 )
 from reknit.job.sampling.micro_batch_assignment import split
-from reknit.job.status.json_report import describe_nodes, report
 from reknit.job.status.model import Status
+from reknit.job.status.reporting import describe_nodes, report
 from reknit.job.status.text import describe_worker_exit, failure_line
 from support.services.history import member, random_history, registered, world
 from support.status import after_event, after_heartbeat
@@ -94,7 +95,7 @@ def test_job_state_follows_run_lifecycle() -> None:
     assert status_after(*start_events(), JobStopRequested()).state == "stopping"
     end = JobFinished(run="r1", outcome="failed", reason="ValueError: boom", root_worker="b")
     assert status_after(*start_events(), end).state == "failed"
-    assert report(status_after(*start_events(), end))["root_worker"] == "b"
+    assert report(status_after(*start_events(), end)).root_worker == "b"
 
 
 def make_heartbeat(
@@ -116,17 +117,17 @@ def test_joining_worker_is_syncing_until_caught_up() -> None:
     assert "c" not in [w.worker for w in status.members]
 
     def shown(status: Status) -> dict[str, object]:
-        return next(w for w in report(status, 30.0)["workers"] if w["worker"] == "c")
+        return next(w for w in report(status, 30.0).workers if w.worker == "c")
 
     status.apply(world(2, member("a"), member("b"), member("c"), added=("c",), planned=True), 21.0)
     status.apply_heartbeat(make_heartbeat("c", 0), 21.0)
     status.apply(WorkerCaughtUp("c", incarnation=0, generation=1, step=1), 22.0)
-    assert (states(status)["c"], shown(status)["note"]) == ("syncing", "receiving the state")
-    assert (status.ring.committed, report(status, 30.0)["progress"]["committed"]) == (20, 20)
+    assert (states(status)["c"], shown(status).note) == ("syncing", "receiving the state")
+    assert (status.ring.committed, report(status, 30.0).progress.committed) == (20, 20)
     status.apply(WorkerCaughtUp("c", incarnation=1, generation=2, step=20), 22.0)
-    assert (states(status)["c"], shown(status)["note"]) == ("active", "caught up at step 20")
-    assert report(status)["world"]["planned"] is True
-    assert [w["planned"] for w in report(status)["worlds"]] == [False, True]
+    assert (states(status)["c"], shown(status).note) == ("active", "caught up at step 20")
+    assert report(status).world.planned is True
+    assert [w.planned for w in report(status).worlds] == [False, True]
 
 
 def test_caught_up_worker_can_join_as_spare() -> None:
@@ -207,12 +208,12 @@ def test_warning_alert_degrades_running_job() -> None:
     )
     status = status_after(*start_events(), alert)
     assert status.state == "degraded"
-    assert status.degraded_reason == report(status)["reason"] == "straggler (a)"
+    assert status.degraded_reason == report(status).reason == "straggler (a)"
     over = Alert(
         alert="straggler", subject="a", state="cleared", severity="warning", reason="over", number=1
     )
     after = after_event(status, over, 9.0)
-    assert (after.state, after.degraded_reason, report(after)["reason"]) == ("running", "", "")
+    assert (after.state, after.degraded_reason, report(after).reason) == ("running", "", "")
 
 
 def test_degraded_reason_lists_missing_workers_without_duplicates() -> None:
@@ -240,7 +241,7 @@ def test_degraded_reason_lists_missing_workers_without_duplicates() -> None:
 def test_epoch_is_derived_from_committed_steps() -> None:
     status = status_after(*start_events(), *(record(i) for i in range(12)))
     early = make_heartbeat("a", 0)
-    assert report(after_heartbeat(status, early, 20.0), 20.0)["progress"]["epoch"] == 1, (
+    assert report(after_heartbeat(status, early, 20.0), 20.0).progress.epoch == 1, (
         "an epoch has ten steps"
     )
 
@@ -308,10 +309,10 @@ def test_report_is_valid_json_with_non_finite_loss() -> None:
         9.0,
     )
     plain = report(status, 10.5)
-    text = json.dumps(plain, allow_nan=False)
+    text = json.dumps(to_builtins(plain), allow_nan=False)
     assert json.loads(text)["progress"]["loss"] is None
-    assert plain["workers"][0]["silent"] == 1.5
-    assert plain["progress"]["loss_finite"] is False
+    assert plain.workers[0].silent == 1.5
+    assert plain.progress.loss_finite is False
 
 
 def test_report_includes_remaining_time_and_recovery_time() -> None:
@@ -325,11 +326,11 @@ def test_report_includes_remaining_time_and_recovery_time() -> None:
         worker="a", incarnation=1, generation=2, step=10, committed=10, step_seconds=0.5, samples=80
     )
     plain = report(after_heartbeat(status, heartbeat, 10.0), 10.0)
-    assert plain["progress"]["seconds_left"] == 10.0
-    assert plain["progress"]["samples"] == 80
-    assert plain["worlds"][1]["recovered_seconds"] == 0.04
-    assert plain["worlds"][1]["time"] == 1005.0
-    assert plain["checkpoint"]["step"] == 1
+    assert plain.progress.seconds_left == 10.0
+    assert plain.progress.samples == 80
+    assert plain.worlds[1].recovered_seconds == 0.04
+    assert plain.worlds[1].time == 1005.0
+    assert plain.checkpoint.step == 1
 
 
 @pytest.mark.parametrize(
@@ -382,8 +383,7 @@ def test_job_is_degraded_while_a_worker_waits_for_the_object_store() -> None:
     waiting = with_error(status_after(*start_events()), "no reply")
     assert waiting.state == "degraded"
     assert (
-        report(waiting, 9.0)["reason"]
-        == "a is waiting to restore a checkpoint (last error: no reply)"
+        report(waiting, 9.0).reason == "a is waiting to restore a checkpoint (last error: no reply)"
     )
     assert with_error(waiting, "").state == "running"
 
@@ -440,7 +440,7 @@ def test_status_matches_event_log_for_random_histories(seed: int) -> None:
     assert status.world is not None
     assert {m.worker for m in status.world.members} == set(history.workers)
     assert {status.workers[w].state for w in history.workers} <= {"active", "spare", "syncing"}
-    json.dumps(report(status), allow_nan=False)
+    json.dumps(to_builtins(report(status)), allow_nan=False)
 
 
 def test_listed_hosts_show_which_nodes_are_on_them() -> None:
@@ -462,17 +462,17 @@ def test_listed_hosts_show_which_nodes_are_on_them() -> None:
         joined("c", "10.0.0.3"),
         listed,
     )
-    hosts = report(status_after(*events))["hosts"]
-    assert hosts == [
+    hosts = report(status_after(*events)).hosts
+    assert to_builtins(hosts) == [
         {"host": "h1", "slots": 4, "nodes": ["a"]},
         {"host": "h2.example.org", "slots": 0, "nodes": ["b"]},
         {"host": "h3", "slots": 2, "nodes": []},
     ]
-    gone = report(status_after(*events, AgentLeft(node="a")))["hosts"]
-    assert gone[0]["nodes"] == []
-    assert report(status_after(*events, HostsListed(run="another", hosts=())))["hosts"] == hosts
-    assert report(status_after(*start_events()))["hosts"] == []
-    labels = {n["node"]: n["labels"] for n in describe_nodes(status_after(*events))}
+    gone = report(status_after(*events, AgentLeft(node="a"))).hosts
+    assert gone[0].nodes == []
+    assert report(status_after(*events, HostsListed(run="another", hosts=()))).hosts == hosts
+    assert report(status_after(*start_events())).hosts == []
+    labels = {n.node: n.labels for n in describe_nodes(status_after(*events))}
     assert labels == {"a": {}, "b": {"hostname": "h2"}, "c": {}}
 
 
@@ -483,6 +483,6 @@ def test_report_awaits_no_worker_when_all_nodes_have_left() -> None:
         joined,
         world(2, status="paused", removed=("a", "b"), awaiting="a worker"),
     )
-    assert report(status_after(*paused))["reason"] == "waiting for a worker"
+    assert report(status_after(*paused)).reason == "waiting for a worker"
     found = report(status_after(*paused, AgentLeft(node="n")))
-    assert (found["state"], found["reason"]) == ("interrupted", "all nodes have left")
+    assert (found.state, found.reason) == ("interrupted", "all nodes have left")

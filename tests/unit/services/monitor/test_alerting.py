@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from reknit.events import Alert, ProcessStateChanged, WorkerCaughtUp, WorkerExited
 from reknit.job.status.alerts import AlertType
-from reknit.job.status.json_report import report
 from reknit.job.status.model import Status
+from reknit.job.status.reporting import report
 from reknit.services.monitor.alerting import AlertTimers, Finding
 from support.services.history import random_history
 from support.services.watched import MonitoredJob, fresh

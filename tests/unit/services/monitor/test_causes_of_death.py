@@ -47,7 +47,7 @@ def views(job):
         job.alert("worker-lost").reason,
         trace.period.incident.cause,
         view.report()["incidents"][0]["cause"],
-        snapshot(view, job.now)["changes"]["2"]["reason"],
+        snapshot(view, job.now)["worlds"]["2"]["reason"],
         view.status.world.reason,
     }
 

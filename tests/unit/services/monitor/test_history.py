@@ -112,7 +112,7 @@ def test_timeline_covers_worker_failure_from_detection_to_first_commit() -> None
     job.receive(
         WorkerExited(worker="n-1", incarnation=1, node="n", pid=7, code=-9, signal="SIGKILL")
     )
-    change = snapshot(job.view, job.time)["changes"]["2"]
+    change = snapshot(job.view, job.time)["worlds"]["2"]
     assert (change["kind"], change["recovered"], change["trace"]) == ("lost", 0.14, "a" * 32)
     assert change["removed"] == "n-1"
 
@@ -195,4 +195,4 @@ def test_change_history_is_bounded_and_counts_discarded_changes() -> None:
             )
         )
     page = snapshot(job.view, job.time)
-    assert (len(page["changes"]), page["runs"]["r1"]["changes"]) == (500, 510)
+    assert (len(page["worlds"]), page["runs"]["r1"]["changes"]) == (500, 510)

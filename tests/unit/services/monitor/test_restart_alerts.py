@@ -42,7 +42,7 @@ from reknit.events import (
     WorkerStarted,
     WorldChanged,
 )
-from reknit.job.status.json_report import describe_nodes, report
+from reknit.job.status.reporting import describe_nodes, report
 from reknit.launcher.summary import RunSummary
 from reknit.services.monitor.decide import decide
 from reknit.services.monitor.rules.failures import RECOVERED_AFTER
@@ -184,8 +184,8 @@ def test_resume_that_differs_remains_visible_after_a_verified_resume_and_complet
     assert [alert.severity for alert in job.raised("resume-differs")] == ["critical"]
     for view in (job.state, job.replayed(fresh())):
         found = report(view.status)
-        assert found["resume"]["mismatch"]["step"] == 40
-        assert [alert["alert"] for alert in found["alerts"]] == ["resume-differs"]
+        assert found.resume.mismatch.step == 40
+        assert [alert.alert for alert in found.alerts] == ["resume-differs"]
         assert (
             dict(status_lines.summary_lines(found))["resume"]
             == "differs after step 40: the details"
@@ -214,8 +214,8 @@ def test_summary_repeats_the_verdict_of_a_test_unless_it_has_passed(
     detail = " (24 compared steps)" if verdict == "verified" else ": the details"
     expected = f"resume test: {verdict} after step 40{detail}"
     assert (expected in line[0], line[1]) == (verdict != "verified", color)
-    assert expected in report(job.state.status)["resume"]["summary"]
-    assert report(job.state.status)["resume"]["test"]["verdict"] == verdict
+    assert expected in report(job.state.status).resume.summary
+    assert report(job.state.status).resume.test.verdict == verdict
     assert bool(job.raised("resume-differs")) == (verdict == "differs")
 
 
@@ -251,7 +251,7 @@ def test_summary_states_what_the_tests_do_not_cover() -> None:
 @pytest.mark.parametrize("mode", ["restart", "ring"])
 def test_missing_verdict_of_a_test_is_reported_when_the_run_has_ended(mode: str) -> None:
     job = Job(test_resume=True, mode=mode)
-    assert report(job.state.status)["resume"]["summary"] == []
+    assert report(job.state.status).resume.summary == []
     assert "resume not tested" in job.complete()[0]
 
 
@@ -264,14 +264,14 @@ def test_failed_health_check_raises_an_alert_with_the_output_until_the_node_is_r
     job.tick()
     (alert,) = (alert for alert in job.events(Alert) if alert.alert == "node-quarantined")
     assert (alert.subject, alert.details) == ("b", "GPU 5 is lost")
-    assert describe_nodes(job.state.status)[-1]["state"] == "quarantined"
+    assert describe_nodes(job.state.status)[-1].state == "quarantined"
     job.publish(NodeReady(node="b", run="r", members=(), checked_generation=1))
     job.tick()
     assert [alert.state for alert in job.events(Alert) if alert.alert == "node-quarantined"] == [
         "raised",
         "cleared",
     ]
-    assert describe_nodes(job.state.status)[-1]["state"] == "up"
+    assert describe_nodes(job.state.status)[-1].state == "up"
 
 
 def judged_job(states: str, *, is_faulty: bool) -> Job:
@@ -305,7 +305,7 @@ def test_alert_status_and_summary_describe_a_judged_node(
     status = judged_job(states, is_faulty=is_faulty).state.status
     active = status.alerts.get(("bad-node", "b"))
     assert (active and alert in active.reason) if alert else not active
-    assert ("the evidence" in describe_nodes(status)[-1]["reason"]) == bool(alert)
+    assert ("the evidence" in describe_nodes(status)[-1].reason) == bool(alert)
     text = "".join(line for line, _ in RunSummary(status, "completed", "").lines())
     assert ("node b (host gpu7)" in text) == bool(summary)
     assert not summary or summary in text
@@ -337,7 +337,7 @@ def test_status_shows_the_next_attempt() -> None:
     job = Job()
     job.change(status="paused", retry_at=1e9)
     found = report(job.state.status)
-    assert found["world"]["retry_at"] == 1e9
+    assert found.world.retry_at == 1e9
     assert (
         "the next attempt starts at 01:46:40 UTC"
         in dict(status_lines.summary_lines(found))["state"]
@@ -353,8 +353,8 @@ def test_unattributed_failure_names_no_worker() -> None:
     )
     job.tick(1.0)
     assert [alert.subject for alert in job.raised("worker-failed")] == [job.state.job]
-    failure = report(job.state.status)["failure"]
-    assert (failure["worker"], failure["rank"]) == (None, None)
+    failure = report(job.state.status).failure
+    assert (failure.worker, failure.rank) == (None, None)
 
 
 @pytest.mark.parametrize(

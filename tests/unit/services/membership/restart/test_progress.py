@@ -9,6 +9,7 @@ import math
 from typing import Any
 
 import pytest
+from msgspec import to_builtins
 
 from reknit.cli import status_lines
 from reknit.events import (
@@ -22,8 +23,8 @@ from reknit.events import (
     WorkerHeartbeat,
     WorldChanged,
 )
-from reknit.job.status.json_report import report
 from reknit.job.status.model import Status
+from reknit.job.status.reporting import report
 from reknit.launcher.console import restart_mode_line
 from reknit.services.monitor.history import History
 from reknit.services.monitor.metrics import Sources
@@ -91,9 +92,9 @@ def test_rate_is_unknown_when_the_counter_has_decreased() -> None:
 def test_unknown_values_are_not_shown_as_zero() -> None:
     status = reported(running(), "b")
     summary = report(status, 0.0)
-    assert {name: value for name, value in summary["progress"].items() if value is not None} == {
-        "metrics": {}
-    }
+    assert {
+        name: value for name, value in to_builtins(summary.progress).items() if value is not None
+    } == {"metrics": {}}
     assert ("steps", "unknown") in status_lines.summary_lines(summary)
     assert restart_mode_line(status.restart.reported) == ""
     metrics = Sources(lambda: {"job": View(status)}, None).collect()
@@ -136,7 +137,7 @@ def test_non_finite_loss_is_named_and_is_valid_json() -> None:
     summary = report(
         reported(running(), "b", step=3, metrics={"loss": LoggedValue(math.nan, 2)}), 0.0
     )
-    json.dumps(summary, allow_nan=False)
+    json.dumps(to_builtins(summary), allow_nan=False)
     assert ("steps", "3  loss not finite") in status_lines.summary_lines(summary)
 
 

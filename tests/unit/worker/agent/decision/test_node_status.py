@@ -15,8 +15,8 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.status import requests
-from reknit.job.status.json_report import report
 from reknit.job.status.model import Status
+from reknit.job.status.reporting import report
 
 
 def test_status_distinguishes_dead_and_idle_nodes() -> None:
