@@ -574,7 +574,23 @@ def test_joiner_that_has_passed_an_audit_is_not_blamed_for_its_faulty_peer(seed:
     assert (run.outcomes, diverged(run)) == (["Diverged", "Diverged", FINISHED], [])
 
 
-# -------------------------------------------------------------------- The main process of a Trainer
+# -------------------------------------------------------------------------------- The main process
+
+
+def test_successor_of_a_hand_written_loop_takes_over_before_the_next_handshake(seed: int) -> None:
+    def take_over(worker: Worker) -> None:
+        assert not worker.membership.is_main
+        run.workers[0].kill()
+        wait_for_generation(worker)
+        assert worker.membership.is_main
+
+    run = Run(seed, size=2, steps=3).after(2, "b", take_over)
+    assert run.play().outcomes == ["killed", FINISHED]
+
+
+def test_hand_written_loop_keeps_its_main_process_when_the_order_changes(seed: int) -> None:
+    run = Run(seed, is_erratic=True).after(1, "a", join).after(3, "b", Worker.reset_link).play()
+    assert [worker.name for worker in run.workers if worker.membership.is_main] == ["a"]
 
 
 def test_only_the_main_process_decides_and_runs_the_rest_of_the_script(seed: int) -> None:

@@ -70,7 +70,7 @@ class Decisions:
         return f"{self._period}/{kind}/{self._counts[kind]}"
 
     def follow_main(self, kind: str, decide: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-        """Return the main process's result of ``decide``. See `RingCore.follow_main`."""
+        """Return the main process's result of ``decide``. See `between_steps.follow_main`."""
         return self._ring.loop.follow_main(self.key(kind), decide)
 
 

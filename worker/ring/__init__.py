@@ -1,7 +1,8 @@
 """Ring mode: data-parallel training that continues in place when workers fail, join or leave.
 
-Start with `core`, which shows the whole protocol. `loop` connects it to the script's two loops, and
-`api` and `step` are what a script uses. docs/design/ring.md has the invariants.
+Start with `core`, which runs the protocol of a step, and `agreement`, which makes its decisions.
+`loop` connects the protocol to the script's two loops, and `api` and `step` are what a script uses.
+docs/design/ring.md has the invariants.
 
 * A *slot* is the index of a micro-batch within its step. Its *owner* computes it.
 * A *generation* is a numbered list of *members*, which connect to form a ring.

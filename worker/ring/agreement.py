@@ -32,10 +32,15 @@ Activity = Literal["start", "step", "evaluate", "end"]
 A wait for a decision of the main process counts as an evaluation.
 """
 
-UPDATE_HINT = (
+_UPDATE_HINT = (
     "the optimizer step and gradient clipping must give bitwise identical results on all "
     "workers; if the weights differ repeatedly, use a single GPU or CPU model and call "
     "torch.use_deterministic_algorithms(True)"
+)
+DIVERGENCE_HINT = (
+    "code after the loop over the micro-batches may depend only on values that all workers share "
+    "(step.loss, step.metrics and tracked state), not on untracked variables, the time, a file, "
+    "ring.id or a local loss; " + _UPDATE_HINT
 )
 
 # The number of differing sketch bytes, out of eight, from which the script is blamed. A bit flip
@@ -160,13 +165,13 @@ class Digests(NamedTuple):
     objects: tuple[tuple[str, int], ...] = ()  # By name. See `hash_shared_objects`.
 
 
-class SlotNote(NamedTuple):
+class SlotNote(msgspec.Struct, array_like=True):
     """The outputs of a micro-batch other than its gradient."""
 
     samples: tuple[int, ...]
     metrics: Sums
     lane: LaneNote | None
-    accumulates: bool  # A further round follows before the optimizer steps.
+    accumulates: bool = False  # A further round follows before the optimizer steps.
     effect: bytes = b""  # What it has changed in the objects of a Trainer.
 
 
@@ -370,6 +375,19 @@ class Rollback(NamedTuple):
     reason: str
 
 
+class Trust(msgspec.Struct, array_like=True):
+    """How far the peers can rely on a member's state. A worker starts with full trust."""
+
+    # The state in memory belongs to the member's position, even if the run has advanced further.
+    # It is lost if the member is outvoted, or if its script has changed a received state.
+    is_intact: bool = True
+    # The weights count as an independent vote. Those of a transfer do so only once all digests have
+    # agreed in a step, including that of any frozen base.
+    is_verified: bool = True
+    # An audit prefers the member's result. A worker that has joined must first pass an audit.
+    is_proven: bool = True
+
+
 class Report(msgspec.Struct, kw_only=True, omit_defaults=True):
     """What a member states about itself in a handshake."""
 
@@ -379,7 +397,7 @@ class Report(msgspec.Struct, kw_only=True, omit_defaults=True):
     is_up_to_date: bool = False
     is_leaving: bool = False
     is_spare: bool = False
-    is_main: bool = False  # An earlier handshake has made it the main process of a Trainer.
+    is_main: bool = False  # See `Membership.is_main`.
     claims_main: bool = False  # It is joining, and was the main process in its script's setup.
     entry_step: int = 0  # The step since which its script has run every step.
     latest_contribution: int = -1  # The latest committed step that includes its gradients.
@@ -387,7 +405,6 @@ class Report(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     voted_chain: int | None = None  # The chain after `position.step`, if it holds that sum.
     has_computed: bool = False
-    steps_in_memory: int = 0
     restorable_steps: int = -1
     saved_steps: int = 0
     can_write_base: bool = False  # Its snapshots contain a frozen base.
@@ -395,8 +412,7 @@ class Report(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     digests: Digests | None = None  # Set after a proposal, and at the end.
     flipped: str = ""  # The frozen parameters whose changes resemble a flipped bit.
-    is_verified: bool = True  # False if its weights are a copy that was not compared since.
-    is_proven: bool = True  # False if it has joined, and has not passed an audit since.
+    trust: Trust = msgspec.field(default_factory=Trust)
     is_exact: bool = True  # It expects the gradients of all workers to be bitwise identical.
     sample_order: int = 0
     attempts: list[Attempt] = []
@@ -422,8 +438,8 @@ def restorer(reports: Sequence[Report]) -> Report:
     """Return the member that provides the state if none is up to date. Memory is preferred."""
 
     def progress(report: Report) -> tuple[int, int, bool]:
-        steps = max(report.steps_in_memory, report.restorable_steps)
-        return steps, report.steps_in_memory, report.claims_main
+        in_memory = report.position.step if report.trust.is_intact else 0
+        return max(in_memory, report.restorable_steps), in_memory, report.claims_main
 
     return max(reports, key=progress)
 
@@ -434,18 +450,28 @@ def leader(reports: Sequence[Report]) -> Report:
     return max(candidates, key=lambda report: (report.position.step, -report.position.total))
 
 
-def main_process(reports: Sequence[Report]) -> Report:
-    """Return the member that writes a Trainer's files and makes its decisions.
+def succession(reports: Sequence[Report]) -> list[Report]:
+    """Return the main process, and then the members that would succeed it, in that order.
 
-    A member keeps this role for as long as it has the state, because each change starts the
-    trackers again. The member whose script has run the most steps succeeds it. A member that
-    claims the role takes it in the handshake that gives it the state.
+    A member keeps this role for as long as it has the state, because each change starts a Trainer's
+    trackers again. The member whose script has run the most steps succeeds it. A member that claims
+    the role takes it in the handshake that gives it the state. After a ``break``, only the members
+    that ran it continue with the rest of the script.
     """
-    claimant = next((report for report in reports if report.claims_main), None)
-    if claimant and not is_repair_postponed(reports):
-        return claimant
-    candidates = (report for report in reports if report.is_up_to_date)
-    return min(candidates, key=lambda each: (not each.is_main, each.is_spare, each.entry_step))
+    ended_by = leader(reports).position.ended_by
+    grants_claim = not is_repair_postponed(reports)
+
+    def priority(report: Report) -> tuple[int, ...]:
+        return (
+            report.claims_main and grants_claim,
+            report.is_up_to_date,
+            report.worker in ended_by,
+            report.is_main,
+            not report.is_spare,
+            -report.entry_step,
+        )
+
+    return sorted(reports, key=priority, reverse=True)  # Equal members stay in ring order.
 
 
 def missed_commit(reports: Sequence[Report]) -> list[str]:
@@ -497,11 +523,11 @@ def enders(reports: Sequence[Report]) -> list[Report]:
 
 
 class Mismatch(NamedTuple):
-    """How a member differs from the majority."""
+    """How a member differs from the majority, in the fields of `WorkerDiverged`."""
 
     quantity: Literal["weights", "state", "data", "gradient"]
     digest: int
-    expected: int
+    expected_digest: int
     attribution: Literal["majority", "script", "checksum"] = "majority"
     unverified_steps: int = 0  # How many of the latest committed steps it may have affected.
 
@@ -521,7 +547,7 @@ def outvoted(reports: Sequence[Report]) -> dict[str, Mismatch]:
     own_weights = {name: own.weights for name, own in digests.items()}
     weights, by_seniority = _prevailing("weights", own_weights, reports)
     correct = next(own for own in digests.values() if own.weights == weights)
-    independent = [digests[report.worker].weights for report in reports if report.is_verified]
+    independent = [digests[report.worker].weights for report in reports if report.trust.is_verified]
     for report, (worker, own) in zip(reports, digests.items(), strict=True):
         if own.weights != weights:
             is_widespread = _differing_bytes(own.sketch, correct.sketch) >= _SCRIPT_THRESHOLD
@@ -590,7 +616,7 @@ def unconfirmed_flip(reports: Sequence[Report]) -> Report | None:
     If two members have made the same change independently, the script is the cause.
     """
     have_all_hashed = all(report.digests is not None for report in reports)
-    if not have_all_hashed or sum(report.is_verified for report in reports) > 1:
+    if not have_all_hashed or sum(report.trust.is_verified for report in reports) > 1:
         return None
     return next((report for report in reports if report.flipped), None)
 
@@ -615,7 +641,7 @@ def _prevailing(
         f"no majority ({listing})",
         hint="the step was not committed, and the run resumes from its latest checkpoint; if a "
         "worker has joined, check that the State declares all state, such as schedulers; "
-        + UPDATE_HINT,
+        + _UPDATE_HINT,
     )
 
 
@@ -647,7 +673,9 @@ def _majority(digests: dict[str, int], voters: Sequence[Report]) -> int | None:
     for entry_step in entry_steps:
         seniors = [voter for voter in voters if voter.entry_step <= entry_step]
         # An unverified copy is no independent voter. A digest that only copies have gets one vote.
-        votes = collections.Counter(digests[each.worker] for each in seniors if each.is_verified)
+        votes = collections.Counter(
+            digests[each.worker] for each in seniors if each.trust.is_verified
+        )
         votes |= collections.Counter({digests[each.worker] for each in seniors})
         winner, count = votes.most_common(1)[0]
         if count > 1 and 2 * count > votes.total() and winner in oldest:

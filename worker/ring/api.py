@@ -7,8 +7,8 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from pathlib import Path
-from types import TracebackType
-from typing import IO, Any, Self, cast
+from types import SimpleNamespace, TracebackType
+from typing import Any, Self
 
 import torch
 
@@ -38,13 +38,12 @@ class Ring:
     Create it with :func:`join`, and use it as a context manager.
     """
 
-    _loop_class: type[StepLoop] = StepLoop
-
     def __init__(self, session: RingSession) -> None:
         self._session = session
         self._pid = os.getpid()
         self._merge_rules = MergeRules()
         self._evaluator: Evaluator | None = None
+        self._create_loop: Callable[..., StepLoop] = StepLoop
 
     def __enter__(self) -> Self:
         """Enter the ``with`` block and return this ``Ring``."""
@@ -212,8 +211,7 @@ class Ring:
                 hint="assign it before ring.steps: state.model = model",
             )
 
-        session.tracked.is_compared = self._loop_class is StepLoop
-        loop = self._loop_class(
+        loop = self._create_loop(
             session.job,
             session.tracked,
             batches,
@@ -373,7 +371,9 @@ class Ring:
             # A missing directory would otherwise crash each worker in turn as the main process.
             Path(path).parent.mkdir(parents=True, exist_ok=True)
             with DurableFile(Path(path)) as file:
-                torch.save(value, cast(IO[bytes], _FileAdapter(file)))
+                # A `DurableFile` has no buffer to flush.
+                stream: Any = SimpleNamespace(write=file.write, flush=lambda: None)
+                torch.save(value, stream)
             has_written = True
 
         self._session.finish_if_loop_was_left()
@@ -494,17 +494,3 @@ class Ring:
         if loop is None or not self.generation:
             raise UsageError(f"{problem} before the first training step", hint=hint)
         return loop
-
-
-class _FileAdapter:
-    """Gives a ``DurableFile`` the interface that ``torch.save`` expects."""
-
-    def __init__(self, file: DurableFile) -> None:
-        self._file = file
-
-    def write(self, data: bytes | memoryview) -> int:
-        self._file.write(data)
-        return len(data)
-
-    def flush(self) -> None:
-        """Do nothing, because this adapter does not buffer writes."""

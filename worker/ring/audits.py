@@ -55,11 +55,11 @@ class Audit:
         is_sparse: Whether few audits follow a start or a join. See `is_scheduled`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_sparse: bool = False) -> None:
         self.attempts: list[Attempt] = []
         self.required: dict[int, int] = {}
         self.compared = 0
-        self.is_sparse = False
+        self.is_sparse = is_sparse
         # The errors that all workers have caught, and which the data therefore causes.
         self.accepted_errors: set[str | None] = {None}
 
@@ -224,7 +224,7 @@ def _diagnose(
         kernels = "If the script does neither, one of its operations has a nondeterministic kernel"
         return Verdict(Cause.NONDETERMINISTIC, f"gradients {varies}. {kernels}")
 
-    trusted = trusted or [owner.worker for owner in owners if owner.is_proven]
+    trusted = trusted or [owner.worker for owner in owners if owner.trust.is_proven]
     faulty = [worker for worker in attempts if worker not in trusted]
     inputs = f"from the same weights and data in {slot}"
     if not trusted or not faulty:
@@ -241,7 +241,7 @@ def _diagnose(
 
 def _majority(digests: Mapping[str, int | None], owners: Sequence[Report]) -> list[str]:
     """Return the workers that agree, if they are more than half of the owners."""
-    proven = {owner.worker for owner in owners if owner.is_proven and owner.worker in digests}
+    proven = {owner.worker for owner in owners if owner.trust.is_proven and owner.worker in digests}
     for winner, count in collections.Counter(digests.values()).most_common(1):
         workers = [worker for worker, digest in digests.items() if digest == winner]
         # Joiners alone cannot outvote the others, because all may lack the same untracked state.
@@ -252,7 +252,7 @@ def _majority(digests: Mapping[str, int | None], owners: Sequence[Report]) -> li
 
 def _with_other_data(digests: Mapping[str, int], owners: Sequence[Report]) -> list[str]:
     """Return the workers whose data differs. Any data is acceptable if all workers use it."""
-    first_proven = max(owners, key=lambda owner: owner.is_proven)
+    first_proven = max(owners, key=lambda owner: owner.trust.is_proven)
     reference, *_ = _majority(digests, owners) or [first_proven.worker]
     return [worker for worker, digest in digests.items() if digest != digests[reference]]
 

@@ -1,6 +1,6 @@
 """Implements ``Ring.evaluate``, whose result is independent of the number of workers.
 
-Each micro-batch has its own seed, so its metrics are the same on any worker. `RingCore.share`
+Each micro-batch has its own seed, so its metrics are the same on any worker. `between_steps.share`
 divides the micro-batches, whose metrics are then added in order.
 """
 
@@ -26,6 +26,7 @@ from reknit.worker.process.global_generators import seed_all
 from reknit.worker.process.script_misuse import warn_once
 
 from .agreement import Sums, ordered_means
+from .between_steps import share
 from .data.batches import Collate, load_samples
 from .data.inputs import length_of
 from .gradients.buffers import preserve_buffers_and_rng
@@ -45,8 +46,6 @@ class Evaluator:
     def __init__(self, loop: StepLoop) -> None:
         self._loop = loop
         self._job = loop.core.job
-        self._point = ""
-        self._counts = collections.Counter[str]()  # Of the evaluations at `_point`, keyed by name.
         self._key = ""
         self._finished_by_peers = collections.deque[str](maxlen=100)
         self._stuck_after = math.inf
@@ -67,7 +66,6 @@ class Evaluator:
         core = loop.core
         job = self._job
         step = core.position.step
-        point = f"{loop.evaluation_stage()}/{step}"
         samples = length_of(dataset, "ring.evaluate")
         if micro_batch < 1:
             raise UsageError(
@@ -75,11 +73,8 @@ class Evaluator:
                 hint="set micro_batch to the number of samples to evaluate at a time",
             )
 
-        if point != self._point:
-            self._point = point
-            self._counts.clear()
-        call = f"{name}/{self._counts[name]}"
-        self._counts[name] += 1
+        point, number = loop.count_call(name)
+        call = f"{name}/{number}"
         self._key = f"{point}/{call}/{core.position.chain:016x}/{samples}/{micro_batch}"
 
         def score(batch: int) -> Sums:
@@ -88,7 +83,7 @@ class Evaluator:
             ids = range(batch * micro_batch, min((batch + 1) * micro_batch, samples))
             job.set_phase("evaluate")
             loop.failure_context = None, tuple(ids)
-            seed = f"evaluation/{core.batches.schedule.seed}/{call}/{step}/{batch}"
+            seed = f"evaluation/{core.state.batches.schedule.seed}/{call}/{step}/{batch}"
             seed_all(xxhash.xxh3_64_intdigest(seed.encode()) >> 1)
             fetched = load_samples(dataset, ids, collate)
             return _to_sums(measure(fetched.batch), fetched.size) if fetched.size else {}
@@ -96,7 +91,7 @@ class Evaluator:
         started = time.monotonic()
         try:
             with preserve_buffers_and_rng(loop.tracked), torch.no_grad():
-                scores = core.share(self._key, math.ceil(samples / micro_batch), score)
+                scores = share(core, self._key, math.ceil(samples / micro_batch), score)
         finally:
             job.set_phase("finish" if core.membership.has_finished else "user")
         loop.failure_context = None, ()

@@ -47,13 +47,12 @@ class Fence:
     run and node locks its own byte of one empty file, so that a run leaves no file of its own.
     """
 
-    def __init__(self, job: Job, membership: Membership, is_main: Callable[[], bool]) -> None:
+    def __init__(self, job: Job, membership: Membership) -> None:
         context = job.context
         assert job.bus is not None
         self._job = job
         self._bus = job.bus
         self._membership = membership
-        self._is_main = is_main
         self._is_closed = False
         self._was_online = True  # At the latest renewal.
         self._lock = open_lock_file("main processes")
@@ -65,7 +64,7 @@ class Fence:
 
     def enforce(self) -> None:
         """Exit if this main process has been evicted. Any thread may call this."""
-        if self._is_closed or not (self._is_main() and self._membership.is_evicted):
+        if self._is_closed or not (self._membership.is_main and self._membership.is_evicted):
             return
         notice = f"reknit: {self._job.worker} was evicted as the main process, and restarts\n"
         with suppress(OSError):
@@ -95,7 +94,7 @@ class Fence:
 
     def _tick(self) -> None:
         self.enforce()
-        if self._is_main():
+        if self._membership.is_main:
             self._try_to_lock(fcntl.LOCK_SH)
         else:
             fcntl.lockf(self._lock, fcntl.LOCK_UN, 1, self._offset)
@@ -114,7 +113,7 @@ class Fence:
             if latest := await bus.last(self._job.context.job, WorldChanged, _BROKER_TIMEOUT):
                 self._membership.on_event(latest.event)
 
-        if self._is_main() and was_online:
+        if self._membership.is_main and was_online:
             with suppress(ReknitError, TimeoutError):
                 self._bus.call(read, _BROKER_TIMEOUT)
         self.enforce()

@@ -11,11 +11,12 @@ import statistics
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
+from typing import Any, NoReturn
 
 import psutil
 
 from reknit import telemetry
+from reknit._utils.errors import RefusedByJob
 from reknit.bus.bus import Bus, FollowFrom, Received
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import WorkerContext
@@ -34,6 +35,7 @@ from reknit.events import (
     WorkerFinished,
     WorkerHeartbeat,
     WorkerLeaving,
+    WorkerRefused,
     WorkerRegistered,
     WorldChanged,
     heartbeats,
@@ -194,6 +196,11 @@ class Job:
     def announce(self, kind: type[Event], **fields: Any) -> None:
         """Post an event whose `worker` and `incarnation` default to those of this worker."""
         self.post(kind(**{"worker": self.worker, "incarnation": self.incarnation, **fields}))
+
+    def refuse(self, reason: str, hint: str = "") -> NoReturn:
+        """End this worker without a replacement, and let the run continue."""
+        self.announce(WorkerRefused, reason=f"{reason} ({hint})" if hint else reason)
+        raise RefusedByJob(reason, hint=hint)
 
     def post(self, event: Event) -> None:
         """Publish an event durably and in order, without waiting for the broker."""

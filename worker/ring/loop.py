@@ -3,7 +3,7 @@
 ::
 
     for step in ring.steps(dataset):  # StepLoop.steps
-        for batch in step:  # StepLoop.micro_batches
+        for batch in step:  # StepLoop._micro_batches
             step.backward(loss(batch))
         optimizer.step()
 
@@ -13,6 +13,7 @@ yields their micro-batches, and writes the mean gradient to ``.grad``.
 
 from __future__ import annotations
 
+import collections
 import functools
 import inspect
 import os
@@ -20,8 +21,8 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Generator, Iterator
-from typing import Any, Literal
+from collections.abc import Callable, Generator, Hashable, Iterator
+from typing import Any
 
 from reknit._utils.errors import NotFinite, StateError, UsageError
 from reknit.events import Event, OrderDrawn, WorkerFinished, WorldChanged
@@ -35,7 +36,9 @@ from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.state.checks.levels import worst_level
 from reknit.worker.state.tensors import content_digest
 
-from .agreement import Attempt, Commit, SlotNote, ordered_means
+from .agreement import Attempt, Commit, ordered_means
+from .audits import Audit
+from .between_steps import ensure_written
 from .core import RingCore
 from .data.batches import Batches
 from .fault_injection import FaultInjector
@@ -45,6 +48,7 @@ from .gradients.layout import Sum
 from .gradients.step_gradients import StepGradients
 from .job import Job
 from .ledger import Ledger
+from .local_state import LocalState
 from .membership import Membership
 from .numerics import describe_run, has_deterministic_kernels
 from .preparation import prepare_join
@@ -64,12 +68,13 @@ class StepLoop:
     """Runs the steps of one training.
 
     Args:
-        reduction: Whether ``.grad`` receives the weighted mean of the slots, or their sum.
-        ends_with_main: See `Membership`.
+        is_trainer: Whether ``.grad`` receives the sum of the slots instead of their weighted mean,
+            and the run ends with its main process. See `TrainerLoop`.
+        claims_main: See `RingCore`.
+        has_sparse_audits: See `Audit.is_scheduled`.
 
     Attributes:
         current: The step that the script has received last, or None outside the loop.
-        recorder: The losses and metrics of the micro-batch in progress, if any.
         was_left: Whether the script has left the loop with ``break`` or an exception.
         failure_context: The slot in progress and its samples, to which an exception is attributed.
     """
@@ -84,14 +89,14 @@ class StepLoop:
         merge_rules: MergeRules,
         block_size: int,
         done: int,
-        reduction: Literal["mean", "sum"] = "mean",
-        ends_with_main: bool = False,
+        is_trainer: bool = False,
+        claims_main: bool = False,
+        has_sparse_audits: bool = False,
     ) -> None:
         context = job.context
         schedule = batches.schedule
         self.tracked = tracked
         self.current: Step | None = None
-        self.recorder: SlotRecorder | None = None
         self.was_left = False
         self.failure_context: tuple[int | None, tuple[int, ...]] = None, ()
         self._job = job
@@ -102,7 +107,8 @@ class StepLoop:
         self._thread = threading.current_thread()
         self._has_entered_step = False
         self._is_closed = False
-        self._writes: dict[str, int] = {}  # How many files were saved at the latest point.
+        self._point = ""
+        self._calls = collections.Counter[Hashable]()  # Those that the script has made at `_point`.
         self._recorded_order: tuple[int, int] | None = None
         self._structure: Structure | None = None
         self._listener: Listener | None = None
@@ -122,25 +128,33 @@ class StepLoop:
             allocate=transport.allocate,
             on_device=transport.on_device,
             merge_rules=merge_rules,
-            averages=reduction == "mean",
+            averages=not is_trainer,
         )
-        replica = Replica(tracked, self._gradients, self._downloads, self._notify)
-        ledger = Ledger(job, schedule.slots)
+        self._replica = Replica(tracked, self._gradients, self._downloads, self._notify)
+        self._ledger = Ledger(job, schedule.slots)
         is_deterministic = has_deterministic_kernels(p for _, p in tracked.parameters())
-        self.core = RingCore(
+        self._membership = Membership(
             job,
-            Membership(
-                job,
-                lambda world: RingLinks(context, self._listener, world, job.incarnation),
-                ends_with_main=ends_with_main,
-            ),
+            lambda world: RingLinks(context, self._listener, world, job.incarnation),
+            ends_with_main=is_trainer,
+        )
+        self._saving = Saving(job, self._replica, batches, self._ledger, done)
+        state = LocalState(
+            job,
+            self._membership,
+            self._replica,
+            batches,
+            self._saving,
+            self._ledger,
+            reloads_after_start=is_trainer,
+        )
+        self.core = RingCore(
+            state,
             transport,
             self._gradients,
-            replica,
-            batches,
-            Saving(job, replica, batches, ledger, done),
-            ledger,
+            Audit(is_sparse=has_sparse_audits),
             is_exact=is_deterministic and context.numerics == "strict",
+            claims_main=claims_main,
         )
         batches.expected_slots = lambda step: self.core.position.slots_of(
             job.worker, schedule.used_slots(step)
@@ -182,8 +196,8 @@ class StepLoop:
             self._job.on_progress()
 
     def _on_event(self, event: Event) -> None:
-        self.core.membership.on_event(event)
-        self.core.saving.on_event(event)
+        self._membership.on_event(event)
+        self._saving.on_event(event)
         self._faults.on_event(event)
         match event:
             case WorldChanged(status="running", run=self._job.context.run) if self.file_server:
@@ -191,10 +205,9 @@ class StepLoop:
 
     def close(self) -> None:
         """Stop all threads, close all sockets and remove all hooks."""
-        core = self.core
         self._is_closed = True
-        core.transport.close()
-        core.membership.close()
+        self.core.transport.close()
+        self._membership.close()
         for server in (self.file_server, self._listener):
             if server is not None:
                 server.close()
@@ -202,20 +215,13 @@ class StepLoop:
         self.checks.close()
         self._accumulation.lr_scaler.close()
         self.timeline.close()
-        core.saving.close()
-        core.ledger.close()
+        self._saving.close()
+        self._ledger.close()
 
     @property
     def is_main_process(self) -> bool:
-        """Whether this is the first worker. After a ``break``, only those that ran it qualify."""
-        members = self.core.membership.members
-        enders = [member for member in members if member.worker in self.core.position.ended_by]
-        return self._job.is_among((enders or members)[:1])
-
-    @property
-    def slot(self) -> int | None:
-        """The slot that the script is computing, if any."""
-        return self.failure_context[0]
+        """See `Membership.is_main`."""
+        return self._membership.is_main
 
     def _notify(self, text: str) -> None:
         if self.is_main_process:
@@ -235,7 +241,7 @@ class StepLoop:
                 "only in the first steps of an epoch. To avoid this, implement state_dict() and "
                 "load_state_dict(), and include any shuffle buffer or shuffle the data in advance"
             )
-        while not core.membership.has_finished:
+        while not self._membership.has_finished:
             self._job.step = core.position.step
             if core.position.is_at_end:
                 self.current = None
@@ -246,7 +252,7 @@ class StepLoop:
         position = core.position
         was_asked_to_leave = position.is_interrupted and not position.ended_by
         is_early = position.total < self._batches.schedule.steps
-        if is_early and (core.membership.is_stopping or was_asked_to_leave):
+        if is_early and (self._membership.is_stopping or was_asked_to_leave):
             _interrupt_script()
 
     def _yield_step(self) -> Iterator[Step]:
@@ -255,9 +261,10 @@ class StepLoop:
         sigterm.reinstall_handler()
         self.checks.before_step(index)
         self._check_checkpoints()
-        self.core.saving.begin_step(index)
+        self._saving.begin_step(index)
         # A joining worker can start after some rounds of an accumulated step.
-        step = Step(self, index - self._accumulation.rounds_done)
+        first_round = index - self._accumulation.rounds_done
+        step = Step(first_round, self._batches, self.timeline, self.checks, self._micro_batches)
         self._record_sample_order(index)
         self._batches.start(step.index)
         self.current = step
@@ -290,7 +297,7 @@ class StepLoop:
             return
         if self.checks.has_unsavable_item or self.tracked.unresumable_reason:
             try:
-                self.core.replica.capture()
+                self._replica.capture()
             except StateError as error:  # A `UsageError` is not retried.
                 hint = "correct the State, or train without checkpoints by adding --no-checkpoints"
                 raise UsageError(
@@ -304,7 +311,7 @@ class StepLoop:
         epoch = self._batches.epoch_of(index)
         if (epoch, drawn.digest) != self._recorded_order:
             self._recorded_order = epoch, drawn.digest
-            self.core.ledger.order = OrderDrawn(
+            self._ledger.order = OrderDrawn(
                 run=self._job.context.run,
                 epoch=epoch,
                 worker=self._job.worker,
@@ -316,36 +323,42 @@ class StepLoop:
 
     def write_once(self, write: Callable[[], None]) -> None:
         """Call ``write`` on the main process, and on another worker if that one fails."""
-        core = self.core
-        membership = core.membership
-        has_written = self.is_main_process or membership.is_broken_permanently
+        membership = self._membership
+        has_written = membership.is_main or membership.is_broken_permanently
         if has_written:
             write()
+        phase = self._job.phase
         # The peers can be asked only where the script could also start an evaluation.
         is_between_steps = (
-            self._job.phase in ("user", "finish")
-            and self.recorder is None
-            and (self.current is not None or membership.has_finished)
+            phase in ("user", "finish")
+            and (membership.has_finished if self.current is None else not self.current.recorder)
             and threading.current_thread() is self._thread
         )
         if self._is_closed or membership.error or sys.exception() or not is_between_steps:
             return
-        point = f"{self.evaluation_stage()}/{core.position.step}/{core.position.chain}"
-        # The key omits the path, which may differ between workers, as with a timestamp.
-        self._writes = {point: self._writes.get(point, 0) + 1}
-        key = f"save/{point}/{self._writes[point]}"
-        phase = self._job.phase
 
         def write_instead() -> None:
             self._job.set_phase(phase)
             write()
 
-        core.ensure_written(key, write_instead, has_written=has_written)
+        # The key omits the path, which may differ between workers, as with a timestamp.
+        point, number = self.count_call(None)
+        key = f"save/{point}/{number}/{self.core.position.chain}"
+        ensure_written(self.core, key, write_instead, has_written=has_written)
         self._job.set_phase(phase)
 
-    def evaluation_stage(self) -> str:
+    def count_call(self, kind: Hashable) -> tuple[str, int]:
+        """Return where the script is, and how many calls of this kind it has already made there."""
+        point = f"{self._stage()}/{self.core.position.step}"
+        if point != self._point:
+            self._point = point
+            self._calls.clear()
+        self._calls[kind] += 1
+        return point, self._calls[kind] - 1
+
+    def _stage(self) -> str:
         """Return whether the script is "before" or "after" a micro-batch loop, or at the "end"."""
-        if self.core.membership.has_finished:
+        if self._membership.has_finished:
             return "end"
         if self.current is None:
             raise UsageError(
@@ -353,7 +366,7 @@ class StepLoop:
                 hint="call it in or after the loop over the steps; before the loop, a joining "
                 "worker does not have the current weights",
             )
-        if self.recorder is not None:
+        if self.current.recorder is not None:
             raise UsageError(
                 "ring.evaluate was called inside the loop over the micro-batches of step "
                 f"{self.current.index}",
@@ -364,7 +377,7 @@ class StepLoop:
 
     # ------------------------------------------------------------------------------ The inner loop
 
-    def micro_batches(self, step: Step) -> Generator[Any]:
+    def _micro_batches(self, step: Step) -> Generator[Any]:
         """Yield this worker's micro-batches until the step's gradient is in ``.grad``."""
         core = self.core
         self._check_thread()
@@ -396,7 +409,7 @@ class StepLoop:
         started = time.monotonic()
         index = step.index = core.position.step
         self._job.on_slot()
-        batch, recorder = self._fetch(index, slot)
+        batch, recorder = self._fetch(step, slot)
         # The script may modify the batch.
         batch_digest = content_digest.digest(batch) if slot in core.audit.required else None
 
@@ -408,7 +421,7 @@ class StepLoop:
             yield batch
         self._check_thread()
         self.checks.after_slot()
-        if not self._end_slot(recorder):
+        if not self._end_slot(step, recorder):
             raise _unprocessed_slot_error(index)
         self.timeline.on_computed()
 
@@ -425,27 +438,27 @@ class StepLoop:
         if is_redundant:
             gradients.drop_gradients()
         else:
-            self._add_slot(index, slot, recorder, measures_noise=self._accumulation.measures_noise)
+            self._add_slot(index, recorder, measures_noise=self._accumulation.measures_noise)
             if slot in core.reassigned:
                 self._job.add_span("recompute a slot", started, step=index, slot=slot)
         self.failure_context = None, ()
 
-    def _fetch(self, index: int, slot: int) -> tuple[Any, SlotRecorder]:
+    def _fetch(self, step: Step, slot: int) -> tuple[Any, SlotRecorder]:
         """Reset the gradients and buffers, seed the generators, and load a micro-batch."""
         batches = self._batches
         self._gradients.begin_slot()
         try:
-            fetched = batches.fetch(index, slot)
+            fetched = batches.fetch(step.index, slot)
         except BaseException:
-            self.failure_context = slot, batches.samples(index, slot)
+            self.failure_context = slot, batches.samples(step.index, slot)
             raise
         self.failure_context = slot, fetched.samples
-        self.recorder = SlotRecorder(fetched, batches.schedule.micro_batch, self._downloads)
-        return fetched.batch, self.recorder
+        step.recorder = SlotRecorder(slot, fetched, batches.schedule.micro_batch, self._downloads)
+        return fetched.batch, step.recorder
 
-    def _end_slot(self, recorder: SlotRecorder) -> bool:
+    def _end_slot(self, step: Step, recorder: SlotRecorder) -> bool:
         """Take control back, and return whether the script has computed or skipped the slot."""
-        self.recorder = None
+        step.recorder = None
         if recorder.is_skipped:
             # The layout still lacks a parameter that the script has unfrozen in this slot.
             for _, parameter in self.tracked.trained_or_frozen():
@@ -456,32 +469,26 @@ class StepLoop:
     def _has_contributed(self, recorder: SlotRecorder) -> bool:
         return recorder.weight > 0 and (recorder.has_loss or self._gradients.has_gradients())
 
-    def _slot_effect(self, _recorder: SlotRecorder, /) -> bytes:
-        """Return what the latest slot has changed in the script's objects, if a subclass knows."""
-        return b""
-
     def _add_slot(
-        self, index: int, slot: int, recorder: SlotRecorder, *, measures_noise: bool = False
+        self, index: int, recorder: SlotRecorder, *, measures_noise: bool = False
     ) -> None:
         """Move a slot's gradients into the sums, without waiting for the device."""
         batches = self._batches
-        _, samples = self.failure_context
-        accumulates = (
+        note = self.core.notes[recorder.slot] = recorder.note
+        note.accumulates = (
             self._accumulation.continues_after(index)
             and index + 1 < self.core.position.total
             and not batches.ends_epoch(index)
         )
-        note = SlotNote(samples, {}, recorder.lane_note, accumulates, self._slot_effect(recorder))
         if measures_noise and self._has_contributed(recorder):
             # The scaled gradient is that of the mean loss, multiplied by `weight / micro_batch`.
             norm = self._gradients.slot_squared_norm(recorder.scale)
             factor = batches.schedule.micro_batch / recorder.weight
             note.metrics[SQUARED_NORM] = norm * factor**2, 1.0
-        self.core.notes[slot] = note
         self._gradients.add(
-            slot,
+            recorder.slot,
             scale=recorder.scale,
-            samples=len(samples),
+            samples=len(note.samples),
             weight=recorder.weight,
             loss=recorder.mean_loss,
         )
@@ -507,11 +514,11 @@ class StepLoop:
         self._batches.seed_after_micro_batches(index)
         metrics.recorder.poll()
         job.on_applied(samples, summary.loss)
-        self.core.ledger.add(commit, summary.loss)
+        self._ledger.add(commit, summary.loss)
 
         if commit.accumulates:
             job.step = index + 1
-            self.core.saving.begin_step(index + 1)
+            self._saving.begin_step(index + 1)
             self._has_entered_step = False
             return
         total = accumulation.end()
@@ -558,19 +565,19 @@ class StepLoop:
         try:
             for slot in slots:
                 self._job.set_phase("evaluate")
-                batch, recorder = self._fetch(step.index, slot)
+                batch, recorder = self._fetch(step, slot)
                 if recorder.size:
                     yield batch
                 self._check_thread()
-                are_all_processed &= self._end_slot(recorder)
+                are_all_processed &= self._end_slot(step, recorder)
                 has_contributed |= self._has_contributed(recorder)
                 if has_contributed and not are_all_processed:
                     raise _unprocessed_slot_error(step.index)
-                self._add_slot(step.index, slot, recorder)
+                self._add_slot(step.index, recorder)
         except BaseException:
             # An exception of the script arrives as `GeneratorExit`, so `failure_context` remains.
             step.broken = has_contributed or gradients.has_gradients()
-            self.recorder = None
+            step.recorder = None
             restore_gradients()
             raise
 
@@ -602,15 +609,16 @@ class StepLoop:
 
     def leave(self) -> None:
         """After a ``break``, agree with the peers whether the run ends or continues without it."""
-        membership = self.core.membership
+        membership = self._membership
         if membership.has_finished or isinstance(membership.error, Left):
             return
         if not self._job.is_up_to_date:
             self.core.request_leave("its script did not start a step")
             return
-        if self.current is not None and self._has_entered_step and not self.current.complete:
-            self._gradients.restore_buffers()
-        self.recorder = None
+        if step := self.current:
+            step.recorder = None
+            if self._has_entered_step and not step.complete:
+                self._gradients.restore_buffers()
         self._job.step = self.core.position.step
         try:
             self._finish(can_continue=False)
@@ -622,13 +630,13 @@ class StepLoop:
         """Finish a run that has ended before the script's step, and return what to raise."""
         self._finish(can_continue=False)
         position = self.core.position
-        if name := self.core.replica.find_nonfinite_parameter(position):
+        if name := self._replica.find_nonfinite_parameter(position):
             return NotFinite(
                 f"training has stopped: {name} contains NaN or Inf before step {position.step}",
                 hint="check the samples and the learning rate of the previous steps, or call "
                 "optimizer.step() only if step.nonfinite is empty; fill masks before ring.steps",
             )
-        if self.core.membership.is_stopping:
+        if self._membership.is_stopping:
             return Interrupted("the run was stopped")
         if position.ended_by:
             workers = ", ".join(sorted(position.ended_by))
@@ -645,15 +653,14 @@ class StepLoop:
         return Left(reason)
 
     def _finish(self, *, can_continue: bool) -> None:
-        core = self.core
-        membership = core.membership
+        membership = self._membership
         try:
-            core.finish(can_continue=can_continue)
+            self.core.finish(can_continue=can_continue)
         except Left:
             if membership.has_peer_finished and self._job.is_up_to_date:
                 self._job.post(self._describe_result())
             raise
-        position = core.position
+        position = self.core.position
         if not membership.has_finished:
             return
         if position.is_interrupted and not (membership.leave_reason or membership.is_stopping):
@@ -668,18 +675,17 @@ class StepLoop:
         self._job.post(result)
 
     def _describe_result(self) -> WorkerFinished:
-        core = self.core
-        position = core.position
+        position = self.core.position
         return WorkerFinished(
             worker=self._job.worker,
             incarnation=self._job.incarnation,
             generation=self._job.generation,
             step=position.total,
-            state_hash=f"{core.replica.state_digest(only_trained=True):016x}",
-            nan_parameter=core.replica.find_nonfinite_parameter(position),
+            state_hash=f"{self._replica.state_digest(only_trained=True):016x}",
+            nan_parameter=self._replica.find_nonfinite_parameter(position),
             interrupted=position.is_interrupted,
-            save_error=core.save_error,
-            relies_on_main=not (self.is_main_process or core.membership.ends_with_main),
+            save_error=self.core.save_error,
+            relies_on_main=not (self.is_main_process or self._membership.ends_with_main),
         )
 
 

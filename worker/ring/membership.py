@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple, NoReturn
 
 import xxhash
@@ -30,7 +30,7 @@ from reknit.events import (
 from reknit.network.links.ring_links import LinkBroken, RingLinks
 from reknit.worker.process.failure import Left
 
-from .agreement import Owners, Position, nonempty
+from .agreement import Owners, Position, Report, nonempty
 
 if TYPE_CHECKING:
     from .job import Job
@@ -55,7 +55,8 @@ class Membership:
         is_connected: Whether they are in use. Broken links stay open until the next generation, so
             that only the ends of the faulty link report it.
         is_established: Whether all members are known to have connected.
-        up_to_date: The members that had the state in the latest handshake.
+        succession: All members of the latest handshake. See `agreement.succession`.
+        up_to_date: Those of them that had the state.
         error: Raised by the training thread's next call.
         ends_with_main: Whether the run lasts until the script of its main process has ended, as
             that of a Trainer does. Otherwise it ends with the final checkpoint.
@@ -68,6 +69,7 @@ class Membership:
         self.links: RingLinks | None = None
         self.is_connected = False
         self.is_established = False
+        self.succession: tuple[Member, ...] = ()
         self.up_to_date: tuple[Member, ...] = ()
         self.plan = Plan()
         self.error: BaseException | None = None
@@ -173,13 +175,30 @@ class Membership:
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """The workers that run the script's current step, in ring order."""
+        """The workers that run the script's current step, in the order of `succession`."""
         world = self._latest
         if world.planned or world.status != "running" or not self.up_to_date:
             return self.up_to_date
-        known = {(member.worker, member.incarnation) for member in self.up_to_date}
-        alive = (member for member in world.members if (member.worker, member.incarnation) in known)
+        known = {(member.worker, member.incarnation) for member in world.members}
+        alive = (each for each in self.up_to_date if (each.worker, each.incarnation) in known)
         return tuple(alive) or world.members
+
+    @property
+    def is_main(self) -> bool:
+        """Whether this worker is the main process. Any thread may read this.
+
+        A successor takes over when it learns of the failure. That of a Trainer waits for the next
+        handshake, which gives it the decisions that its predecessor has already made.
+        """
+        candidates = self.succession if self.ends_with_main else self.members
+        return self._job.is_among(candidates[:1])
+
+    def on_handshake(self, succession: Sequence[Report]) -> None:
+        """Store the order in which the members become the main process."""
+        assert self.links is not None
+        members = {member.worker: member for member in self.links.world.members}
+        self.succession = tuple(members[each.worker] for each in succession)
+        self.up_to_date = tuple(members[each.worker] for each in succession if each.is_up_to_date)
 
     def repeats_flip(self, position: Position) -> bool:
         """Return whether the base was last compared before a flip that has caused a rollback."""

@@ -11,6 +11,7 @@ from collections.abc import Callable, Container, Sequence
 from typing import Any
 
 from .agreement import Report
+from .between_steps import meet
 from .core import RingCore
 
 
@@ -40,7 +41,7 @@ class OrderedWork:
             self._received = {}
             if self._task is not None:
                 self._own[self._task] = self._compute(self._task)
-            peers = self._core.meet(self.key, parts=self._own, next_part=number)
+            peers = meet(self._core, self.key, parts=self._own, next_part=number)
             parts = {each: part for peer in peers for each, part in peer.parts.items()}
             self._received = {n: parts[n] for n in range(number, _first_missing(number, parts))}
             first, tasks = assign(peers)

@@ -36,7 +36,7 @@ def prepare_join(core: RingCore) -> None:
         _draw_earlier_epochs(core)
     with suppress(MemoryError):
         core.gradients.reserve_buffers()
-    core.replica.reserve_memory()
+    core.state.replica.reserve_memory()
 
 
 def _draw_earlier_epochs(core: RingCore) -> None:
@@ -45,7 +45,7 @@ def _draw_earlier_epochs(core: RingCore) -> None:
         if (step := _current_step(core.job)) is None:
             return
         checked_at = time.monotonic()
-        with closing(core.batches.prepare(step, restart)) as epochs:
+        with closing(core.state.batches.prepare(step, restart)) as epochs:
             for _ in epochs:
                 if core.membership.leave_reason:
                     return

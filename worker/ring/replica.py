@@ -81,9 +81,7 @@ class Replica:
             comparison. This is equal on all members.
         base_seconds: How long the latest `base_digest` has taken.
         flipped: The parameters in which the latest `base_digest` has found a flipped bit.
-        keeps_received: Whether `load_state` keeps the state, so that it can be loaded again before
-            the script's first micro-batch.
-        received: That state, unless another one has been loaded since.
+        received: The state that `load_state` has kept, unless another one has been loaded since.
     """
 
     def __init__(
@@ -107,7 +105,6 @@ class Replica:
         self._fingerprints: dict[str, Fingerprint] = {}
         self.base_seconds = 0.0
         self.flipped: list[str] = []
-        self.keeps_received = False
         self.received: ReceivedState | None = None
         self._reserved: Buffer | None = None  # For the next state that is received.
         self._version = (0, 0)  # That of the modules and the base, when `_parameters` was listed.
@@ -234,8 +231,7 @@ class Replica:
 
     def object_digests(self) -> tuple[tuple[str, int], ...]:
         """Return the names and hashes of the other objects that must be equal on all workers."""
-        tracked = self.tracked
-        return tuple(sorted(hash_shared_objects(tracked).items())) if tracked.is_compared else ()
+        return tuple(sorted(hash_shared_objects(self.tracked).items()))
 
     def state_digest(self, *, only_trained: bool = False) -> int:
         """Return a nonzero hash of all that is declared and can be serialized, except caches.
@@ -419,10 +415,12 @@ class Replica:
         omitted: Mapping[int, torch.Tensor] = {},
         *,
         compare: bool,
+        keep: bool = False,
     ) -> list[str]:
         """Receive and load a peer's state. With ``compare``, describe the scalars that differed.
 
-        ``omitted`` has this worker's own copies of the tensors that the peer does not send.
+        ``omitted`` has this worker's own copies of the tensors that the peer does not send. With
+        ``keep``, the state can be loaded again before the script's first micro-batch.
         """
         self.received = None
         received = ReceivedState(receive, omitted, self._take_memory)
@@ -435,7 +433,7 @@ class Replica:
                 if not isinstance(ours, list | bytes) and str(ours) != str(theirs):
                     differences.append(f"{path} is {ours} here and {theirs} there")
         self.load(received)
-        if self.keeps_received:
+        if keep:
             self.received = received
         return differences
 

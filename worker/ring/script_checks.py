@@ -19,7 +19,7 @@ from reknit._compat.torch_internals import tensor_version
 from reknit._utils.errors import UsageError
 from reknit.worker.process.object_walker import walk
 from reknit.worker.process.script_misuse import EARLY, refuse, warn_once
-from reknit.worker.state.checks.settings import describe_ignored, undeclared_scheduler
+from reknit.worker.state.checks.settings import EditWatch, describe_ignored, undeclared_scheduler
 from reknit.worker.state.items.optimizers import parameters_of
 from reknit.worker.state.tensors.tensor_bytes import raw
 
@@ -252,18 +252,17 @@ class ScriptChecks:
                 hint="track the optimizer and its scheduler together with the model",
             )
 
-    def _check_edits(self) -> None:
-        tracked = self._tracked
-        if tracked.edit_watch:
-            if ignored := tracked.edit_watch.ignored():
-                message, hint = describe_ignored(ignored[0])
-                self._stop_or_warn(UsageError(f"{message}; no state was lost", hint=hint))
-            tracked.edit_watch = None
-            tracked.settings = tracked.initial_settings
+    def _check_edits(self, watch: EditWatch) -> None:
+        if ignored := watch.ignored():
+            message, hint = describe_ignored(ignored[0])
+            self._stop_or_warn(UsageError(f"{message}; no state was lost", hint=hint))
+        self._tracked.edit_watch = None
+        self._tracked.settings = self._tracked.initial_settings
 
     def after_step(self, step: int) -> None:
         """Reject an ignored edit, an update without a gradient, and a gradient without one."""
-        self._check_edits()
+        if watch := self._tracked.edit_watch:
+            self._check_edits(watch)
         parameters = self._gradients.parameters
         before = self._versions_before_update
         if before and before != list(map(tensor_version, parameters)):

@@ -6,11 +6,13 @@ items that ``loss_i`` is a mean over. By default, these items are the samples of
 
 from __future__ import annotations
 
+import functools
 import math
 import numbers
+import operator
 import sys
 import weakref
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -21,12 +23,13 @@ from reknit.worker.process import script_misuse
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import one_line
 
-from .agreement import Sums
+from .agreement import SlotNote, Sums
 
 if TYPE_CHECKING:
-    from .data.batches import Fetched
+    from .data.batches import Batches, Fetched
     from .gradients.step_gradients import StepSummary
-    from .loop import StepLoop
+    from .script_checks import ScriptChecks
+    from .timeline import StepTimeline
 
 _Scalar = float | torch.Tensor
 
@@ -79,7 +82,14 @@ class Step:
             print(step.index, step.loss)
     """
 
-    def __init__(self, loop: StepLoop, index: int) -> None:
+    def __init__(
+        self,
+        index: int,
+        batches: Batches,
+        timeline: StepTimeline,
+        checks: ScriptChecks,
+        iterate: Callable[[Step], Generator[Any]],
+    ) -> None:
         self.index: int = index
         self.complete: bool = False
         self.rounds: int = 1
@@ -91,14 +101,18 @@ class Step:
         self.passes: int = 0
         self.broken: bool = False
         self.summary: StepSummary | None = None
-        self._loop = loop
+        self.recorder: SlotRecorder | None = None  # Of the micro-batch in progress.
+        self._batches = batches
+        self._timeline = timeline
+        self._checks = checks
+        self._iterate = iterate
         self._iterator: weakref.ref[Generator[Any]] | None = None
         self._error: Exception | None = None
 
     @property
     def epoch(self) -> int:
         """The epoch of the step, counted from 0."""
-        return self._loop.core.batches.epoch_of(self.index)
+        return self._batches.epoch_of(self.index)
 
     @property
     def ends_epoch(self) -> bool:
@@ -106,7 +120,7 @@ class Step:
 
         For an iterable dataset, read it after the micro-batch loop.
         """
-        return self._loop.core.batches.ends_epoch(self.index)
+        return self._batches.ends_epoch(self.index)
 
     @property
     def loss(self) -> float | None:
@@ -136,15 +150,15 @@ class Step:
         previous = self._iterator() if self._iterator is not None else None
         if previous is not None:
             previous.close()
-        iterator = self._record_error(self._loop.micro_batches(self))
+        iterator = self._record_error()
         # An iterator that the script abandons must be closed immediately.
         self._iterator = weakref.ref(iterator)
         return iterator
 
-    def _record_error(self, iterator: Generator[Any]) -> Generator[Any]:
-        """Yield from ``iterator``, and record any exception in case the script catches it."""
+    def _record_error(self) -> Generator[Any]:
+        """Yield the micro-batches, and record any exception in case the script catches it."""
         try:
-            yield from iterator
+            yield from self._iterate(self)
         except Exception as error:
             self._error = error
             raise
@@ -181,8 +195,7 @@ class Step:
                 loss = F.cross_entropy(model(tokens).flatten(0, 1), labels.flatten())
                 step.backward(loss, weight=(labels != -100).sum())
         """
-        loop = self._loop
-        recorder = self._recorder("step.backward")
+        recorder = self._require_recorder("step.backward")
         factor = recorder.add_loss(loss, weight)
         if weight is None and recorder.size_warning:
             script_misuse.warn_once("size", recorder.size_warning)
@@ -197,7 +210,7 @@ class Step:
             )
 
         scaled = loss if factor == 1.0 else loss * factor
-        loop.timeline.mark("step.forward")
+        self._timeline.mark("step.forward")
         try:
             if scaler is not None:
                 scaled = scaler.scale(scaled)
@@ -206,8 +219,8 @@ class Step:
             recorder.skip(error)
             recorder.has_failed = True
             raise
-        loop.timeline.mark("step.backward")
-        loop.checks.after_backward(self.index, scaler)
+        self._timeline.mark("step.backward")
+        self._checks.after_backward(self.index, scaler)
 
     def log(self, **metrics: Any) -> None:
         """Record metrics of the current micro-batch.
@@ -226,7 +239,7 @@ class Step:
 
             step.log(accuracy=(logits.argmax(1) == y).float().mean())
         """
-        recorder = self._recorder("step.log")
+        recorder = self._require_recorder("step.log")
         for name, value in metrics.items():
             recorder.log(name, value)
 
@@ -250,21 +263,22 @@ class Step:
                 else:
                     step.skip()
         """
-        self._recorder("step.skip").skip(sys.exception())
+        self._require_recorder("step.skip").skip(sys.exception())
 
-    def _recorder(self, call: str) -> SlotRecorder:
-        if self._loop.recorder is None or self is not self._loop.current:
+    def _require_recorder(self, call: str) -> SlotRecorder:
+        if self.recorder is None:
             after = "; use step.loss and step.metrics after the loop" if self.complete else ""
             raise UsageError(
                 f"{call} was called outside the loop over the micro-batches of step "
                 f"{self.index}{after}",
                 hint=f"call {call} inside `for batch in step:`",
             )
-        return self._loop.recorder
+        return self.recorder
 
     def check_finished(self) -> None:
         """Raise a ``UsageError`` unless the script has finished the micro-batch loop."""
         if self.complete and not self.broken:
+            self.recorder = None  # The script may still hold the iterator of a further pass.
             return
         if self._error is None:
             raise UsageError(
@@ -291,10 +305,11 @@ class SlotRecorder:
     losses with the weights 10 and 30, ``.grad`` is ``g1 + 3 * g2``, and `scale` supplies the 10.
     """
 
-    def __init__(self, fetched: Fetched, micro_batch: int, downloads: Downloads) -> None:
+    def __init__(self, slot: int, fetched: Fetched, micro_batch: int, downloads: Downloads) -> None:
+        self.slot = slot
         self.size = fetched.size
         self.size_warning = fetched.size_warning
-        self.lane_note = fetched.note
+        self.note = SlotNote(fetched.samples, {}, fetched.note)
         self.is_processed = self.size == 0
         self.is_skipped = False
         self.has_failed = False  # A backward pass has raised, so not even the metrics count.
@@ -443,10 +458,7 @@ def _ordered_sum(values: Iterable[float]) -> float:
 
     The rounding of the built-in ``sum`` depends on the Python version.
     """
-    total = 0.0
-    for value in values:
-        total += value
-    return total
+    return functools.reduce(operator.add, values, 0.0)
 
 
 def _is_sum_reduction(loss: torch.Tensor) -> bool:

@@ -49,8 +49,6 @@ class Tracked:
         self.items = Items(objects) if items is None else items
         self.caches: set[str] = set()  # The buffers that may differ between workers.
         self.unresumable_reason = ""  # Why the state must not be saved, although it could be.
-        # Whether the workers compare the other objects. A Trainer's callbacks may differ by role.
-        self.is_compared = False
         # The `requires_grad` flags and the `groups` before the first step.
         self.initially_trained: dict[str, bool] = {}
         self.initial_groups: dict[str, list[list[str]]] = {}

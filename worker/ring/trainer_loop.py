@@ -25,6 +25,7 @@ from reknit.worker.state.items.parameter_groups import repeating_additions
 from .agreement import Commit
 from .attributes.sharing import SharedAttributes
 from .attributes.slots import FollowMain, SlotEffects
+from .between_steps import follow_main, share
 from .data.live import LiveBatches
 from .fence import Fence
 from .gradients.layout import Sum, as_real
@@ -42,35 +43,20 @@ class TrainerLoop(StepLoop):
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs, reduction="sum", ends_with_main=True)
-        self._step: Step | None = None
+        super().__init__(*args, **kwargs, is_trainer=True)
         self._has_captured = False
         self._has_loaded = False
-        self._batches.expected_slots = lambda step: self.core.expected_slots(
-            step, self._batches.used_slots(step)
-        )
-        self._fence: Fence | None = None
-        if self._job.bus is not None:
-            self._fence = Fence(self._job, self.core.membership, lambda: self.core.is_main)
+        self._batches.expected_slots = self.core.expected_slots
+        self.fence = Fence(self._job, self._membership)
 
     def _on_event(self, event: Event) -> None:
         super()._on_event(event)
-        if self._fence:
-            self._fence.enforce()
+        self.fence.enforce()
 
-    def close_fence(self) -> None:
-        """Let this process exit by itself, although the ring is about to continue without it."""
-        if self._fence:
-            self._fence.close()
-
-    def start(self, steps: Iterator[Step], *, claims_main: bool) -> None:
+    def start(self, steps: Iterator[Step]) -> None:
         """Wait until this worker has the run's state. ``steps`` is the result of `steps`."""
-        self.core.claims_main = claims_main
         self._steps = steps
-        # `undoing_changes` then needs no copy, and makes a second transfer unnecessary.
-        self.core.replica.keeps_received = True
-        self._step = next(steps, None)
-        self.core.replica.keeps_received = False
+        self.current = next(steps, None)
 
     def use_attributes(self, effects: SlotEffects, sharing: SharedAttributes) -> None:
         """Name what keeps the script's attributes equal. Call it before the first `load_step`."""
@@ -79,31 +65,25 @@ class TrainerLoop(StepLoop):
 
     def _restrict_saving(self) -> None:
         """Keep a partial state from being saved."""
-        core = self.core
         if self._sharing.has_large_values:
-            main = (member for member in core.membership.members if member.worker == core.main)
-            core.saving.first_writer = next(main, None)
-        core.saving.is_partial = bool(self._sharing.missing)
-
-    @property
-    def is_main_process(self) -> bool:
-        """Whether this worker is the main process, as of its latest wait for the peers."""
-        return self.core.is_main
+            main = self._membership.succession[0]
+            self._saving.first_writer = main if main in self._membership.members else None
+        self._saving.is_partial = bool(self._sharing.missing)
 
     @property
     def outlasts_training(self) -> bool:
         """Whether the training is complete, and the peers wait for the end of this script."""
-        return self.core.membership.has_finished and not self.core.position.is_interrupted
+        return self._membership.has_finished and not self.core.position.is_interrupted
 
     @property
     def step_generation(self) -> int:
         """The generation that has committed the latest step, which is equal on all members."""
-        assert self._step is not None
-        return self._step.generation
+        assert self.current is not None
+        return self.current.generation
 
     def refuse(self, reason: str, *, hint: str) -> NoReturn:
         """End this worker without a replacement, and let the run continue."""
-        self.core.refuse(reason, hint)
+        self._job.refuse(reason, hint)
 
     def end_setup(self) -> None:
         """Accept the schedules that the hooks at the start have replaced, in each process."""
@@ -122,23 +102,23 @@ class TrainerLoop(StepLoop):
             Interrupted: If the run has stopped before this step.
             UsageError: If the previous step has left a state that cannot be saved.
         """
-        self.core.replica.received = None  # A new run has nothing to undo.
-        if self._step is not None and self._step.complete:
+        self._replica.received = None  # A new run has nothing to undo.
+        if self.current is not None and self.current.complete:
             self._restrict_saving()
-            self._step = next(self._steps, None)
+            self.current = next(self._steps, None)
             self._check_savable()
-        if self._step is None:  # The script's SIGINT handler has returned.
+        if self.current is None:  # The script's SIGINT handler has returned.
             raise Interrupted("the run was stopped")
         self._job.set_phase("evaluate")  # Loading has the same limit as a micro-batch.
-        return self.data.load(self._step.index)
+        return self.data.load(self.current.index)
 
     def share_slots(self, used: int, inspect: Callable[[Any], Any]) -> list[Any]:
         """After `load_step`, return a small result for each micro-batch, or None for an empty one.
 
         ``inspect`` runs on the worker that loads the micro-batch, and must not modify it.
         """
-        assert self._step is not None
-        index, data = self._step.index, self.data
+        assert self.current is not None
+        index, data = self.current.index, self.data
         if not used:  # The next epoch will load this step.
             return []
 
@@ -150,13 +130,13 @@ class TrainerLoop(StepLoop):
             return manner, inspect(fetched.batch) if fetched.size else None
 
         own = self.core.position.slots_of(self._job.worker, used)
-        parts = self.core.share(f"{index}/counts", used, compute, own)
+        parts = share(self.core, f"{index}/counts", used, compute, own)
         manners = {manner and tuple(manner) for manner, _ in parts}
         # Loading has had effects, or the samples of a stream differ until they are collated.
         if None in manners or len(manners) > 1:
             self._job.set_phase("evaluate")
             data.load_in_order()
-            parts = self.core.share(f"{index}/counts in order", used, compute, own)
+            parts = share(self.core, f"{index}/counts in order", used, compute, own)
         self._job.set_phase("evaluate")
         if not self._has_loaded:  # What a first load creates must not count for a slot.
             self._has_loaded = True
@@ -170,7 +150,7 @@ class TrainerLoop(StepLoop):
             return
         self._has_captured = True
         try:
-            self.core.replica.capture()
+            self._replica.capture()
         except StateError as error:  # A `UsageError` is not retried.
             raise UsageError(str(error), hint=error.hint) from error
 
@@ -179,38 +159,34 @@ class TrainerLoop(StepLoop):
 
         ``compute`` is called for each slot of this worker. The step has the means of its results.
         """
-        step = self._step
+        step = self.current
         assert step is not None
         self.tracked.schedule_functions.check()
         self._effects.begin_step(step.index)
         for batch in step:
-            assert self.slot is not None
-            assert self.recorder is not None
-            with self._effects.recording(self.slot, is_main=self.core.is_main):
-                loss, metrics = compute(self.slot, batch)
+            recorder = step.recorder
+            assert recorder is not None
+            with self._effects.recording(recorder.slot, is_main=self.is_main_process):
+                loss, metrics = compute(recorder.slot, batch)
+            recorder.note.effect = self._effects.latest
             step.log(**{name: (value, 1) for name, value in metrics.items()})
             # With the weight of a full micro-batch, the ring does not scale the gradient.
-            self.recorder.add_loss(loss, self._batches.schedule.micro_batch)
+            recorder.add_loss(loss, self._batches.schedule.micro_batch)
         return step
 
-    def _fetch(self, index: int, slot: int) -> tuple[Any, SlotRecorder]:
+    def _fetch(self, step: Step, slot: int) -> tuple[Any, SlotRecorder]:
         if slot == self.core.position.contested_slot:  # An augmentation may be unseeded.
             self.data.forget(slot)
-        return super()._fetch(index, slot)
-
-    def _slot_effect(self, recorder: SlotRecorder) -> bytes:
-        return self._effects.latest if recorder.size else b""
+        return super()._fetch(step, slot)
 
     def _apply(self, step: Step, commit: Commit, work: Sum) -> None:
         super()._apply(step, commit, work)
         self._committed_effects = dict(commit.proposal.effects)
 
-    def apply_effects(
-        self, slots: Sequence[int], compute: Compute, follow_main: FollowMain
-    ) -> bool:
+    def apply_effects(self, slots: Sequence[int], compute: Compute, follow: FollowMain) -> bool:
         """After `compute_step`, update the script's attributes. See `SlotEffects.apply`."""
-        assert self._step is not None
-        index = self._step.index
+        assert self.current is not None
+        index = self.current.index
 
         def repeat(slot: int) -> torch.Tensor:
             self._job.set_phase("evaluate")
@@ -226,7 +202,7 @@ class TrainerLoop(StepLoop):
             self._job.set_phase("user")
             return summary
 
-        return self._effects.apply(self._committed_effects, slots, repeat, follow_main)
+        return self._effects.apply(self._committed_effects, slots, repeat, follow)
 
     def after_backward(self) -> None:
         """Record the gradients, so that the user is warned if the slot modifies them later."""
@@ -237,13 +213,13 @@ class TrainerLoop(StepLoop):
         self._job.set_phase("trainer")
 
     def follow_main(self, key: str, decide: Callable[[], dict[str, Any]]) -> dict[str, Any]:
-        """Return the main process's result of ``decide``. See `RingCore.follow_main`."""
+        """Return the main process's result of ``decide``. See `between_steps.follow_main`."""
 
         def decide_slowly() -> dict[str, Any]:
             self.allow_long_pause()
             return decide()
 
-        result = self.core.follow_main(key, decide_slowly)
+        result = follow_main(self.core, key, decide_slowly)
         self.allow_long_pause()
         return result
 
@@ -261,7 +237,7 @@ class TrainerLoop(StepLoop):
         Raises:
             StateError: If the frozen base has changed, which is too large to copy.
         """
-        replica = self.core.replica
+        replica = self._replica
         saved = replica.received or replica.copy_state()
         replica.received = None
         with repeating_additions():
@@ -282,33 +258,30 @@ class TrainerLoop(StepLoop):
         self.leave()  # This ends the run if a callback has stopped the training.
         if core.position.is_interrupted:
             raise Interrupted("the run was stopped")
-        if not core.membership.has_finished:
-            raise core.membership.error or Left("the run continues without this worker")
+        if not self._membership.has_finished:
+            raise self._membership.error or Left("the run continues without this worker")
         self.checks.close()
         self._batches.close()
         if self.file_server:  # The main process exits without closing its loop.
             self.file_server.close()
         self.allow_long_pause()
-        if self._fence:
-            self._fence.wait_for_predecessors()
+        self.fence.wait_for_predecessors()
 
     def _publish_result(self, result: WorkerFinished) -> None:
         """Publish the result of a complete training only with the outcome of the script."""
         job = self._job
+
+        def publish(event: WorkerFinished) -> None:
+            self.fence.close()
+            job.post(event)
+
         if result.interrupted:
-            self.close_fence()
-            job.post(result)
+            publish(result)
             return
         wait_for_save = None
         if result.save_error:  # A storage outage must not keep the script from saving its model.
             position = self.core.position
-            wait_for_save = self.core.saving.retry_final(
-                position.step, position.chain, job.generation
-            )
-
-        def publish(event: WorkerFinished) -> None:
-            self.close_fence()
-            job.post(event)
+            wait_for_save = self._saving.retry_final(position.step, position.chain, job.generation)
 
         def on_script_end(_kind: object, error: BaseException | None, _trace: object) -> None:
             session = current_session.current()
@@ -316,7 +289,7 @@ class TrainerLoop(StepLoop):
                 return
             if error is not None and session.leave_reason is not None:
                 # SIGTERM may have cut the script short, so a successor or a resume runs it again.
-                self.close_fence()
+                self.fence.close()
                 return
             event = replace(result, ends_script=True)
             if wait_for_save:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import os
 from collections.abc import Mapping
 from types import TracebackType
@@ -25,7 +26,6 @@ from .trainer_loop import TrainerLoop
 class TrainerRing(Ring):
     """A ring for a Trainer. Call `declare` and `start`, and then use `loop`."""
 
-    _loop_class = TrainerLoop
     loop: TrainerLoop
 
     def __init__(self, session: RingSession) -> None:
@@ -59,11 +59,13 @@ class TrainerRing(Ring):
         is_nominal = type(loader.loader.batch_sampler) is not BatchSampler
         if is_nominal and (size := saved_micro_batch(self.context)):
             loader = dataclasses.replace(loader, batch_size=size)
+        self._create_loop = functools.partial(
+            TrainerLoop, claims_main=claims_main, has_sparse_audits=not stops_early
+        )
         steps = self.steps(loader, **schedule)
         assert isinstance(self._session.loop, TrainerLoop)
         self.loop = self._session.loop
-        self.loop.core.audit.is_sparse = not stops_early
-        self.loop.start(steps, claims_main=claims_main)
+        self.loop.start(steps)
 
     @property
     def is_main_process(self) -> bool:
@@ -91,7 +93,7 @@ class TrainerRing(Ring):
         if not isinstance(loop, TrainerLoop):
             super().__exit__(kind, error, trace)
         elif not loop.outlasts_training:
-            loop.close_fence()  # The script's exception has yet to be printed.
+            loop.fence.close()  # The script's exception has yet to be printed.
             super().__exit__(kind, error, trace)
         elif isinstance(error, Left):
             # This worker has become the main process in a step that the run has not completed. Its

@@ -82,5 +82,5 @@ def train(
         "final": digest(model),
         "read": read,
         "computed": computed,
-        "base": list(ring._session.loop.core.replica.base),
+        "base": list(ring._session.loop.core.state.replica.base),
     }

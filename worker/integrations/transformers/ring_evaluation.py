@@ -29,6 +29,7 @@ from reknit.worker.process.script_misuse import warn_once
 from reknit.worker.ring.attributes.appends import Appends
 from reknit.worker.ring.attributes.effects import name_places, refusal
 from reknit.worker.ring.attributes.sharing import sample_digest
+from reknit.worker.ring.between_steps import meet
 from reknit.worker.ring.data.batches import Seeder, derive_seed
 from reknit.worker.ring.data.live_sources import Item, LiveSource, Plan
 from reknit.worker.ring.data.loader import custom_collate
@@ -197,7 +198,7 @@ class _Evaluation:
             for name, value in metrics.items()
             if isinstance(value, numbers.Real) and not name.endswith("model_preparation_time")
         }
-        peers = self._common.loop.core.meet(f"{self._work.key}/metrics", parts={0: own})
+        peers = meet(self._common.loop.core, f"{self._work.key}/metrics", parts={0: own})
         self._common.loop.allow_long_pause()
         return [
             name

@@ -132,7 +132,6 @@ class Replica:
         self._weights = b""
         self.base = {"base": None} if worker.base else {}
         self.has_trained_base = False
-        self.keeps_received = False
         self.flipped: list[str] = []
         self._accepted_base = worker.base
 
@@ -178,7 +177,7 @@ class Replica:
         send(bytes([self._worker.counter, self._worker.base]))
 
     def load_state(
-        self, receive: Callable[[], bytes], omitted: dict[int, Array], *, compare: bool
+        self, receive: Callable[[], bytes], omitted: dict[int, Array], **_: bool
     ) -> list[str]:
         # Like the real replica, this one changes nothing until all pieces have arrived.
         pieces = [receive() for _ in self._worker.state]

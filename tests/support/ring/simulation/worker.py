@@ -19,10 +19,13 @@ from reknit.events.heartbeats import Phase
 from reknit.network.links.ring_links import LinkBroken, RingLinks
 from reknit.worker.process.failure import Left
 from reknit.worker.ring.agreement import Attempt, Commit, Diverged, SlotNote, Sums, ordered_means
+from reknit.worker.ring.audits import Audit
+from reknit.worker.ring.between_steps import follow_main, share
 from reknit.worker.ring.core import RingCore
 from reknit.worker.ring.gradients.layout import Sum
 from reknit.worker.ring.job import Job
 from reknit.worker.ring.ledger import Ledger
+from reknit.worker.ring.local_state import LocalState
 from reknit.worker.ring.membership import Membership
 from reknit.worker.ring.ordered_work import OrderedWork
 from reknit.worker.ring.transports import Transport, tcp
@@ -101,15 +104,18 @@ class Worker:
         self.membership._changed = cast(Any, _Condition(self))
         self._gradients = model.Gradients(self)
         self._ledger = _Ledger(self)
-        stand_ins: tuple[Any, Any, Any, Any] = (
-            self._gradients,
+        stand_ins: tuple[Any, Any, Any] = (
             model.Replica(self),
             model.batches(self),
             model.Saving(self),
         )
         self._transport = _Transport(context, [], None)
         self._create_core = lambda: RingCore(
-            self.job, self.membership, self._transport, *stand_ins, self._ledger, run.is_exact
+            LocalState(self.job, self.membership, *stand_ins, self._ledger),
+            self._transport,
+            cast(Any, self._gradients),
+            Audit(),
+            run.is_exact,
         )
         self.core = self._create_core()
         run.scheduler.spawn(self._main, run.rng.uniform(0.1, 1))
@@ -281,7 +287,7 @@ class Worker:
         self._evaluate("before")
         if self.run.has_trainer:
             own = core.position.slots_of(self.name, model.SLOTS)
-            counts = core.share(f"{index}/counts", model.SLOTS, lambda slot: index + slot, own)
+            counts = share(core, f"{index}/counts", model.SLOTS, lambda slot: index + slot, own)
             assert counts == list(range(index, index + model.SLOTS)), "wrong counts"
         core.begin_step()
         result = self._run_micro_batches()
@@ -304,7 +310,7 @@ class Worker:
                 self._evaluate_in_order()
             keys = [f"{core.position.step}/{kind}" for kind in ("log", "save")]
             self.followed[core.position.step] = [
-                core.follow_main(key, functools.partial(self._decide, key)) for key in keys
+                follow_main(core, key, functools.partial(self._decide, key)) for key in keys
             ]
         return True
 
@@ -366,7 +372,7 @@ class Worker:
             self.run.computed[f"{stage}/{step}", batch].append(self.name)
             return {"score": (model.score(self.state, batch), 1.0)}
 
-        result = ordered_means(self.core.share(f"{stage}/{step}", model.EVALUATION_BATCHES, score))
+        result = ordered_means(share(self.core, f"{stage}/{step}", model.EVALUATION_BATCHES, score))
         expected = model.mean_score(model.reference(step), model.EVALUATION_BATCHES)
         assert result == {"score": expected}, "wrong evaluation"
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 from typing import Any
 
@@ -20,6 +21,7 @@ from reknit.worker.ring.agreement import (
     Report,
     SaveStatus,
     SlotNote,
+    Trust,
 )
 
 
@@ -92,9 +94,23 @@ def test_optimizer_states_need_no_majority_after_the_last_step() -> None:
 
 
 def test_cold_start_prefers_progress_then_memory_then_the_first() -> None:
-    reports = [report("a"), report("b"), report("c", restorable_steps=5)]
-    reports += [report("d", steps_in_memory=5), report("e", restorable_steps=6)]
+    empty = functools.partial(report, trust=Trust(is_intact=False))
+    reports = [empty("a"), empty("b"), empty("c", restorable_steps=7)]
+    reports += [report("d"), empty("e", restorable_steps=8)]
     assert [agreement.restorer(reports[:end]).worker for end in range(2, 6)] == list("acde")
+
+
+def test_main_process_keeps_its_role_and_the_oldest_active_worker_succeeds_it() -> None:
+    holder = functools.partial(report, is_up_to_date=True)
+    reports = [report("a"), holder("b", is_spare=True), holder("c", entry_step=5)]
+    reports += [holder("d"), holder("e"), holder("f", entry_step=6, is_main=True)]
+    assert [each.worker for each in agreement.succession(reports)] == list("fdecba")
+
+
+def test_main_process_after_a_break_is_a_worker_that_ran_it() -> None:
+    reports = [report("a", is_up_to_date=True, is_main=True), report("b", is_up_to_date=True)]
+    reports[0].position.ended_by = ("b",)
+    assert agreement.succession(reports)[0].worker == "b"
 
 
 def test_break_of_a_leaving_worker_ends_the_run_only_if_nobody_stays() -> None:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 from reknit.job.sampling.micro_batch_assignment import split
-from reknit.worker.ring.agreement import Attempt, Position, Report
+from reknit.worker.ring.agreement import Attempt, Position, Report, Trust
 from reknit.worker.ring.audits import AUDIT_INTERVAL, Audit, Cause, Verdict, judge
 
 
@@ -23,7 +23,7 @@ def verdict_of(text: str, *, is_exact: bool = True, samples: Sequence[int] = (1,
             worker=worker,
             activity="step",
             position=Position(total=9, step=7, audits_since=7, unverified_since=5),
-            is_proven="+" not in own,
+            trust=Trust(is_proven="+" not in own),
             latest_contribution=-1 if "+" in own else 6,
             is_exact=is_exact,
             attempts=[
@@ -126,8 +126,7 @@ def test_attempts_that_are_not_pairs_need_a_handshake(contested_slot: int | None
     [(False, [100, 101, 102, 104, 108, 116, 132, 150, 164]), (True, [100, 116, 150, 199])],
 )
 def test_schedule_after_a_join(is_sparse: bool, expected: list[int]) -> None:
-    audit = Audit()
-    audit.is_sparse = is_sparse
+    audit = Audit(is_sparse=is_sparse)
     positions = [Position(200, step, audits_since=100) for step in range(100, 200)]
     assert [each.step for each in positions if audit.is_scheduled(each)] == expected
     assert [each.step for each in positions if audit.compares_base(each)] == expected
