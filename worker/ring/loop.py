@@ -175,7 +175,7 @@ class StepLoop:
             context,
             self.tracked,
             self._batches,
-            accumulate=self._accumulation.encode_schedule(),
+            accumulate=self._accumulation.schedule,
             block_size=self._block_size,
             has_peers=self._job.bus is not None,
         )
@@ -295,7 +295,7 @@ class StepLoop:
             )
         if self.current is None:  # A `state_dict()` may fail before the first step.
             return
-        if self.checks.has_unsavable_item or self.tracked.unresumable_reason:
+        if self.checks.unsavable or self.tracked.unresumable_reason:
             try:
                 self._replica.capture()
             except StateError as error:  # A `UsageError` is not retried.
@@ -507,7 +507,7 @@ class StepLoop:
             self._faults.before_apply(index, work)
 
         samples = self._batches.count(index)
-        accumulation.gradients.start_round(is_last=not commit.accumulates)
+        accumulation.gradients.is_last_round = not commit.accumulates
         earlier_rounds = accumulation.gradients if accumulation.is_enabled else None
         summary = self._gradients.apply(samples, earlier_rounds)
         accumulation.add(commit.proposal.metrics, commit.proposal.nonfinite, samples)
@@ -521,13 +521,11 @@ class StepLoop:
             self._saving.begin_step(index + 1)
             self._has_entered_step = False
             return
-        total = accumulation.end()
         step.summary = summary
-        step.metrics = total.metrics
-        step.nonfinite = total.nonfinite
-        step.rounds = total.rounds
-        step.batch = total.samples
-        step.noise = total.noise_samples
+        step.nonfinite = accumulation.nonfinite
+        step.rounds = accumulation.rounds_done
+        step.batch = accumulation.samples
+        step.metrics, step.noise = accumulation.end()
         step.generation = commit.generation
         step.complete = True
         self.checks.after_micro_batches(

@@ -53,7 +53,7 @@ class ScriptChecks:
 
         self._sizes: list[int] = []  # They change if the state gains items or optimizers grow.
         self._serialize_at: dict[str, float] = {}
-        self._unserializable: set[str] = set()
+        self.unsavable: set[str] = set()  # The items whose latest serialization has failed.
 
         # The references to all optimizers that have stepped prevent the reuse of their IDs.
         self._seen: dict[int, Optimizer] = {}
@@ -115,15 +115,10 @@ class ScriptChecks:
             cost = (time.perf_counter() - started) * len(self._serialize_at)
             self._serialize_at[name] = started + cost / _SERIALIZATION_BUDGET
             if not problems:
-                self._unserializable.discard(name)
-            elif name not in self._unserializable:
-                self._unserializable.add(name)
+                self.unsavable.discard(name)
+            elif name not in self.unsavable:
+                self.unsavable.add(name)
                 self._notify(f"{problems[name]}, {_UNSAVABLE}")
-
-    @property
-    def has_unsavable_item(self) -> bool:
-        """Whether `before_step` has failed to serialize an item in its latest attempt."""
-        return bool(self._unserializable)
 
     def before_micro_batches(self, step: int) -> None:
         """Inspect the gradients that the step will overwrite."""

@@ -20,13 +20,12 @@ class Structure:
 
     def __init__(self, tracked: Tracked) -> None:
         self._tracked = tracked
-        self._version = tracked.rescan_modules()
-        self._layers = tracked.submodules()
-        self._paths = set(self._layers)
+        tracked.rescan_modules()
+        self._paths = set(tracked.layers)
         self._parameters = self._read_parameters()
         self._buffers = [
             (path, name)
-            for path, layer in self._layers.items()
+            for path, layer in tracked.layers.items()
             for name, buffer in own_buffers(layer).items()
             if buffer is not None and is_persistent(layer, name)
         ]
@@ -35,7 +34,7 @@ class Structure:
         # A tied parameter appears only once, so tying and untying are changes.
         distinct = {
             id(weight): ((path, name), (weight.shape, weight.dtype))
-            for path, layer in self._layers.items()
+            for path, layer in self._tracked.layers.items()
             for name, weight in own_parameters(layer).items()
             if weight is not None
         }
@@ -43,8 +42,8 @@ class Structure:
 
     def find_change(self) -> str:
         """Describe a difference from the initial modules as a clause, if there is one."""
-        if (version := self._tracked.rescan_modules()) != self._version:
-            self._version, self._layers = version, self._tracked.submodules()
+        self._tracked.rescan_modules()
+        layers = self._tracked.layers
         initial, current = self._parameters, self._read_parameters()
         if current != initial:
             if removed := initial.keys() - current:
@@ -53,9 +52,9 @@ class Structure:
             change = "has changed its shape or dtype" if key in initial else "was added"
             return f"the parameter {'.'.join(key)} {change}"
         for path, name in self._buffers:
-            if path not in self._layers or name not in own_buffers(self._layers[path]):
+            if path not in layers or name not in own_buffers(layers[path]):
                 return f"the buffer {path}.{name} was removed"
-        for path in sorted(self._layers.keys() - self._paths):
-            if any(is_persistent(self._layers[path], n) for n in own_buffers(self._layers[path])):
+        for path in sorted(layers.keys() - self._paths):
+            if any(is_persistent(layers[path], n) for n in own_buffers(layers[path])):
                 return f"the layer {path} was added"
         return ""

@@ -147,19 +147,20 @@ class Tracked:
         return self._version
 
     def _scan_modules(self) -> None:
-        self._layers = list(self.submodules().values())
+        self.layers = self.submodules()  # As of the latest `rescan_modules`.
         self._children = self._list_children()
         self._ever_tracked.update({id(weight): weight for _, weight in self.parameters()})
         self._version += 1
 
     def _list_children(self) -> list[object]:
         # This avoids Python loops, because it runs several times per step.
-        owned = *map(own_modules, self._layers), *map(own_parameters, self._layers)
+        layers = self.layers.values()
+        owned = *map(own_modules, layers), *map(own_parameters, layers)
         return list(itertools.chain.from_iterable(map(_VALUES, filter(None, owned))))
 
     def buffer_count(self) -> int:
         """Return the number of buffers in the modules that `rescan_modules` last found."""
-        owned = filter(None, map(own_buffers, self._layers))
+        owned = filter(None, map(own_buffers, self.layers.values()))
         return sum(buffer is not None for buffers in owned for buffer in buffers.values())
 
     def submodules(self) -> dict[str, nn.Module]:

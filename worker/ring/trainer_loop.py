@@ -146,7 +146,7 @@ class TrainerLoop(StepLoop):
 
     def _check_savable(self) -> None:
         """Fail now instead of at the next failure, which the run could not survive."""
-        if self._has_captured and not self.checks.has_unsavable_item:
+        if self._has_captured and not self.checks.unsavable:
             return
         self._has_captured = True
         try:

@@ -12,7 +12,6 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Literal, TypeAlias
 
-import msgspec
 import torch
 from torch.utils.hooks import RemovableHandle
 
@@ -124,14 +123,10 @@ class GradientSum:
 
     def __init__(self, *, measures_norm: bool) -> None:
         self._measures_norm = measures_norm
-        self._is_last_round = True
+        self.is_last_round = True  # Whether the next `add` completes the optimizer step.
         self.squared_norm = 0.0  # Of the latest complete step's gradient.
         # The arguments of `add`, summed over the rounds so far.
         self.totals: tuple[list[str], list[torch.Tensor], list[float]] | None = None
-
-    def start_round(self, *, is_last: bool) -> None:
-        """Declare whether the next round completes its optimizer step."""
-        self._is_last_round = is_last
 
     def add(
         self, names: list[str], values: list[torch.Tensor], counts: list[float]
@@ -152,26 +147,15 @@ class GradientSum:
                 for total, new in zip(earlier_values, values, strict=True)
             ]
             counts = [total + new for total, new in zip(earlier_counts, counts, strict=True)]
-        elif not self._is_last_round:
+        elif not self.is_last_round:
             values = [value.clone() for value in values]
-        self.totals = None if self._is_last_round else (names, values, counts)
+        self.totals = None if self.is_last_round else (names, values, counts)
         return values, counts
 
     def record_norm(self, means: Iterable[torch.Tensor]) -> None:
         """Measure a complete step's mean gradient, if the noise estimate needs it."""
-        if self._measures_norm and self._is_last_round:
+        if self._measures_norm and self.is_last_round:
             self.squared_norm = squared_norm(means)
-
-
-class AccumulatedStep(msgspec.Struct, frozen=True):
-    """The totals of an optimizer step over all of its accumulation rounds."""
-
-    rounds: int
-    samples: int
-    metrics: dict[str, float]  # The mean of each metric over the micro-batches that logged it.
-    # A pair (slot, sample IDs) for each micro-batch whose gradient or loss is not finite.
-    nonfinite: tuple[tuple[int, tuple[int, ...]], ...]
-    noise_samples: float  # The gradient noise scale in samples, or 0 if it is not measured.
 
 
 class Accumulation:
@@ -179,6 +163,10 @@ class Accumulation:
 
     Each round adds to `gradients` and then calls `add`, and `end` follows the last round.
     `Ring.steps` describes the arguments.
+
+    Attributes:
+        schedule: The rounds per step, in the format of ``RunConfiguration.accumulate``.
+        nonfinite: A pair (slot, sample IDs) for each micro-batch with a non-finite result.
     """
 
     def __init__(
@@ -197,10 +185,10 @@ class Accumulation:
                     hint="call ring.steps with slots=2 or more",
                 )
             self._largest = accumulate.largest
-            self._schedule = encode_adaptive_accumulation(accumulate.largest)
+            self.schedule = encode_adaptive_accumulation(accumulate.largest)
         else:
-            self._schedule = _parse_schedule(accumulate)
-        self.is_enabled = bool(self._schedule)
+            self.schedule = _parse_schedule(accumulate)
+        self.is_enabled = bool(self.schedule)
         self.measures_noise = bool(self._largest)
         self.gradients = GradientSum(measures_norm=self.measures_noise)
         self._noise = NoiseEstimate()
@@ -208,19 +196,15 @@ class Accumulation:
 
     def _clear(self) -> None:
         self.rounds_done = 0
-        self._samples = 0
+        self.samples = 0
         self._metrics: dict[str, tuple[float, float]] = {}  # The mean and the total weight.
-        self._nonfinite: tuple[tuple[int, tuple[int, ...]], ...] = ()
-
-    def encode_schedule(self) -> dict[int, int]:
-        """Return the schedule in the format of ``RunConfiguration.accumulate``."""
-        return self._schedule
+        self.nonfinite: tuple[tuple[int, tuple[int, ...]], ...] = ()
 
     def continues_after(self, round_index: int) -> bool:
         """Return whether a further round follows the current one, which `add` has not counted."""
         if self.measures_noise:
             return self.rounds_done + 1 < self._noise.rounds
-        for start, rounds in reversed(self._schedule.items()):
+        for start, rounds in reversed(self.schedule.items()):
             # The step's first round selects the entry: round 8 if two rounds precede round 10.
             if start <= round_index - self.rounds_done:
                 return self.rounds_done + 1 < rounds
@@ -243,34 +227,34 @@ class Accumulation:
                 both = earlier_weight + weight
                 self._metrics[name] = ((earlier_mean * earlier_weight + mean * weight) / both, both)
         for slot, ids in nonfinite:
-            self._nonfinite += ((self.rounds_done * self._slots + slot, ids),)
-        self._samples += samples
+            self.nonfinite += ((self.rounds_done * self._slots + slot, ids),)
+        self.samples += samples
         self.rounds_done += 1
 
-    def end(self) -> AccumulatedStep:
-        """Return the totals of the completed optimizer step, and reset them."""
+    def end(self) -> tuple[dict[str, float], float]:
+        """Reset the totals of a completed optimizer step.
+
+        Returns the mean of each metric, and the gradient noise scale in samples, or else 0.
+        """
         noise_samples = 0.0
         if SQUARED_NORM in self._metrics:
             mean_squared_norm, count = self._metrics.pop(SQUARED_NORM)
             self._noise.observe(
                 mean_squared_norm, self.gradients.squared_norm, count, self._slots, self._largest
             )
-            noise_samples = self._noise.scale * self._samples / count
+            noise_samples = self._noise.scale * self.samples / count
         self.lr_scaler.rounds = self.rounds_done
         metrics = {name: mean for name, (mean, _) in sorted(self._metrics.items())}
-        result = AccumulatedStep(
-            self.rounds_done, self._samples, metrics, self._nonfinite, noise_samples
-        )
         self._clear()
-        return result
+        return metrics, noise_samples
 
     def state_dict(self) -> dict[str, Any]:
         """Return the totals of the rounds so far, and the noise estimate."""
         return {
             "done": self.rounds_done,
-            "samples": self._samples,
+            "samples": self.samples,
             "metrics": self._metrics,
-            "nonfinite": self._nonfinite,
+            "nonfinite": self.nonfinite,
             "gradients": self.gradients.totals,
             "noise": dataclasses.astuple(self._noise),
         }
@@ -278,9 +262,9 @@ class Accumulation:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Continue from the result of `state_dict`."""
         self.rounds_done = state["done"]
-        self._samples = state["samples"]
+        self.samples = state["samples"]
         self._metrics = dict(state["metrics"])
-        self._nonfinite = state["nonfinite"]
+        self.nonfinite = state["nonfinite"]
         self.gradients.totals = state["gradients"]
         self._noise = NoiseEstimate(*state["noise"])
 

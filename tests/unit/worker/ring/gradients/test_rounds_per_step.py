@@ -151,7 +151,7 @@ def test_schedule_gives_rounds_for_step_starting_at_index(spec: Any, at: int, ro
 
 def test_single_round_parses_to_empty_schedule() -> None:
     for spec in (1, {0: 1}, {}):
-        assert Accumulation(SLOTS, spec).encode_schedule() == {}
+        assert Accumulation(SLOTS, spec).schedule == {}
 
 
 @pytest.mark.parametrize("spec", [0, -1, {0: 0}, {-1: 2}, {0: 1.5}, {"a": 2}, True, 2.0, "4"])
