@@ -177,8 +177,7 @@ def _has_died(lease: LauncherLease | None) -> bool:
 
 def _slurm_allocation() -> tuple[str | None, int]:
     job = os.getenv("SLURM_JOB_ID")
-    restarts = restart_count()
-    return job and f"{os.getenv('SLURM_CLUSTER_NAME')}/{job}", restarts
+    return job and f"{os.getenv('SLURM_CLUSTER_NAME')}/{job}", restart_count()
 
 
 @functools.cache
