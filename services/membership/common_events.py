@@ -1,6 +1,6 @@
 """Applies the events that both modes record in the same way: those about runs, nodes and requests.
 
-A handler returns False if it ignores its event.
+`decide` has dropped the events of other runs. A handler returns False if it ignores its event.
 """
 
 from __future__ import annotations
@@ -35,37 +35,36 @@ def apply(state: MembershipState[LogState], event: Event, seq: int) -> bool:  # 
     match event:
         case JobStopRequested() if log_state.open and (event.at_once or not log_state.stop_request):
             log_state.stop_request = event
-        case JobFinished(run=log_state.run) if log_state.open:
+        case JobFinished() if log_state.open:
             log_state.finish_event = event
         case WorldChanged():
             on_world_changed(state, event)
 
-        case AgentJoined(run=log_state.run):
+        case AgentJoined():
             on_node_joined(state, event, seq)
         case AgentLeft():
             return on_node_left(log_state, event)
-        case NodeQuarantined(run=log_state.run):
+        case NodeQuarantined():
             log_state.announced_quarantines[event.node, event.cause] = event.until
             if log_state.spec.continuation:
                 log_state.node_histories[event.node].inherit(event)
         case WorkerStarted() if log_state.open:
             log_state.mark_found(event.node)
             log_state.drains.discard(event.worker)  # A drain does not apply to a successor.
-        case NodeReady(run=log_state.run):
+        case NodeReady():
             # A service that starts late in a long job skips the `worker.started` of an old spare.
             return log_state.mark_found(event.node)
         case WorkerExited():
             return log_state.open  # Restart mode records it later, and needs its time in `clock`.
 
-        case HostsListed(run=log_state.run) if log_state.open:
+        case HostsListed() if log_state.open:
             log_state.hosts = event.hosts
             match_hosts(log_state.nodes.values(), event.hosts)
         case JobScaled() | DrainRequested():
             if log_state.open:
                 _on_request(log_state, event)
         case TargetsSet():
-            if event.run == log_state.run:
-                log_state.targets = event.targets
+            log_state.targets = event.targets
         case Alert() if log_state.open:
             return _on_alert(log_state, event)
         case _:

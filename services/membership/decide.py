@@ -20,14 +20,11 @@ from msgspec.structs import replace
 
 from reknit.bus.reducer_types import Decision, Disconnected, ReducerInput, Tick
 from reknit.events import (
-    DrainRequested,
     Event,
-    JobFinished,
-    JobScaled,
     JobSubmitted,
     NodeHeartbeat,
-    TargetsSet,
     WorkerHeartbeat,
+    WorkerRegistered,
     WorldChanged,
 )
 from reknit.events.heartbeats import RESTART_MODE_INTERVAL
@@ -35,7 +32,7 @@ from reknit.job.run.lifecycle import suspect_after
 
 from . import common_events, runs
 from .observations import LocalObservations
-from .publications import decide_to_publish, publication
+from .publications import COMPARED_EVENTS, decide_to_publish
 from .restart import decide as restart
 from .restart.state import RestartState
 from .ring import decide as ring
@@ -59,6 +56,9 @@ AREAS = (
     "shards.committed",
     "checkpoint.restored",
 )
+# The handlers receive these events even if they name another run. They open that run, advance the
+# job's generation, or lead to the rejection of a worker.
+_ACROSS_RUNS = JobSubmitted, WorldChanged, WorkerRegistered
 
 
 def decide(
@@ -109,11 +109,8 @@ def _is_ring(state: MembershipState[LogState]) -> TypeGuard[MembershipState[Ring
 
 
 def _on_tick(state: MembershipState[LogState]) -> Decision[MembershipState[LogState]]:
-    proposal = runs.propose(state)
-    if isinstance(proposal, JobFinished):
-        return decide_to_publish(state, [publication(state, proposal)], proposal.reason)
-    if proposal:
-        return decide_to_publish(state, proposal, "a launcher has requested a run")
+    if publications := runs.propose(state):
+        return decide_to_publish(state, publications)
     if _is_ring(state):
         return ring.RingTick(state).decide() if state.log_state.open else ring.after_run(state)
     if _is_restart(state) and state.log_state.open:
@@ -125,30 +122,30 @@ def _on_event(state: MembershipState[LogState], event: Event, input_: ReducerInp
     """Apply an event of the log, and return whether it may affect a decision."""
     log_state = state.log_state
     # Even a stale event advances the sequence that the next compare-and-set must match.
-    is_relevant = isinstance(
-        event, JobSubmitted | WorldChanged | TargetsSet | JobScaled | DrainRequested
-    )
-    if is_relevant:
+    if is_relevant := isinstance(event, COMPARED_EVENTS):
         log_state.last_seqs[type(event)] = max(input_.seq, log_state.last_seq(type(event)))
-
-    clock = log_state.clock
-    log_state.clock = at = max(clock, input_.broker_time)  # The clock may have been set back.
-    if isinstance(event, JobSubmitted) and not log_state.open and event.run != log_state.run:
-        _start_run(state, event)
-    elif _apply(state, event, input_):
-        is_relevant = True
-    else:
-        log_state.clock = clock  # Instances that skip an irrelevant event must still agree.
-
-    if _is_restart(state) and state.log_state.open:
-        is_relevant |= restart.apply(state, event, input_.seq, at)
+    if isinstance(event, _ACROSS_RUNS) or getattr(event, "run", log_state.run) == log_state.run:
+        is_relevant |= _apply_to_run(state, event, input_)
     return runs.apply(state, event, input_.broker_time) or is_relevant
 
 
-def _apply(state: MembershipState[LogState], event: Event, input_: ReducerInput) -> bool:
-    if _is_ring(state):
-        return ring_events.apply(state, event, input_.seq, input_.trace)
-    return common_events.apply(state, event, input_.seq)
+def _apply_to_run(state: MembershipState[LogState], event: Event, input_: ReducerInput) -> bool:
+    log_state = state.log_state
+    clock = log_state.clock
+    log_state.clock = at = max(clock, input_.broker_time)  # The clock may have been set back.
+    is_accepted = True
+    if isinstance(event, JobSubmitted) and not log_state.open and event.run != log_state.run:
+        _start_run(state, event)
+    elif _is_ring(state):
+        is_accepted = ring_events.apply(state, event, input_.seq, input_.trace)
+    else:
+        is_accepted = common_events.apply(state, event, input_.seq)
+    if not is_accepted:
+        log_state.clock = clock  # Instances that skip an irrelevant event must still agree.
+
+    if _is_restart(state) and state.log_state.open:
+        return restart.apply(state, event, input_.seq, at) or is_accepted
+    return is_accepted
 
 
 def _start_run(state: MembershipState[LogState], spec: JobSubmitted) -> None:

@@ -30,7 +30,8 @@ class EvidenceKind(NamedTuple):
     """How one kind of evidence is observed, and whether it is conclusive by itself."""
 
     channel: Channel  # How the evidence was observed. Only different channels count as independent.
-    certain: bool  # Whether one observation proves a death, unless `make_evidence` overrides it.
+    # Whether one observation proves a death, unless `make_evidence` overrides it.
+    certain: bool = False
 
 
 KINDS: dict[EvidenceSource, EvidenceKind] = {
@@ -47,20 +48,20 @@ KINDS: dict[EvidenceSource, EvidenceKind] = {
     # A newer process has joined with the worker's name or address.
     "join": EvidenceKind("process", certain=True),
     # The connection to the broker has closed.
-    "disconnect": EvidenceKind("broker", certain=False),
+    "disconnect": EvidenceKind("broker"),
     # Heartbeats are overdue.
-    "heartbeat": EvidenceKind("broker", certain=False),
+    "heartbeat": EvidenceKind("broker"),
     # A TCP probe has timed out.
-    "unreachable": EvidenceKind("dial", certain=False),
+    "unreachable": EvidenceKind("dial"),
     # A ring connection has broken or could not be established.
-    "ring": EvidenceKind("ring", certain=False),
+    "ring": EvidenceKind("ring"),
     # The worker's node does not reply to the probes of other agents.
-    "gossip": EvidenceKind("peers", certain=False),
+    "gossip": EvidenceKind("peers"),
     # Other workers are waiting for this worker. After `stuck_after` seconds, the failure detector
     # overrides the default with `certain=True`.
-    "progress": EvidenceKind("work", certain=False),
+    "progress": EvidenceKind("work"),
     # The process is stopped, for example by SIGSTOP.
-    "frozen": EvidenceKind("kernel", certain=False),
+    "frozen": EvidenceKind("kernel"),
 }
 
 

@@ -21,6 +21,7 @@ from reknit.events import (
     Event,
     JobFinished,
     JobScaled,
+    JobSubmitted,
     NodeJudged,
     TargetsSet,
     WorkerFailed,
@@ -37,6 +38,9 @@ COOLDOWN = 5.0  # Between two remediations.
 # Before each connection attempt of a probe. A dying process may keep its port open briefly.
 PROBE_DELAYS = (0.0, 0.004, 0.006, 0.009, 0.014, 0.02, 0.03, 0.045, 0.07, 0.1, 0.15)
 PROBE_TIMEOUT = 0.5  # For one connection attempt.
+
+# The events that are published with a compare-and-set.
+COMPARED_EVENTS = JobSubmitted, WorldChanged, TargetsSet, JobScaled, DrainRequested
 
 
 class TcpProbe(Struct, frozen=True):
@@ -61,21 +65,21 @@ class TcpProbe(Struct, frozen=True):
 def decide_to_publish(
     state: MembershipState[LogState],
     publications: Iterable[Publication],
-    reason: str,
     probes: Iterable[TcpProbe] = (),
     wake: float | None = None,
 ) -> Decision[MembershipState[LogState]]:
     """Return a decision with the publications that have not been requested recently."""
     local = state.local
     new, local.requested_at = not_yet_requested(publications, local.requested_at, local.now)
-    return Decision(state, new, reason if new else "", tuple(probes), wake)
+    reasons = (each.error or getattr(each.event, "reason", "") for each in new)
+    return Decision(state, new, "; ".join(filter(None, reasons)), tuple(probes), wake)
 
 
 def publication(state: MembershipState[LogState], event: Event, **options: Any) -> Publication:
     """Give a decision about the run its message ID, and a compare-and-set if it needs one."""
     job = state.job
     last = None
-    if isinstance(event, WorldChanged | TargetsSet | JobScaled | DrainRequested):
+    if isinstance(event, COMPARED_EVENTS):
         last = state.log_state.last_seq(type(event))
     match event:
         case WorldChanged():

@@ -22,6 +22,8 @@ No other process publishes `job.submitted` or `job.finished`. See docs/design/me
 
 from __future__ import annotations
 
+from typing import Literal
+
 from msgspec.structs import replace
 
 from reknit._utils.version import MISMATCH_HINT, describe_mismatch
@@ -47,6 +49,7 @@ from reknit.events import (
 )
 from reknit.job.run.lifecycle import REPLACED, generation_of
 
+from .publications import publication
 from .state import LogState, MembershipState
 
 # A waiting launcher repeats its request for a run, so an older request (in seconds) is abandoned.
@@ -89,15 +92,13 @@ def apply(state: MembershipState[LogState], event: Event, at: float) -> bool:
     return True
 
 
-def propose(state: MembershipState[LogState]) -> JobFinished | list[Publication]:
+def propose(state: MembershipState[LogState]) -> list[Publication]:
     """Return the end of the current run, or the events that must precede any other decision."""
     runs, log_state = state.runs, state.log_state
     if log_state.open and (request := runs.end_request):
         withdrawn = request.superseded and _can_withdraw(state)
         outcome = "stopped" if withdrawn else request.outcome
-        return JobFinished(
-            request.run, outcome, request.reason, log_state.committed, withdrawn=withdrawn
-        )
+        return _end(state, outcome, request.reason, withdrawn=withdrawn)
     if undecided := [memory for run, memory in runs.remembered.items() if run not in runs.decided]:
         return _continue_or_refuse(state, max(undecided, key=_recency))
     if runs.requested_run and state.local.broker_time - runs.requested_at < REQUEST_LIFETIME:
@@ -107,21 +108,29 @@ def propose(state: MembershipState[LogState]) -> JobFinished | list[Publication]
     return []
 
 
+def _end(
+    state: MembershipState[LogState],
+    outcome: Literal["completed", "failed", "stopped"],
+    reason: str,
+    *,
+    withdrawn: bool,
+) -> list[Publication]:
+    log_state = state.log_state
+    end = JobFinished(log_state.run, outcome, reason, log_state.committed, withdrawn=withdrawn)
+    return [publication(state, end)]
+
+
 def _can_withdraw(state: MembershipState[LogState]) -> bool:
     """Return whether the open run has never started. A continued run may have, in the lost log."""
     log_state = state.log_state
     return not log_state.spec.continuation and state.runs.last_started_run != log_state.run
 
 
-def _submit(
-    state: MembershipState[LogState], spec: JobSubmitted, reason: str
-) -> JobFinished | list[Publication]:
+def _submit(state: MembershipState[LogState], spec: JobSubmitted, reason: str) -> list[Publication]:
     """Submit `spec`. If a run is open, only end it for `reason`; a later tick then submits."""
     log_state = state.log_state
     if log_state.open:
-        return JobFinished(
-            log_state.run, "stopped", reason, log_state.committed, withdrawn=_can_withdraw(state)
-        )
+        return _end(state, "stopped", reason, withdrawn=_can_withdraw(state))
     last = log_state.last_seq(JobSubmitted)
     publications = [Publication(spec, f"{spec.run}/{last}", expect_last=last)]
     if spec.version != state.version and not spec.continuation:
@@ -150,7 +159,7 @@ def _recency(memory: RunRemembered) -> tuple[int, int]:
 
 def _continue_or_refuse(
     state: MembershipState[LogState], memory: RunRemembered
-) -> JobFinished | list[Publication]:
+) -> list[Publication]:
     spec, current = memory.spec, state.log_state.spec
     current_term = current.term or 0
     has_missed_term = spec.term is not None and current_term > spec.term + 1

@@ -9,13 +9,11 @@ The result depends only on the event log, so two instances never publish conflic
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Iterable, Mapping, Sequence
 
 from reknit._utils.formatting import format_count
 from reknit.config.hosts import HostIndex, unresolved
-from reknit.events import JobSubmitted, ListedHost, SizeLimits, TargetsSet
-from reknit.job.run.sizes import is_usable
+from reknit.events import ListedHost, TargetsSet
 
 from .state import LogState, MembershipState, Node, natural_sort_key
 
@@ -51,31 +49,6 @@ def distribute_workers(workers: int, maxima: NodeLimits) -> dict[str, int]:
             counts[node] += added
             workers -= added
     return counts
-
-
-def distribute_usable(
-    workers: int, maxima: NodeLimits, spec: JobSubmitted, limits: SizeLimits
-) -> dict[str, int]:
-    """Distribute the largest usable number up to `workers`, or else the smallest one above it.
-
-    For example, if the global batch allows only 4 or 8 ranks, requests for 6 and for 3 both give 4.
-    If no usable number fits, the request is unchanged. Each attempt checks its size again.
-    The run's spares are added to the request.
-    """
-    workers += spec.spares
-    if limits.reports or limits.failed or spec.node_counts:
-        node_counts = spec.node_counts or range(spec.min_nodes, len(maxima) + 1)
-        max_nodes = max((count for count in node_counts if count <= len(maxima)), default=0)
-        eligible = dict(itertools.islice(maxima.items(), max_nodes))
-        # An earlier request may have raised the fallback above the submitted maximum.
-        max_size = max(spec.max_nodes * spec.nproc_per_node, limits.fallback or 0)
-        for size in itertools.chain(range(workers, 0, -1), range(workers + 1, max_size + 1)):
-            # With fewer workers than nodes, some nodes stay empty.
-            if is_usable(limits, size) and min(size, max_nodes) in node_counts:
-                targets = distribute_workers(size, eligible)
-                if sum(targets.values()) == size:
-                    return dict.fromkeys(maxima, 0) | targets
-    return distribute_workers(workers, maxima)
 
 
 # ------------------------------------------------------------------------------------ The host list

@@ -48,7 +48,6 @@ from reknit.events import (
     NumericalFaultReported,
     ResizePlanned,
     SizeLimited,
-    TargetsSet,
     WorkerExited,
     WorkerFailed,
     WorkerLeaving,
@@ -116,7 +115,7 @@ class RestartTick:
         if event and not (deferred and isinstance(event, GrowthDeferred)):
             publications.append(self._with_span(event))
         probes = _probe_agents(state, self._nodes.unresponsive)
-        return decide_to_publish(state, publications, _log_line(event), probes)
+        return decide_to_publish(state, publications, probes)
 
     def _judgments(self, event: Event | None) -> Iterable[NodeJudged]:
         """Return the changed verdicts, once it is known which nodes the job uses after `event`."""
@@ -327,17 +326,6 @@ class RestartTick:
         )
 
 
-def _log_line(event: Event | None) -> str:
-    match event:
-        case WorldChanged() | TargetsSet() | JobFinished():
-            return event.reason
-        case WorkerFailed():
-            return event.error
-        case ResizePlanned():
-            return "a resize is planned"
-    return ""
-
-
 def on_disconnect(state: MembershipState[RestartState], client: Disconnected) -> list[TcpProbe]:
     """Probe an agent that has lost the broker. A refusal proves its death without any timeout."""
     role, _, name = client.name.partition("/")
@@ -416,7 +404,7 @@ def _record(state: MembershipState[RestartState], event: Event, seq: int) -> boo
                 log_state.blamed |= {member.node: attempt.generation for member in attempt.suspects}
                 if not attempt.running:
                     retries.handle_failure(log_state, attempt, event)
-        case NodeReady(run=log_state.run, node=node):
+        case NodeReady(node=node):
             log_state.unhealthy.pop(node, None)
             log_state.failed_device_checks.pop(node, None)
             if event.device_fault:
@@ -426,7 +414,7 @@ def _record(state: MembershipState[RestartState], event: Event, seq: int) -> boo
                 log_state.dead_agents -= {node}
                 log_state.ready[node], log_state.ready_seqs[node] = event, seq
 
-        case AgentJoined(run=log_state.run, node=node, is_reregistration=False):
+        case AgentJoined(node=node, is_reregistration=False):
             log_state.end_processes(node, "its agent was restarted")
             log_state.forget_node(node)
         case AgentLeft(node=node) if log_state.has_left(node):
@@ -437,12 +425,12 @@ def _record(state: MembershipState[RestartState], event: Event, seq: int) -> boo
                     # The kernel kills the ranks of an agent that has died.
                     log_state.end_processes(node, "its agent has died")
                     log_state.dead_agents |= {node}
-        case NodeUnhealthy(run=log_state.run, node=node):
+        case NodeUnhealthy(node=node):
             log_state.ready.pop(node, None)
             log_state.unhealthy[node] = event
             if attempt and node in attempt.by_node:
                 attempt.has_unhealthy_node = True
-        case NodeJudged(run=log_state.run, node=node):
+        case NodeJudged(node=node):
             log_state.judgments[node] = event
         case Alert(state="raised") if event.alert in _STORAGE_ALERTS:
             log_state.storage_alerts.add(event.incident)
@@ -454,11 +442,11 @@ def _record(state: MembershipState[RestartState], event: Event, seq: int) -> boo
 
         case JobScaled():
             log_state.requested_per_node = largest_share(log_state, max(0, event.workers))
-        case JobRestartRequested(run=log_state.run) if attempt:
+        case JobRestartRequested() if attempt:
             retries.record_requested_restart(log_state, attempt, event.reason)
-        case NumericalFaultReported(run=log_state.run) if attempt:
+        case NumericalFaultReported() if attempt:
             retries.record_fault(log_state, attempt, event)
-        case HistoryChanged(run=log_state.run):
+        case HistoryChanged():
             # An operator has changed the steps that led to the latest fault or failure.
             log_state.reset_rollbacks(replace(log_state.numerical_checks, replay=None))
             if event.request.rollback_to is not None:

@@ -161,12 +161,10 @@ def apply(log_state: RestartState, attempt: Attempt, event: Event, at: float) ->
     """Record an event that has not started a new attempt."""
     growth = log_state.growth
     match event:
-        case MilestoneReached(
-            run=log_state.run, generation=attempt.generation, milestone="first_step"
-        ):
+        case MilestoneReached(generation=attempt.generation, milestone="first_step"):
             growth.has_stepped = True
             growth.setup_seconds = at - attempt.started_at
-        case AgentJoined(run=log_state.run, is_reregistration=False):
+        case AgentJoined(is_reregistration=False):
             record_departures(growth, {event.node})  # Any previous agent of this node has left.
             if at - growth.latest_arrival >= _arrival_window(log_state):
                 growth.first_arrival = at
@@ -181,7 +179,7 @@ def apply(log_state: RestartState, attempt: Attempt, event: Event, at: float) ->
                 # The exits may show that the ranks have trained slightly less than the backoff. The
                 # next attempt would then omit the very nodes for which the ranks have stopped.
                 growth.was_flapping = False
-        case JobScaled(is_manual=True) | JobRestartRequested(run=log_state.run):
+        case JobScaled(is_manual=True) | JobRestartRequested():
             growth.requested = _spares(log_state, attempt)
         case DrainRequested(replace=False) if event.is_manual or event.alert:
             growth.requested = _spares(log_state, attempt)

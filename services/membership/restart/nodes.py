@@ -92,7 +92,7 @@ class Nodes:
         # a process, for example if an import hangs, and the job must not wait for it forever.
         self.usable = (self.live & self._joined) - self.unresponsive
         local.idle_since = local.timer(local.idle_since, not running)
-        if local.idle_since is not None and local.now - local.idle_since > RETURN_TIMEOUT:
+        if local.has_elapsed(local.idle_since, RETURN_TIMEOUT):
             self.usable.intersection_update(log_state.ready)
 
         self._are_too_few = not can_run(log_state, self.usable, last_resort(self.limits))

@@ -175,15 +175,15 @@ def apply(log_state: RestartState, attempt: Attempt, event: Event) -> bool:
             attempt.layout, attempt.is_layout_ready = event.layout, event.ready
         case NodePrepared(generation=attempt.generation, layout=attempt.layout):
             attempt.prepared.add(event.node)
-        case SizeLimited(run=log_state.run, generation=attempt.generation):
+        case SizeLimited(generation=attempt.generation):
             attempt.announced_limit = event
-        case GrowthDeferred(run=log_state.run, generation=attempt.generation):
+        case GrowthDeferred(generation=attempt.generation):
             attempt.announced_deferral = event
-        case UsableSizesReported(run=log_state.run, generation=attempt.generation):
+        case UsableSizesReported(generation=attempt.generation):
             if event.usable and event.excludes(attempt.size):
                 attempt.rejection = describe_unusable(event.usable, attempt.size)
                 attempt.excuse_exits(attempt.rejection)
-        case MilestoneReached(run=log_state.run, generation=attempt.generation):
+        case MilestoneReached(generation=attempt.generation):
             if event.milestone == "restore":
                 attempt.restored_step = event.step
                 log_state.uses_state = True

@@ -5,13 +5,12 @@ from __future__ import annotations
 import itertools
 
 from reknit._utils.formatting import format_count
-from reknit.events import SizeLimits, TargetsSet
+from reknit.events import JobSubmitted, SizeLimits, TargetsSet
 from reknit.job.run.sizes import in_effect, is_usable
 from reknit.services.membership.state import MembershipState
 from reknit.services.membership.targets import (
     NodeLimits,
     changed_targets,
-    distribute_usable,
     distribute_workers,
     listed_targets,
     slots_of,
@@ -40,7 +39,7 @@ def distribute_request(log_state: RestartState, ranks: int, limits: SizeLimits) 
     for name, slots in maxima.items():
         if slots is None:  # The remaining nodes may have no GPUs for the ranks of a lost node.
             maxima[name] = max(log_state.nodes[name].nproc, log_state.requested_per_node)
-    return distribute_usable(ranks, maxima, log_state.spec, limits)
+    return _distribute_usable(ranks, maxima, log_state.spec, limits)
 
 
 def largest_share(log_state: RestartState, ranks: int) -> int:
@@ -66,3 +65,26 @@ def _whole_nodes(
     fitting = [count for count in usable if size_of_first[count] <= max_ranks]
     used = max(fitting) if fitting else min(usable, default=len(nodes))
     return ranks | dict.fromkeys(nodes[used:], 0)
+
+
+def _distribute_usable(
+    workers: int, maxima: NodeLimits, spec: JobSubmitted, limits: SizeLimits
+) -> dict[str, int]:
+    """Distribute the largest usable number up to `workers`, or else the smallest one above it.
+
+    For example, if the global batch allows only 4 or 8 ranks, requests for 6 and for 3 both give 4.
+    If no usable number fits, the request is unchanged. Each attempt checks its size again.
+    """
+    if limits.reports or limits.failed or spec.node_counts:
+        node_counts = spec.node_counts or range(spec.min_nodes, len(maxima) + 1)
+        max_nodes = max((count for count in node_counts if count <= len(maxima)), default=0)
+        eligible = dict(itertools.islice(maxima.items(), max_nodes))
+        # An earlier request may have raised the fallback above the submitted maximum.
+        max_size = max(spec.max_nodes * spec.nproc_per_node, limits.fallback or 0)
+        for size in itertools.chain(range(workers, 0, -1), range(workers + 1, max_size + 1)):
+            # With fewer workers than nodes, some nodes stay empty.
+            if is_usable(limits, size) and min(size, max_nodes) in node_counts:
+                targets = distribute_workers(size, eligible)
+                if sum(targets.values()) == size:
+                    return dict.fromkeys(maxima, 0) | targets
+    return distribute_workers(workers, maxima)

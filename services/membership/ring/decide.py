@@ -95,7 +95,7 @@ def after_run(state: MembershipState[RingState]) -> Decision[MembershipState[Log
         return Decision(state)
     reason = f"run {end.outcome}: {end.reason}" if end.reason else end.outcome
     world = next_world(state, "finished", reason, members=log_state.members)
-    return decide_to_publish(state, [publication(state, world)], "the run has ended")
+    return decide_to_publish(state, [publication(state, world)])
 
 
 class RingTick:
@@ -155,20 +155,22 @@ class RingTick:
             for each in log_state.live_workers
             if each.key not in log_state.leasing_workers
         }
-        publications = [*_worker_events(state, mismatched), *node_events(state, monitored)]
-        publications += [change for change, _ in changes]
+        publications = [
+            *_worker_events(state, mismatched),
+            *node_events(state, monitored),
+            *changes,
+        ]
 
         probes = probe_workers(self._local, self._suspects(), urgent=False)
         wake = min(self._wakeups) + _WAKEUP_MARGIN if self._wakeups else None
-        reasons = "; ".join(reason for _, reason in changes)
-        return decide_to_publish(state, publications, reasons, probes, wake)
+        return decide_to_publish(state, publications, probes, wake)
 
-    def _run_changes(self, *, may_reconfigure: bool) -> Iterator[tuple[Publication, str]]:
-        """Yield the most urgent change of the run and any new targets, each with its reason."""
+    def _run_changes(self, *, may_reconfigure: bool) -> Iterator[Publication]:
+        """Yield the most urgent change of the run and any new targets."""
         state, log_state, local, verdict = self._state, self._log_state, self._local, self._verdict
         if end := outcome(log_state, local, verdict.staying):
             name = incident_trace(state) if end.outcome == "failed" else ""
-            yield publication(state, end, trace_name=name), f"{end.outcome}: {end.reason}"
+            yield publication(state, end, trace_name=name)
             return
         timeout = log_state.spec.join_timeout
         propose = self._propose_change if self._has_ring else self._propose_start
@@ -180,21 +182,21 @@ class RingTick:
         ):
             reason = describe_join_timeout(timeout, awaited)
             stop = JobStopRequested(reason=reason, missing_nodes=True)
-            yield Publication(stop, f"stop/{state.job}/{log_state.run}"), reason
+            yield Publication(stop, f"stop/{state.job}/{log_state.run}")
         elif may_reconfigure and (world := propose()):
             tracing = trace_for_change(state, world, verdict.dead)
             ttl = None if verdict.is_certain else EVICTION_TTL
-            yield publication(state, world, ttl=ttl, **tracing), world.reason
+            yield publication(state, world, ttl=ttl, **tracing)
         elif not verdict.gone:
             is_replacing = log_state.replacing.items() - log_state.endings.keys()
             for request in due_remediations(
                 state, REPLACEMENT_TIMEOUT if is_replacing else COOLDOWN
             ):
                 if _can_remediate(log_state, request):
-                    yield publication(state, request), f"{request.alert}: {request.reason}"
+                    yield publication(state, request)
                     break
         if targets := propose_targets(state):
-            yield publication(state, targets), targets.reason
+            yield publication(state, targets)
 
     def _describe_shortage(self) -> str | None:
         if self._missing_nodes > 0:

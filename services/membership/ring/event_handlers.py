@@ -67,7 +67,7 @@ def apply(state: MembershipState[RingState], event: Event, seq: int, trace: str)
         case WorldChanged():
             if common_events.on_world_changed(state, event):
                 _on_ring_changed(state, event, seq)
-        case AgentJoined(run=log_state.run):
+        case AgentJoined():
             _on_node_joined(state, event, seq)
         case AgentLeft():
             return _on_node_left(log_state, event)
@@ -79,7 +79,7 @@ def apply(state: MembershipState[RingState], event: Event, seq: int, trace: str)
                 log_state.replacing[worker.worker] = worker.incarnation
             return common_events.apply(state, event, seq)
 
-        case StepsCommitted(run=log_state.run):
+        case StepsCommitted():
             seconds = event.seconds
             if not log_state.worked_seconds:  # Extrapolate to the steps that a replay has skipped.
                 earlier_steps = max(0, event.first - log_state.start_step)
@@ -88,7 +88,7 @@ def apply(state: MembershipState[RingState], event: Event, seq: int, trace: str)
             _record_commit(log_state, event.generation, event.last)
         case RingRecovered(generation=log_state.generation) if log_state.world:
             _record_commit(log_state, event.generation, event.step)  # A replay may skip its record.
-        case CheckpointRestored(run=log_state.run):
+        case CheckpointRestored():
             _on_restored(log_state, event)
         case WorkerDiverged() if log_state.open and event.unverified_steps:
             log_state.suspect = suspect_after(log_state.suspect, event)
@@ -104,7 +104,7 @@ def apply(state: MembershipState[RingState], event: Event, seq: int, trace: str)
                 state.local.join_traces[event.worker] = trace
         case WorkerRefused():
             on_refused(log_state, event)
-        case JobInexact(run=log_state.run):
+        case JobInexact():
             log_state.inexact_workers.pop(key_of(event), None)
         case LeaseLoopChanged(has_ended=False) if log_state.open:
             log_state.leasing_workers.add(key_of(event))

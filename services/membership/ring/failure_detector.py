@@ -93,7 +93,7 @@ class Verdict:
         phi = local.phi(name)
         reporters = self._reachability.unreachable.get(member.node, ())
         # A node that its peers cannot reach may be alive, so heartbeats must confirm the gossip.
-        if local.phi(name) >= LATE_PHI and local.phi(node_key(member.node)) >= LATE_PHI:
+        if phi >= LATE_PHI and local.phi(node_key(member.node)) >= LATE_PHI:
             self._has_unstable_member |= member.node in self._reachability.unstable
         elif reporters:
             self.is_death_imminent |= phi > 0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Literal
 
@@ -314,4 +314,4 @@ class RingState(LogState):
         # One break makes the other workers close their links too, so only the first report counts.
         report = self.breaks[0]
         low, high = sorted((report.worker, report.peer))
-        return self.break_counts | {(low, high): self.break_counts.get((low, high), 0) + 1}
+        return Counter(self.break_counts) + Counter([(low, high)])

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from reknit._utils.formatting import format_count
-from reknit.events import SizeLimits, TargetsSet
+from reknit.events import TargetsSet
 from reknit.services.membership.state import MembershipState
 from reknit.services.membership.targets import (
     changed_targets,
-    distribute_usable,
+    distribute_workers,
     listed_targets,
     slots_of,
 )
@@ -26,6 +26,6 @@ def propose_targets(state: MembershipState[RingState]) -> TargetsSet | None:
         for name, slots in maxima.items():
             if capacity := log_state.nodes[name].capacity:
                 maxima[name] = capacity if slots is None else min(slots, capacity)
-    targets = distribute_usable(workers, maxima, log_state.spec, SizeLimits())
+    targets = distribute_workers(workers + log_state.spec.spares, maxima)
     size = f"{format_count(workers, 'worker')} on {format_count(len(targets), 'node')}"
     return changed_targets(state, targets, f"scaled to {size}")
