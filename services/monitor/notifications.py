@@ -116,41 +116,32 @@ class Sender:
     async def _send(self, batch: Batch) -> None:
         import stamina  # noqa: PLC0415 - Only a job with recipients needs it.
 
-        def should_retry(error: Exception) -> bool:
-            return _is_retried(error, attempts)
-
-        attempts = 0
         stamina.instrumentation.set_on_retry_hooks([])  # The default hook would log the raw error.
-        try:
-            async for attempt in stamina.retry_context(
-                on=should_retry,
-                attempts=_MAX_ATTEMPTS,
-                timeout=None,
-                wait_max=_MAX_BACKOFF,
-            ):
-                attempts = attempt.num
-                with attempt:
-                    await self._attempt(batch, attempts)
-        except OSError:
-            self._drop(batch, self._latest_error)
-        else:
-            self.sent += len(batch)
-            self.failures.pop(batch[0].job, None)
-            self._latest_error = ""
+        async for attempt in stamina.retry_context(
+            on=OSError, attempts=_MAX_ATTEMPTS, timeout=None, wait_max=_MAX_BACKOFF
+        ):
+            with attempt:
+                await self._attempt(batch, attempt.num)
 
     async def _attempt(self, batch: Batch, number: int) -> None:
+        """Send or drop a batch, or raise `OSError` to request a further attempt."""
         try:
             await self._deliver(batch)
         except OSError as error:
             # A command's error output may quote the secret URL to which the command posts.
             reason = self._latest_error = re.sub(r"https?://\S+", "<URL>", str(error))
             _log.warning("an attempt to send an alert failed", to=self.recipient, reason=reason)
+            if number >= _attempt_limit(error):
+                self._drop(batch, reason)
+                return
             delay = _retry_after(error)
             if number >= _QUICK_ATTEMPTS or delay > _MAX_BACKOFF:
                 self.failures[batch[0].job] = reason
-            if _is_retried(error, number):
-                await asyncio.sleep(delay)
+            await asyncio.sleep(delay)
             raise
+        self.sent += len(batch)
+        self.failures.pop(batch[0].job, None)
+        self._latest_error = ""
 
     def _drop(self, batch: Batch, reason: str) -> None:
         self.dropped += len(batch)
@@ -164,20 +155,16 @@ def _by_job(notifications: Sequence[Notification]) -> list[Batch]:
     return [[item for item in notifications if item.job == job] for job in jobs]
 
 
-def _is_retried(error: Exception, attempts: int) -> bool:
-    if isinstance(error, HTTPError) and error.code < HTTPStatus.BAD_REQUEST:
-        return False  # The recipient may have processed the request before its redirect.
-    if not isinstance(error, OSError) or attempts >= _MAX_ATTEMPTS:
-        return False
-    return attempts < _QUICK_ATTEMPTS or _is_outage(error)
-
-
-def _is_outage(error: OSError) -> bool:
-    """Return whether a webhook may accept the same request later."""
+def _attempt_limit(error: OSError) -> int:
+    """Return how many attempts an error permits. Only an outage of a webhook permits all."""
     if isinstance(error, HTTPError):
+        if error.code < HTTPStatus.BAD_REQUEST:
+            return 1  # The recipient may have processed the request before its redirect.
         is_busy = error.code in (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
-        return is_busy or error.code >= HTTPStatus.INTERNAL_SERVER_ERROR
-    return isinstance(error, URLError | ConnectionError | TimeoutError)
+        is_outage = is_busy or error.code >= HTTPStatus.INTERNAL_SERVER_ERROR
+    else:
+        is_outage = isinstance(error, URLError | ConnectionError | TimeoutError)
+    return _MAX_ATTEMPTS if is_outage else _QUICK_ATTEMPTS
 
 
 def _retry_after(error: OSError) -> float:

@@ -207,7 +207,7 @@ async def test_undeliverable_notification_is_dropped_and_next_is_delivered(
 ) -> None:
     monkeypatch.setattr(f"{recipients.__module__}.GROUP_SECONDS", 0)
     (sender,) = recipients(MonitorSettings(alert_command=f"touch {tmp_path}/notified"))
-    with stamina.set_testing(True):  # Disable retries.
+    with stamina.set_testing(True, attempts=100, cap=True):  # Disable the backoff.
         async with sender.sending():
             sender.put(
                 dataclasses.replace(
