@@ -13,7 +13,13 @@ import typer
 from typer import Argument, Option
 
 from reknit._utils import output
-from reknit._utils.errors import CheckpointError, StoreUnreachable, UnsupportedFormat, UsageError
+from reknit._utils.errors import (
+    CheckpointError,
+    ReknitError,
+    StoreUnreachable,
+    UnsupportedFormat,
+    UsageError,
+)
 from reknit._utils.formatting import format_bytes, format_count
 from reknit.bus.streams import check_stream_format
 from reknit.checkpoint.commit import RunRecords
@@ -81,9 +87,14 @@ def rm(
     home = Home.at(settings.control.home)
     # A directory from the environment may have another user's job of the same name.
     given = [str(storage_path(settings.checkpoint.checkpoint_dir))] if checkpoint_dir else []
-    jobs = {name: _find_job(home, valid_name(name, "job"), given) for name in names}
-    for job, roots in jobs.values():  # A refusal must precede the first deletion.
-        _check_removable(job, roots)
+    try:  # A refusal must precede the first deletion.
+        jobs = {name: _find_job(home, valid_name(name, "job"), given) for name in names}
+        for job, roots in jobs.values():
+            _check_removable(job, roots)
+    except ReknitError:
+        if len(names) > 1:  # The error names only one job.
+            output.note("no job was deleted")
+        raise
 
     sizes = []
     for name, (job, roots) in jobs.items():

@@ -124,7 +124,8 @@ def test_several_jobs_are_deleted_unless_one_is_refused(root: Path) -> None:
 
     for name in "abc":
         (root / "home/jobs" / name / "logs").mkdir(parents=True)
-    assert remove("a", "mistyped") == 2
+    refusal = CliRunner().invoke(application("rm"), ["rm", "a", "mistyped"])
+    assert (refusal.exit_code, "no job was deleted" in refusal.stderr) == (2, True)
     assert remove("a", "b", answer="n") == 1
     assert len([*root.glob("home/jobs/[abc]")]) == 3
     assert remove("a", "b", "a") == 0
