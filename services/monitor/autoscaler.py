@@ -17,7 +17,7 @@ from reknit.config.value_types import Goal, parse_goal
 from reknit.events import JobSubmitted, NodesRequested
 from reknit.job.run import sizes
 from reknit.job.status.alerts import AlertType
-from reknit.job.status.cluster import GONE
+from reknit.job.status.cluster import ABSENT_STATES
 
 from .alerting import Finding
 from .rules import Findings, rule
@@ -66,7 +66,7 @@ def _is_steady(view: View) -> bool:
     return all(
         worker.has_current_state and worker.state != "leaving"
         if name in status.ranks
-        else worker.state in (*GONE, "refused")
+        else worker.state in ABSENT_STATES
         for name, worker in status.workers.items()
     )
 
@@ -102,7 +102,7 @@ def _better_size(view: View) -> Findings | None:
 
     current = len(status.members)
     if status.mode == "ring":  # A member without micro-batches does not add to the speed.
-        current = sum(worker.heartbeat.slots > 0 for worker in status.members if worker.heartbeat)
+        current = sum(heartbeat.slots > 0 for heartbeat in status.member_heartbeats)
     capacities = _capacities(view, spec)
     choice = _choose(view, spec, goal, current, capacities)
     if not choice:
@@ -161,12 +161,11 @@ def _usable_sizes(view: View, spec: JobSubmitted) -> list[int]:
 
 def _capacities(view: View, spec: JobSubmitted) -> list[int]:
     """Return how many workers each node can run, in the order in which the nodes have joined."""
-    nodes = [node for node in view.status.nodes.values() if node.up]
+    nodes = view.status.nodes_up
     if spec.mode == "restart":  # A script may depend on its number of ranks per node.
         return [spec.nproc_per_node] * len(nodes)
-    members = view.status.members
-    running = Counter(worker.node for worker in members)
-    largest = max((worker.heartbeat.rss for worker in members if worker.heartbeat), default=0)
+    running = Counter(worker.node for worker in view.status.members)
+    largest = max((heartbeat.rss for heartbeat in view.status.member_heartbeats), default=0)
     capacities = []
     for node in sorted(nodes, key=lambda node: (node.join_seq, node.node)):
         free = max(node.capacity - running[node.node], 0)
@@ -232,7 +231,7 @@ def provider_request(view: View, spec: JobSubmitted, nodes: int) -> ProviderRequ
     """Return the action for a `NodesRequested` event."""
     terms = view.status.terms
     threads = terms.numerics.get("threads", "") if terms else ""
-    current = tuple(sorted(name for name, node in view.status.nodes.items() if node.up))
+    current = tuple(sorted(node.node for node in view.status.nodes_up))
     return ProviderRequest(
         view.job, nodes, current, spec, int(threads) if threads.isdecimal() else 0
     )

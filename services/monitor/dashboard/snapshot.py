@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from reknit._utils.formatting import format_names
-from reknit.job.status.cluster import GONE, MembershipRecord, NodeStatus
+from reknit.job.status.cluster import ABSENT_STATES, MembershipRecord, NodeStatus
 from reknit.job.status.report import MeasuredWorkerReport, WorkerReport
 from reknit.job.status.reporting import report
 from reknit.services.monitor.history import History, Point, Series
@@ -83,7 +83,7 @@ def snapshot(view: View, now: float | None) -> Json:
 
 def _steady(worker: WorkerReport, *, is_over: bool) -> WorkerReport:
     """Drop or round the values that change in each step, so that a patch omits most workers."""
-    has_left = worker.state in {*GONE, "refused"}
+    has_left = worker.state in ABSENT_STATES
     if is_over and not has_left:
         worker.state = "run ended"
     if isinstance(worker, MeasuredWorkerReport):

@@ -195,9 +195,8 @@ def _link_errors(view: View) -> Findings:
     AlertType.NODE_EXCLUDED,
 )
 def _quarantined_nodes(view: View) -> Findings:
-    for name, node in view.status.nodes.items():
-        if not node.up:
-            continue
+    for node in view.status.nodes_up:
+        name = node.node
         active = [event for event in node.quarantines.values() if event.until > view.broker_time]
         if active:
             yield Finding(

@@ -40,7 +40,7 @@ from reknit.events import (
 from reknit.events.options import NonNegativeFloat, OptionalIndex
 from reknit.job.run import history, sizes
 from reknit.job.status import requests
-from reknit.job.status.cluster import GONE
+from reknit.job.status.cluster import ABSENT_STATES
 from reknit.job.status.model import Status
 from reknit.job.status.text import describe_group_size, format_worker_counts
 
@@ -314,7 +314,7 @@ async def scale(
         current = describe_group_size(status.world.members, status.slots)
     else:  # Training has not started, so count the workers that are starting.
         current = format_worker_counts(
-            sum(worker.state not in {*GONE, "refused"} for worker in status.workers.values())
+            sum(worker.state not in ABSENT_STATES for worker in status.workers.values())
         )
     target = format_worker_counts(workers, status.spec.spares if status.spec else 0)
     output.note(f"requested scaling job {status.job} from {current} to {target}")

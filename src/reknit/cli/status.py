@@ -260,7 +260,7 @@ async def _read_nodes(reader: JobReader) -> tuple[list[DetailedNodeReport], floa
     """Return the nodes, and the Unix time on the broker's clock, by which quarantines expire."""
     job, liveness = await build_status(reader)
     live = liveness.state != "absent"  # A node that may be running is `unresponsive`, not `gone`.
-    if any(node.up and node.last_heartbeat is None for node in job.nodes.values()):
+    if any(node.last_heartbeat is None for node in job.nodes_up):
         for heartbeat in await reader.heartbeats(_HEARTBEAT_TIMEOUT):
             if not isinstance(heartbeat, ServerHeartbeat):
                 job.apply_heartbeat(heartbeat, time.monotonic())

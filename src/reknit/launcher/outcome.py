@@ -72,9 +72,7 @@ def local_outcome(
     if stop.reason:
         return "stopped", stop.reason
     # A node that has missed a ping may only be busy or reconnecting.
-    others = ", ".join(
-        sorted(name for name, each in status.nodes.items() if each.up and name != node)
-    )
+    others = ", ".join(sorted(each.node for each in status.nodes_up if each.node != node))
     caveat = f"; the job may continue on {others}, which did not respond" if others else ""
     if reason := _failure_reason(status, code, stop.fatal_error):
         return "failed", reason + caveat
@@ -117,7 +115,7 @@ async def serve_remaining_nodes(run: Participation, console: Console) -> bool:
     """Keep the broker up for other nodes that cannot take it over. Return whether it did."""
 
     def is_over() -> bool:
-        has_peers = any(node.up for name, node in run.status.nodes.items() if name != run.node)
+        has_peers = any(node.node != run.node for node in run.status.nodes_up)
         return run.is_leaving or not has_peers
 
     if (

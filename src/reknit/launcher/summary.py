@@ -187,7 +187,7 @@ class RunSummary:
         """Describe the outcome, as in `completed: demo (300 steps, 12.5 s)`, and any problems."""
         status = self.status
         yield from self._ring_mode_lines() if status.mode == "ring" else self._restart_mode_lines()
-        has_checkpoint = status.saving.step is not None or status.saving.restored is not None
+        has_checkpoint = status.saving.saved_step is not None
         if status.spec and status.saving.is_elsewhere:
             problem = (
                 f"  the checkpoint of step {status.saving.step} is on another node, and not in "
@@ -305,7 +305,7 @@ class RunSummary:
 
     def _describe_saved_steps(self) -> str | None:
         status = self.status
-        saved = status.saving.restored if status.saving.step is None else status.saving.step
+        saved = status.saving.saved_step
         if self.outcome == "completed" and (step := status.final_weights_step) is not None:
             return f"the weights of step {step}, in which the loop was left, are saved for export"
         unsaved = status.unsaved_steps(self.outcome)

@@ -46,6 +46,7 @@ from reknit.job.run import lifecycle
 from .text import describe_host_loss, describe_worker_exit, exited_cleanly, failure_line
 
 GONE = frozenset({"finished", "lost", "dead"})  # States of workers that no longer participate.
+ABSENT_STATES = GONE | {"refused"}
 UNRESPONSIVE_SECONDS = 3.0  # A node is unresponsive after this many seconds without a heartbeat.
 MAX_MEMBERSHIP_RECORDS = 500
 MAX_DEPARTED_NODES = 1000  # The nodes of a spot fleet keep arriving under new names.
@@ -423,7 +424,7 @@ class Cluster:
                 if self.terms is None and event.run == self.run:
                     self.terms = event.terms
                 # A worker in any other state registers again after reconnecting to the broker.
-                if worker.state in ("starting", "refused", *GONE):
+                if worker.state in ("starting", *ABSENT_STATES):
                     self._locate(worker, event)
                     worker.drop_out("ready", "")
             case WorkerCaughtUp():

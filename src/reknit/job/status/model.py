@@ -414,8 +414,7 @@ class Status(Cluster):
             return 0  # The remaining nodes have those steps.
         if self.reached_step is None:
             return None
-        saved = self.saving.restored if self.saving.step is None else self.saving.step
-        return max(0, self.reached_step - (saved or 0))
+        return max(0, self.reached_step - (self.saving.saved_step or 0))
 
     @property
     def slots(self) -> int:

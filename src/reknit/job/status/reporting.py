@@ -77,7 +77,6 @@ def report(status: Status, now: float | None = None) -> StatusReport:
     spec, finished, saving = status.spec, status.finished, status.saving
     ring, restart = status.ring, status.restart
     resumes, faults = restart.resumes, restart.numerical_faults
-    progress = _ring_progress if status.mode == "ring" else _restart_progress
     return _fill(
         StatusReport,
         status,
@@ -92,7 +91,7 @@ def report(status: Status, now: float | None = None) -> StatusReport:
             summarize_checks(status, ended=finished is not None),
         ),
         numerical_faults=FaultsReport(faults.rollbacks, faults.summarize()),
-        progress=progress(status, now),
+        progress=_progress(status, now),
         world=_world(status),
         workers=list(_workers(status, now)),
         deferred_growth=_deferred_growth(status),
@@ -170,6 +169,14 @@ def metrics_of(metrics: Mapping[str, LoggedValue]) -> dict[str, float | None]:
     return {name: finite_or_none(logged.value) for name, logged in sorted(metrics.items())}
 
 
+def _progress(status: Status, now: float | None) -> ProgressReport:
+    of_mode = _ring_progress if status.mode == "ring" else _restart_progress
+    progress = of_mode(status, now)
+    if status.steps and progress.committed is not None and progress.step_seconds:
+        progress.seconds_left = max(status.steps - progress.committed, 0) * progress.step_seconds
+    return progress
+
+
 def _restart_progress(status: Status, now: float | None) -> ProgressReport:
     reported = status.restart.reported
     progress = ProgressReport(
@@ -182,8 +189,6 @@ def _restart_progress(status: Status, now: float | None) -> ProgressReport:
         progress.step_seconds = reported.step_seconds
         progress.snapshot_step = reported.snapshot_step
         progress.collective_rate = reported.collective_rate
-        if status.steps and reported.step is not None and reported.step_seconds:
-            progress.seconds_left = max(status.steps - reported.step, 0) * reported.step_seconds
     return progress
 
 
@@ -204,10 +209,7 @@ def _ring_progress(status: Status, now: float | None) -> ProgressReport:
         progress.samples = leader.samples
         if leader.loss is not None:
             progress.loss = finite_or_none(leader.loss)
-        if step_seconds := finite_or_none(leader.step_seconds):
-            progress.step_seconds = step_seconds
-            if status.steps:
-                progress.seconds_left = max(status.steps - committed, 0) * step_seconds
+        progress.step_seconds = finite_or_none(leader.step_seconds) or None
         if status.is_training:
             progress.rate = finite_or_none(max(heartbeat.rate for heartbeat in heartbeats)) or None
     progress.committed = committed
@@ -305,7 +307,7 @@ def _world(status: Status) -> WorldReport:
 
 def _workers(status: Status, now: float | None) -> Iterator[WorkerReport]:
     # A node that loses power publishes no event, and its departure is not recorded for a minute.
-    overdue = {name: _is_overdue(node, now) for name, node in status.nodes.items() if node.up}
+    overdue = {node.node: _is_overdue(node, now) for node in status.nodes_up}
     if all(overdue.values()):
         overdue = {}
     is_ring = status.mode == "ring"

@@ -29,6 +29,11 @@ class SavingStatus:
         """The latest step that the run has saved or restored, if any."""
         return max((step for step in (self.step, self.restored) if step is not None), default=None)
 
+    @property
+    def saved_step(self) -> int | None:
+        """The step of the run's latest checkpoint, or else of the one that it has restored."""
+        return self.restored if self.step is None else self.step
+
     def covers(self, step: int) -> bool:
         """Return whether the latest checkpoint is at `step` or later."""
         return self.step is not None and self.step >= step

@@ -397,9 +397,7 @@ class Timeline:
     def _on_finished(self, end: JobFinished, cluster: Cluster, at: float) -> None:
         # A live node reports the exits of its ranks before the run ends.
         is_abandoned = end.outcome == "stopped" and (
-            self._is_end_forced
-            or self.is_attempt_running
-            or not any(node.up for node in cluster.nodes.values())
+            self._is_end_forced or self.is_attempt_running or not cluster.nodes_up
         )
         if is_abandoned:
             at = self._alive_at  # The nodes may have disappeared days ago.
