@@ -33,7 +33,6 @@ from reknit.worker.state.items.items import Items, OptimizerSteps, Options
 from reknit.worker.state.items.modules import BucketOrders
 from reknit.worker.state.snapshots.memory import SnapshotMemory
 from reknit.worker.state.snapshots.parts import Part
-from reknit.worker.state.snapshots.replicated import ReplicatedSnapshots
 from reknit.worker.state.snapshots.saved import SavedState
 from reknit.worker.state.tensors.tensor_bytes import checksums
 
@@ -44,6 +43,7 @@ from .checks.resume_check import ResumeCheck, StepRecorder
 from .history_requests import HistoryRequests
 from .resizing import BatchWatcher
 from .schedule import Measurements, ResizeWindow, SavePlan, Schedule
+from .snapshots.replicated import ReplicatedSnapshots
 from .steps import Steps
 from .stopping import AgentLink
 from .trainings import (

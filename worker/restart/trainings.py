@@ -30,18 +30,13 @@ from reknit.worker.state.group import Group, report
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.snapshots.contents import CapturedState
 from reknit.worker.state.snapshots.memory import copy_pieces, memory_budget
-from reknit.worker.state.snapshots.parts import (
-    Part,
-    PartCopy,
-    choose,
-    complete_snapshots,
-    restore_order,
-)
-from reknit.worker.state.snapshots.replicated import ReplicatedSnapshots
+from reknit.worker.state.snapshots.parts import Part, PartCopy, complete_snapshots, restore_order
 from reknit.worker.state.snapshots.saved import PartSource, SavedState
 
 from .call_site import PLACE, call_site
 from .checks.step_digests import of_value
+from .snapshots.choice import choose
+from .snapshots.replicated import ReplicatedSnapshots
 
 # The labels are saved in the header of a snapshot, which all ranks receive at a restart.
 _MAX_LABELS = 16

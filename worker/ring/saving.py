@@ -51,8 +51,7 @@ from reknit.worker.state.snapshots.contents import (
     digest,
     place,
 )
-from reknit.worker.state.snapshots.parts import Part, RingHeader
-from reknit.worker.state.snapshots.placement import MAX_COPIES_PER_PART
+from reknit.worker.state.snapshots.parts import MAX_COPIES_PER_PART, Part, RingHeader
 from reknit.worker.state.snapshots.protocol import read_header
 from reknit.worker.state.tensors.tensor_bytes import RunningChecksum, checksums, on_device
 

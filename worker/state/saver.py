@@ -40,8 +40,8 @@ from .checkpoints.step_record import CheckpointRecord, gather_traces
 from .group import Group
 from .save_requests import GroupSave
 from .snapshots.contents import WrittenPart
+from .snapshots.inherited import InheritedSnapshots
 from .snapshots.parts import Part, assign_writers, complete_snapshots, is_superseded
-from .snapshots.replicated import InheritedSnapshots
 
 # With `--preload off`, a node may have to import torch first.
 _RENDEZVOUS_TIMEOUT = datetime.timedelta(seconds=60)

@@ -33,16 +33,14 @@ from reknit.config.child_process_env import Endpoint, RunContext
 from reknit.worker.process.agent_channel import Attached
 from reknit.worker.restart.checks.guard import NumericalGuard
 from reknit.worker.restart.checks.resume_check import ResumeCheck
+from reknit.worker.restart.snapshots.placement import NodeDemand, place_replicas
+from reknit.worker.restart.snapshots.replicated import ReplicatedSnapshots
+from reknit.worker.restart.snapshots.sharing import agree_on_holders, find_holders, make_buckets
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.snapshots import protocol
-from reknit.worker.state.snapshots.contents import (
-    Bucket,
-    Holders,
-    agree_on_holders,
-    find_holders,
-    make_buckets,
-)
+from reknit.worker.state.snapshots.contents import Bucket, Holders
+from reknit.worker.state.snapshots.journal import Journal
 from reknit.worker.state.snapshots.memory import SnapshotFile
 from reknit.worker.state.snapshots.parts import (
     Part,
@@ -52,8 +50,6 @@ from reknit.worker.state.snapshots.parts import (
     complete_snapshots,
     slices_by_segment,
 )
-from reknit.worker.state.snapshots.placement import NodeDemand, place_replicas
-from reknit.worker.state.snapshots.replicated import Journal, ReplicatedSnapshots
 
 from . import model
 from .cost import Cost

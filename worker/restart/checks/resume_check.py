@@ -35,12 +35,12 @@ from reknit.worker.process.agent_channel import (
     send,
 )
 from reknit.worker.process.script_misuse import advise
+from reknit.worker.restart.snapshots.replicated import ReplicatedSnapshots
 from reknit.worker.restart.steps import Steps
 from reknit.worker.state.checkpoints.step_record import CheckpointRecord
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.snapshots.parts import StepDigests, Trace
-from reknit.worker.state.snapshots.replicated import ReplicatedSnapshots
 from reknit.worker.state.snapshots.saved import SavedState
 
 from .step_digests import of_step, of_value

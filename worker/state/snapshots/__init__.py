@@ -14,8 +14,9 @@ file that the rank has written, or its *replica* on another node. Checkpoints st
 
 The interface:
 
-* ``replicated.ReplicatedSnapshots`` stores a rank's snapshots, and ``InheritedSnapshots`` finds
-  those of earlier attempts. ``contents.PartContents`` is a part that has yet to be written.
+* ``contents.PartContents`` is a part that has yet to be written. Each mode divides the state and
+  fills the files, in ``restart/snapshots/`` and in ``ring/saving.py``.
+* ``inherited.InheritedSnapshots`` finds the snapshots of earlier attempts.
 * ``parts`` defines the header of a part, and selects the snapshot to resume from.
 * ``saved.SavedState`` reads a snapshot or a checkpoint at any world size.
 * ``protocol`` is what an agent needs to hold the files.

@@ -14,8 +14,9 @@ from reknit.events import CheckpointRestored, RunConfiguration
 from reknit.worker.state.batch_plan import BatchPlan
 from reknit.worker.state.loss_history import LossHistory
 
-# Training time that may be repeated only to verify a resume.
-_MAX_SECONDS_TO_VERIFY = 5.0
+# Two snapshots alternate. A third copy exists while a replica arrives, or while a slow checkpoint
+# is being written.
+MAX_COPIES_PER_PART = 3
 
 # A snapshot's generation and its number within that generation. Later snapshots compare greater.
 SnapshotId = tuple[int, int]
@@ -172,35 +173,6 @@ def assign_writers(copies: Iterable[PartCopy]) -> dict[int, str]:
     return writers
 
 
-def choose(
-    complete: Mapping[SnapshotId, Sequence[PartCopy]],
-    world_size: int,
-    *,
-    fixed_interval: bool,
-    is_rollback: bool = False,
-) -> SnapshotId:
-    """Select the latest snapshot, or the previous one if the steps between them should run again.
-
-    With ``fixed_interval``, which the user has set in steps, at most one step is repeated to verify
-    the resume. After a rollback none is, because its step has already been announced.
-    """
-    copies = complete[max(complete)]
-    latest = copies[0].part
-    if latest.planned or not latest.previous or latest.previous not in complete:
-        return latest.snapshot
-    previous = complete[latest.previous][0].part
-    if not previous.world_size == latest.world_size == world_size:
-        return latest.snapshot
-    if latest.loop_ended:  # The code after the loop may use the variables of its last iteration.
-        return previous.snapshot
-
-    is_verifiable = any(copy.has_digests for copy in copies)
-    if is_verifiable or is_rollback or previous.training != latest.training:
-        return latest.snapshot
-    is_brief = not fixed_interval and latest.seconds_since_previous <= _MAX_SECONDS_TO_VERIFY
-    return previous.snapshot if is_brief or latest.step == previous.step + 1 else latest.snapshot
-
-
 def position_in(run: str, state: Manifest | CheckpointRestored | None) -> RunPosition | None:
     """Return the position of a checkpoint or a restore, or None unless it belongs to ``run``."""
     if state is None or state.run != run:
@@ -227,8 +199,8 @@ def restore_order(
         checkpoint: The run's latest checkpoint.
         restored: The run's latest restore. If generation 3 has restored step 50, then step 80 of
             generation 2 is abandoned.
-        preferred: The result of :func:`choose`. It may be older than the checkpoint, provided that
-            the latest snapshot is not.
+        preferred: The snapshot to try first. It may be older than the checkpoint, provided that the
+            latest snapshot is not.
     """
 
     def is_abandoned(state: Part | RunPosition) -> bool:

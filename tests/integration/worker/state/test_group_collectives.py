@@ -14,8 +14,9 @@ import torch.distributed as dist
 import torch.multiprocessing
 
 from harness.waiting import TIMEOUT
+from reknit.worker.restart.snapshots.sharing import agree_on_holders
 from reknit.worker.state.group import Group
-from reknit.worker.state.snapshots.contents import Bucket, Holders, agree_on_holders
+from reknit.worker.state.snapshots.contents import Bucket, Holders
 
 SIZE = 4
 

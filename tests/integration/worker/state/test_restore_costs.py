@@ -12,12 +12,13 @@ from torch import nn
 
 from reknit._utils.errors import CheckpointError, StateError
 from reknit.checkpoint.description import Description, ShardGrid, Slice, StoredTensor
+from reknit.worker.restart.snapshots.sharing import agree_on_part
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.capture import capture
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.items.restore import Restorer
 from reknit.worker.state.snapshots import saved as saved_module
-from reknit.worker.state.snapshots.contents import PartContents, append_metadata
+from reknit.worker.state.snapshots.contents import append_metadata
 from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.snapshots.saved import SavedState
 from reknit.worker.state.tensors.dtensors import Block
@@ -46,7 +47,7 @@ class Buffers:
 
 
 def snapshot_of(**values: Any) -> Buffers:
-    contents = PartContents.agree(
+    contents = agree_on_part(
         capture(Items(values), values), b"", Part(step=1, rank=0, world_size=1), Group()
     )
     written, _ = contents.write(np.zeros(contents.part.size, np.uint8))

@@ -14,6 +14,7 @@ import torch
 import reknit
 from reknit.worker.process import agent_channel as channel
 from reknit.worker.restart import session
+from reknit.worker.restart.snapshots import sharing
 from reknit.worker.state.snapshots import contents, protocol
 from support.forked_job import Attempt, ForkedJob, Rank, stop_request
 from support.forked_training import (
@@ -87,7 +88,7 @@ class LazySender:
 
 
 def slow_network(rank: Rank) -> None:
-    rank.patch.setattr("reknit.worker.state.snapshots.replicated.ThreadPoolExecutor", LazySender)
+    rank.patch.setattr("reknit.worker.restart.snapshots.replicated.ThreadPoolExecutor", LazySender)
 
 
 @pytest.mark.parametrize(
@@ -179,7 +180,7 @@ def test_no_snapshot_follows_a_failed_collective(job: ForkedJob, function: str) 
     """The collective is aborted while the ranks read their state, or just before they write it."""
 
     def abort_later(rank: Rank) -> None:
-        module = contents if function == "place" else session
+        module = sharing if function == "place" else session
         original = getattr(module, function)
         backend = SimpleNamespace(get_error=lambda: SimpleNamespace(name="TIMEOUT"))
 

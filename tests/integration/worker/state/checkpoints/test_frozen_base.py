@@ -28,6 +28,7 @@ from reknit.services.checkpoint.app import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog
 from reknit.worker.process import agent_channel
 from reknit.worker.restart.history_requests import HistoryRequests
+from reknit.worker.restart.snapshots.sharing import agree_on_part
 from reknit.worker.restart.trainings import Trainings
 from reknit.worker.state.checkpoints import frozen_base
 from reknit.worker.state.checkpoints.finder import CheckpointSource
@@ -37,7 +38,7 @@ from reknit.worker.state.group import Group
 from reknit.worker.state.items.capture import capture
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.items.restore import Restorer
-from reknit.worker.state.snapshots.contents import PartContents, WrittenPart
+from reknit.worker.state.snapshots.contents import WrittenPart
 from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.snapshots.saved import SavedState
 from reknit.worker.state.tensors.tensor_bytes import checksums
@@ -112,7 +113,7 @@ class Rank:
             final_checkpoints=self.final_checkpoints,
             is_result=is_result,
         )
-        contents = PartContents.agree(self.base.mark(captured), b"", header, Group())
+        contents = agree_on_part(self.base.mark(captured), b"", header, Group())
         return contents.write(np.full(contents.part.size, self.step, np.uint8))[0]
 
     def is_due_after(self, *changed: str) -> bool:

@@ -26,13 +26,13 @@ from reknit._utils.errors import StateError, UsageError
 from reknit.checkpoint.codec import tensor_indices
 from reknit.worker.restart.checks import step_digests
 from reknit.worker.restart.checks.restore_check import check_restored
+from reknit.worker.restart.snapshots.sharing import agree_on_part
 from reknit.worker.ring.tracked import Contents
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.capture import capture
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.items.modules import rebuild, set_order
 from reknit.worker.state.items.restore import Restorer, _Reader
-from reknit.worker.state.snapshots.contents import PartContents
 from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.snapshots.saved import SavedState
 from support.torchrun_scripts.quantized_momentum import Quantized, QuantizedMomentum
@@ -45,7 +45,7 @@ class InMemory:
 
     def __init__(self, values: dict[str, Any]) -> None:
         header = Part(step=1, rank=0, world_size=1)
-        contents = PartContents.agree(capture(Items(values), values), b"", header, Group())
+        contents = agree_on_part(capture(Items(values), values), b"", header, Group())
         self.data = np.zeros(contents.part.size, np.uint8)
         self.parts = [contents.write(self.data)[0].part]
 

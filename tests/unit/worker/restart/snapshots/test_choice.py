@@ -2,13 +2,8 @@
 
 import pytest
 
-from reknit.worker.state.snapshots.parts import (
-    Part,
-    PartCopy,
-    choose,
-    complete_snapshots,
-    is_reshardable,
-)
+from reknit.worker.restart.snapshots.choice import choose
+from reknit.worker.state.snapshots.parts import Part, PartCopy, complete_snapshots, is_reshardable
 
 
 def copies(number: int, step: int, *, ranks=(0, 1), digests=None, **fields) -> list[PartCopy]:

@@ -7,7 +7,7 @@ import itertools
 
 import pytest
 
-from reknit.worker.state.snapshots.placement import NodeDemand, place_replicas
+from reknit.worker.restart.snapshots.placement import NodeDemand, place_replicas
 
 
 def in_racks(racks: str, budget: int = 1000) -> list[NodeDemand]:

@@ -11,9 +11,7 @@ import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-# Two snapshots alternate. A third copy exists while a replica arrives, or while a slow checkpoint
-# is being written.
-MAX_COPIES_PER_PART = 3
+from reknit.worker.state.snapshots.parts import MAX_COPIES_PER_PART
 
 
 class NodeDemand(NamedTuple):

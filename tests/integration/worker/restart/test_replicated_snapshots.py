@@ -14,14 +14,15 @@ from reknit._utils import memfd
 from reknit.config.child_process_env import Endpoint, RunContext
 from reknit.network.links.listener import Identity, Listener
 from reknit.worker.process.agent_channel import Attached
+from reknit.worker.restart.snapshots.replicated import ReplicatedSnapshots
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.capture import capture
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.snapshots import protocol
 from reknit.worker.state.snapshots.contents import WrittenPart
+from reknit.worker.state.snapshots.journal import Journal
 from reknit.worker.state.snapshots.memory import SnapshotFile
 from reknit.worker.state.snapshots.parts import Part, PartCopy, SnapshotId, StepDigests
-from reknit.worker.state.snapshots.replicated import Journal, ReplicatedSnapshots
 from reknit.worker.state.snapshots.saved import MemorySource
 
 

@@ -13,7 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit.checkpoint.description import Segments, StoredTensor, pieces_of
-from reknit.worker.state.snapshots.contents import find_holders, make_buckets, place
+from reknit.worker.restart.snapshots.sharing import find_holders, make_buckets
+from reknit.worker.state.snapshots.contents import place
 from reknit.worker.state.snapshots.parts import Part
 
 
