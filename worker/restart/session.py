@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
 import signal
 import socket
@@ -12,8 +11,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from typing import Any
 
-import msgspec
 import torch
+from msgspec.structs import replace
 
 from reknit._compat import torch_internals
 from reknit._utils import log
@@ -24,7 +23,6 @@ from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.events import Milestone, MilestoneReached, TrainerOutput
 from reknit.worker.process import agent_channel, script_runner, step_counter
-from reknit.worker.state.checkpoints.frozen_base import FrozenBase
 from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints, Wait
 from reknit.worker.state.checkpoints.step_record import CheckpointRecord, read_trace
 from reknit.worker.state.group import Group
@@ -43,6 +41,7 @@ from .checks.resume_check import ResumeCheck, StepRecorder
 from .history_requests import HistoryRequests
 from .resizing import BatchWatcher
 from .schedule import Measurements, ResizeWindow, SavePlan, Schedule
+from .snapshots.base_tracker import BaseTracker
 from .snapshots.replicated import ReplicatedSnapshots
 from .steps import Steps
 from .stopping import AgentLink
@@ -115,7 +114,7 @@ class Session:
             announced=attached.latest_checkpoint,
             setup_seed=attached.setup_seed,
         )
-        self._base = FrozenBase(group)
+        self._base = BaseTracker(group)
         finder = self._checkpoints.finder
         self.trainings = Trainings(group, context, attached, self._memory, finder)
         self._schedule = Schedule(
@@ -206,7 +205,7 @@ class Session:
             else:
                 saved = found.saved
                 self._resume(found)
-        self._base = FrozenBase(self.group, saved)
+        self._base = BaseTracker(self.group, saved)
         resizing.restrict_for_schedulers(items, saved, self.group)
         return saved
 
@@ -578,17 +577,15 @@ class Session:
             losses=self._losses.history_to_save(),
         )
         if self.group.rank == 0:
-            header = msgspec.structs.replace(
+            header = replace(
                 header,
                 final_checkpoints=tuple(self.trainings.final_checkpoints[:-1]),
                 batch_plans=dict(self.batch_planner.plans),
                 labels=self.trainings.labels.to_save(),
             )
-        description = msgspec.structs.replace(
-            self.guard.annotate(captured.description), conditions=self.resume_check.conditions()
-        )
-        captured = dataclasses.replace(captured, description=description)
-        contents = self._memory.divide(self._base.mark(captured), position, header)
+        description = self._base.mark(self.guard.annotate(captured.description))
+        captured.description = replace(description, conditions=self.resume_check.conditions())
+        contents = self._memory.divide(captured, position, header)
 
         # After a failed collective, including one in a `state_dict()`, tensors have wrong values.
         # The check must follow the read, and precede the write, which replaces a good snapshot.
@@ -637,7 +634,7 @@ class Session:
     def _capture_and_check(self, locate: Locate, measured: Measurements) -> RankState:
         """Return the state with its checksums, or roll back if it is faulty. Collective."""
         captured, position = self._capture(locate)
-        computed = checksums(captured.tensors)
+        captured.checksums = computed = checksums(captured.tensors)
         self.guard.scan_tensors({key: computed[index] for key, index in captured.indices.items()})
         self.guard.roll_back_if_faulty(self.step)
         self._base.update(captured, computed, self._items)
@@ -646,7 +643,7 @@ class Session:
             if advice := describe_stale(applied, captured):
                 self._reports_stale_gradients = False
                 self.group.report(advice)
-        return RankState(dataclasses.replace(captured, checksums=computed), position)
+        return RankState(captured, position)
 
     # Stops and rollbacks. All of these methods are collective.
 
@@ -862,8 +859,7 @@ class Session:
                 return "the ranks have left it in different steps"
             assert held is not None
             captured, position = held
-            description = self.guard.annotate(captured.description)
-            captured = self._base.mark(dataclasses.replace(captured, description=description))
+            captured.description = self._base.mark(self.guard.annotate(captured.description))
             header = Part(step=step, rank=group.rank, world_size=group.size)
             contents = self._memory.divide(captured, position, header)
             if not group.is_true_on_all(fits_in_memory(contents.part.size)):

@@ -13,7 +13,6 @@ value on all members, as with a moving average or a layer that was unfrozen.
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
 import mmap
 import time
@@ -36,7 +35,7 @@ from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import one_line
 from reknit.worker.process.global_generators import preserve_rng
 from reknit.worker.process.memory import free_memory
-from reknit.worker.state.checkpoints.frozen_base import is_worth_sharing
+from reknit.worker.state.checkpoints.frozen_base import FrozenBase, remove_changed, select_base
 from reknit.worker.state.checks.flips import Fingerprint
 from reknit.worker.state.checks.levels import Level, worst_level
 from reknit.worker.state.items.capture import capture
@@ -77,8 +76,7 @@ class Replica:
     """The state that all workers share. ``notify`` prints a line on the main process.
 
     Attributes:
-        base: The checksum of each parameter in the frozen base, by name, or None before its first
-            comparison. This is equal on all members.
+        base: The parameters in the frozen base. This is equal on all members.
         base_seconds: How long the latest `base_digest` has taken.
         flipped: The parameters in which the latest `base_digest` has found a flipped bit.
         received: The state that `load_state` has kept, unless another one has been loaded since.
@@ -99,8 +97,7 @@ class Replica:
         self._masks = [name for name, weight in tracked.parameters() if worst_level([weight])]
         sizes = {name: weight.nbytes for name, weight in tracked.parameters()}
         frozen = sizes.keys() - dict(tracked.trained())
-        is_base = is_worth_sharing(sum(sizes[name] for name in frozen), sum(sizes.values()))
-        self.base: dict[str, int | None] = dict.fromkeys(sorted(frozen) if is_base else ())
+        self.base: FrozenBase = dict.fromkeys(select_base(sizes, frozen))
         self._base_checksums: dict[str, int] = {}  # From the latest `base_digest`.
         self._fingerprints: dict[str, Fingerprint] = {}
         self.base_seconds = 0.0
@@ -120,11 +117,8 @@ class Replica:
     def shrink_base(self, *, was_compared: bool) -> None:
         """After a commit, remove the parameters that a comparison has found to be changed."""
         self._reserved = None  # This worker has needed no transfer.
-        for name, checksum in self._base_checksums.items() if was_compared else ():
-            if self.base[name] in (None, checksum):
-                self.base[name] = checksum
-            else:
-                del self.base[name]
+        if was_compared and self.base:
+            remove_changed(self.base, self._base_checksums.items())
         for name in self.base.keys() & self._gradients.names:
             if self.base[name] == _TRAINED:  # The run does not verify its weights.
                 del self.base[name]
@@ -294,8 +288,8 @@ class Replica:
             replace(stored, in_base=index in base)
             for index, stored in enumerate(captured.with_checksums())
         )
-        description = replace(captured.description, tensors=tensors)
-        return dataclasses.replace(captured, description=description)
+        captured.description = replace(captured.description, tensors=tensors)
+        return captured
 
     def load(self, saved: RestoreSource, *, is_repeated: bool = False) -> None:
         """Load a captured state without changing ``.grad``, or raise `StateError`.

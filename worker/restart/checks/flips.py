@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from reknit.worker.state.checkpoints.frozen_base import is_worth_sharing
+from reknit.worker.state.checkpoints.frozen_base import select_base
 from reknit.worker.state.checks.flips import Fingerprint
 from reknit.worker.state.checks.levels import readable_shard
 from reknit.worker.state.items.items import Items
@@ -22,10 +22,9 @@ class FlipCheck:
     def __init__(self, items: Items) -> None:
         self._items = items
         weights = _weights(items)
-        frozen = {name: shard for name, (shard, is_trained) in weights.items() if not is_trained}
-        total = sum(shard.nbytes for shard, _ in weights.values())
-        if not is_worth_sharing(sum(shard.nbytes for shard in frozen.values()), total):
-            frozen = {}
+        sizes = {name: shard.nbytes for name, (shard, _) in weights.items()}
+        untrained = {name for name, (_, is_trained) in weights.items() if not is_trained}
+        frozen = {name: weights[name][0] for name in select_base(sizes, untrained)}
         self._checksums = dict(zip(frozen, checksums(list(frozen.values())), strict=True))
         self._fingerprints = {name: Fingerprint(shard) for name, shard in frozen.items()}
 

@@ -54,7 +54,7 @@ class Holders(NamedTuple):
         return cls(digest(*ranks), len(ranks), position, ranks[position - 1])
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
+@dataclasses.dataclass(slots=True)
 class CapturedState:
     """The serialized items of a ``State``, and the live tensors that they refer to by index."""
 

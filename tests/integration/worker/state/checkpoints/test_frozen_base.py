@@ -28,11 +28,12 @@ from reknit.services.checkpoint.app import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog
 from reknit.worker.process import agent_channel
 from reknit.worker.restart.history_requests import HistoryRequests
+from reknit.worker.restart.snapshots.base_tracker import BaseTracker
 from reknit.worker.restart.snapshots.sharing import agree_on_part
 from reknit.worker.restart.trainings import Trainings
 from reknit.worker.state.checkpoints import frozen_base
 from reknit.worker.state.checkpoints.finder import CheckpointSource
-from reknit.worker.state.checkpoints.frozen_base import FrozenBase, live_weights
+from reknit.worker.state.checkpoints.frozen_base import live_weights
 from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.capture import capture
@@ -68,7 +69,7 @@ class Rank:
 
     def restart(self, model: nn.Module) -> None:
         self.model = model
-        self.base = FrozenBase(Group())
+        self.base = BaseTracker(Group())
         self.checkpoints = Checkpoints(Group(), self._agent, self._context)
         self.checkpoints.finder.find_latest_position()
 
@@ -93,7 +94,7 @@ class Rank:
         assert found is not None
         Restorer(items, found.saved).restore(["model"])
         self.step = found.saved.step
-        self.base = FrozenBase(Group(), found.saved)
+        self.base = BaseTracker(Group(), found.saved)
 
     def clean_up(self) -> None:
         clean_up_checkpoints(self.job.parent, JOB, RUN, keep=1, catalog=Catalog())
@@ -113,7 +114,8 @@ class Rank:
             final_checkpoints=self.final_checkpoints,
             is_result=is_result,
         )
-        contents = agree_on_part(self.base.mark(captured), b"", header, Group())
+        captured.description = self.base.mark(captured.description)
+        contents = agree_on_part(captured, b"", header, Group())
         return contents.write(np.full(contents.part.size, self.step, np.uint8))[0]
 
     def is_due_after(self, *changed: str) -> bool:
@@ -327,7 +329,7 @@ def test_rollback_returns_to_an_earlier_base_and_reuses_it(rank: Rank) -> None:
 def test_each_training_resumes_with_its_base(rank: Rank, seed: int, files: int) -> None:
     models = [rank.model, create_model(seed)]
     rank.final_checkpoints = (rank.save("adapter", is_result=True).name,)
-    rank.model, rank.base = models[1], FrozenBase(Group())
+    rank.model, rank.base = models[1], BaseTracker(Group())
     assert not rank.is_due_after()
     assert rank.is_due_after("adapter")
     rank.save()
