@@ -40,7 +40,6 @@ from msgspec.structs import asdict, replace
 from harness.waiting import TIMEOUT, WaitFailed
 from reknit._utils.processes import die_with_parent
 from reknit.checkpoint.directory import list_manifests
-from reknit.checkpoint.local_cache import list_within
 from reknit.checkpoint.manifest import Manifest, generation_of
 from reknit.checkpoint.storage import call_within
 from reknit.config.child_process_env import (
@@ -60,6 +59,7 @@ from reknit.worker.process import script_runner, step_counter
 from reknit.worker.process.metrics import Recorder, recorder
 from reknit.worker.restart.loops import nested_loops, trainer_loops  # noqa: F401 - For the forks.
 from reknit.worker.restart.session import Session
+from reknit.worker.state.checkpoints.finder import list_resumable
 from reknit.worker.state.save_requests import GroupSave, SaverGroup
 from reknit.worker.state.saver import save_with_group
 
@@ -137,7 +137,7 @@ def remove_time_limits(patch: pytest.MonkeyPatch) -> None:
     """Keep a rank from mistaking a busy machine for stalled storage, and from wasting time."""
     patch.setattr("reknit.worker.state.checkpoints.rank_checkpoints.STALL_TIMEOUT", TIMEOUT)
     patch.setattr(call_within, "__defaults__", (TIMEOUT,))
-    patch.setattr(list_within, "__defaults__", (TIMEOUT,))
+    patch.setattr(list_resumable, "__defaults__", (TIMEOUT,))
     patch.setattr("reknit.worker.state.checkpoints.committer.RETRY_PAUSE", 0.01)
     patch.setattr("reknit.job.run.lifecycle._HASH_ITERATIONS", 1)
     # The script is not a file, and searching all modules for its sources takes a long time.

@@ -17,7 +17,6 @@ from typing import NamedTuple
 
 import torch
 
-from reknit._utils import log
 from reknit._utils.errors import CheckpointError, StateError, UsageError
 from reknit.checkpoint.description import Piece
 from reknit.checkpoint.storage import storage_path
@@ -26,7 +25,7 @@ from reknit.worker.process.agent_channel import Attached
 from reknit.worker.process.script_misuse import advise
 from reknit.worker.state.checkpoints.finder import CheckpointFinder, CheckpointSource
 from reknit.worker.state.checkpoints.frozen_base import live_weights
-from reknit.worker.state.group import Group, report
+from reknit.worker.state.group import Group
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.snapshots.contents import CapturedState
 from reknit.worker.state.snapshots.memory import copy_pieces, memory_budget
@@ -45,9 +44,6 @@ _AUTOMATIC_BUDGET = 0
 _EPOCH_REMEDY = (
     "if each of these trainings is a single epoch, write `for epoch in state.loop(range(epochs))`"
 )
-
-
-_log = log.get("state")
 
 
 class FoundState(NamedTuple):
@@ -184,7 +180,7 @@ class Trainings:
                 if part.training > self.number:
                     return self._skip(part, items)
                 # A Trainer that resumed after its last step would never write its final checkpoint.
-                is_avoidable_result = part.is_resumable_result and part.previous in complete
+                is_avoidable_result = part.is_result and part.planned and part.previous in complete
                 if is_avoidable_result and not self._has_checkpoint(min_step=part.step):
                     continue
                 saved = self._read_together(partial(self._inherited.source, part.snapshot), items)
@@ -276,15 +272,7 @@ class Trainings:
         try:
             saved = SavedState(source, self._group.rank, self._group.size)
             if saved.header.training == self.number:
-                size = saved.verify(
-                    lambda: dict(items.sharded_tensors()), lambda: live_weights(items)
-                )
-                if saved.damage:
-                    report(
-                        f"warning: {min(saved.damage.values())}; rank {self._group.rank} uses the "
-                        "script's frozen weights, whose checksums match"
-                    )
-                _log.debug("state verified", step=saved.step, rank=self._group.rank, bytes=size)
+                saved.verify(lambda: dict(items.sharded_tensors()), lambda: live_weights(items))
         except BaseException:
             source.close()
             raise

@@ -26,8 +26,7 @@ from reknit._utils.errors import (
 )
 from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.directory import append_change
-from reknit.checkpoint.lineage import RunSelection, candidates, readable_manifests
-from reknit.checkpoint.local_cache import list_within
+from reknit.checkpoint.lineage import RunSelection
 from reknit.checkpoint.lookup import read_latest
 from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.storage import call_with_retries, storage_path
@@ -43,7 +42,7 @@ from reknit.job.run.history import RecordedChange
 from reknit.job.sampling.sample_order import schedule_of
 from reknit.worker.process.current_session import BROKER_TIMEOUT
 from reknit.worker.process.script_misuse import print_notice, warn_once
-from reknit.worker.state.checkpoints.finder import CheckpointSource
+from reknit.worker.state.checkpoints.finder import CheckpointSource, list_resumable
 from reknit.worker.state.checkpoints.frozen_base import live_weights
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.snapshots.memory import SnapshotFile
@@ -354,11 +353,9 @@ def _latest_manifest(context: WorkerContext) -> tuple[Manifest | None, str | Non
     if not context.checkpoint_dir:
         return None, None
     try:
-        listed = list_within(context.checkpoint_dir, context.job, _STORE_TIMEOUT)
+        return next(iter(list_resumable(context, _STORE_TIMEOUT)), None), None
     except StoreUnreachable as error:
         return None, str(error)
-    manifests = readable_manifests(candidates(listed, RunSelection.of(context)))
-    return next(iter(manifests), None), None
 
 
 def open_checkpoint(path: Path, items: Items | None = None) -> tuple[Manifest, SavedState]:
@@ -371,9 +368,4 @@ def open_checkpoint(path: Path, items: Items | None = None) -> tuple[Manifest, S
     if items is None or not source.manifest.base_files:
         return verify(path), saved
     saved.verify(dict, lambda: live_weights(items))
-    if saved.damage:
-        print_notice(
-            f"warning: {min(saved.damage.values())}; the run uses the script's frozen weights, "
-            "whose checksums match"
-        )
     return source.manifest, saved

@@ -77,11 +77,6 @@ class Part(StoredPart, frozen=True, kw_only=True):
     batch_plans: dict[int, BatchPlan] = msgspec.field(default_factory=dict)  # By training.
 
     @property
-    def is_resumable_result(self) -> bool:
-        """Whether a resume from this snapshot continues after the loop."""
-        return self.is_result and self.planned
-
-    @property
     def training(self) -> int:
         """The number of the snapshot's training, starting at 1. Valid in the part of rank 0."""
         return len(self.final_checkpoints) + 1

@@ -19,7 +19,7 @@ import numpy as np
 import torch
 import xxhash
 
-from reknit._utils import msgpack_codec
+from reknit._utils import log, msgpack_codec
 from reknit._utils.errors import CheckpointError, StateError
 from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.codec import has_plain_data, parse_dtype
@@ -31,6 +31,7 @@ from reknit.checkpoint.description import (
     pieces_of,
 )
 from reknit.config.child_process_env import RunContext
+from reknit.worker.state.group import report
 from reknit.worker.state.tensors.dtensors import (
     Block,
     copy_overlap,
@@ -54,6 +55,7 @@ _RUN_BYTES = 64 * MIB  # One thread reads about this much in order, so the kerne
 _CACHE_BYTES = 128 * MIB
 # Seconds before each retry. An agent may have closed an idle connection, or be too busy for more.
 _RETRY_PAUSES = (0.0, 0.5, 2.0, 5.0)
+_log = log.get("state")
 
 
 class PartSource(Protocol):
@@ -87,6 +89,7 @@ class SavedState:
 
     def __init__(self, source: PartSource, rank: int, current_world_size: int) -> None:
         self._source = source
+        self._rank = rank
         self._new_world_size = current_world_size
         self._segments = slices_by_segment(source.parts)
         self._cache: dict[StoredTensor, torch.Tensor] = {}
@@ -121,8 +124,8 @@ class SavedState:
         self,
         templates: Callable[[], Mapping[str, Any]],
         weights: Callable[[], Iterable[torch.Tensor]] = tuple,
-    ) -> int:
-        """Verify the tensors that this rank needs, and return their size in bytes.
+    ) -> None:
+        """Verify the tensors that this rank needs.
 
         ``templates`` returns the live DTensors by path, which determine the shards after a resize.
         ``weights`` returns the live tensors that can replace damaged ones of the frozen base.
@@ -152,7 +155,13 @@ class SavedState:
         _read_concurrently(check, [(stored, kept.get(stored)) for stored in needed])
         if self.damage:
             self._find_stand_ins([live for live in weights() if has_plain_data(local(live))])
-        return sum(stored.size for stored in needed)
+            reader = "the run" if self.header.ring else f"rank {self._rank}"
+            report(
+                f"warning: {min(self.damage.values())}; {reader} uses the script's frozen weights, "
+                "whose checksums match"
+            )
+        size = sum(stored.size for stored in needed)
+        _log.debug("state verified", step=self.step, rank=self._rank, bytes=size)
 
     def needed_tensors(
         self, new_block: Callable[[StoredTensor], Block | None]
