@@ -15,6 +15,7 @@ from typing import NamedTuple, get_type_hints
 
 from reknit._utils.errors import UsageError
 from reknit.checkpoint.policy import SNAPSHOT_SHARE, CheckpointSchedule, passed_multiple
+from reknit.worker.state.schedule import SaveSchedule
 
 # The fraction of the training time that digests take in a new job.
 _DIGEST_SHARE = 0.003
@@ -154,7 +155,7 @@ class _UpdateWait:
     stop_deadline: float = math.inf
 
 
-class Schedule:
+class Schedule(SaveSchedule):
     """The intervals of the saves, and their waits for the end of a gradient accumulation.
 
     Partially accumulated gradients are valid only at the current world size, and may have
@@ -162,19 +163,16 @@ class Schedule:
 
     Attributes:
         next_point: The step after which the next regular coordination point follows.
-        stable_since: The time from which ``Measurements.uptime`` counts.
         in_memory: Whether snapshots fit into memory, so that they are taken between checkpoints.
         trainer_saved: Whether this rank's Trainer has saved a checkpoint since the latest snapshot.
     """
 
-    def __init__(self, checkpoints: CheckpointSchedule, *, now: float) -> None:
-        self._checkpoints = checkpoints
+    def __init__(self, intervals: CheckpointSchedule, *, now: float) -> None:
+        super().__init__(intervals, now=now)
         self.in_memory = True
         self.trainer_saved = False
-        self.stable_since = now
         self.snapshot_time = now
-        self.checkpoint_time = now
-        self.start_at(0)
+        self.snapshot_step = 0
         self.start_training(None)
 
     def start_training(self, snapshot_steps: int | None) -> None:
@@ -186,22 +184,12 @@ class Schedule:
         self._expired_step = -1  # The latest step at which a save has stopped waiting.
         self._non_finite_step = -1  # The step at which an overflow first postponed a snapshot.
 
-    def start_at(self, step: int) -> None:
-        """Count the intervals in steps from ``step``."""
-        self.snapshot_step = step
-        self.checkpoint_step = step
-
     def record_snapshot(self, step: int, now: float, seconds: float) -> None:
         """Record a snapshot, also if it did not fit into memory."""
         self.snapshot_step = step
         self.snapshot_time = now
         self.trainer_saved = False
         self._durations.append(seconds)
-
-    def record_checkpoint(self, step: int, now: float) -> None:
-        """Record the start of a checkpoint."""
-        self.checkpoint_step = step
-        self.checkpoint_time = now
 
     @property
     def has_snapshot(self) -> bool:
@@ -217,10 +205,6 @@ class Schedule:
     def awaits_update(self) -> bool:
         """Whether a save is waiting for the end of a gradient accumulation."""
         return self._wait is not None
-
-    def is_checkpoint_step(self, step: int) -> bool:
-        """Return whether ``--checkpoint-every-steps`` makes a checkpoint due."""
-        return self._checkpoints.is_due_by_steps(step, self.checkpoint_step)
 
     def digest_interval(self, measured: Measurements) -> int:
         """Return the steps between two digests, whose cost falls with that of the snapshots."""
@@ -242,7 +226,9 @@ class Schedule:
         elif measured.is_snapshot_pinned:
             snapshot = checkpoint = False
         else:
-            checkpoint = self._is_checkpoint_due(measured)
+            checkpoint = not measured.writing and self.is_checkpoint_due(
+                measured.step, measured.since_checkpoint, measured.requested_step
+            )
             snapshot = checkpoint or self._is_snapshot_due(measured)
 
         self._advance_wait(measured, is_due=snapshot or is_test_due)
@@ -268,14 +254,6 @@ class Schedule:
             return plan
         return plan._replace(snapshot=False, checkpoint=False)
 
-    def _is_checkpoint_due(self, measured: Measurements) -> bool:
-        return not measured.writing and self._checkpoints.is_due(
-            measured.step,
-            self.checkpoint_step,
-            measured.since_checkpoint,
-            requested_step=measured.requested_step,
-        )
-
     def _is_snapshot_due(self, measured: Measurements) -> bool:
         if not self.in_memory:
             return False
@@ -288,11 +266,11 @@ class Schedule:
         return measured.since_snapshot >= self._snapshot_interval(measured)
 
     def _snapshot_interval(self, measured: Measurements) -> float:
-        return self._checkpoints.snapshot_interval(measured.snapshot_seconds, measured.uptime)
+        return self.intervals.snapshot_interval(measured.snapshot_seconds, measured.uptime)
 
     def _steps_until_next_point(self, measured: Measurements) -> int:
         steps = max(1, int(_COORDINATION_SECONDS / max(measured.step_seconds, _MIN_STEP_SECONDS)))
-        for interval in (self.snapshot_steps, self._checkpoints.every_steps):
+        for interval in (self.snapshot_steps, self.intervals.every_steps):
             if interval:
                 steps = min(steps, interval - measured.step % interval)
         return min(steps, _MAX_COORDINATION_STEPS)

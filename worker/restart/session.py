@@ -268,8 +268,8 @@ class Session:
     def _count_from(self, step: int) -> None:
         """Continue as if a snapshot had just been taken at ``step``."""
         self._steps.start_at(step)
-        self._schedule.start_at(step)
-        self._recorder.snapshot_step = step
+        self._schedule.record_checkpoint(step, self._schedule.checkpoint_time)
+        self._schedule.snapshot_step = self._recorder.snapshot_step = step
         self.guard.good_step = step
         self.optimizer_steps.start_at(step)
 
@@ -509,7 +509,7 @@ class Session:
             checkpoints.warn_if_slow()
         # If a checkpoint is due at this step, wait briefly for the previous one, so that the new
         # one gets exactly the configured step. A stop has no time for that wait.
-        if self._schedule.is_checkpoint_step(measured.step) and not measured.stop_requested:
+        if measured.step >= self._schedule.due_step and not measured.stop_requested:
             return not checkpoints.wait(Wait.BRIEFLY)
         if checkpoints.has_pending and not measured.writing:
             checkpoints.conclude_oldest()

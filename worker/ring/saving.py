@@ -41,6 +41,7 @@ from reknit.worker.process.failure import Left
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.state.checkpoints.committer import OUTAGE_TIMEOUT, Committer
 from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share, Stage
+from reknit.worker.state.schedule import SaveSchedule
 from reknit.worker.state.snapshots import memory
 from reknit.worker.state.snapshots.contents import (
     Bucket,
@@ -107,9 +108,11 @@ class Saving:
             context.worker, context, announce=self._announce, event_log=lambda: job.event_log
         )
         self._memory = memory.SnapshotMemory()  # For a share that no snapshot provides.
-        self._schedule = CheckpointSchedule(
+        intervals = CheckpointSchedule(
             context.checkpoint_every_steps, context.checkpoint_every_seconds
         )
+        self._schedule = SaveSchedule(intervals, now=time.monotonic())
+        self._schedule.stable_since = math.inf  # Unknown until a restore or a commit.
 
         self.saved_steps = 0
         self.first_writer: Member | None = None
@@ -117,13 +120,11 @@ class Saving:
         self.good_step: int | None = None
         # A preemption may leave no time to write the frozen base, so an early checkpoint does that.
         self._requested_steps = preloaded_steps + 1 if replica.base else 0
-        self._record_taken(0)
         self._previous: Commit | None = None  # The latest step, until `begin_step` has seen it.
         self._in_progress: Commit | None = None  # The step after which a checkpoint was taken.
         self._periodic: PendingCheckpoint | None = None  # The latest one that this worker started.
         self._checkpoint_seconds: float | None = None
         self._snapshot_due_at = 0.0
-        self._stable_since = math.inf  # Unknown until a restore or a commit.
         self._writes_checkpoints = context.checkpoints and bool(context.checkpoint_dir)
         self._leaving_since = math.inf
         self._awaited_steps: int | None = None  # What a leaving worker needs to have saved.
@@ -162,9 +163,10 @@ class Saving:
             world, has_initial_weights=has_initial_weights, inside_step=inside_step
         )
         self._in_progress = None
-        self._stable_since = time.monotonic() - uptime
+        now = time.monotonic()
+        self._schedule.stable_since = now - uptime
+        self._schedule.record_checkpoint(restored.step, now)
         self._snapshot_due_at = 0.0
-        self._record_taken(restored.step)
         if not restored.memory:
             self.saved_steps = restored.step
         return restored.step, restored.chain
@@ -182,29 +184,33 @@ class Saving:
     def status(self, step: int) -> SaveStatus:
         """Return this worker's part of a step's proposal."""
         now = time.monotonic()
+        schedule = self._schedule
+        uptime = max(0.0, now - schedule.stable_since)
         # A copy delays the whole ring, so all nodes take their snapshots before the same step.
         delays_snapshot = now < self._snapshot_due_at
         if not self._writes_checkpoints:
-            return SaveStatus(delays_snapshot=delays_snapshot, uptime=self._uptime())
+            return SaveStatus(delays_snapshot=delays_snapshot, uptime=uptime)
 
-        if max(self.saved_steps, self._taken_steps) > step:  # A peer has restored an earlier state.
+        if max(self.saved_steps, schedule.checkpoint_step) > step:
+            # A peer has restored an earlier state.
             self._in_progress = None
             self.saved_steps = 0
-            self._record_taken(0)
+            schedule.record_checkpoint(0, now)
         # This precedes the read of `saved_steps`, or a concurrent commit would look like a failure.
         activity = SaveActivity.IDLE
         if unfinished := self._committer.unfinished:
             is_writing = any(pending.stage < Stage.REPORTED for pending in unfinished)
             activity = SaveActivity.WRITING if is_writing else SaveActivity.COMMITTING
-        is_requested = self._taken_steps < self._requested_steps <= step + 1
         return SaveStatus(
-            taken=self._taken_steps,
+            taken=schedule.checkpoint_step,
             saved=self.saved_steps,
             awaited=self._awaited_steps if self._awaited_steps and self._seconds_left() > 0 else 0,
-            is_due=is_requested or step + 1 >= self._due_steps or now >= self._due_at,
+            is_due=schedule.is_checkpoint_due(
+                step + 1, now - schedule.checkpoint_time, self._requested_steps
+            ),
             activity=activity,
             delays_snapshot=delays_snapshot,
-            uptime=self._uptime(),
+            uptime=uptime,
             base_writer=self._context.worker if self.can_write_base else "",
         )
 
@@ -212,7 +218,9 @@ class Saving:
         """Confirm the copies from before a step, and follow what the ring has decided in it."""
         self._previous = commit
         status = commit.proposal.saving
-        self._stable_since = min(self._stable_since, time.monotonic() - status.uptime)
+        now = time.monotonic()
+        schedule = self._schedule
+        schedule.stable_since = min(schedule.stable_since, now - status.uptime)
         if self._snapshots.unconfirmed:
             self._snapshots.confirm()
         for pending in self._committer.unfinished:
@@ -228,9 +236,9 @@ class Saving:
                 self._handle_failure(start, commit)
         if commit.checkpoint:
             self._in_progress = commit
-            self._record_taken(commit.step + 1)
-        elif status.taken > self._taken_steps:
-            self._record_taken(status.taken)
+            schedule.record_checkpoint(commit.step + 1, now)
+        elif status.taken > schedule.checkpoint_step:
+            schedule.record_checkpoint(status.taken, now)
 
     def discard(self) -> None:
         """Discard the copies of a state that is about to be replaced, as it may be wrong."""
@@ -238,7 +246,7 @@ class Saving:
             reason = f"the state of {self._context.worker} differed from that of its peers"
             self._committer.fail(self._periodic, reason)
         self._previous = None
-        self._stable_since = math.inf  # The new state may come from a peer's restore.
+        self._schedule.stable_since = math.inf  # The new state may come from a peer's restore.
         if self._snapshots.is_writer:
             self.delete_snapshots()
 
@@ -351,13 +359,7 @@ class Saving:
         self._memory.drop()
 
     def _uptime(self) -> float:
-        return max(0.0, time.monotonic() - self._stable_since)
-
-    def _record_taken(self, steps: int) -> None:
-        interval = self._schedule.every_steps
-        self._taken_steps = steps
-        self._due_steps = (steps // interval + 1) * interval if interval else math.inf
-        self._due_at = time.monotonic() + self._schedule.seconds
+        return max(0.0, time.monotonic() - self._schedule.stable_since)
 
     def _handle_failure(self, start: Commit, end: Commit) -> None:
         """Replace a checkpoint that may have lost a writer. Otherwise the storage is at fault."""
@@ -458,7 +460,7 @@ class Saving:
 
     def _schedule_snapshot(self, cost: float) -> None:
         cost += self._replica.base_seconds  # The step after a snapshot compares the base.
-        interval = self._schedule.snapshot_interval(cost, self._uptime())
+        interval = self._schedule.intervals.snapshot_interval(cost, self._uptime())
         self._snapshot_due_at = time.monotonic() + max(interval, _MIN_SNAPSHOT_INTERVAL)
 
     def _take_checkpoint(self, after: Commit) -> None:

@@ -74,23 +74,6 @@ class CheckpointSchedule:
             interval = self.seconds / max(1, round(self.seconds / interval))
         return max(interval, cost / SNAPSHOT_SHARE)
 
-    def is_due_by_steps(self, step: int, previous_step: int) -> bool:
-        """Return whether an interval in steps has ended since the previous checkpoint."""
-        return passed_multiple(step, previous_step, self.every_steps)
-
-    def is_due(self, step: int, previous_step: int, elapsed: float, *, requested_step: int) -> bool:
-        """Return whether a checkpoint is due after ``step`` steps.
-
-        Args:
-            step: The number of completed steps.
-            previous_step: The step of the latest checkpoint that was started, even if it has
-                failed.
-            elapsed: The seconds since then.
-            requested_step: The minimum step of the latest request.
-        """
-        is_requested = previous_step < requested_step <= step
-        return is_requested or elapsed >= self.seconds or self.is_due_by_steps(step, previous_step)
-
 
 def latest_regular(manifest: Manifest) -> str | None:
     """Return the ID of the latest regular checkpoint among a checkpoint and its ancestors."""
