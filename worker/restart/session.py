@@ -29,7 +29,6 @@ from reknit.worker.state.group import Group
 from reknit.worker.state.items.capture import capture, describe_stale, describe_unsaved
 from reknit.worker.state.items.items import Items, OptimizerSteps, Options
 from reknit.worker.state.items.modules import BucketOrders
-from reknit.worker.state.snapshots.memory import SnapshotMemory
 from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.snapshots.saved import SavedState
 from reknit.worker.state.tensors.tensor_bytes import checksums
@@ -607,7 +606,7 @@ class Session:
             # The snapshot exceeds the memory budget, but a checkpoint needs a temporary copy. The
             # earlier checkpoints finish first, because two copies may not fit into memory.
             self._checkpoints.commit_and_wait()
-            written, _ = contents.write(SnapshotMemory().reserve(contents.part.size))
+            written = contents.copy()
 
         now = time.monotonic()
         # Later snapshots reuse the memory, so its allocation does not predict their cost.
@@ -864,7 +863,7 @@ class Session:
             contents = self._memory.divide(captured, position, header)
             if not group.is_true_on_all(fits_in_memory(contents.part.size)):
                 return "there is not enough host memory"
-            written, _ = contents.write(SnapshotMemory().reserve(contents.part.size))
+            written = contents.copy()
             self._checkpoints.start([written], for_export=True)
             is_committed = self._checkpoints.commit_and_wait()
         except RuntimeError:

@@ -45,7 +45,6 @@ from reknit.worker.state.schedule import SaveSchedule
 from reknit.worker.state.snapshots import memory
 from reknit.worker.state.snapshots.contents import (
     Bucket,
-    BufferContents,
     Holders,
     PartContents,
     append_metadata,
@@ -519,7 +518,7 @@ class Saving:
         # An earlier checkpoint may still need the pages.
         if file or self._committer.unfinished:
             self._memory.drop()
-        chunk_bytes = self._committer.writer.chunk_bytes
+        writer = self._committer.writer
 
         def read(wanted: Slice, own: memory.SnapshotMemory) -> tuple[Buffer, Callable[[], bool]]:
             pieces = list(pieces_of(contents.description.tensors, [replace(wanted, offset=0)]))
@@ -529,15 +528,6 @@ class Saving:
                 buffer = own.reserve(wanted.size)
                 memory.copy_pieces(contents.tensors, pieces, buffer)
             return buffer, _make_check(contents, pieces, buffer)
-
-        def split(buffer: Buffer, first_number: int) -> dict[int, memoryview]:
-            offsets = range(0, len(buffer), chunk_bytes(len(buffer)))
-            return dict(
-                enumerate((buffer.data[at : at + offsets.step] for at in offsets), first_number)
-            )
-
-        def count_chunks(size: int) -> int:
-            return math.ceil(size / chunk_bytes(size))
 
         # The first writer has the last share, which extends over the values that may differ.
         is_first = context.worker == writers[0]
@@ -549,7 +539,10 @@ class Saving:
         buffer, check = read(replace(rest, start=start, size=size), self._memory)
         if not file and self._snapshots.describe_shortage(part.size):
             self._memory.drop()  # Otherwise it is reused, which avoids page faults.
-        files = split(buffer, count_chunks(part.base_size) + number * count_chunks(share_size))
+        first_number = writer.count_chunks(part.base_size) + number * writer.count_chunks(
+            share_size
+        )
+        files = writer.split(buffer.data, first_number)
         shares = [Share(files, check)]
         if is_first:
             metadata = contents.metadata
@@ -558,7 +551,7 @@ class Saving:
         # It also has the whole base, whose files must not depend on the number of writers.
         if is_first and part.base_size:
             buffer, check = read(part.slices[0], memory.SnapshotMemory())
-            shares.append(Share({}, check, split(buffer, 0)))
+            shares.append(Share({}, check, writer.split(buffer.data, 0)))
         pending.shares = shares
         return pending
 
@@ -639,7 +632,6 @@ class _NodeSnapshots:
         self.is_writer = False
         self.unconfirmed: tuple[memory.SnapshotFile, Part] | None = None
         self._checked_size = 0
-        self._present: dict[memory.SnapshotFile, BufferContents] = {}  # What need not be copied.
         self._reader: PendingCheckpoint | None = None
         self._file_of_reader: memory.SnapshotFile | None = None
 
@@ -661,7 +653,8 @@ class _NodeSnapshots:
         if self.is_writer and not self.is_being_read:
             self.is_writer = False
             self.unconfirmed = None
-            self._present.clear()
+            for file in self.files:
+                file.present.clear()
             fcntl.flock(self.files[0].descriptor, fcntl.LOCK_UN)
 
     def describe_shortage(self, size: int) -> str | None:
@@ -700,7 +693,7 @@ class _NodeSnapshots:
                 self._disable(error)
             return 0.0
         seconds = time.thread_time() - started
-        _, self._present[file] = contents.write(file.allocate(size), self._present.pop(file, ()))
+        contents.write(file.allocate(size), file.present)
         self.unconfirmed = file, contents.part
         return seconds
 

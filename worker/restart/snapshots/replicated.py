@@ -26,7 +26,6 @@ from reknit.worker.process.agent_channel import (
 from reknit.worker.state.group import Group, report
 from reknit.worker.state.snapshots import protocol
 from reknit.worker.state.snapshots.contents import (
-    BufferContents,
     CapturedState,
     Holders,
     PartContents,
@@ -59,7 +58,6 @@ class _Slot:
     name: str
     file: SnapshotFile | None = None
     snapshot: SnapshotId | None = None
-    present: BufferContents = ()
 
 
 class ReplicatedSnapshots:
@@ -190,15 +188,13 @@ class ReplicatedSnapshots:
                 send(self._agent, Peers(self._attached.generation, self.addresses))
         if not slot.file or slot.snapshot in in_use:  # A checkpoint keeps the old pages alive.
             slot.file = SnapshotFile(memfd.create(f"reknit-snapshot-{slot.name}"))
-            slot.present = ()
             send(self._agent, HoldFile(slot.name), [slot.file.descriptor])
         file = slot.file
         file.invalidate()
         buffer = file.allocate(part.size, pin_for=pinning_device(contents.tensors))
         self.allocation_seconds = time.monotonic() - start_time
 
-        present, slot.present = slot.present, ()  # A failed write leaves the contents unknown.
-        written, slot.present = contents.write(buffer, present)
+        written = contents.write(buffer, file.present)
         self.journal = Journal(file.mapping, part.step)
         header = file.seal(part)
         self.latest = slot.snapshot = part.snapshot

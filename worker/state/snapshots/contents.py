@@ -9,7 +9,7 @@ import collections
 import dataclasses
 import math
 import zlib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -21,14 +21,11 @@ from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.description import Description, Slice, StoredTensor, aligned, pieces_of
 from reknit.worker.state.tensors.tensor_bytes import checksums, uses_device_checksum
 
-from .memory import copy_pieces
+from .memory import BufferContents, SnapshotMemory, copy_pieces
 from .parts import Part
 
 # All holders must divide a segment identically, even if their kernels have different page sizes.
 _PAGE_BYTES = 4096
-
-# Identifies the pieces that a buffer holds, so that the next snapshot can skip the unchanged ones.
-BufferContents = Collection[tuple[int, ...]]
 
 
 class Bucket(NamedTuple):
@@ -98,19 +95,24 @@ class PartContents:
     description: Description
     metadata: bytes
 
-    def write(
-        self, buffer: Buffer, present: BufferContents = ()
-    ) -> tuple[WrittenPart, BufferContents]:
-        """Fill a buffer of ``part.size`` bytes, except for what its last write has left present."""
+    def copy(self) -> WrittenPart:
+        """Write the part to new private memory."""
+        return self.write(SnapshotMemory().reserve(self.part.size), set())
+
+    def write(self, buffer: Buffer, present: BufferContents) -> WrittenPart:
+        """Fill a buffer of ``part.size`` bytes, except for what is ``present``, and update that."""
         pieces = {}
         for piece in pieces_of(self.description.tensors, self.part.slices):
             stored = self.description.tensors[piece.tensor]
             pieces[stored.checksum, stored.size, piece.start, piece.size, piece.offset] = piece
             if stored.in_base:  # Its files are named by their hashes, which cover the padding.
                 buffer[piece.offset + piece.size : piece.offset + aligned(piece.size)] = 0
-        copy_pieces(self.tensors, [pieces[key] for key in pieces if key not in present], buffer)
+        missing = [pieces[key] for key in pieces if key not in present]
+        present.clear()  # A failed write leaves the contents unknown.
+        copy_pieces(self.tensors, missing, buffer)
         buffer.data[self.part.description_offset :][: len(self.metadata)] = self.metadata
-        return WrittenPart(self.part, self.description, buffer), set(pieces)
+        present.update(pieces)
+        return WrittenPart(self.part, self.description, buffer)
 
 
 def digest(*values: object) -> int:

@@ -40,6 +40,9 @@ _MADV_POPULATE_WRITE = 23
 _PORTABLE = 1  # cudaHostRegisterPortable, which pins the memory for all CUDA contexts.
 _log = log.get("state")
 
+# Identifies the pieces that a buffer holds, so that the next snapshot can skip the unchanged ones.
+BufferContents = set[tuple[int, ...]]
+
 
 def memory_budget(setting_mib: int, descriptors: Iterable[int] = ()) -> int:
     """Return the bytes for a node's snapshots, given ``--snapshot-memory`` and its files so far."""
@@ -69,6 +72,7 @@ class SnapshotFile:
 
     def __init__(self, descriptor: int) -> None:
         self.descriptor = descriptor
+        self.present: BufferContents = set()
         weakref.finalize(self, os.close, descriptor).atexit = False
         self._remap(0)
 

@@ -50,7 +50,7 @@ def snapshot_of(**values: Any) -> Buffers:
     contents = agree_on_part(
         capture(Items(values), values), b"", Part(step=1, rank=0, world_size=1), Group()
     )
-    written, _ = contents.write(np.zeros(contents.part.size, np.uint8))
+    written = contents.write(np.zeros(contents.part.size, np.uint8), set())
     return Buffers([(written.part, written.data.tobytes())])
 
 

@@ -116,7 +116,7 @@ class Rank:
         )
         captured.description = self.base.mark(captured.description)
         contents = agree_on_part(captured, b"", header, Group())
-        return contents.write(np.full(contents.part.size, self.step, np.uint8))[0]
+        return contents.write(np.full(contents.part.size, self.step, np.uint8), set())
 
     def is_due_after(self, *changed: str) -> bool:
         self.snapshot(*changed)

@@ -47,7 +47,7 @@ class InMemory:
         header = Part(step=1, rank=0, world_size=1)
         contents = agree_on_part(capture(Items(values), values), b"", header, Group())
         self.data = np.zeros(contents.part.size, np.uint8)
-        self.parts = [contents.write(self.data)[0].part]
+        self.parts = [contents.write(self.data, set()).part]
 
     def read_into(self, rank: int, offset: int, target: np.ndarray, copy: int) -> None:
         target[:] = self.data[offset : offset + len(target)]
