@@ -1,14 +1,12 @@
-"""Takes a ring's checkpoints and snapshots. See "Ring mode" in docs/design/checkpoints.md.
+"""Decides when a ring saves, and follows each save. See "Ring mode" in docs/design/checkpoints.md.
 
-Both consist of one part of ``worker.state.snapshots``, which is copied between two steps. A copy
-becomes usable when the next step commits, because the members have then compared that state.
+A checkpoint or a snapshot is copied between two steps. The copy becomes usable when the next step
+commits, because the members have then compared that state.
 """
 
 from __future__ import annotations
 
-import fcntl
 import math
-import mmap
 import os
 import time
 from collections.abc import Callable, Sequence
@@ -18,14 +16,11 @@ from typing import TYPE_CHECKING
 import torch
 from msgspec.structs import replace
 
-from reknit._utils import log, msgpack_codec
-from reknit._utils.errors import CheckpointError, StateError
-from reknit._utils.large_buffers import Buffer
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import StateError
 from reknit.checkpoint.chunks import MIN_CHUNK_BYTES
-from reknit.checkpoint.description import Piece, Slice, aligned, pieces_of
-from reknit.checkpoint.manifest import INDEX_NUMBER, checkpoint_id, run_of
+from reknit.checkpoint.manifest import checkpoint_id, run_of
 from reknit.checkpoint.policy import CheckpointSchedule
-from reknit.config.child_process_env import WorkerContext
 from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
@@ -40,23 +35,19 @@ from reknit.worker.process.devices import current_stream
 from reknit.worker.process.failure import Left
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.state.checkpoints.committer import OUTAGE_TIMEOUT, Committer
-from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share, Stage
+from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Stage
 from reknit.worker.state.schedule import SaveSchedule
 from reknit.worker.state.snapshots import memory
 from reknit.worker.state.snapshots.contents import (
-    Bucket,
-    Holders,
     PartContents,
-    append_metadata,
-    digest,
-    place,
 )
-from reknit.worker.state.snapshots.parts import MAX_COPIES_PER_PART, Part, RingHeader
+from reknit.worker.state.snapshots.parts import Part, RingHeader
 from reknit.worker.state.snapshots.protocol import read_header
-from reknit.worker.state.tensors.tensor_bytes import RunningChecksum, checksums, on_device
 
 from .agreement import Commit, SaveActivity, SaveStatus
+from .node_snapshots import NodeSnapshots
 from .restore import SavedStates
+from .shares import copy_share, lay_out
 
 if TYPE_CHECKING:
     from .data.batches import Batches
@@ -73,9 +64,6 @@ _POLL_INTERVAL = 0.05
 # Seconds without progress until a final save that can be retried gives up. A writer looks at the
 # progress of its peers only every 30 s.
 _RETRY_AFTER = 40.0
-_SHARE_ALIGNMENT = 4096  # Direct I/O needs it.
-
-_log = log.get("checkpoint")
 
 
 class Saving:
@@ -99,7 +87,7 @@ class Saving:
         self._batches = batches
         self._ledger = ledger
         self._preloaded_steps = preloaded_steps
-        self._snapshots = _NodeSnapshots(context)
+        self._snapshots = NodeSnapshots(context)
         self._sources = SavedStates(
             job, replica, batches, ledger, self._snapshots.files, preloaded_steps=preloaded_steps
         )
@@ -332,10 +320,40 @@ class Saving:
     def _wait_for_final(
         self, pending: PendingCheckpoint, check: Callable[[], object], *, can_retry: bool
     ) -> str | None:
+        committer = self._committer
+        directory = self._context.checkpoint_dir
+        now = time.monotonic()
+        deadlines = {}  # When a periodic checkpoint must make way, to fit into the grace period.
+        for earlier in set(committer.unfinished) - {pending}:
+            timeout = pending_checkpoint_timeout(
+                self._seconds_left(), self._checkpoint_seconds, now - earlier.start_time
+            )
+            deadlines[earlier] = math.inf if timeout is None else now + timeout
+        committer.reset_outage_timer()
+
         try:
-            return self._poll_final(pending, check, can_retry=can_retry)
+            while self.saved_steps != pending.step:
+                if pending.has_ended:
+                    if pending.is_committed or committer.name != pending.writers[0]:
+                        return None
+                    return pending.last_error or "it was not committed"
+
+                until_outage = committer.seconds_until_outage()
+                if self._seconds_left() <= 0:
+                    return pending.last_error or "it was not committed within the grace period"
+                is_failing = pending.last_error or until_outage < OUTAGE_TIMEOUT - _RETRY_AFTER
+                if until_outage <= 0 or (can_retry and is_failing):
+                    return pending.last_error or f"timed out waiting for {directory}"
+                for earlier, deadline in deadlines.items():
+                    # A stall may affect only the earlier files, so they get half of the timeout.
+                    is_overdue = until_outage < OUTAGE_TIMEOUT / 2 or time.monotonic() >= deadline
+                    if earlier.stage < Stage.REPORTED and is_overdue:
+                        committer.cancel(earlier)
+                check()
+                time.sleep(_POLL_INTERVAL)
+            return None
         finally:
-            self._committer.cancel(pending)
+            committer.cancel(pending)
 
     def delete_snapshots(self) -> None:
         """Keep all workers from restoring this node's snapshots."""
@@ -400,19 +418,8 @@ class Saving:
     ) -> tuple[PartContents, int]:
         """Lay out the state, and return how many bytes after the base are equal on all members."""
         captured = self._replica.capture()
-        stored = list(captured.description.tensors)
-        common = {*captured.description.parameters, *captured.optimizer_tensors}
-        order = sorted(range(len(stored)), key=lambda i: (i not in common, stored[i].path))
-        groups = [[i for i in order if stored[i].in_base == in_base] for in_base in (True, False)]
-        buckets = [Bucket(id=0, key=0, indices=group) for group in groups if group]
-        holders = {0: Holders.of([0], rank=0)}
-        stored, slices = place(stored, buckets, holders, rank=0)
-        leading = [stored[index] for index in order[: len(common)]]
-        base_size = slices[-1].offset
-
-        description = replace(
+        captured.description = replace(
             captured.description,
-            tensors=tuple(stored),
             position=msgpack_codec.pack([self._batches.export(), self._ledger.export()]),
             is_finite=self._replica.is_finite(),
         )
@@ -423,13 +430,9 @@ class Saving:
             world_size=1,
             snapshot=(generation, step),
             uptime=self._uptime() if is_planned else 0.0,
-            replicated_digest=digest([(entry.size, entry.checksum) for entry in leading]),
-            base_size=base_size,
             ring=RingHeader(self._job.terms, chain, self._preloaded_steps, is_recorded),
         )
-        part, metadata = append_metadata(header, slices, description)
-        contents = PartContents(part, holders, captured.tensors, description, metadata)
-        return contents, sum(aligned(entry.size) for entry in leading) - base_size
+        return lay_out(captured, header)
 
     def _take_snapshot(self, after: Commit) -> None:
         cost = 0.0
@@ -518,211 +521,15 @@ class Saving:
         # An earlier checkpoint may still need the pages.
         if file or self._committer.unfinished:
             self._memory.drop()
-        writer = self._committer.writer
-
-        def read(wanted: Slice, own: memory.SnapshotMemory) -> tuple[Buffer, Callable[[], bool]]:
-            pieces = list(pieces_of(contents.description.tensors, [replace(wanted, offset=0)]))
-            if file:
-                buffer = file.allocate(part.size)[wanted.offset + wanted.start :][: wanted.size]
-            else:
-                buffer = own.reserve(wanted.size)
-                memory.copy_pieces(contents.tensors, pieces, buffer)
-            return buffer, _make_check(contents, pieces, buffer)
-
-        # The first writer has the last share, which extends over the values that may differ.
-        is_first = context.worker == writers[0]
-        number = writers[::-1].index(context.worker)
-        share_size = common_size // len(writers) // _SHARE_ALIGNMENT * _SHARE_ALIGNMENT
-        rest = part.slices[-1]
-        start = number * share_size
-        size = rest.size - start if is_first else share_size
-        buffer, check = read(replace(rest, start=start, size=size), self._memory)
+        pending.shares = copy_share(
+            contents,
+            common_size,
+            writers,
+            context.worker,
+            self._committer.writer,
+            file=file,
+            private=self._memory,
+        )
         if not file and self._snapshots.describe_shortage(part.size):
             self._memory.drop()  # Otherwise it is reused, which avoids page faults.
-        first_number = writer.count_chunks(part.base_size) + number * writer.count_chunks(
-            share_size
-        )
-        files = writer.split(buffer.data, first_number)
-        shares = [Share(files, check)]
-        if is_first:
-            metadata = contents.metadata
-            buffer.data[part.description_offset - rest.offset - start :][: len(metadata)] = metadata
-            files[INDEX_NUMBER] = memoryview(msgpack_codec.encode([part]))
-        # It also has the whole base, whose files must not depend on the number of writers.
-        if is_first and part.base_size:
-            buffer, check = read(part.slices[0], memory.SnapshotMemory())
-            shares.append(Share({}, check, writer.split(buffer.data, 0)))
-        pending.shares = shares
         return pending
-
-    def _poll_final(
-        self, pending: PendingCheckpoint, check: Callable[[], object], *, can_retry: bool
-    ) -> str | None:
-        committer = self._committer
-        directory = self._context.checkpoint_dir
-        now = time.monotonic()
-        deadlines = {}  # When a periodic checkpoint must make way, to fit into the grace period.
-        for earlier in set(committer.unfinished) - {pending}:
-            timeout = pending_checkpoint_timeout(
-                self._seconds_left(), self._checkpoint_seconds, now - earlier.start_time
-            )
-            deadlines[earlier] = math.inf if timeout is None else now + timeout
-        committer.reset_outage_timer()
-
-        while self.saved_steps != pending.step:
-            if pending.has_ended:
-                if pending.is_committed or committer.name != pending.writers[0]:
-                    return None
-                return pending.last_error or "it was not committed"
-
-            until_outage = committer.seconds_until_outage()
-            if self._seconds_left() <= 0:
-                return pending.last_error or "it was not committed within the grace period"
-            is_failing = pending.last_error or until_outage < OUTAGE_TIMEOUT - _RETRY_AFTER
-            if until_outage <= 0 or (can_retry and is_failing):
-                return pending.last_error or f"timed out waiting for {directory}"
-            for earlier, deadline in deadlines.items():
-                # A stall may affect only the earlier files, so half of the timeout is reserved.
-                is_overdue = until_outage < OUTAGE_TIMEOUT / 2 or time.monotonic() >= deadline
-                if earlier.stage < Stage.REPORTED and is_overdue:
-                    committer.cancel(earlier)
-            check()
-            time.sleep(_POLL_INTERVAL)
-        return None
-
-
-def _make_check(
-    contents: PartContents, pieces: Sequence[Piece], buffer: Buffer
-) -> Callable[[], bool]:
-    """Return the `Share.is_finite` of a buffer that holds these pieces of the tensors."""
-    description = contents.description
-    expected = [stored.checksum for stored in description.tensors]
-    for index, first, size, _ in pieces:
-        if size < description.tensors[index].size:  # The range cuts through at most two tensors.
-            (expected[index],) = checksums(
-                [on_device(contents.tensors[index], first, first + size)]
-            )
-
-    def check() -> bool:
-        for index, _, size, offset in pieces:
-            checksum = RunningChecksum(device_checksum=description.tensors[index].device_checksum)
-            checksum.update(buffer[offset : offset + size])
-            if checksum.value() != expected[index]:
-                raise CheckpointError(
-                    "a snapshot does not match the digest that the workers agreed on, which may "
-                    "indicate faulty memory"
-                )
-        return description.is_finite
-
-    return check
-
-
-class _NodeSnapshots:
-    """The two files that the node's agent holds. The worker that locks them writes them in turn.
-
-    While a checkpoint reads one file, all snapshots go to the other, so that neither training nor
-    snapshots wait for the storage.
-    """
-
-    def __init__(self, context: WorkerContext) -> None:
-        self._context = context
-        self.files: list[memory.SnapshotFile] = []
-        with suppress(OSError):  # If the agent has exited, training continues without snapshots.
-            self.files = [memory.SnapshotFile(os.open(path, os.O_RDWR)) for path in context.memory]
-        self.is_writer = False
-        self.unconfirmed: tuple[memory.SnapshotFile, Part] | None = None
-        self._checked_size = 0
-        self._reader: PendingCheckpoint | None = None
-        self._file_of_reader: memory.SnapshotFile | None = None
-
-    @property
-    def is_being_read(self) -> bool:
-        """Whether a checkpoint still needs the data of a file."""
-        return bool(self._reader and self._reader.shares)
-
-    def try_to_lock(self) -> bool:
-        """Return whether this worker writes the snapshots, which it then does until `unlock`."""
-        if self.files and not self.is_writer:
-            with suppress(OSError):
-                fcntl.flock(self.files[0].descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                self.is_writer = True
-        return self.is_writer
-
-    def unlock(self) -> None:
-        """Let another worker write the snapshots, once no checkpoint reads them."""
-        if self.is_writer and not self.is_being_read:
-            self.is_writer = False
-            self.unconfirmed = None
-            for file in self.files:
-                file.present.clear()
-            fcntl.flock(self.files[0].descriptor, fcntl.LOCK_UN)
-
-    def describe_shortage(self, size: int) -> str | None:
-        """Return why the node cannot keep its copies of a state, if it cannot."""
-        if size > self._checked_size:
-            descriptors = [file.descriptor for file in self.files]
-            budget = memory.memory_budget(self._context.snapshot_memory, descriptors)
-            # The default budget is most of the free memory, of which each joiner needs one copy.
-            joiners = 0 if self._context.snapshot_memory else self._context.local_workers
-            if (needed := (MAX_COPIES_PER_PART + joiners) * size) > budget:
-                return memory.describe_shortage(self._context.node, needed, budget)
-            self._checked_size = size + memory.headroom(size)
-        return None
-
-    def write(self, contents: PartContents) -> float:
-        """Overwrite the older snapshot. Return the CPU time of the allocation, which is rare."""
-
-        def recency(file: memory.SnapshotFile) -> tuple[int, ...]:
-            part = read_header(file.descriptor)
-            return part.snapshot if part else ()
-
-        started = time.thread_time()
-        reserved = self._file_of_reader if self.is_being_read else None
-        file = min((each for each in self.files if each is not reserved), key=recency)
-        file.invalidate()
-        self.unconfirmed = None
-        size = contents.part.size
-        try:
-            if shortage := self.describe_shortage(size):
-                raise StateError(shortage)
-            # Both files are allocated together, so that a run needs no further memory later on.
-            for each in self.files:
-                each.allocate(size, pin_for=memory.pinning_device(contents.tensors))
-        except (StateError, OSError) as error:
-            if not reserved:  # Otherwise a later attempt frees the files.
-                self._disable(error)
-            return 0.0
-        seconds = time.thread_time() - started
-        contents.write(file.allocate(size), file.present)
-        self.unconfirmed = file, contents.part
-        return seconds
-
-    def write_for(
-        self, reader: PendingCheckpoint, contents: PartContents
-    ) -> memory.SnapshotFile | None:
-        """Try to write a snapshot, whose file then stays unchanged while ``reader`` has shares."""
-        if not self.try_to_lock() or self.is_being_read:
-            return None
-        self.write(contents)
-        if not self.unconfirmed:
-            return None
-        self._reader = reader
-        self._file_of_reader, _ = self.unconfirmed
-        return self._file_of_reader
-
-    def confirm(self) -> None:
-        """Make the snapshot from the last `write` usable."""
-        assert self.unconfirmed
-        file, part = self.unconfirmed
-        self.unconfirmed = None
-        file.seal(part)
-
-    def _disable(self, error: Exception) -> None:
-        _log.warning("in-memory snapshots are disabled", reason=str(error))
-        # The files stay open, so that the lock keeps the node's other workers from trying again.
-        self.is_writer = False
-        self._locked_files, self.files = self.files, []
-        for file in self._locked_files:
-            file.invalidate()
-            with suppress(OSError):
-                file.mapping.madvise(mmap.MADV_REMOVE)

@@ -15,7 +15,7 @@ file that the rank has written, or its *replica* on another node. Checkpoints st
 The interface:
 
 * ``contents.PartContents`` is a part that has yet to be written. Each mode divides the state and
-  fills the files, in ``restart/snapshots/`` and in ``ring/saving.py``.
+  fills the files, in ``restart/snapshots/``, and in ``ring/shares.py`` and ``node_snapshots.py``.
 * ``inherited.InheritedSnapshots`` finds the snapshots of earlier attempts.
 * ``parts`` defines the header of a part, and selects the snapshot to resume from.
 * ``saved.SavedState`` reads a snapshot or a checkpoint at any world size.

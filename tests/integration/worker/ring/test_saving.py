@@ -35,7 +35,7 @@ from reknit.job.sampling.micro_batch_assignment import split
 from reknit.job.sampling.sample_order import schedule_of
 from reknit.worker.agent.snapshot_store import SnapshotStore
 from reknit.worker.process import agent_channel
-from reknit.worker.ring import restore, saving
+from reknit.worker.ring import node_snapshots, restore, saving
 from reknit.worker.ring.agreement import (
     Commit,
     Position,
@@ -209,6 +209,7 @@ def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ring]:
         ring.now = float(int(ring.now))
         clock = SimpleNamespace(monotonic=lambda: ring.now, thread_time=float, sleep=time.sleep)
         monkeypatch.setattr(saving, "time", clock)
+        monkeypatch.setattr(node_snapshots, "time", clock)
         monkeypatch.setattr(saving, "MIN_CHUNK_BYTES", 8192)
         monkeypatch.setattr("reknit.worker.state.checkpoints.writer.MIN_CHUNK_BYTES", 8192)
         yield ring
