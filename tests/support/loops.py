@@ -63,7 +63,7 @@ class LocalJob:
     def create_session(self, skipped_steps: str = "none") -> Session:
         history = History(skipped_steps=StepRanges.parse(skipped_steps))
         session = Session(self.connect(history=history))
-        self._stack.callback(os.close, session._steps.counter.descriptor)
+        self._stack.callback(os.close, session.steps.counter.descriptor)
         return session
 
     def start_training(self, skipped_steps: str = "none") -> Loops:

@@ -3,7 +3,7 @@
 While a rank is in its loop, an agent does not pass on a signal of ``--signals-to-handle``:
 
 1. The agent sends ``StopRequested``. The next coordination point shares that with all ranks.
-2. The ranks save (``Session._stop``), and reply with ``ReadyToStop``.
+2. The ranks save (``stops.py``), and reply with ``ReadyToStop``.
    If the job will probably resume at the same size, they first run and record one further step.
 3. The agent sends the signal, followed by ``SignalSent``.
 
@@ -59,7 +59,7 @@ class AgentLink:
     """
 
     def __init__(self, agent: socket.socket, checkpoints: Checkpoints, *, grace: float) -> None:
-        self._socket = agent
+        self.socket = agent
         self._checkpoints = checkpoints
         self._grace = grace
         self._announced = agent_channel.Looping(looping=False)
@@ -86,7 +86,7 @@ class AgentLink:
         """Receive the pending messages. Raises ``EOFError`` if the agent has exited."""
         with suppress(BlockingIOError):
             while True:
-                message, _ = agent_channel.receive(self._socket, wait=False)
+                message, _ = agent_channel.receive(self.socket, wait=False)
                 match message:
                     case agent_channel.StopRequested():
                         self.stop = message
@@ -127,7 +127,7 @@ class AgentLink:
             self._announced = message
             # This also runs while a loop unwinds, where an error would hide the script's own.
             with suppress(OSError):
-                agent_channel.send(self._socket, message)
+                agent_channel.send(self.socket, message)
 
     def accumulation_timeout(self, now: float) -> float:
         """Return the seconds for which this rank's stop, if any, may wait for an update."""
@@ -150,13 +150,13 @@ class AgentLink:
 
     def allow_resize(self) -> None:
         """Let a deferred resize proceed, and block until its stop has started."""
-        agent_channel.send(self._socket, agent_channel.ResizeAllowed())
+        agent_channel.send(self.socket, agent_channel.ResizeAllowed())
         self._wait_for_stop(math.inf)
 
     def _wait_for_stop(self, seconds: float) -> bool:
         deadline = time.monotonic() + seconds
         poller = select.poll()
-        poller.register(self._socket, select.POLLIN)
+        poller.register(self.socket, select.POLLIN)
         while self.stop is None and not self.is_terminating and time.monotonic() < deadline:
             # The signal handler may consume the awaited message, so the wait needs a timeout.
             poller.poll(_POLL_MILLISECONDS)
@@ -173,7 +173,12 @@ class AgentLink:
     def _allow_signal(self) -> None:
         script_runner.stop_signal_expected.set()
         with suppress(OSError):
-            agent_channel.send(self._socket, agent_channel.ReadyToStop())
+            agent_channel.send(self.socket, agent_channel.ReadyToStop())
+
+    def complete_stop(self) -> None:
+        """Let the signal of a stop that is running its further step arrive."""
+        if self.is_postponed:
+            self.wait_for_signal()
 
     def wait_for_signal(self) -> None:
         """Let the agent send its stop signal. This returns only if the script handles it."""
@@ -185,9 +190,9 @@ class AgentLink:
             return  # The script has already handled the signal.
         self.has_stopped = True
         script_runner.stop_signal_expected.set()
-        agent_channel.send(self._socket, agent_channel.ReadyToStop())
+        agent_channel.send(self.socket, agent_channel.ReadyToStop())
         while True:  # The socket raises an error if the agent exits.
-            message, _ = agent_channel.receive(self._socket)
+            message, _ = agent_channel.receive(self.socket)
             if isinstance(message, agent_channel.SignalSent):
                 return
 

@@ -7,9 +7,7 @@ the trained model. Training 3 resumes from the latest state. See docs/design/sta
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
-import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
@@ -18,7 +16,6 @@ from typing import NamedTuple
 import torch
 
 from reknit._utils.errors import CheckpointError, StateError, UsageError
-from reknit.checkpoint.description import Piece
 from reknit.checkpoint.storage import storage_path
 from reknit.config.child_process_env import RunContext
 from reknit.worker.process.agent_channel import Attached
@@ -27,8 +24,6 @@ from reknit.worker.state.checkpoints.finder import CheckpointFinder, CheckpointS
 from reknit.worker.state.checkpoints.frozen_base import live_weights
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.items import Items
-from reknit.worker.state.snapshots.contents import CapturedState
-from reknit.worker.state.snapshots.memory import copy_pieces, memory_budget
 from reknit.worker.state.snapshots.parts import Part, PartCopy, complete_snapshots, restore_order
 from reknit.worker.state.snapshots.saved import PartSource, SavedState
 
@@ -39,8 +34,6 @@ from .snapshots.replicated import ReplicatedSnapshots
 
 # The labels are saved in the header of a snapshot, which all ranks receive at a restart.
 _MAX_LABELS = 16
-# The value of `--snapshot-memory` that derives the budget from the free memory.
-_AUTOMATIC_BUDGET = 0
 _EPOCH_REMEDY = (
     "if each of these trainings is a single epoch, write `for epoch in state.loop(range(epochs))`"
 )
@@ -60,8 +53,6 @@ class Trainings:
     Attributes:
         final_checkpoints: The directory of each training's final checkpoint, once it has one.
         is_skipped: Whether a later training than the current one had started before the restart.
-        held: A copy of the final state, if the current training has ended without a checkpoint.
-        hold_error: Why that copy has failed on this rank.
     """
 
     def __init__(
@@ -80,8 +71,6 @@ class Trainings:
         self._announced_step = attached.latest_checkpoint[1] if attached.latest_checkpoint else None
         self.final_checkpoints: list[str | None] = []
         self.is_skipped = False
-        self.held: RankState | None = None
-        self.hold_error: str | None = None
         self.labels = TrainingLabels()
 
     @property
@@ -117,23 +106,7 @@ class Trainings:
             )
         self.final_checkpoints.append(None)
         self.is_skipped = False
-        self.hold_error = None
         self.labels.start(items.values, call_site())
-
-    def take_held(self) -> RankState | None:
-        """Release the held copy, and return it if it needs a checkpoint and all ranks have one."""
-        held = self.held
-        self.held = None
-        if self.final_checkpoints[-1] is not None or not self._context.checkpoints:
-            return None
-        if self._group.is_true_on_all(held is not None):
-            return held
-        cause = self._group.first(self.hold_error, str) or "it has ended with an exception"
-        self._group.report(
-            f"warning: the final state of training {self.number} was not saved, so the following "
-            f"trainings cannot resume after a failure: {cause}"
-        )
-        return None
 
     def has_state_for_next(self) -> bool:
         """Return whether the next training has a saved state, without reading it."""
@@ -342,45 +315,3 @@ def _digests(values: Mapping[str, object]) -> dict[str, int]:
     return {
         name: of_value(value) for name, value in values.items() if type(value) in (int, float, str)
     }
-
-
-class RankState(NamedTuple):
-    """The serialized items of one rank, and the position of its loops."""
-
-    captured: CapturedState
-    position: bytes
-
-
-def fits_in_memory(size: int) -> bool:
-    """Return whether each rank of this node could allocate ``size`` more bytes of host memory."""
-    return size * int(os.environ["LOCAL_WORLD_SIZE"]) <= memory_budget(_AUTOMATIC_BUDGET)
-
-
-def copy_to_host(state: RankState) -> RankState:
-    """Return a copy that refers to none of the script's tensors.
-
-    Raises ``MemoryError`` if it would not fit.
-    """
-    size = sum(tensor.nbytes for tensor in state.captured.tensors)
-    if not fits_in_memory(size):
-        raise MemoryError(f"a copy needs {size >> 20} MiB of host memory for each rank")
-
-    copies = []
-    for tensor in state.captured.tensors:
-        copy = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
-        if tensor.nbytes:
-            whole = Piece(tensor=0, start=0, size=tensor.nbytes, offset=0)
-            copy_pieces([tensor], [whole], copy.view(-1).view(torch.uint8).numpy())
-        copies.append(copy)
-    # `indices` identifies the script's live tensors, so it does not apply to the copies.
-    captured = dataclasses.replace(state.captured, tensors=copies, indices={})
-    return RankState(captured, state.position)
-
-
-def unsaved_weights_error(cause: str) -> CheckpointError:
-    """Return the error for a script that has succeeded, but whose last training is not saved."""
-    return CheckpointError(
-        f"the training loop was left early, and its final weights are not saved: {cause}",
-        hint="the checkpoints and the script's own files are kept; leave the loop in the same step "
-        "on all ranks, or end it through its iterable, for example with itertools.takewhile",
-    )

@@ -280,7 +280,7 @@ class DataOrder:
         for path, loader in self.wrapped_loaders.items():
             was_running = loader.persistent_workers and path in order["running_loaders"]
             if was_running and path not in self._find_running_loaders():
-                with self._session.protecting_workers(loader):
+                with self._session.agent.signals.protecting_workers(loader):
                     iter(loader)  # Only its first iterator draws a seed before its sampler does.
                 self._pipeline.refresh()
         for variable, saved in restorable:
@@ -330,7 +330,7 @@ class DataOrder:
         """Make the workers that wrapped loaders start in this context ignore a deferred signal."""
         with ExitStack() as stack:
             for loader in {id(one): one for one in self.wrapped_loaders.values()}.values():
-                stack.enter_context(self._session.protecting_workers(loader))
+                stack.enter_context(self._session.agent.signals.protecting_workers(loader))
             yield
 
     def check_lengths(self, order: SavedOrder, step: int, *, may_be_sharded: bool) -> None:

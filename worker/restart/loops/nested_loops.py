@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 
 from reknit._compat.torch_internals import has_rng_tracker, joins_uneven_inputs
 from reknit._utils.errors import StateError, UsageError
+from reknit.worker.restart import resuming
 from reknit.worker.restart.checks.edits import (
     check_edits,
     raised_limits,
@@ -24,6 +25,7 @@ from reknit.worker.restart.checks.edits import (
 )
 from reknit.worker.restart.checks.restore_check import ScriptChanges
 from reknit.worker.restart.checks.verdict import Condition
+from reknit.worker.restart.results import Results
 from reknit.worker.restart.schedule import ResizeWindow
 from reknit.worker.restart.session import Session
 from reknit.worker.state.checks.settings import (
@@ -81,6 +83,7 @@ class Loops:
         self.session = session
         self._group = group = session.group
         self.context = Context(session)
+        self._results = Results(session, self._hold_open_loop)
         self._stack: list[OpenLoop] = []  # Outermost first.
         self.resume: LoopResume | None = None  # Set until the innermost saved loop is open.
         self._changes = ScriptChanges(group.rank, group.report, session.resume_check.note_change)
@@ -95,8 +98,7 @@ class Loops:
         # so its start does not permit a resize. Deleting a loader must still stop its workers.
         self._unfinished_streams: WeakValueDictionary[int, Any] = WeakValueDictionary()
         session.resize_window = self._resize_window
-        session.next_batch_digest = self._next_batch_digest
-        session.hold_open_loop = self._hold_open_loop
+        session.stops.next_batch_digest = self._next_batch_digest
         session.resume_check.read_samples = self._sample_digests
 
     def is_looping_over(self, items: Items) -> bool:
@@ -123,11 +125,11 @@ class Loops:
         self._settings = {}
         self._edits = []
         self.resume = None
-        saved = session.start_training(items, options)
+        saved = resuming.start_training(session, self._results, items, options)
         if saved is None:
             return
         self.resume = resume = LoopResume(self.context, saved, options)
-        session.set_unfinished(not resume.frames[0].ended)
+        self._results.set_unfinished(not resume.frames[0].ended)
         if not session.trainings.is_skipped:
             self._changes.compare_sources(resume.values["script"])
             self._skips.resume(*resume.values["skips"])
@@ -384,7 +386,10 @@ class Loops:
                 self.session.set_looping(looping=True)
             loop.check_iterable()
             source: object = iterable
-            with self.session.protecting_workers(iterable), order.protecting_workers():
+            with (
+                self.session.agent.signals.protecting_workers(iterable),
+                order.protecting_workers(),
+            ):
                 if resume:
                     source = resume.open_loop(loop, depth)
                     if len(self._stack) == len(resume.frames):
@@ -452,7 +457,7 @@ class Loops:
                 hint="restore its previous number of steps or epochs, or start a new run with "
                 "--resume never",
             )
-        self.session.set_unfinished(True)
+        self._results.set_unfinished(True)
         self._started_step = self.session.step + 1
         if not self.resume:
             self.session.guard.step_starts()
@@ -482,16 +487,16 @@ class Loops:
         return self.session.trainings.number
 
     def save_end(self, loop: OpenLoop, *, resumable: bool) -> None:
-        """Write a checkpoint after the outermost loop has ended. See ``Session.loop_ended``."""
+        """Write a checkpoint after the outermost loop has ended. See ``Results.loop_ended``."""
         loop.frame.ended = True
-        self.session.loop_ended(self._locate, resumable=resumable)
+        self._results.loop_ended(self._locate, resumable=resumable)
 
     def hold_end(self, loop: OpenLoop, *, on_all_ranks: bool) -> None:
         """Copy the state with which the script leaves the outermost loop early, as by ``break``."""
         if not self.resume and loop in self._stack:
             del self._stack[1:]
             loop.frame.ended = loop.frame.was_left = True
-            self.session.hold_final_state(
+            self._results.hold_final_state(
                 lambda: self._locate(collective=False),
                 self._started_step,
                 on_all_ranks=on_all_ranks,

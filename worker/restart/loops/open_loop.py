@@ -175,7 +175,7 @@ class OpenLoop:
             source = source.base_dataloader
 
         def open_source(skipped: int) -> Iterator[Any]:
-            with session.protecting_workers(source):
+            with session.agent.signals.protecting_workers(source):
                 if dispatches:
                     return self.order.digest.observe_items(iter(source))
                 if skipped:

@@ -83,7 +83,7 @@ class TrainerLoops:
         self.report_output = session.report_output
         self.mark_save = session.mark_trainer_save
         # The further step of a stop must not delete a checkpoint to which the saved state refers.
-        self.before_save = session.complete_stop
+        self.before_save = session.agent.complete_stop
         self._skipped_steps = session.attached.history.skipped_steps
 
     @property

@@ -192,7 +192,7 @@ def hang(_: Rank) -> None:
 def test_further_step_cannot_prevent_the_stop(
     job: ForkedJob, fault: Fault, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("reknit.worker.restart.session._FURTHER_STEP_SECONDS", 0.1)
+    monkeypatch.setattr("reknit.worker.restart.stops._FURTHER_STEP_SECONDS", 0.1)
 
     stopped = job.run(train({2: preempt, 3: fault}))
 

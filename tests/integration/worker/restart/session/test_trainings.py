@@ -149,7 +149,7 @@ def test_job_fails_if_the_final_weights_cannot_be_written(job: ForkedJob) -> Non
 
 def test_final_state_is_not_copied_when_it_exceeds_the_free_memory(job: ForkedJob) -> None:
     def leave_without_memory(rank: Rank) -> None:
-        rank.patch.setattr("reknit.worker.restart.trainings.memory_budget", lambda _: 0)
+        rank.patch.setattr("reknit.worker.restart.results.memory_budget", lambda _: 0)
         leave_loops(rank)
 
     attempt = job.run(train({2: leave_without_memory, 11: leave_loops}, folds=[0, 1]))
@@ -164,7 +164,7 @@ def test_final_state_is_not_copied_when_it_exceeds_the_free_memory(job: ForkedJo
 def test_final_state_that_one_rank_cannot_copy_is_not_replaced_by_another(job: ForkedJob) -> None:
     def leave_without_memory(rank: Rank) -> None:
         if rank.number == 1:
-            rank.patch.setattr("reknit.worker.restart.trainings.memory_budget", lambda _: 0)
+            rank.patch.setattr("reknit.worker.restart.results.memory_budget", lambda _: 0)
         leave_loops(rank)
 
     failed = job.run(train({8: leave_without_memory, 15: Rank.crash}, folds=[0, 1]), "ab")
@@ -181,7 +181,7 @@ def test_final_state_that_one_rank_cannot_copy_is_not_replaced_by_another(job: F
 def test_next_training_does_not_start_when_a_final_state_fits_nowhere(job: ForkedJob) -> None:
     def fail(rank: Rank) -> None:
         Storage(job).fail()
-        rank.patch.setattr("reknit.worker.restart.trainings.memory_budget", lambda _: 0)
+        rank.patch.setattr("reknit.worker.restart.results.memory_budget", lambda _: 0)
 
     attempt = job.run(train({10: fail}, folds=[0, 1]))
 
