@@ -104,8 +104,10 @@ def _probe_ring_mode() -> None:
     _expect("ExceptionWrapper", hasattr(internals.exception_wrapper(), "reraise"))
     resolve_name("torch.utils.data.dataloader:_MultiProcessingDataLoaderIter._shutdown_workers")
     _expect("DataLoader._iterator", internals.persistent_iterator(_loader()), None)
-    with internals.worker_info("info"):
-        _expect("get_worker_info", torch.utils.data.get_worker_info(), "info")
+    info = object.__new__(resolve_name("torch.utils.data._utils.worker:WorkerInfo"))
+    internals.update_worker_info(info, id=1, seed=0, dataset=None)
+    with internals.worker_info(info):
+        _expect("get_worker_info", getattr(torch.utils.data.get_worker_info(), "id", None), 1)
 
 
 def _loader(**options: Any) -> Any:

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import datetime
 import functools
 import importlib
@@ -12,9 +13,11 @@ import itertools
 import operator
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from types import FrameType
 from typing import TYPE_CHECKING, Any, NamedTuple
+
+from reknit._utils.assignment import assigned
 
 from . import flight_recorder
 
@@ -339,16 +342,37 @@ def set_persistent_iterator(
     loader._iterator = _PersistentIterator(iterator, next_epoch, owner)
 
 
-@contextmanager
-def worker_info(info: Any) -> Iterator[None]:
+def worker_info(info: Any) -> AbstractContextManager[None]:
     """Make ``get_worker_info`` return `info` inside the context."""
-    worker: Any = importlib.import_module("torch.utils.data._utils.worker")
-    before = worker._worker_info
-    worker._worker_info = info
-    try:
-        yield
-    finally:
-        worker._worker_info = before
+    return assigned(importlib.import_module("torch.utils.data._utils.worker"), "_worker_info", info)
+
+
+def update_worker_info(info: Any, **fields: Any) -> None:
+    """Assign fields of a result of ``get_worker_info``, which is frozen."""
+    for name, value in fields.items():
+        object.__setattr__(info, name, value)
+
+
+@dataclasses.dataclass
+class LaneInfo:
+    """A substitute for torch's ``WorkerInfo`` that presents a lane of a stream as a loader process.
+
+    It records whether the dataset reads the number of processes.
+    """
+
+    id: int
+    lanes: int
+    seed: int
+    dataset: Any = None
+    has_read_num_workers = False
+    worker_method = "multiprocessing"
+    rng = None
+
+    @property
+    def num_workers(self) -> int:
+        """The number of lanes."""
+        self.has_read_num_workers = True
+        return self.lanes
 
 
 # --- Accelerator memory ---

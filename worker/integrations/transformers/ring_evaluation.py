@@ -32,7 +32,6 @@ from reknit.worker.ring.attributes.sharing import sample_digest
 from reknit.worker.ring.between_steps import meet
 from reknit.worker.ring.data.batches import Seeder, derive_seed
 from reknit.worker.ring.data.live_sources import Item, LiveSource, Plan
-from reknit.worker.ring.data.loader import custom_collate
 from reknit.worker.ring.ordered_work import OrderedWork
 from reknit.worker.ring.trainer_loop import TrainerLoop
 from reknit.worker.state.attributes.descriptions import Place, pack, unpack
@@ -89,13 +88,7 @@ class Evaluations:
         if self.decisions.is_local or getattr(type(base), "__iter__", 0) is not DataLoader.__iter__:
             return original(loader)
 
-        source = self._persistent.get(base)
-        if source is None:
-            is_stream = isinstance(base.dataset, torch.utils.data.IterableDataset)
-            dataset = None if is_stream else base.dataset
-            seeder = Seeder(dataset=dataset, collate=custom_collate(base))
-            seeder.counts_once = not base.num_workers
-            source = LiveSource(base, seeder, self.trainer.args.seed, 1)
+        source = self._persistent.get(base) or LiveSource(base, self.trainer.args.seed, 1)
         if loader in _compat.kept_evaluation_loaders(self.trainer).values():
             self._persistent[base] = source
         try:

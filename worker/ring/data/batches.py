@@ -15,6 +15,7 @@ that affects the gradients and is not seeded.
 
 from __future__ import annotations
 
+import ctypes
 import dataclasses
 import random
 import time
@@ -86,6 +87,7 @@ class Batches:
     Attributes:
         first_order_digest: Identifies the first epoch's order, unless the schedule determines it.
         expected_slots: Predicts this worker's slots in a step, for prefetching.
+        has_progressed: A flag that a stream or a Trainer's sampler sets, also in a loader process.
     """
 
     first_order_digest = 0
@@ -95,6 +97,7 @@ class Batches:
     ) -> None:
         self.schedule = schedule
         self.expected_slots: Callable[[int], Iterable[int]] = lambda _step: ()
+        self.has_progressed: Any = ctypes.c_bool()
         self._dataset = dataset
         self._collate = collate
         self._seeder = Seeder(dataset=dataset, collate=collate)
@@ -228,8 +231,11 @@ class Batches:
         return True
 
     def poll_progress(self) -> bool:
-        """Return whether a stream has yielded a sample since the last call, on any thread."""
-        return False
+        """Return whether any process has read a sample since the last call, on any thread."""
+        has_progressed = bool(self.has_progressed.value)
+        if has_progressed:
+            self.has_progressed.value = False
+        return has_progressed
 
     def export(self) -> Any:
         """Return the position as plain values, or None if the step determines it."""

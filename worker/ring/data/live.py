@@ -22,7 +22,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, suppre
 from typing import Any, NoReturn
 
 import msgspec
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader
 
 from reknit._utils.errors import NEW_RUN_HINT, StateError
 from reknit.events import DatasetFingerprint
@@ -38,7 +38,6 @@ from .batches import Batches, EpochOrder, Fetched, derive_seed
 from .data_attributes import DataAttributes, Moment, Values
 from .live_division import Loading, MicroBatch, MicroBatchLoads
 from .live_sources import Item, LiveSource, Plan, Start
-from .loader import custom_collate
 from .stream import StreamBatches
 
 _WINDOW_BATCHES = 8  # Fewer could match by chance.
@@ -117,14 +116,13 @@ class LiveBatches(Batches):
 
     def __init__(self, script: ScriptLoader, schedule: SampleSchedule) -> None:
         loader = script.loader
-        self._is_stream = isinstance(loader.dataset, IterableDataset)
-        # The generators of a stream determine its order, so they are not seeded.
-        dataset = None if self._is_stream else loader.dataset
-        super().__init__(dataset, schedule, custom_collate(loader))
-        self._seeder.counts_once = not loader.num_workers
+        self._source = source = LiveSource(loader, schedule.seed, schedule.slots)
+        super().__init__(source.seeded_dataset, schedule)
+        self._seeder = source.seeder
+        self.has_progressed = source.has_progressed
+        self._is_stream = source.is_stream
         self._script = script
-        self._source = LiveSource(loader, self._seeder, schedule.seed, schedule.slots)
-        self.loads = MicroBatchLoads(self._source.demand, self._is_wanted, self._returned_to)
+        self.loads = MicroBatchLoads(source.demand, self._is_wanted, self._returned_to)
         self.loads.digests_all = self._is_stream
         self.loads.spacing = schedule.slots if script.is_standard else 1
         self._expected: dict[int, set[int]] = {}  # A cache, by step.
@@ -283,14 +281,6 @@ class LiveBatches(Batches):
         with self._find_attributes().preserved():
             return super().fingerprint(seconds)
 
-    def poll_progress(self) -> bool:
-        """Return whether any process has read a micro-batch since the last call."""
-        if self._partitions:
-            return self._partitions.poll_progress()
-        flag = self._source.has_progressed
-        has_progressed, flag.value = bool(flag.value), False
-        return has_progressed
-
     def advance_after_commit(self, step: int, notes: Sequence[tuple[int, LaneNote]]) -> None:
         """Advance the partitions, if any. Otherwise, loading has advanced the position."""
         if self._partitions:
@@ -362,6 +352,7 @@ class LiveBatches(Batches):
             return False
         partitions.restore(position, step)
         self._partitions = partitions
+        self.has_progressed = partitions.has_progressed
         return True
 
     # ------------------------------------------------------------------------------------ Loading
@@ -559,7 +550,7 @@ class LiveBatches(Batches):
         with script.at_step(epoch, epoch * self.schedule.steps_per_epoch, 0):
             script.set_epoch(epoch)
             seed_all(self.schedule.seed + epoch)
-            self._source.has_progressed.value = True
+            self.has_progressed.value = True
             collections.deque(itertools.islice(index_sampler(script.loader), limit), maxlen=0)
         self._drawn_epochs = epoch + 1
 

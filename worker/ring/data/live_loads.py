@@ -8,16 +8,18 @@ import dataclasses
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
-from torch.utils.data import DataLoader, Dataset, get_worker_info
+from torch.utils.data import DataLoader, get_worker_info
 
 from reknit._compat import torch_internals
+from reknit._utils.assignment import assigned
 from reknit.worker.state.attributes.descriptions import is_generator
 from reknit.worker.state.attributes.item import ChangedAttributes
 from reknit.worker.state.attributes.owners import Root
 from reknit.worker.state.attributes.watch import Change
 
 from .batches import Fetched
-from .loader import original_iter
+from .loader import Read
+from .loader_processes import Request, RequestQueue
 
 Response = tuple[Fetched, bool]
 """A micro-batch, and whether it has changed an attribute in a loader process that has watched."""
@@ -38,70 +40,52 @@ class Demand:
     watches: bool = False
 
 
-@dataclasses.dataclass
-class Request:
+@dataclasses.dataclass(kw_only=True)
+class Drawn(Request):
     """A drawn micro-batch. Its keys are None if a replay skips it."""
 
     index: int
     seed: int
     keys: Any
-    is_sent: bool = False
-    response: Any = None  # A `Response`, which may have a wrapped exception instead.
 
 
-class RequestQueue:
-    """Draws as far ahead as a ``DataLoader`` would, but sends it only the wanted requests.
-
-    A ``DataLoader`` takes one request from its sampler for each response that it returns, and
-    cannot wait for one. An empty request therefore fills each gap.
-    """
+class Prefetcher:
+    """Draws as far ahead as a ``DataLoader`` would, but requests only the wanted micro-batches."""
 
     def __init__(self, demand: Demand) -> None:
-        self.iterator: Iterator[Response | None] | None = None
+        self.queue = RequestQueue(self._choose)
         self._demand = demand
-        self._drawn: Iterator[Request] = iter(())
-        self._depth = 0
-        self._ahead = collections.deque[Request]()
-        self._sent = collections.deque[Request | None]()
-        self._urgent: Request | None = None
+        self._ahead = collections.deque[Drawn]()
+        self._urgent: Drawn | None = None
 
-    def open(self, loader: DataLoader[Any], drawn: Iterator[Request]) -> Iterator[Request]:
-        """Start an epoch of a loader whose sampler is this object, and return all its requests."""
+    def open(self, loader: DataLoader[Any], drawn: Iterator[Drawn]) -> Iterator[Drawn]:
+        """Start an epoch of a loader whose sampler is `queue`, and return all its micro-batches."""
         self._drawn = drawn
         self._depth = loader.num_workers * (loader.prefetch_factor or 0)
         self._ahead.clear()
-        self._sent.clear()
-        self.iterator = original_iter(loader)
-        return self._requests()
+        self.queue.open(loader)
+        return self._in_order()
 
-    def load(self, request: Request) -> Response:
-        """Wait for the response to any request of this epoch."""
-        self._urgent = request
-        while request.response is None:
-            self._advance()
-        self._urgent = None
-        response, request.response, request.is_sent = request.response, None, False
-        fetched, has_effects = response
-        if not isinstance(fetched, Fetched):
-            fetched.reraise()
+    def load(self, request: Drawn) -> Response:
+        """Wait for any micro-batch of this epoch."""
+        with assigned(self, "_urgent", request):
+            fetched, has_effects = self.queue.load(request)
         return fetched, has_effects
 
-    def __iter__(self) -> Iterator[tuple[Any, ...]]:
-        self._draw(self._depth)
-        while True:
-            urgent = self._urgent
-            request = urgent if urgent and not urgent.is_sent else self._next_wanted()
-            self._sent.append(request)
-            if request is None:
-                yield ()
-            else:
-                request.is_sent = True
-                yield request.index, request.seed, request.keys, self._demand.watches
+    def _choose(self, turn: int) -> Request | None:
+        if not turn:
+            self._draw(self._depth)
+        urgent = self._urgent
+        request = urgent if urgent and not urgent.arguments else self._next_wanted()
+        if request:
+            request.arguments = request.index, request.seed, request.keys, self._demand.watches
+        return request
 
-    def _requests(self) -> Iterator[Request]:
+    def _in_order(self) -> Iterator[Drawn]:
+        in_flight = self.queue.in_flight
         while self._draw(self._depth * self._demand.spacing + 1):
-            while self._sent and self._sent[0] is None and self._next_wanted():
-                self._advance()
+            while in_flight and in_flight[0] is None and self._next_wanted():
+                self.queue.advance()
             yield self._ahead.popleft()
 
     def _draw(self, count: int) -> int:
@@ -109,47 +93,27 @@ class RequestQueue:
             self._ahead.append(request)
         return len(self._ahead)
 
-    def _next_wanted(self) -> Request | None:
-        unsent = (each for each in self._ahead if not each.is_sent and each.keys is not None)
+    def _next_wanted(self) -> Drawn | None:
+        unsent = (each for each in self._ahead if not each.arguments and each.keys is not None)
         return next((each for each in unsent if self._demand.is_wanted(each.index)), None)
 
-    def _advance(self) -> None:
-        assert self.iterator is not None
-        response = next(self.iterator)
-        if request := self._sent.popleft():
-            request.response = response
 
+def read_watched(  # noqa: PLR0917 - A request has only positional arguments.
+    read: Read, roots: Mapping[str, Root], index: int, seed: int, keys: Any, watches: bool
+) -> Response:
+    """Load the micro-batch with the arguments of a `Drawn`."""
+    info = get_worker_info()
+    if info is None:
+        return read(seed, keys), False
 
-@dataclasses.dataclass
-class Responses(Dataset[Any]):
-    """The dataset of the ``DataLoader`` whose sampler is a `RequestQueue`."""
-
-    read: Callable[[int, Any], Fetched]
-    roots: Mapping[str, Any]
-
-    def __getitem__(self, request: tuple[Any, ...]) -> Any:
-        if not request:
-            return None
-        index, seed, keys, watches = request
-        info = get_worker_info()
-        if info is None:
-            return self.read(seed, keys), False
-
-        attributes = None
-        if watches:
-            roots = {name: Root(value, is_data=True) for name, value in self.roots.items()}
-            attributes = ChangedAttributes(roots, (), lambda _loss: None)
-        # A sample may depend on the process that would load it under plain `python`.
-        number = index % info.num_workers
-        usual = copy.copy(info)
-        object.__setattr__(usual, "id", number)  # WorkerInfo is frozen.
-        object.__setattr__(usual, "seed", info.seed - info.id + number)
-        try:
-            with torch_internals.worker_info(usual):
-                fetched = self.read(seed, keys)
-        except Exception:  # noqa: BLE001 - The worker may never need this micro-batch.
-            return torch_internals.exception_wrapper()(where=f"in loader process {info.id}"), False
-        return fetched, bool(attributes and loading_effects(attributes))
+    attributes = ChangedAttributes(roots, (), lambda _loss: None) if watches else None
+    # A sample may depend on the process that would load it under plain `python`.
+    number = index % info.num_workers
+    usual = copy.copy(info)
+    torch_internals.update_worker_info(usual, id=number, seed=info.seed - info.id + number)
+    with torch_internals.worker_info(usual):
+        fetched = read(seed, keys)
+    return fetched, bool(attributes and loading_effects(attributes))
 
 
 def loading_effects(

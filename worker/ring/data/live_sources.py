@@ -30,13 +30,15 @@ from reknit.job.sampling.sample_order import slot_seed
 from reknit.job.sampling.stream_position import SNAPSHOT_INTERVAL
 from reknit.worker.process.global_generators import seed_all
 from reknit.worker.state.attributes import descriptions
+from reknit.worker.state.attributes.owners import Root
 from reknit.worker.state.items.items import has_state_dict
 from reknit.worker.state.loaders import index_sampler
 from reknit.worker.state.tensors import content_digest
 
 from .batches import Fetched, Seeder, derive_seed
-from .live_loads import Demand, Request, RequestQueue, Response, Responses
-from .loader import custom_collate, original_iter, process_arguments, read_keys
+from .live_loads import Demand, Drawn, Prefetcher, Response, read_watched
+from .loader import custom_collate, key_reader
+from .loader_processes import Responses, internal_loader, original_iter
 from .stream import MAX_STATE_BYTES, collate_stream_samples
 
 _IDLE = -1  # The number of an empty epoch.
@@ -83,12 +85,16 @@ class LiveSource:
         demand: Which micro-batches of a sampler the loader processes prefetch.
     """
 
-    def __init__(self, loader: DataLoader[Any], seeder: Seeder, seed: int, slots: int) -> None:
+    def __init__(self, loader: DataLoader[Any], seed: int, slots: int) -> None:
         self.has_progressed = multiprocessing.RawValue("b")
         self.demand = Demand()
-        self._queue = RequestQueue(self.demand)
+        self._prefetcher = Prefetcher(self.demand)
         self._script_loader = loader
-        self.seeder = seeder
+        self.is_stream = isinstance(loader.dataset, IterableDataset)
+        # The generators of a stream determine its order, so they are not seeded.
+        self.seeded_dataset = None if self.is_stream else loader.dataset
+        self.seeder = Seeder(dataset=self.seeded_dataset, collate=custom_collate(loader))
+        self.seeder.counts_once = not loader.num_workers
         self._seed = seed
         self._slots = slots
         self._epoch = multiprocessing.RawValue("q")  # Persistent processes must see it.
@@ -105,11 +111,11 @@ class LiveSource:
         self._generator.manual_seed(derive_seed(f"loader/{self._seed}/{epoch}"))
         if self._loader is None:
             self._loader = self._new_loader()
-        if isinstance(self._script_loader.dataset, IterableDataset):
+        if self.is_stream:
             self._iterator = original_iter(self._loader)
             return self._iterator
-        requests = self._queue.open(self._loader, self._draw(epoch, first_step))
-        self._iterator = self._queue.iterator
+        requests = self._prefetcher.open(self._loader, self._draw(epoch, first_step))
+        self._iterator = self._prefetcher.queue.iterator
         return map(self._item, requests)
 
     def start_processes(self) -> None:
@@ -125,25 +131,15 @@ class LiveSource:
 
     def _new_loader(self) -> DataLoader[Any]:
         loader = self._script_loader
-        init = loader.worker_init_fn
-        data: dict[str, Any]
-        if isinstance(loader.dataset, IterableDataset):
-            data = {"dataset": self._new_lane()}
-        else:
-            is_batched = loader.batch_sampler is None
-            read = partial(
-                read_keys, loader.dataset, loader.collate_fn, self.seeder, is_batched=is_batched
-            )
-            roots = {"dataset": loader.dataset, "collate": loader.collate_fn}
-            data = {"dataset": Responses(read, roots), "sampler": self._queue}
-        return DataLoader(
-            batch_size=None,
-            collate_fn=_unchanged,
-            pin_memory=loader.pin_memory and torch.accelerator.is_available(),
-            generator=loader.generator or self._generator,
-            **data,
-            **process_arguments(loader, init, is_persistent=loader.persistent_workers),
-        )
+        init, generator = loader.worker_init_fn, loader.generator or self._generator
+        if self.is_stream:
+            return internal_loader(loader, self._new_lane(), None, init, generator)
+        roots = {
+            "dataset": Root(loader.dataset, is_data=True),
+            "collate": Root(loader.collate_fn, is_data=True),
+        }
+        read = partial(read_watched, key_reader(loader, self.seeder), roots)
+        return internal_loader(loader, Responses(read), self._prefetcher.queue, init, generator)
 
     def _new_lane(self) -> _Lane:
         loader = self._script_loader
@@ -160,7 +156,7 @@ class LiveSource:
             self.has_progressed,
         )
 
-    def _draw(self, epoch: int, first_step: int) -> Iterator[Request]:
+    def _draw(self, epoch: int, first_step: int) -> Iterator[Drawn]:
         if epoch == _IDLE:
             return
         plan = self._plan if self._plan.epoch == epoch else Plan()
@@ -177,9 +173,10 @@ class LiveSource:
             keys = drawn if loader.batch_sampler is None else list(drawn[0])
             step, slot = divmod(index, self._slots)
             seed = slot_seed(self._seed, first_step + step, slot)
-            yield Request(index, seed, keys if index >= plan.first_loaded_round else None)
+            is_loaded = index >= plan.first_loaded_round
+            yield Drawn(index=index, seed=seed, keys=keys if is_loaded else None)
 
-    def _item(self, request: Request) -> Item:
+    def _item(self, request: Drawn) -> Item:
         index, keys = request.index, request.keys
         if keys is None:
             return Item(round=index)
@@ -189,11 +186,7 @@ class LiveSource:
         except TypeError:  # The keys may be names or (index, size) pairs.
             samples = tuple(range(index * len(keys), (index + 1) * len(keys)))
             digest = content_digest.digest(keys)
-        return Item(samples, digest, partial(self._queue.load, request), round=index)
-
-
-def _unchanged(item: Any) -> Any:
-    return item
+        return Item(samples, digest, partial(self._prefetcher.load, request), round=index)
 
 
 def _digest_samples(samples: list[Any]) -> int:

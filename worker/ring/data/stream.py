@@ -31,6 +31,7 @@ import torch
 from torch.utils.data import DataLoader
 
 from reknit._compat import datasets_internals, torch_internals
+from reknit._compat.torch_internals import LaneInfo
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import UnsupportedInRingMode, UsageError, WireError
 from reknit.events import DatasetFingerprint
@@ -81,7 +82,7 @@ class StreamBatches(LoaderBatches):
         super().__init__(loader, schedule, reader.read)
         self._seeder = Seeder(dataset=reader.seeded, collate=self._collate)
         self._layout = reader.layout
-        self._has_progressed = reader.has_progressed
+        self.has_progressed = reader.has_progressed
         self.is_split_by_position = reader.is_split_by_position
         self.can_seek = reader.can_resume
         first_samples = [
@@ -152,13 +153,6 @@ class StreamBatches(LoaderBatches):
         is_early = step - self._position.epoch_start_step <= SNAPSHOT_INTERVAL
         return is_early or len(self._position.states) == self._layout.lanes
 
-    def poll_progress(self) -> bool:
-        """Return whether any process has read a sample since the last call."""
-        has_progressed = bool(self._has_progressed.value)
-        if has_progressed:
-            self._has_progressed.value = False
-        return has_progressed
-
     def _position_at(self, step: int) -> StreamPosition:
         return self._position if step >= self._position.epoch_start_step else self._previous
 
@@ -171,28 +165,10 @@ class StreamBatches(LoaderBatches):
         step -= position.epoch_start_step
         return _Location(position.epoch, step, slot, is_last, resume_point, is_guessed)
 
-    def _may_load(self, slot: int, /) -> bool:
+    def _may_load(self, slot: int, turn: int, /) -> bool:
         # A lane is read sequentially, so it must stay in one process.
         processes = self._loader.num_workers or 1
-        return self._layout.lane(slot) % processes == self._requests_sent % processes
-
-
-@dataclasses.dataclass
-class _WorkerInfo:
-    """Presents a lane as a loader process, and records whether the dataset reads their number."""
-
-    id: int
-    lanes: int
-    seed: int
-    dataset: Any = None
-    has_read_num_workers = False
-    worker_method = "multiprocessing"
-    rng = None
-
-    @property
-    def num_workers(self) -> int:
-        self.has_read_num_workers = True
-        return self.lanes
+        return self._layout.lane(slot) % processes == turn % processes
 
 
 class StreamReader:
@@ -274,7 +250,7 @@ class StreamReader:
 
     def open_lane(self, epoch: int, lane: int) -> LaneReader:
         """Return a new reader for a lane."""
-        info = _WorkerInfo(lane, self.layout.lanes, slot_seed(self._seed, epoch, lane))
+        info = LaneInfo(lane, self.layout.lanes, slot_seed(self._seed, epoch, lane))
         key = f"lane/{self._seed}/{epoch}/{lane}"
 
         def before_sample(offset: int) -> None:
@@ -322,7 +298,7 @@ class StreamReader:
         seeder = Seeder(dataset=self._dataset, collate=self._collate)
 
         def probe(lane: int) -> tuple[int, bool]:
-            info = _WorkerInfo(lane, max(2, lanes), seed=0)
+            info = LaneInfo(lane, max(2, lanes), seed=0)
             seeder.seed(0)
             samples = []
             # Some datasets raise if a lane is empty. Any other error recurs during training.
@@ -344,13 +320,13 @@ class StreamReader:
         # The last lane is empty if the dataset has fewer files than lanes.
         return lanes > 1 and has_read_num_workers and probe(lanes - 1)[0] != 0
 
-    def _open_copy(self, lane: _WorkerInfo, epoch: int, state: Any) -> Opened:
+    def _open_copy(self, lane: LaneInfo, epoch: int, state: Any) -> Opened:
         """Set up a copy of the dataset as a loader process would, and iterate over it."""
         data = self._dataset
         with suppress(TypeError):  # An object that cannot be copied is iterated directly.
             data = copy.copy(data)
         # A dataset that is split by node must not split itself again.
-        info = _WorkerInfo(0, 1, lane.seed) if self._is_hugging_face else lane
+        info = LaneInfo(0, 1, lane.seed) if self._is_hugging_face else lane
         info.dataset = data
         if self._init is not None:
             with torch_internals.worker_info(info):
@@ -491,7 +467,7 @@ def _load_state(target: Any, state: Any) -> Any:
     return target
 
 
-def _with_worker_info(iterator: Iterator[Any], info: _WorkerInfo | None) -> Iterator[Any]:
+def _with_worker_info(iterator: Iterator[Any], info: LaneInfo | None) -> Iterator[Any]:
     """Yield the samples, with ``get_worker_info()`` patched only while the dataset's code runs."""
     while True:
         with torch_internals.worker_info(info):

@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader
 
 from reknit.worker.ring.data.batches import Batches
 from reknit.worker.ring.data.inputs import batches_of
+from reknit.worker.ring.data.live_sources import LiveSource, Plan
 from support.loader_datasets import START_METHODS, Noisy, raise_level
 
 
@@ -97,3 +98,19 @@ def test_worker_init_fn_runs_in_loader_process(start_method: str) -> None:
         assert fetched(batches, 0, 0)[0][0][0][1] == 10.0
     finally:
         batches.close()
+
+
+@pytest.mark.parametrize("processes", [0, 1])
+def test_drawn_batch_can_be_loaded_again_after_an_error(processes: int) -> None:
+    data = Noisy()
+    data.bad = 0
+    source = LiveSource(DataLoader(data, batch_size=3, num_workers=processes), seed=5, slots=1)
+    try:
+        items = source.open(0, 0)
+        first = next(items)
+        for _ in range(2):
+            with pytest.raises(OSError, match="sample 0 cannot be read"):
+                first.read()
+        assert next(items).read()[0].batch[0][:, 0].tolist() == [3, 4, 5]
+    finally:
+        source.reset(Plan())

@@ -8,7 +8,7 @@ from functools import partial
 import torch
 from torch.utils.data import DataLoader
 
-from reknit.worker.ring.data.loader import init_process
+from reknit.worker.ring.data.loader_processes import init_process
 
 
 def batch_of(_items: object) -> list[torch.Tensor]:
