@@ -128,8 +128,15 @@ def loses_shuffle_buffer(iterable: object) -> bool:
     if "datasets" not in sys.modules or not is_stateful_stream(iterable):
         return False
     stream = getattr(iterable, "dataset", iterable)
-    stages = walk({"": stream}, _MAX_STREAM_DEPTH, datasets_internals.may_hold_stream)
-    return any(datasets_internals.is_shuffle_buffer(stage) for _, _, stage in stages)
+    return any(map(datasets_internals.is_shuffle_buffer, stream_stages(stream)))
+
+
+def stream_stages(dataset: Any) -> list[Any]:
+    """Return the objects in a dataset that may be stages of a Hugging Face stream."""
+    if "datasets" not in sys.modules:
+        return []
+    reachable = walk({"": dataset}, _MAX_STREAM_DEPTH, datasets_internals.may_hold_stream)
+    return [value for _, _, value in reachable]
 
 
 def has_exact_position(iterable: object) -> bool:

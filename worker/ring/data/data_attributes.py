@@ -77,8 +77,7 @@ class DataAttributes:
         ignored = set(map(id, reseeded))
         changes = [c for c in changes if c.kind == "assigned" or id(c.new) not in ignored]
         for change in changes:
-            is_assigned = len(change.address) == 2 and change.kind == "assigned"
-            self.changed[change.place] = self.changed.get(change.place, False) or is_assigned
+            self.changed[change.place] = self.changed.get(change.place) or change.replaces_place
 
         new: Values = {}
         values = dict(self.values)  # The caller may keep the previous dictionary.
@@ -182,18 +181,15 @@ class DataAttributes:
         return f"{type(owner).__name__}.{name}"
 
     def _is_kept(self, change: Change) -> bool:
-        is_assigned = change.kind == "assigned" and len(change.address) == 2
-        if is_assigned and self._pack(change.place) is None:
+        if change.replaces_place and self._pack(change.place) is None:
             return True
         return any(True for _ in self._describer.opaque_parts(change.new))
 
     def _stop_watching(self, places: set[Place]) -> None:
         self.lost |= places
-        owners = {
-            path: Owner(owner.value, {*owner.ignored, *(n for p, n in self.lost if p == path)})
-            for path, owner in self._owners.items()
-        }
-        self._watch = Watch(owners, self._describer, can_undo=False)
+        for place in self.lost:
+            if place[0] in self._owners:
+                self._watch.ignore(place)
 
     def _pack(self, place: Place, max_bytes: int | None = None) -> bytes | None:
         path, name = place
@@ -247,7 +243,7 @@ def watch_counters(roots: Mapping[str, Any]) -> Callable[[], None]:
             for change in changes
             if change.kind == "assigned"
             and type(change.new) not in (int, float)
-            and (change.old is ABSENT or change.old is None or type(change.old) is bool)
+            and (descriptions.is_unset(change.old) or type(change.old) is bool)
         }
         watch.undo([change for change in changes if change.place not in initialized])
 

@@ -34,6 +34,7 @@ from reknit._compat import datasets_internals, torch_internals
 from reknit._compat.torch_internals import LaneInfo
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import UnsupportedInRingMode, UsageError, WireError
+from reknit._utils.imports import class_if_imported
 from reknit.events import DatasetFingerprint
 from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
 from reknit.job.sampling.stream_position import (
@@ -44,7 +45,7 @@ from reknit.job.sampling.stream_position import (
     count_samples,
 )
 from reknit.worker.process import script_misuse
-from reknit.worker.process.object_walker import walk
+from reknit.worker.state.loaders import stream_stages
 from reknit.worker.state.tensors import content_digest
 
 from .batches import Collate, Fetched, Seeder, collate_samples, derive_seed, find_generators
@@ -55,7 +56,6 @@ _KEPT_STEPS = 4  # The samples of these past steps stay buffered, in case they a
 _PROBED_SAMPLES = 2
 _RESUMED_SAMPLES = 8  # These must match after a trial resume. Fewer could match by chance.
 _LOOKAHEAD_SAMPLES = 2  # A single last sample would belong to the preceding micro-batch.
-_MAX_PIPELINE_DEPTH = 64
 
 Opened = tuple[Iterator[Any], Callable[[], Any] | None]
 """An iterator over samples, and the function that returns its ``state_dict()``, if any."""
@@ -199,7 +199,7 @@ class StreamReader:
         self.has_progressed = multiprocessing.RawValue("b")  # Shared with the loader processes.
 
         # The module may be the script's own `datasets`.
-        kind: Any = getattr(sys.modules.get("datasets"), "IterableDataset", None)
+        kind = class_if_imported("datasets", "IterableDataset")
         self._is_hugging_face = hasattr(kind, "n_shards") and isinstance(dataset, kind)
         slots = schedule.slots
         self._keeps_epoch = self._is_hugging_face and _selects_from_shuffle(dataset)
@@ -423,26 +423,19 @@ def _is_split_by_position(dataset: Any) -> bool:
     Each of four lanes of ``stream.skip(32)`` skips 8 samples of its own files, whereas
     ``stream.take(32)`` has the first 32 samples of the first file.
     """
-    return any(map(datasets_internals.counts_samples, _pipeline(dataset)))
+    return any(map(datasets_internals.counts_samples, stream_stages(dataset)))
 
 
 def _selects_from_shuffle(dataset: Any) -> bool:
-    selections = filter(datasets_internals.counts_samples, _pipeline(dataset))
-    return any(any(map(datasets_internals.is_shuffled, _pipeline(each))) for each in selections)
+    selections = filter(datasets_internals.counts_samples, stream_stages(dataset))
+    return any(any(map(datasets_internals.is_shuffled, stream_stages(each))) for each in selections)
 
 
 def _generators_outside_shuffles(dataset: Any) -> list[Any]:
     """Omit the generators whose seeds determine which samples a selection receives."""
-    shuffles = list(filter(datasets_internals.is_shuffled, _pipeline(dataset)))
+    shuffles = list(filter(datasets_internals.is_shuffled, stream_stages(dataset)))
     omitted = set(map(id, find_generators({"shuffles": shuffles})))
     return [each for each in find_generators({"dataset": dataset}) if id(each) not in omitted]
-
-
-def _pipeline(root: Any) -> list[Any]:
-    if "datasets" not in sys.modules:
-        return []
-    reachable = walk({"": root}, _MAX_PIPELINE_DEPTH, datasets_internals.may_hold_stream)
-    return [value for _, _, value in reachable]
 
 
 def collate_stream_samples(

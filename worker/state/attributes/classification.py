@@ -13,7 +13,7 @@ import pathlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Literal, NamedTuple
 
-from .descriptions import ABSENT, Describer, Place, opaque_kind
+from .descriptions import ABSENT, Describer, Place, is_unset, opaque_kind
 from .watch import Change
 
 Section = Literal["setup", "first report", "loading", "slots", "training"]
@@ -74,11 +74,7 @@ def _classify_owner(
 ) -> dict[Place, Kind]:
     section = circumstances.section
     is_loading = circumstances.is_data and section == "loading"
-    assigned = {
-        change.place: change.new
-        for change in changes
-        if len(change.address) == 2 and change.kind == "assigned"
-    }
+    assigned = {change.place: change.new for change in changes if change.replaces_place}
     resources = {
         change.place
         for change in changes
@@ -115,17 +111,16 @@ def _classify_owner(
 
 def _is_new_data(change: Change, circumstances: Circumstances, describer: Describer) -> bool:
     """Return whether a change initializes a value, such as a moving average or a baseline."""
-    if len(change.address) != 2 or change.kind != "assigned":
+    if not change.replaces_place:
         return False
     if type(change.new) is float:
-        is_missing = change.old is ABSENT or change.old is None
-        return is_missing and not _is_reading(change.new, circumstances.clocks)
+        return is_unset(change.old) and not _is_reading(change.new, circumstances.clocks)
     return describer.has_contents(change.new) or describer.members(change.new) is not None
 
 
 def _stores_sample(change: Change) -> bool:
     """Return whether a change puts more than a number into a new entry or into a row."""
-    is_new_entry = len(change.address) == 3 and (change.old is ABSENT or change.old is None)
+    is_new_entry = len(change.address) == 3 and is_unset(change.old)
     is_in_row = len(change.address) > 3
     is_number = isinstance(change.new, int | float)
     return (is_new_entry or is_in_row) and change.kind == "assigned" and not is_number

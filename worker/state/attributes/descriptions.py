@@ -42,9 +42,10 @@ from torch import nn
 
 from reknit._compat.torch_internals import own_buffers, own_modules, own_parameters
 from reknit._utils import msgpack_codec
+from reknit._utils.assignment import assigned
 from reknit.checkpoint.codec import Encoder, decode, dtype_name, has_plain_data, parse_dtype
 from reknit.worker.state.items.capture import serialization_problem
-from reknit.worker.state.items.items import accessors
+from reknit.worker.state.items.items import RNG_CLASSES, accessors
 from reknit.worker.state.items.modules import is_writable
 from reknit.worker.state.tensors.tensor_bytes import raw
 
@@ -99,6 +100,11 @@ def get(container: Any, key: Any) -> Any:
     if isinstance(container, list | tuple | collections.deque):
         return container[key] if type(key) is int and key < len(container) else ABSENT
     return getattr(container, "__dict__", {}).get(key, ABSENT)
+
+
+def is_unset(value: Any) -> bool:
+    """Return whether a result of `get` is None or `ABSENT`."""
+    return value is None or value is ABSENT
 
 
 def put(container: Any, key: Any, value: Any) -> None:
@@ -288,7 +294,7 @@ class Describer:
         described = tuple(
             self._describe(member, address and (*address, key), depth - 1) for key, member in pairs
         )
-        return "container", in_place, _class_name(type(value)), _option(value), keys, described
+        return "container", in_place, _class_name(value), _option(value), keys, described
 
     def _describe_contents(self, value: Any, *, in_place: bool) -> Description:
         if is_generator(value):
@@ -310,7 +316,7 @@ class Describer:
             return "opaque", opaque_kind(value)
         if not modules.is_module(value):
             return self._describe_function(value, depth - 1)
-        with self._in_module():
+        with assigned(self, "_is_in_module", True):
             return self._describe_module(value, is_copy=False)
 
     def _describe_function(self, value: Any, depth: int) -> Description:
@@ -320,14 +326,6 @@ class Describer:
         if type(value) is types.MethodType:
             return "method", self._names[id(value.__self__)], name_function(value.__func__)
         return "function", name_function(value)
-
-    @contextlib.contextmanager
-    def _in_module(self) -> Iterator[None]:
-        self._is_in_module = True
-        try:
-            yield
-        finally:
-            self._is_in_module = False
 
     def _describe_module(self, module: nn.Module | None, *, is_copy: bool) -> Description:
         if module is None or id(module) in self._names:
@@ -384,7 +382,7 @@ class Describer:
                 return self._restore_contents(description, live)
             case ("packed", in_place, data):
                 value = msgspec.msgpack.decode(data.data)
-                return _refill(live, value) if in_place and type(live) is type(value) else value
+                return refill(live, value) if in_place and type(live) is type(value) else value
         return self._restore_object(description, live)
 
     def _restore_object(self, description: Description, live: Any) -> Any:
@@ -413,7 +411,8 @@ class Describer:
         if module is None:
             raise Unavailable
         for name, saved in attributes.items():
-            with self._in_module():  # An equal value, such as a configuration, may be shared.
+            # An equal value, such as a configuration, may be shared.
+            with assigned(self, "_is_in_module", True):
                 is_equal = pack(self.describe(get(module, name))) == pack(saved)
             if not is_equal:
                 with contextlib.suppress(Unavailable):  # The copy has the original's value.
@@ -433,7 +432,7 @@ class Describer:
             if is_owned and is_parameter:
                 table[name].requires_grad_(is_trained)
         old = own_modules(module)
-        _refill(old, {name: self.restore(each, old.get(name)) for name, each in children.items()})
+        refill(old, {name: self.restore(each, old.get(name)) for name, each in children.items()})
         return module
 
     def _restore_contents(self, description: Description, live: Any) -> Any:
@@ -472,7 +471,7 @@ class Describer:
             kind = kind or type(live)
             if issubclass(kind, tuple | frozenset):
                 return _base(kind).__new__(kind, members)
-            return _refill(live if in_place and has_live else _new(kind, option, live), members)
+            return refill(live if in_place and has_live else _new(kind, option, live), members)
 
         target = live if has_live and (in_place or kind is None) else _new(kind, option, live)
         factory = getattr(target, "default_factory", None) if isinstance(target, dict) else None
@@ -488,7 +487,7 @@ class Describer:
         if skipped:  # A flag may state that the missing object exists.
             skipped |= {key: get(live, key) for key in restored if type(restored[key]) is bool}
         present = {key: each for key, each in (restored | skipped).items() if each is not ABSENT}
-        _refill(self.members(target), present)
+        refill(self.members(target), present)
         return target
 
 
@@ -497,7 +496,7 @@ def opaque_kind(value: Any) -> str:
     kind = type(value)
     if issubclass(kind, torch.Tensor):
         return "activation" if value.grad_fn else "data"
-    if issubclass(kind, nn.Module):
+    if modules.is_module(value):
         return "resource"  # `HeldModules` saves it, or names it in a warning.
     fields = vars(value).values() if has_attributes(value) else ()
     has_data = any(issubclass(type(each), torch.Tensor | np.ndarray) for each in (value, *fields))
@@ -546,8 +545,7 @@ def _is_atom(value: Any) -> bool:
 
 def is_generator(value: Any) -> bool:
     """Return whether a value is a random generator with a state."""
-    kinds = random.Random, np.random.Generator, np.random.RandomState, torch.Generator
-    return issubclass(type(value), kinds) and type(value) is not random.SystemRandom
+    return issubclass(type(value), RNG_CLASSES) and type(value) is not random.SystemRandom
 
 
 def _new_generator(state: Any) -> Any:
@@ -598,9 +596,9 @@ def _can_create(kind: Any) -> bool:
     return kind in _CONTAINERS or is_record
 
 
-def _class_name(kind: type) -> tuple[str, str] | None:
-    name = kind.__module__, kind.__qualname__
-    return name if _find_class(name) is kind else None
+def _class_name(value: Any) -> tuple[str, str] | None:
+    name = modules.class_name(value)
+    return name if _find_class(name) is type(value) else None
 
 
 def _find_class(name: tuple[str, str] | None) -> Any:
@@ -631,7 +629,8 @@ def _new(kind: Any, option: Any, live: Any) -> Any:
     return new
 
 
-def _refill(container: Any, members: Any) -> Any:
+def refill(container: Any, members: Any) -> Any:
+    """Replace the members of a container in place, and return it."""
     if isinstance(container, dict):
         container.clear()
         for key, member in members.items():  # The `update` of a Counter would add.

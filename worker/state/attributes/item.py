@@ -14,7 +14,17 @@ from reknit._compat.torch_internals import hook_ids, next_hook_id
 from reknit._utils.formatting import format_names
 
 from .classification import OF_PROCESS, Circumstances, Kind, Section, classify
-from .descriptions import ABSENT, Address, Describer, Place, Unavailable, get, kinds_in, put
+from .descriptions import (
+    ABSENT,
+    Address,
+    Describer,
+    Place,
+    Unavailable,
+    get,
+    is_unset,
+    kinds_in,
+    put,
+)
 from .functions import is_script_function
 from .modules import is_module
 from .owners import Root, find_owners
@@ -105,8 +115,7 @@ class ChangedAttributes:
     @property
     def modules(self) -> dict[str, nn.Module]:
         """The modules among the watched objects, by path."""
-        owners = self._owners.items()
-        return {path: each for path, each in owners if issubclass(type(each), nn.Module)}
+        return {path: each for path, each in self._owners.items() if is_module(each)}
 
     def _record_identities(self) -> None:
         for watch in self.watches.values():
@@ -212,9 +221,9 @@ class ChangedAttributes:
 
     def _accept(self, changes: Iterable[Change], kinds: Mapping[Place, Kind]) -> None:
         for change in changes:
-            if change.place in kinds and len(change.address) == 2 and change.kind == "assigned":
+            if change.place in kinds and change.replaces_place:
                 self._initial.setdefault(change.place, change.old)
-                if kinds[change.place] == "setup" and _is_missing(change.old):
+                if kinds[change.place] == "setup" and is_unset(change.old):
                     self._from_setup.add(change.place)
         for place, kind in kinds.items():
             self._kinds[place] = kind
@@ -301,8 +310,8 @@ class ChangedAttributes:
             return True
         live = self.value(place)
         is_index = kind == "setup" and _is_bit(live) and _is_bit(description)
-        has_clock = kind == "clock" and not _is_missing(live) and live
-        if kind == "closure" or is_index or has_clock or (is_from_setup and _is_missing(live)):
+        has_clock = kind == "clock" and not is_unset(live) and live
+        if kind == "closure" or is_index or has_clock or (is_from_setup and is_unset(live)):
             self._held[place] = entry
             return True
         try:
@@ -368,10 +377,6 @@ def _initial_functions(owners: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
             for key, member in members:
                 if type(key) in (str, int) and is_script_function(member):
                     yield f"{path}.{name}/{key}", member
-
-
-def _is_missing(value: Any) -> bool:
-    return value is None or value is ABSENT
 
 
 def _is_bit(value: Any) -> bool:

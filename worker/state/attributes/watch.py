@@ -22,7 +22,7 @@ from reknit._compat.torch_internals import tensor_version
 from reknit.worker.state.items.items import accessors
 from reknit.worker.state.tensors.tensor_bytes import checksums
 
-from .descriptions import ABSENT, SCALARS, Address, Describer, Place, put
+from .descriptions import ABSENT, SCALARS, Address, Describer, Place, put, refill
 from .owners import Owner, is_watched, spread
 
 # A change that leaves no trace within these limits is not noticed.
@@ -57,6 +57,11 @@ class Change(NamedTuple):
     def place(self) -> Place:
         """The owner's path and the attribute's name."""
         return self.address[0], self.address[1]
+
+    @property
+    def replaces_place(self) -> bool:
+        """Whether the attribute itself was assigned, and not one of its members."""
+        return len(self.address) == 2 and self.kind == "assigned"
 
 
 class _Container:
@@ -119,8 +124,7 @@ class _Container:
             for change in list(self.changes()):
                 put(self.live, change.address[-1], change.old)
         else:
-            self.live.clear()
-            (self.live.update if isinstance(self.live, set) else self.live.extend)(self.copy)
+            refill(self.live, self.copy)
 
 
 class _Contents:
@@ -342,7 +346,7 @@ class Watch:
         for change in changes:
             places.add(change.place)
             path, name = change.place
-            if len(change.address) == 2 and change.kind == "assigned" and path in self._owners:
+            if change.replaces_place and path in self._owners:
                 put(self._owners[path].value, name, change.old)
         for node in self._changed_nodes:
             if node.address[:2] in places:

@@ -35,6 +35,7 @@ DEFAULT_MAX_TRAININGS = 32
 # The header of a snapshot names a checkpoint for each training, and all ranks receive it.
 _HIGHEST_MAX_TRAININGS = 500
 
+RNG_CLASSES = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
 MUTABLE_CONTAINERS = (list, dict, set, collections.deque, bytearray)
 _SCALAR_TYPES = (bool, int, float, str)
 # These limits bound the cost of searching the attributes of declared objects for optimizers. An
@@ -103,9 +104,7 @@ def has_state_dict(item: object) -> bool:
 
 def is_rng(item: object) -> bool:
     """Return whether an object is a random number generator of torch, Python or NumPy."""
-    return isinstance(
-        item, (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
-    )
+    return isinstance(item, RNG_CLASSES)
 
 
 def is_data_source(item: object) -> bool:

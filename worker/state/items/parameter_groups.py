@@ -7,13 +7,14 @@ an optimizer nor a ``LambdaLR`` can load a state with more groups than it has.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from reknit._utils.assignment import assigned
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.state.tensors.dtensors import is_dtensor
 
@@ -200,8 +201,7 @@ def _assign(optimizer: Optimizer, groups: _Groups) -> None:
             optimizer.add_param_group({"params": list(members)})
 
 
-@contextmanager
-def repeating_additions() -> Iterator[None]:
+def repeating_additions() -> AbstractContextManager[None]:
     """Let ``add_param_group`` omit the parameters that a restore has already added.
 
     This is for the hooks that a Trainer repeats. The class is changed, because the wrappers of
@@ -219,11 +219,7 @@ def repeating_additions() -> Iterator[None]:
         if param_group["params"] or not given:
             original(self, param_group)
 
-    Optimizer.add_param_group = add_param_group  # type: ignore[method-assign]
-    try:
-        yield
-    finally:
-        Optimizer.add_param_group = original  # type: ignore[method-assign]
+    return assigned(Optimizer, "add_param_group", add_param_group)
 
 
 def _groups(optimizer: Optimizer) -> _Groups:
