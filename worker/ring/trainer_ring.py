@@ -17,7 +17,7 @@ from reknit.worker.process import current_session
 from reknit.worker.process.failure import Left
 
 from .api import Ring
-from .data.live import ScriptLoader
+from .data.script_loader import ScriptLoader
 from .restore import is_state_available, saved_micro_batch
 from .session import RingSession
 from .trainer_loop import TrainerLoop

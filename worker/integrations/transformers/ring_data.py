@@ -14,7 +14,7 @@ from transformers.trainer_pt_utils import LengthGroupedSampler
 from transformers.trainer_utils import has_length, seed_worker
 
 from reknit.worker.integrations.ring_driver import unsupported
-from reknit.worker.ring.data.live import ScriptLoader
+from reknit.worker.ring.data.script_loader import ScriptLoader
 from reknit.worker.state.loaders import WithIterator, is_indexed, is_prepared
 
 

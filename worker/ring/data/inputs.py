@@ -26,9 +26,10 @@ from reknit.job.sampling.sample_order import (
 )
 
 from .batches import SEED_MASK, Batches, Collate
-from .live import LiveBatches, ScriptLoader
+from .live import LiveBatches
 from .loader import LoaderBatches, custom_collate
 from .sampler_order import SamplerBatches
+from .script_loader import ScriptLoader
 from .stream import StreamBatches
 
 
@@ -107,7 +108,7 @@ def _seed_of(loader: DataLoader[Any], seed: int) -> int:
 
 def _trainer_schedule(script: ScriptLoader, slots: int, seed: int, steps: int) -> SampleSchedule:
     loader = script.loader
-    if isinstance(loader.dataset, IterableDataset):
+    if script.is_stream:
         size = loader.batch_size or 1
         return SampleSchedule(1, size, slots, 1, seed, Order.STREAM, batches=steps * slots)
     samples = length_of(loader.dataset)

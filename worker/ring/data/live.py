@@ -14,101 +14,32 @@ Every worker draws all micro-batches, but `MicroBatchLoads` loads only those tha
 from __future__ import annotations
 
 import collections
-import copy
-import dataclasses
 import itertools
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from typing import Any, NoReturn
 
 import msgspec
-from torch.utils.data import DataLoader
 
-from reknit._utils.errors import NEW_RUN_HINT, StateError
+from reknit._utils.errors import NEW_RUN_HINT
 from reknit.events import DatasetFingerprint
 from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
 from reknit.job.sampling.stream_position import LaneNote
 from reknit.worker.process.global_generators import preserve_rng, seed_all
 from reknit.worker.process.script_misuse import warn_once
-from reknit.worker.state.attributes.descriptions import Place
-from reknit.worker.state.items.items import has_state_dict
 from reknit.worker.state.loaders import index_sampler
 
 from .batches import Batches, EpochOrder, Fetched, derive_seed
-from .data_attributes import DataAttributes, Moment, Values
-from .live_division import Loading, MicroBatch, MicroBatchLoads
+from .data_attributes import DataAttributes, Moment
+from .live_division import MicroBatch, MicroBatchLoads
+from .live_position import EpochPosition, WindowStep
 from .live_sources import Item, LiveSource, Plan, Start
+from .script_loader import ScriptLoader
 from .stream import StreamBatches
 
 _WINDOW_BATCHES = 8  # Fewer could match by chance.
 _MAX_HISTORY_BYTES = 1 << 24
 _EMPTY = Fetched(None, 0)
-
-
-@dataclasses.dataclass(frozen=True)
-class ScriptLoader:
-    """A Trainer's loader, and how that Trainer iterates over it.
-
-    Attributes:
-        batch_size: The nominal size of a micro-batch.
-        length: The number of micro-batches at which the Trainer ends an epoch, if any.
-        lookahead: How many micro-batches it loads before it needs them.
-        set_epoch: Does what the Trainer does before it iterates.
-        at_step: A context in which the Trainer reports an earlier step, given the epoch, its first
-            step and the completed steps in it. A sampler may read that progress.
-        further_roots: The data objects that the loader holds only through a library's wrapper.
-        excluded: The objects that a data object may refer to, but that are not part of the data.
-        is_standard: Whether the order is known to depend only on the epoch and on a seed.
-        distinct_samples: The samples of an epoch, if each is known to occur once.
-        accepts_other_data: Whether to continue although a replay has given other samples.
-    """
-
-    loader: DataLoader[Any]
-    batch_size: int
-    length: int | None
-    lookahead: int
-    set_epoch: Callable[[int], None]
-    at_step: Callable[[int, int, int], AbstractContextManager[None]]
-    further_roots: Mapping[str, Any]
-    excluded: Sequence[object]
-    is_standard: bool
-    distinct_samples: int | None
-    accepts_other_data: bool
-
-
-class _Load(msgspec.Struct):
-    """What a step of the window has taken from the source."""
-
-    done: int  # The steps of the epoch before it.
-    index: int  # The micro-batches that had been taken.
-    round: int  # The round of the last one.
-    values: Values  # Before the load.
-    digests: list[tuple[int, int]] = []  # Of the keys and of the content. An unknown one is 0.
-
-
-class _Position(msgspec.Struct):
-    """The progress in an epoch, which is saved with the state."""
-
-    epoch: int = 0
-    first_step: int = 0
-    has_ended: bool = False
-    loading: Loading = "untested"
-    window: list[_Load] = []
-    # The latest places at which a stream has returned its state. The last may be incomplete.
-    starts: list[Start] = []
-
-    # The history of the attributes.
-    fork_epoch: int = 0  # The epoch in which the persistent loader processes were started.
-    at_fork: Values = {}
-    at_start: Values = {}
-    changes: list[msgspec.Raw] = []  # Each has the completed steps, and the new values.
-    current: Values = {}
-    changed: dict[Place, bool] = {}
-    lost: set[Place] = set()
-
-    @property
-    def loaded_steps(self) -> int:
-        return self.window[-1].done + 1 if self.window else 0
 
 
 class LiveBatches(Batches):
@@ -129,7 +60,7 @@ class LiveBatches(Batches):
         self._fetched_slots = collections.deque([set[int]()] * 3, maxlen=3)  # Of recent steps.
         self._is_persistent = bool(loader.num_workers and loader.persistent_workers)
         self._window_steps = max(2, -(-_WINDOW_BATCHES // schedule.slots))
-        self._position = _Position()
+        self._position = EpochPosition()
         self._attributes: DataAttributes | None = None  # None until an epoch has been opened.
         self._items: Iterator[Item] | None = None  # None until it has reached the position.
         self._history_bytes = 0
@@ -139,7 +70,7 @@ class LiveBatches(Batches):
         self._drawn_epochs = 0  # Those that this process's sampler has started.
         # Until the first epoch is opened, if `prepare` has drawn any.
         self._restart: Callable[[str], NoReturn] | None = None
-        self._initial_state = self._read_state()
+        self._initial_state = script.read_state(is_persistent=self._is_persistent)
         self._has_loaded_state = False
         self._skips_to = 0  # The step of a state that has no position.
         self._partitions: StreamBatches | None = None  # The stream of a run that 0.6.0 has started.
@@ -160,7 +91,7 @@ class LiveBatches(Batches):
         """Return the epoch of the next step, and the number of its completed steps."""
         position = self._position
         if self.has_epoch_ended(step):
-            self._position = following = _Position(position.epoch + 1, step)
+            self._position = following = EpochPosition(position.epoch + 1, step)
             if self._is_persistent:
                 following.fork_epoch, following.at_fork = position.fork_epoch, position.at_fork
                 following.changed, following.lost = position.changed, position.lost
@@ -207,9 +138,8 @@ class LiveBatches(Batches):
 
     def load_in_order(self) -> None:
         """Load all micro-batches on this worker, from the latest step on."""
-        assert self._attributes is not None
         self.loads.load_in_order()
-        self._attributes.poll(self._seeder.generators(), after_load=True)
+        self._record_loading()
 
     # ----------------------------------------------------------------------------------- The ring
 
@@ -322,13 +252,13 @@ class LiveBatches(Batches):
             self.close()
             slots, length = self.schedule.slots, self._script.length
             epoch, done = divmod(step, -(-length // slots)) if length else (0, step)
-            self._position = _Position(epoch, step - done, fork_epoch=epoch)
+            self._position = EpochPosition(epoch, step - done, fork_epoch=epoch)
             if not (isinstance(position, dict) and self._restore_partitions(position, step)):
                 self._skips_to = step
             return
 
-        own, received = self._position, msgspec.msgpack.decode(position, type=_Position)
-        if self._items is not None and received.window and _progress(own) == _progress(received):
+        own, received = self._position, msgspec.msgpack.decode(position, type=EpochPosition)
+        if self._items is not None and received.window and own.progress() == received.progress():
             return
         self.close()
         self._position = received
@@ -358,15 +288,7 @@ class LiveBatches(Batches):
     # ------------------------------------------------------------------------------------ Loading
 
     def _find_attributes(self) -> DataAttributes:
-        loader = self._script.loader
-        roots = {
-            "dataset": loader.dataset,
-            "sampler": None if self._is_stream else index_sampler(loader),
-            "collate": loader.collate_fn,
-            "generator": [loader.generator] if loader.generator else None,
-            **self._script.further_roots,
-        }
-        attributes = DataAttributes(roots, self._script.excluded)
+        attributes = self._script.find_attributes()
         if self._position.changed:
             attributes.continue_from(self._position.changed, self._position.lost)
         return attributes
@@ -390,10 +312,10 @@ class LiveBatches(Batches):
         if position.window or (self._needs_fork() and not self._attributes):
             self._replay()
         else:
-            self._begin()
+            self._begin(Start())
         self._restart = None
 
-    def _begin(self) -> None:
+    def _begin(self, start: Start) -> None:
         position = self._position
         if self._is_persistent and self._attributes:  # The history since the fork still matters.
             self._attributes.poll(self._seeder.generators())
@@ -402,8 +324,8 @@ class LiveBatches(Batches):
             position.at_fork = self._attributes.values
         position.at_start = self._attributes.values
         self._history_bytes = 0
-        self._iterate(position.epoch, Start())
-        self._attributes.poll(self._seeder.generators(), after_load=True)
+        self._iterate(position.epoch, start)
+        self._record_loading()
 
     def _needs_fork(self) -> bool:
         """Return whether the loader processes have the script's objects of an earlier epoch."""
@@ -442,17 +364,22 @@ class LiveBatches(Batches):
             self.loads.mode = "whole"
         return attributes
 
+    def _record_loading(self) -> None:
+        """Accept what drawing and loading have changed, which a replay repeats by itself."""
+        assert self._attributes is not None
+        self._attributes.poll(self._seeder.generators(), after_load=True)
+
     def _load_next(self, done: int) -> None:
         position = self._position
         attributes = self._record_changes()
-        load = _Load(done, self._taken, self._round, attributes.values)
+        load = WindowStep(done, self._taken, self._round, attributes.values)
         self._expected.clear()
         self._fetched_slots.append(set())
         load.digests = self._take(done)
         if self.loads.mode == "untested":
             # The iterators of a stream determine its order, and every worker advances them.
             self.loads.end_test(has_failed=not self._is_stream and attributes.has_iterator)
-        attributes.poll(self._seeder.generators(), after_load=True)
+        self._record_loading()
         if self._loaded:
             position.window = [*position.window, load][-self._window_steps :]
 
@@ -473,7 +400,7 @@ class LiveBatches(Batches):
                 position.has_ended = True
                 break
             if item.state:
-                self._add_state(item)
+                position.add_state(item, self._taken, self._round)
             # A sampler or a stream may configure the dataset or the collator for each micro-batch.
             if self.loads.mode == "divided" and not (moment and self._script.is_standard):
                 moment = self._moment()
@@ -490,7 +417,7 @@ class LiveBatches(Batches):
     def _moment(self) -> Moment | None:
         if self._attributes is None:  # A replay is in progress.
             return None
-        self._attributes.poll(self._seeder.generators(), after_load=True)
+        self._record_loading()
         return self._attributes.moment()
 
     @contextmanager
@@ -516,24 +443,7 @@ class LiveBatches(Batches):
             self._expected[step] = {*self.expected_slots(step), *repeated}
         return slot in self._expected[step]
 
-    def _add_state(self, item: Item) -> None:
-        starts = self._position.starts
-        if item.round > self._round:  # This is the first micro-batch of its round.
-            starts[:] = [*starts[-2:], Start(self._taken, item.round)]
-        if starts and starts[-1].round == item.round:
-            starts[-1].states[item.lane] = item.state
-
     # ---------------------------------------------------------------------------------- Replaying
-
-    def _read_state(self) -> Any:
-        """Return the state of a stream before its first sample, or None if none can be loaded."""
-        stream: Any = self._script.loader.dataset
-        # A persistent process cannot forget a state, but Hugging Face ties one to its epoch.
-        can_forget = not self._is_persistent or type(stream).__module__.startswith("datasets.")
-        if self._is_stream and can_forget and has_state_dict(stream):
-            with suppress(Exception):  # The script itself may never call this method.
-                return copy.deepcopy(stream.state_dict())
-        return None
 
     def _draw_earlier_epochs(self) -> None:
         """Advance what a sampler carries between epochs, such as a generator or an iterator."""
@@ -563,15 +473,13 @@ class LiveBatches(Batches):
         lanes = (script.loader.num_workers or 1) if self._is_stream else 1
         start = Start(index, index) if script.is_standard else Start()
         self._source.reset(Plan(position.epoch, start, index // lanes))
-        self._begin()
-        self._taken, self._round = start.index, start.round
+        self._begin(start)
         for done in range(start.index // self.schedule.slots, steps):
             with script.at_step(position.epoch, position.first_step, done):
                 if done + 1 < steps:
                     self._take(done)
                 else:
-                    assert self._attributes is not None
-                    self._attributes.poll(self._seeder.generators(), after_load=True)
+                    self._record_loading()
                     self._load_next(done)
             if position.has_ended:
                 break
@@ -581,7 +489,10 @@ class LiveBatches(Batches):
         saved = self._position
         attributes = self._find_attributes()
         self._attributes = None
-        for plan in self._plans(saved):
+        can_load_state = self._initial_state is not None
+        for plan in saved.plans(
+            is_standard=self._script.is_standard, can_load_state=can_load_state
+        ):
             self._position = msgspec.structs.replace(saved, has_ended=False, starts=[])
             # A stream may fail to load its state.
             with attributes.preserved(), suppress(*[Exception] if plan.start.states else []):
@@ -590,7 +501,7 @@ class LiveBatches(Batches):
         else:
             if self._restart:
                 self._restart("the sampler's earlier epochs must be drawn after on_train_begin")
-            self._report_difference(attributes)
+            self._script.report_difference(saved, attributes)
         self._position = saved
         self._seeder.search_again()
         self._attributes = self._find_attributes()
@@ -605,23 +516,9 @@ class LiveBatches(Batches):
         for load in saved.window:
             load.values = unchanged | load.values
         if not saved.window:
-            self._begin()
+            self._begin(Start())
 
-    def _plans(self, position: _Position) -> Iterator[Plan]:
-        if not position.window:
-            yield Plan(position.epoch)
-            return
-        first = position.window[0]
-        if self._script.is_standard:
-            yield Plan(position.epoch, Start(first.index, first.index), first.index)
-        starts = [start for start in position.starts if start.index <= first.index]
-        if starts and self._initial_state is not None:
-            yield Plan(position.epoch, starts[-1], first.round)
-        yield Plan(position.epoch, Start(), first.round)
-        # The order may depend on what loading has done, or a loader process may have a state.
-        yield Plan(position.epoch)
-
-    def _follow(self, plan: Plan, saved: _Position, attributes: DataAttributes) -> bool:
+    def _follow(self, plan: Plan, saved: EpochPosition, attributes: DataAttributes) -> bool:
         """Replay the epoch, and return whether the window has the saved digests."""
         script = self._script
         self._source.reset(plan)
@@ -640,10 +537,7 @@ class LiveBatches(Batches):
         self._seeder.search_again()
         with script.at_step(saved.epoch, saved.first_step, 0):
             self._iterate(saved.epoch, plan.start)
-        changes = collections.defaultdict[int, Values](dict)
-        for entry in saved.changes:
-            done, values = msgspec.msgpack.decode(entry, type=tuple[int, Values])
-            changes[done] |= values
+        changes = saved.changes_by_step()
         window = {load.done: load for load in saved.window}
         first = max(0, plan.start.index - script.lookahead) // self.schedule.slots
         is_same = True
@@ -655,54 +549,5 @@ class LiveBatches(Batches):
                 with script.at_step(saved.epoch, saved.first_step, done):
                     digests = self._take(done)
                 if done in window:
-                    is_same &= self._are_same(digests, window[done], plan)
+                    is_same &= saved.matches(digests, window[done], plan, is_stream=self._is_stream)
         return is_same
-
-    def _are_same(self, digests: list[tuple[int, int]], load: _Load, plan: Plan) -> bool:
-        has_same_keys = [keys for keys, _ in digests] == [keys for keys, _ in load.digests]
-        pairs = zip(digests, load.digests, strict=False)
-        contents = [own == saved for (_, own), (_, saved) in pairs if own and saved]
-        if not self._is_stream:
-            # Augmentations need not be reproducible, so only the lookahead's content counts.
-            is_last = load.done + 1 == self._position.loaded_steps
-            is_checked = self._position.lost and is_last and digests and digests[-1][1]
-            return has_same_keys and not (
-                is_checked and load.digests[-1][1] not in (0, digests[-1][1])
-            )
-        if len(digests) != len(load.digests) or not all(contents):
-            return False
-        if contents:  # A field that the collator drops, such as a path, may differ between nodes.
-            return True
-        # A stream's state cannot be trusted without a comparison.
-        return has_same_keys and (all(keys for keys, _ in digests) or not plan.start.states)
-
-    def _report_difference(self, attributes: DataAttributes) -> None:
-        position, loader = self._position, self._script.loader
-        sampler = index_sampler(loader)
-        source = loader.dataset if self._is_stream else getattr(sampler, "sampler", sampler)
-        name = type(source).__name__
-        cause = (
-            "It may depend on a global variable, a closure, a file, the model or an unseeded "
-            "random generator"
-        )
-        if position.lost:
-            names = ", ".join(sorted(map(attributes.label, position.lost)))
-            cause += f", or on the earlier values of {names}, which could not be recorded"
-        problem = (
-            f"cannot continue epoch {position.epoch + 1} after {position.loaded_steps} steps, "
-            f"because {name} has yielded other samples when the epoch was repeated. {cause}"
-        )
-        if not self._script.accepts_other_data:
-            raise StateError(
-                problem,
-                hint="keep whatever determines the samples in small attributes of the dataset or "
-                "the sampler; to continue this run with other samples, set ignore_data_skip=True "
-                "and start it with one worker",
-            )
-        warn_once("other samples", f"warning: {problem}; continuing because of ignore_data_skip")
-
-
-def _progress(position: _Position) -> object:
-    # The workers know the content of different micro-batches.
-    digests = [[keys or content for keys, content in load.digests] for load in position.window]
-    return position.epoch, position.first_step, digests
