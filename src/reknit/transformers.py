@@ -6,7 +6,7 @@ See docs/how-to/transformers.md.
 import os
 
 from reknit.worker.integrations import ring_setup
-from reknit.worker.integrations.transformers.training import attach
+from reknit.worker.integrations.transformers.api import attach
 from reknit.worker.process import current_session
 
 __all__ = ["attach"]

@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 
 from reknit._compat.torch_internals import tree_map
+from reknit._utils.assignment import assigned
 from reknit._utils.errors import UsageError
 
 T = TypeVar("T")
@@ -368,14 +369,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
             for bucket in self._buckets():
                 self._reduce(bucket)
 
-    @contextlib.contextmanager
-    def skip_synchronize(self) -> Iterator[None]:
+    def skip_synchronize(self) -> contextlib.AbstractContextManager[None]:
         """Make :meth:`step` skip the all-reduce. Use this context after :meth:`synchronize`."""
-        self._skips_synchronize = True
-        try:
-            yield
-        finally:
-            self._skips_synchronize = False
+        return assigned(self, "_skips_synchronize", True)
 
     def step(self, closure: Any = None) -> Any:
         """Reduce the gradients, and update the parameters.

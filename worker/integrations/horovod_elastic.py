@@ -31,6 +31,7 @@ from typing import Any, cast
 import torch
 from torch.utils.data import Sampler
 
+from reknit._utils.assignment import assigned
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.api import State
 from reknit.worker.state.items.items import Items, has_state_dict
@@ -156,11 +157,8 @@ class TorchState:
                     )
                 return None
 
-            self._commits = commits
-            try:
+            with assigned(self, "_commits", commits):
                 result = function()
-            finally:
-                self._commits = None
             self._copy(self, self._state)
             if result is not None:
                 self._state.elastic_returned.append(self._calls)

@@ -5,9 +5,10 @@ from __future__ import annotations
 import collections
 import signal
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
+from reknit._utils.assignment import assigned
 from reknit._utils.errors import UsageError
 from reknit.worker.api import State, open_ring_session
 from reknit.worker.process import current_session, script_runner
@@ -54,14 +55,9 @@ class Decisions:
         self._period = name
         self._counts.clear()
 
-    @contextmanager
-    def local(self) -> Iterator[None]:
+    def local(self) -> AbstractContextManager[None]:
         """Set `is_local` in this context."""
-        was_local, self.is_local = self.is_local, True
-        try:
-            yield
-        finally:
-            self.is_local = was_local
+        return assigned(self, "is_local", True)
 
     def key(self, kind: str) -> str:
         """Return the key of the next wait of some kind."""

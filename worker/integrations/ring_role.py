@@ -17,6 +17,7 @@ from typing import Any
 import torch.distributed as dist
 import wrapt
 
+from reknit._utils.assignment import assigned
 from reknit._utils.errors import ReknitError
 from reknit.worker.process import current_session
 from reknit.worker.ring.setup_role import SetupRole
@@ -90,13 +91,9 @@ def adapt_arguments(arguments_class: Any) -> None:
 
 def call_as_main(original: Callable[..., Any], _: object, args: Any, kwargs: Any) -> Any:
     """Wrap code in which the main process writes a file that may be private to each process."""
-    role = _role()
-    before = role.is_main, role.is_in_setup
-    role.is_main, role.is_in_setup = True, False  # Its barriers must neither wait nor count.
-    try:
+    # Outside the setup, its barriers neither wait nor count.
+    with assigned(_role(), "is_main", True), assigned(_role(), "is_in_setup", False):
         return original(*args, **kwargs)
-    finally:
-        role.is_main, role.is_in_setup = before
 
 
 def _init_state(original: Callable[..., None], state: Any, args: Any, kwargs: Any) -> None:

@@ -33,7 +33,7 @@ def _adapt_accelerator(module: ModuleType) -> None:
 
 def _adapt_arguments(module: ModuleType) -> None:
     _adapter("ring_role").adapt_arguments(module.TrainingArguments)
-    _adapter("transformers.ring_slots").apply_on_creation(module.TrainingArguments)
+    _adapter("transformers.ring.slots").apply_on_creation(module.TrainingArguments)
 
 
 def _adapt_precomputation(module: ModuleType) -> None:

@@ -114,6 +114,6 @@ class TrainerHandle:
         for name, item in items.items():
             setattr(self._state, name, item)
 
-    def skip_restore_check(self, name: str) -> None:
-        """Exempt an item of the framework from being read back after a restore."""
-        self._runner.options.skip_restore_check.add(name)
+    def skip_restore_check(self, *names: str) -> None:
+        """Exempt items of the framework from being read back after a restore."""
+        self._runner.options.skip_restore_check.update(names)

@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import functools
 import os
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from os.path import realpath
 from typing import Any
 
 from reknit._utils.errors import UsageError
+from reknit.worker.process.script_misuse import print_notice
 
 
 def announce(trainer: object) -> None:
     """Print on rank 0 that a Trainer has been attached."""
     if os.environ["RANK"] == "0":
-        sys.stderr.write(
-            f"reknit: attached the {type(trainer).__name__}, which now resumes after a failure\n"
-        )
+        print_notice(f"attached the {type(trainer).__name__}, which now resumes after a failure")
 
 
 def wrap(owner: object, name: str, wrapper: Callable[..., Any]) -> None:
@@ -42,6 +40,11 @@ def wrapped(owner: object, name: str, wrapper: Callable[..., Any]) -> Iterator[N
             delattr(owner, name)
 
 
+def existing_attributes(owner: object, *names: str) -> dict[str, Any]:
+    """Return those of the named attributes that an object has."""
+    return {name: getattr(owner, name) for name in names if hasattr(owner, name)}
+
+
 class RequestedCheckpoint:
     """The value of ``resume_from_checkpoint`` or ``ckpt_path``.
 
@@ -63,14 +66,17 @@ class RequestedCheckpoint:
             )
 
     def check_resume(
-        self, initial_path: str | None, *, is_latest: bool, report: Callable[[str], None]
+        self,
+        initial_path: str | None,
+        is_latest: Callable[[str], bool],
+        report: Callable[[str], None],
     ) -> None:
         """Raise ``UsageError`` if the path may be meant as a rollback, which a resume ignores."""
         if self.path is None:
             return
 
         is_initial = initial_path and realpath(initial_path) == realpath(self.path)
-        if not is_initial and not is_latest:
+        if not is_initial and not is_latest(self.path):
             raise UsageError(
                 f"reknit has a saved state of this run, but {self.argument} selects {self.path}, "
                 "which is neither the Trainer's latest checkpoint nor the one from which the run "

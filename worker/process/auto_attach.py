@@ -24,7 +24,7 @@ from . import agent_channel, current_session, script_misuse
 # For each module that defines a `Trainer`: its training method, and the module that implements
 # `train_attached` for it.
 _FRAMEWORKS = {
-    "transformers.trainer": ("Trainer.train", "transformers.training"),
+    "transformers.trainer": ("Trainer.train", "transformers.api"),
     "lightning.pytorch.trainer.trainer": ("Trainer.fit", "lightning.fit"),
     "pytorch_lightning.trainer.trainer": ("Trainer.fit", "lightning.fit"),
 }

@@ -7,6 +7,7 @@ import inspect
 import itertools
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, MappingView, Sequence, Sized
+from contextlib import AbstractContextManager
 from types import GeneratorType
 from typing import Any, Literal, NamedTuple, TypeGuard
 
@@ -23,6 +24,7 @@ from torch.utils.data import (
 
 from reknit._compat import datasets_internals, torch_internals
 from reknit._compat.torch_features import ITERATOR_SAMPLER
+from reknit._utils.assignment import assigned
 from reknit._utils.errors import UsageError
 from reknit._utils.imports import class_if_imported
 from reknit.worker.process.object_walker import walk
@@ -212,6 +214,16 @@ def check_accelerate_position(iterable: object) -> None:
             "several ranks, so a resume would repeat batches",
             hint="remove that option, or run `pip install 'accelerate>=1.13'`",
         )
+
+
+def base_loader(iterable: Any) -> Any:
+    """Return the loader that Accelerate has prepared, or else ``iterable``."""
+    return iterable.base_dataloader if is_prepared(iterable) else iterable
+
+
+def reading_from(loader: Any, create: Callable[[], Iterator[Any]]) -> AbstractContextManager[None]:
+    """Make a prepared loader call ``create`` in this context, instead of opening its base."""
+    return assigned(loader, "base_dataloader", WithIterator(loader.base_dataloader, create))
 
 
 def source_of(iterable: Any) -> Any:

@@ -17,7 +17,7 @@ from support.documentation import ROOT
 
 # These are read from their source, because importing the frameworks takes seconds.
 ATTACH_FILES = {
-    "reknit.transformers.attach": "worker/integrations/transformers/training.py",
+    "reknit.transformers.attach": "worker/integrations/transformers/api.py",
     "reknit.lightning.attach": "worker/integrations/lightning/fit.py",
 }
 INTERNAL_MEMBERS = {"State.__dict__", "Step.check_finished"}

@@ -20,6 +20,7 @@ import torch
 
 from reknit._utils.errors import UsageError
 from reknit._utils.imports import class_if_imported
+from reknit.worker.integrations.trainers import existing_attributes
 
 # Each wrapper in `Fit`, and the path from the Trainer to the method that it wraps.
 WRAPPED_METHODS = {
@@ -295,8 +296,8 @@ def scale_batches(counters: Mapping[str, Any], numerator: int, denominator: int)
 
 def read_checkpoint_callback(callback: Any) -> dict[str, Any]:
     """Return the attributes of a ``ModelCheckpoint`` that ``load_state_dict()`` omits."""
-    names = (*_CHECKPOINT_ATTRIBUTES, "_defer_save_until_validation")  # Lightning 2.5.0 lacks it.
-    return {name: getattr(callback, name) for name in names if hasattr(callback, name)}
+    # Lightning 2.5.0 lacks the last one.
+    return existing_attributes(callback, *_CHECKPOINT_ATTRIBUTES, "_defer_save_until_validation")
 
 
 def read_hyperparameters(owner: Any) -> dict[str, Any]:

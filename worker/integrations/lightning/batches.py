@@ -12,8 +12,6 @@ from __future__ import annotations
 
 import collections
 import dataclasses
-import operator
-import sys
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -21,6 +19,9 @@ import torch
 
 from reknit._utils.errors import StateError
 from reknit.checkpoint.codec import Encoder
+from reknit.worker.integrations.trainers import existing_attributes
+from reknit.worker.state.attributes.functions import look_up
+from reknit.worker.state.attributes.modules import class_name
 from reknit.worker.state.tensors.tensor_bytes import checksums
 
 
@@ -35,7 +36,7 @@ def pack(
     kind = type(batch)
     if not _is_container(kind) or id(batch) in enclosing:
         return (batch,)
-    names = (kind.__module__, kind.__qualname__)
+    names = class_name(batch)
     if warn:
         try:
             _find_class(*names)
@@ -103,8 +104,7 @@ def _loses_nothing(value: Any, enclosing: tuple[int, ...] = ()) -> bool:
 
 def _contents(batch: Any) -> dict[Any, Any] | list[Any]:
     if dataclasses.is_dataclass(batch):
-        names = [field.name for field in dataclasses.fields(batch)]
-        return {name: getattr(batch, name) for name in names if hasattr(batch, name)}
+        return existing_attributes(batch, *(field.name for field in dataclasses.fields(batch)))
     return dict(batch.items()) if isinstance(batch, Mapping) else list(batch)
 
 
@@ -148,10 +148,7 @@ def _build_with_init(kind: type[Any], values: Any) -> Any:
 
 
 def _find_class(module: str, name: str) -> type[Any]:
-    try:
-        kind = operator.attrgetter(name)(sys.modules[module])
-    except (AttributeError, KeyError):
-        kind = None
+    kind = look_up((module, name))
     if not isinstance(kind, type) or not _is_container(kind):
         raise StateError(
             f"a batch of type {module}.{name} cannot be restored",

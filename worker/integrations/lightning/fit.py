@@ -372,10 +372,9 @@ class Fit:
             state.initial_path = state.saved["initial_path"]
             # Other nodes may lack the files that rank 0 writes, and would report a false conflict.
             # If rank 0 raises, the agents stop all other ranks.
-            if self._requested.path and trainer.is_global_zero:
-                is_latest = self._files.is_latest(self._requested.path)
+            if trainer.is_global_zero:
                 self._requested.check_resume(
-                    state.initial_path, is_latest=is_latest, report=loops.report
+                    state.initial_path, self._files.is_latest, loops.report
                 )
             state.rewind_counters()
             loops.note_missing_best(self._files.missing_best(has_ended=state.saved["has_ended"]))
@@ -404,8 +403,7 @@ class Fit:
         items = {"held_modules": held_modules, ATTRIBUTES_ITEM: attributes}
         self._groups.end_setup()
         self._handle.declare(**items, parameter_groups=self._groups)
-        for name in items:  # They report differences themselves.
-            self._handle.skip_restore_check(name)
+        self._handle.skip_restore_check(*items)  # They report differences themselves.
         if not resumes:
             return
         loops.start()

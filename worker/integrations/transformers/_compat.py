@@ -9,8 +9,8 @@ import importlib
 import inspect
 import operator
 import pkgutil
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from types import SimpleNamespace
 from typing import Any
 
@@ -19,8 +19,9 @@ import transformers
 import wrapt
 from packaging.version import Version
 
+from reknit._utils.assignment import assigned
 from reknit._utils.errors import UsageError
-from reknit.worker.integrations.trainers import wrap, wrapped
+from reknit.worker.integrations.trainers import existing_attributes, wrap, wrapped
 
 
 class Arguments(SimpleNamespace):
@@ -101,13 +102,15 @@ _ATTRIBUTES = {
 }
 # The same for some classes of TRL and of trackers. One name of each tuple must exist.
 _TRL_METRICS = ("_metrics", "_stored_metrics")
+# An older TRL has the second name. It writes no file, so `wrap_precomputation` is not needed.
+_TRL_PRECOMPUTATION = ("_precompute_ref_logps", "_precomputed_train_ref_log_probs")
 _CLASS_ATTRIBUTES: dict[str, list[tuple[str, ...]]] = {
     "SFTTrainer": [("_metrics",), ("_total_train_tokens",)],
     "GRPOTrainer": [("_metrics",)],
     "RLOOTrainer": [("_metrics",)],
     "RewardTrainer": [("_metrics",)],
-    "DPOTrainer": [_TRL_METRICS],
-    "KTOTrainer": [_TRL_METRICS],
+    "DPOTrainer": [_TRL_METRICS, _TRL_PRECOMPUTATION],
+    "KTOTrainer": [_TRL_METRICS, _TRL_PRECOMPUTATION],
     "MLflowCallback": [("_initialized",)],
     "WandbCallback": [("_initialized",)],
 }
@@ -169,11 +172,10 @@ def probe(trainer: Any) -> None:
 
     is_buffering = _trl_classes(trainer) & {"GRPOTrainer", "RLOOTrainer"}
     if is_buffering and generation_buffers(trainer).keys().isdisjoint(_TRL_BUFFER_POSITIONS):
-        raise UsageError(
-            "reknit.transformers does not support this version of TRL: the "
-            f"{type(trainer).__name__} lacks the attributes _buffered_* or its position in them, "
-            "so a resume would lose generated completions",
-            hint="upgrade reknit, or install an earlier version of TRL",
+        raise _changed_library(
+            "TRL",
+            f"the {type(trainer).__name__} lacks the attributes _buffered_* or its position in "
+            "them, so a resume would lose generated completions",
         )
 
 
@@ -193,12 +195,15 @@ def probe_attributes(trainer: Any) -> None:
             continue
         for kind in sorted(_class_names(instance, library) & _CLASS_ATTRIBUTES.keys()):
             for choices in _CLASS_ATTRIBUTES[kind]:
-                if not _existing(instance, *choices):
-                    raise UsageError(
-                        f"reknit.transformers does not support this version of {library}: the "
-                        f"{kind} has no {choices[0]}",
-                        hint=f"upgrade reknit, or install an earlier version of {library}",
-                    )
+                if not existing_attributes(instance, *choices):
+                    raise _changed_library(library, f"the {kind} has no {choices[0]}")
+
+
+def _changed_library(library: str, reason: str) -> UsageError:
+    return UsageError(
+        f"reknit.transformers does not support this version of {library}: {reason}",
+        hint=f"upgrade reknit, or install an earlier version of {library}",
+    )
 
 
 def _has_path(owner: Any, path: str) -> bool:
@@ -254,10 +259,9 @@ def wrap_token_count(trainer: Any, wrapper: Callable[..., None]) -> None:
 
 def count_input_tokens(trainer: Any, inputs: Any) -> int:
     """Return what a micro-batch will add to ``num_input_tokens_seen``."""
-    before = trainer.state.num_input_tokens_seen
-    trainer._track_num_input_tokens(inputs)
-    count: int = trainer.state.num_input_tokens_seen - before
-    trainer.state.num_input_tokens_seen = before
+    with assigned(trainer.state, "num_input_tokens_seen", 0):
+        trainer._track_num_input_tokens(inputs)
+        count: int = trainer.state.num_input_tokens_seen
     return count
 
 
@@ -268,8 +272,9 @@ def has_standard_counting(trainer: Any) -> bool:
     return all(getattr(each, "__globals__", None) is vars(_TRAINER_MODULE) for each in methods)
 
 
-@contextmanager
-def wrapped_evaluation_loop(trainer: Any, wrapper: Callable[..., Any]) -> Iterator[None]:
+def wrapped_evaluation_loop(
+    trainer: Any, wrapper: Callable[..., Any]
+) -> AbstractContextManager[None]:
     """Call ``wrapper(original, loader, prefix)`` for the base class's loop, but not for others."""
     original = transformers.Trainer.evaluation_loop
 
@@ -285,11 +290,7 @@ def wrapped_evaluation_loop(trainer: Any, wrapper: Callable[..., Any]) -> Iterat
 
         return wrapper(run, call.arguments["dataloader"], call.arguments.get("metric_key_prefix"))
 
-    transformers.Trainer.evaluation_loop = evaluation_loop
-    try:
-        yield
-    finally:
-        transformers.Trainer.evaluation_loop = original
+    return assigned(transformers.Trainer, "evaluation_loop", evaluation_loop)
 
 
 def wrap_precomputation(module: Any, wrapper: Callable[..., Any]) -> None:
@@ -324,11 +325,11 @@ def kept_evaluation_loaders(trainer: Any) -> dict[str, Any]:
 
 def running_sums(trainer: Any) -> dict[str, Any]:
     """Return the sums from which the Trainer computes its logs and its final ``train_loss``."""
-    sums = _existing(trainer, *_SUMS, *_RECENT_SUMS)
+    sums = existing_attributes(trainer, *_SUMS, *_RECENT_SUMS)
     if _trl_classes(trainer):
-        sums |= _existing(trainer, "_total_train_tokens")
+        sums |= existing_attributes(trainer, "_total_train_tokens")
         if getattr(trainer, "use_adaptive_entropy", False):
-            sums |= _existing(trainer, "entropy_coef", "_last_world_entropy")
+            sums |= existing_attributes(trainer, "entropy_coef", "_last_world_entropy")
         if hasattr(trainer, "_metrics"):
             sums["_metrics"] = {mode: dict(values) for mode, values in trainer._metrics.items()}
     return sums
@@ -380,12 +381,8 @@ def generation_buffers(trainer: Any) -> dict[str, Any]:
     """Return the attributes that hold a TRL trainer's completions and its position in them."""
     names = [name for name in vars(trainer) if name.startswith("_buffered_")]
     if names and _trl_classes(trainer):
-        return _existing(trainer, *names, *_TRL_BUFFER_POSITIONS)
+        return existing_attributes(trainer, *names, *_TRL_BUFFER_POSITIONS)
     return {}
-
-
-def _existing(trainer: Any, *names: str) -> dict[str, Any]:
-    return {name: getattr(trainer, name) for name in names if hasattr(trainer, name)}
 
 
 def _trl_classes(trainer: Any) -> set[str]:

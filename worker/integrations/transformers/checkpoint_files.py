@@ -6,8 +6,8 @@ import functools
 import inspect
 import os
 import shutil
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ import xxhash
 from transformers import trainer_utils
 from transformers.trainer import TRAINER_STATE_NAME
 
+from reknit._utils.assignment import assigned
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.events import TrainerOutput
@@ -62,9 +63,12 @@ def _takes_checkpoint_first(train: Callable[..., Any]) -> bool:
 class CheckpointFiles:
     """The ``output_dir`` of one training. A resume from memory also works if it is unreadable."""
 
-    def __init__(self, trainer: Any, report: Callable[[str], None]) -> None:
+    def __init__(
+        self, trainer: Any, report: Callable[[str], None], publish: Callable[[TrainerOutput], None]
+    ) -> None:
         self._trainer = trainer
         self._report = report
+        self._publish = publish
         self._directory = directory = Path(trainer.args.output_dir).absolute()
         self._later_steps: dict[Path, int] = {}
         self._postponed: Callable[[], None] | None = None  # The Trainer's own rotation.
@@ -112,26 +116,21 @@ class CheckpointFiles:
                 latest = max(complete, key=lambda path: later[path])
                 report_later_checkpoint(start, str(latest), self._report)
 
-    @contextmanager
-    def confirming_role(self, confirm: Callable[[], None]) -> Iterator[None]:
+    def confirming_role(self, confirm: Callable[[], None]) -> AbstractContextManager[None]:
         """Delete checkpoints in this context only after ``confirm`` has returned.
 
         During a long save, a successor may have written newer checkpoints, or a better one.
         """
-        previous, self._confirm_role = self._confirm_role, confirm
-        try:
-            yield
-        finally:
-            self._confirm_role = previous
+        return assigned(self, "_confirm_role", confirm)
 
-    def describe_output(self, total_steps: int, *, has_ended: bool) -> TrainerOutput:
-        """Return what the run's summary says about the Trainer's result."""
+    def report_output(self, total_steps: int, *, has_ended: bool) -> None:
+        """Publish where the Trainer writes its result, for the run's summary."""
         context, trainer = from_env(WORKER, WorkerContext), self._trainer
         loads_best = has_ended and trainer.args.load_best_model_at_end
         best = trainer.state.best_model_checkpoint if loads_best else None
         paths = (os.fsencode(path) for path in (self._directory, best or ""))
         directory, best = (path.decode(errors="backslashreplace") for path in paths)
-        return TrainerOutput(context.run, context.node, directory, best, total_steps)
+        self._publish(TrainerOutput(context.run, context.node, directory, best, total_steps))
 
     def rotate(self, original: Callable[..., None], output_dir: str, **options: Any) -> None:
         """Replace ``rotate_checkpoints``, which the Trainer calls after each save."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -12,13 +13,12 @@ from torch.utils.data import DataLoader
 from transformers import TrainerCallback, trainer_callback
 
 from reknit._utils.errors import NEW_RUN_HINT, UsageError
-from reknit.worker.restart.loops.trainer_loops import TrainerLoops
 from reknit.worker.state.attributes.owners import Root
 from reknit.worker.state.items.capture import serialization_problem
 from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.held_modules import name_by_class
 from reknit.worker.state.items.items import accessors, has_state_dict, is_data_source
-from reknit.worker.state.loaders import index_sampler, is_prepared
+from reknit.worker.state.loaders import base_loader, index_sampler
 
 from . import _compat
 
@@ -74,7 +74,16 @@ class Progress:
         self.initial_path = initial_path  # The Trainer's checkpoint from which the run started.
         self.position = Position()
         self.has_other_batch_size = False  # Than the saved state, per device.
+        self.start_time = 0.0  # As if one process had trained from the start. See `start_clock`.
         self._saved_max_steps = 0
+
+    def start_clock(self, own_start_time: float) -> None:
+        """Set `start_time` in the first epoch of this process, after the position was restored."""
+        self.start_time = own_start_time - self.position.seconds
+
+    def read_clock(self) -> None:
+        """Record the training time so far in the position."""
+        self.position.seconds = time.time() - self.start_time
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state, without copying tensors."""
@@ -226,74 +235,6 @@ class CallbackStates:
         )
 
 
-class BufferedGenerations:
-    """The completions that TRL's online trainers generate once and then use for several steps.
-
-    For example, a ``GRPOTrainer`` generates in step 8 and trains on the result until step 11. After
-    a resume at step 10, the updated model would generate different completions.
-    """
-
-    def __init__(self, trainer: Any, loops: TrainerLoops) -> None:
-        self._trainer = trainer
-        self._loops = loops
-        self._initial = _compat.generation_buffers(trainer)
-        # The attributes that were restored since the last check. It is None on all ranks or none.
-        self._restored: list[str] | None = None
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return this rank's buffers, and the position in them."""
-        buffers = _compat.generation_buffers(self._trainer)
-        if problem := serialization_problem(buffers, "trainer"):
-            self._loops.warn(
-                f"a resume generates the buffered completions again, because {problem}"
-            )
-            buffers = {}
-        return {"layout": self._layout(), "buffers": buffers}
-
-    def load_state_dict(self, saved: dict[str, Any]) -> None:
-        """Restore the buffers if their layout still applies. Otherwise, TRL generates new ones."""
-        if saved["layout"] == self._layout():
-            vars(self._trainer).update(saved["buffers"])
-            self._restored = list(saved["buffers"])
-
-    def discard_if_incomplete(self) -> None:
-        """Undo a restore unless all ranks had saved their buffers, as they must generate together.
-
-        This collective is not part of the load, because ranks may load items in different orders.
-        """
-        names = self._restored
-        self._restored = None
-        if names is None or self._loops.is_true_on_all(bool(names)):
-            return
-        if self._initial and self._is_between_generations():
-            self._loops.report_difference(
-                "the buffered completions could not be saved, so the updated model generates others"
-            )
-        if names:
-            self._loops.warn(
-                "all ranks generate the buffered completions again, because a rank failed to "
-                "save its buffers"
-            )
-            self._loops.note_caveat("the buffered completions are generated again")
-            for name in names:
-                delattr(self._trainer, name)
-            vars(self._trainer).update(self._initial)
-
-    def _is_between_generations(self) -> bool:
-        args = self._trainer.args
-        period = getattr(args, "steps_per_generation", None) or 1
-        period *= getattr(args, "num_iterations", 1)
-        return bool(self._trainer.state.global_step * args.gradient_accumulation_steps % period)
-
-    def _layout(self) -> list[int | None]:
-        args = self._trainer.args
-        return [
-            args.world_size,
-            args.gradient_accumulation_steps,
-            getattr(args, "steps_per_generation", None),
-        ]
-
-
 def check_not_replaced(trainer: Any, declared: Mapping[str, Any]) -> None:
     """Raise ``UsageError`` unless the Trainer still uses the optimizer and scheduler it saves."""
     live = {"optimizer": unwrap_optimizer(trainer.optimizer), "scheduler": trainer.lr_scheduler}
@@ -327,8 +268,7 @@ def script_callbacks(trainer: Any) -> dict[str, Any]:
 
 def attribute_roots(trainer: Any) -> dict[str, Root]:
     """Return the objects whose changed attributes are saved. A shared one belongs to the first."""
-    loader = trainer.callback_handler.train_dataloader
-    base = loader.base_dataloader if is_prepared(loader) else loader
+    base = base_loader(trainer.callback_handler.train_dataloader)
     data = {
         "dataset": trainer.train_dataset,
         "collator": trainer.data_collator,

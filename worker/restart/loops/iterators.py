@@ -30,11 +30,11 @@ from reknit.worker.state.items import random_state
 from reknit.worker.state.items.random_state import RandomState
 from reknit.worker.state.loaders import (
     END,
-    WithIterator,
     index_sampler,
     is_dispatched,
     is_plain_indexed_loader,
     length,
+    reading_from,
     with_sampler,
 )
 
@@ -508,14 +508,9 @@ class AccelerateIterator(Iterator[Any]):
 
     def _start(self, open_source: Callable[[], Iterator[Any]]) -> Any:
         # Accelerate opens `base_dataloader` only once, in the first `next()`.
-        loader = self._loader
-        base = loader.base_dataloader
-        self._batches = iter(loader)
-        loader.base_dataloader = WithIterator(base, open_source)
-        try:
+        self._batches = iter(self._loader)
+        with reading_from(self._loader, open_source):
             return next(self._batches)
-        finally:
-            loader.base_dataloader = base
 
     def skip(self, count: int, before_prefetch: Callable[[], None]) -> None:
         """Advance past ``count`` batches, and load only the one that had been prefetched."""

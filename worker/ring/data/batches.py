@@ -362,7 +362,7 @@ def load_samples(dataset: Any, keys: Sequence[Any], collate: Collate | None) -> 
     """Load and collate samples, using the dataset's ``__getitems__`` if it has one."""
     getitems = getattr(dataset, "__getitems__", None)
     items = getitems(list(keys)) if getitems else [dataset[key] for key in keys]
-    batch, size, warning = collate_samples(items, collate)
+    batch, size, _, warning, _ = collate_samples(items, collate)
     if collate is not None and len(items) not in (0, len(keys)):
         # The dataset has either dropped samples or collated them, as in `(inputs, targets)`. A
         # list is assumed to contain samples, not fields.
@@ -372,10 +372,10 @@ def load_samples(dataset: Any, keys: Sequence[Any], collate: Collate | None) -> 
     return Fetched(batch, size, tuple(keys), warning)
 
 
-def collate_samples(items: list[Any], collate: Collate | None) -> tuple[Any, int, str | None]:
+def collate_samples(items: list[Any], collate: Collate | None) -> Fetched:
     """Return the batch, the number of samples in it, and a warning if that is uncertain."""
     if collate is None:
-        return default_collate(items) if items else None, len(items), None
+        return Fetched(default_collate(items) if items else None, len(items))
 
     missing = sum(item is None for item in items)
     try:
@@ -389,13 +389,13 @@ def collate_samples(items: list[Any], collate: Collate | None) -> tuple[Any, int
     if not missing and (size is None or batch is None):  # The script may get its data elsewhere.
         size = len(items)
     if size is not None:
-        return batch, size, _size_warning(size, len(items))
+        return Fetched(batch, size, size_warning=_size_warning(size, len(items)))
     warning = (
         f"the dataset returned None for {missing} of {len(items)} samples, and the size of the "
         "batch cannot be determined, so it is weighted as a full batch. Pass its size: "
         "step.backward(loss, weight=size)"
     )
-    return batch, len(items), warning
+    return Fetched(batch, len(items), size_warning=warning)
 
 
 def size_of(batch: Any, items: Sequence[Any]) -> int | None:

@@ -129,6 +129,9 @@ class LiveBatches(Batches):
         """Return what shows that the workers read the same stream, although they divide it."""
         if not self._is_stream or self.loads.mode != "divided":
             return 0
+        return self._keys_digest()
+
+    def _keys_digest(self) -> int:
         return derive_seed(str([each.item.keys_digest for each in self._loaded]))
 
     def forget(self, slot: int) -> None:
@@ -202,7 +205,7 @@ class LiveBatches(Batches):
     def order_digest(self, _step: int, /) -> int:
         """Return a digest of the latest step's keys, or of the content of an undivided stream."""
         if not self._is_stream:
-            return derive_seed(str([each.item.keys_digest for each in self._loaded]))
+            return self._keys_digest()
         digests = [each.content_digest for each in self._loaded]
         return derive_seed(str(digests)) if self.loads.mode == "whole" and all(digests) else 0
 

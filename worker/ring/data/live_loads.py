@@ -69,8 +69,8 @@ class Prefetcher:
     def load(self, request: Drawn) -> Response:
         """Wait for any micro-batch of this epoch."""
         with assigned(self, "_urgent", request):
-            fetched, has_effects = self.queue.load(request)
-        return fetched, has_effects
+            response: Response = self.queue.load(request)
+        return response
 
     def _choose(self, turn: int) -> Request | None:
         if not turn:

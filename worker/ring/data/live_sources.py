@@ -76,6 +76,10 @@ class Plan:
     start: Start = dataclasses.field(default_factory=Start)
     first_loaded_round: int = 0  # The earlier micro-batches are skipped.
 
+    def for_epoch(self, epoch: int) -> Plan:
+        """Return this plan, or for any other epoch the one that loads everything."""
+        return self if self.epoch == epoch else Plan()
+
 
 class LiveSource:
     """Opens the epochs of a loader.
@@ -159,7 +163,7 @@ class LiveSource:
     def _draw(self, epoch: int, first_step: int) -> Iterator[Drawn]:
         if epoch == _IDLE:
             return
-        plan = self._plan if self._plan.epoch == epoch else Plan()
+        plan = self._plan.for_epoch(epoch)
         loader = self._script_loader
         generators = _GlobalGenerators(self._seed + epoch)
         with generators.active():
@@ -222,7 +226,7 @@ class _Lane(IterableDataset[Item]):
         epoch = self.epoch.value
         if epoch == _IDLE:
             return
-        plan = self.plan if self.plan.epoch == epoch else Plan()
+        plan = self.plan.for_epoch(epoch)
         info = get_worker_info()
         lane, lanes = (info.id, info.num_workers) if info else (0, 1)
         key = f"stream/{self.seed}/{epoch}/{lane}"
@@ -262,7 +266,7 @@ class _Lane(IterableDataset[Item]):
             yield item
 
     def _collate(self, items: list[Any], seed: int) -> Response:
-        def collate() -> tuple[Any, int, str | None]:
+        def collate() -> Fetched:
             # A collator may remove keys, and may have to run again.
             samples = [dict(each) if type(each) is dict else each for each in items]
             return collate_stream_samples(
@@ -272,8 +276,7 @@ class _Lane(IterableDataset[Item]):
                 copies=not self.seeder.has_loaded,
             )
 
-        batch, count, warning = self.seeder.load(seed, collate)
-        return Fetched(batch, count, (), warning), False
+        return self.seeder.load(seed, collate), False
 
     def _pack_state(self, generators: _GlobalGenerators) -> bytes:
         try:

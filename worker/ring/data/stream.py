@@ -240,13 +240,13 @@ class StreamReader:
         if count != layout.size or has_ended or state:
             note = LaneNote(count, has_ended, is_last_epoch, state)
 
-        def collate() -> tuple[Any, int, str | None]:
+        def collate() -> Fetched:
             self._seeder.seed(seed)
             return collate_stream_samples(items[:count], self._collate, is_batched=self._is_batched)
 
-        batch, size, warning = self._collate_seeder.load(seed ^ 2, collate)
+        fetched = self._collate_seeder.load(seed ^ 2, collate)
         samples = tuple(offset * layout.lanes + lane for offset in offsets)
-        return Fetched(batch, size, samples, warning, note)
+        return fetched._replace(samples=samples, note=note)
 
     def open_lane(self, epoch: int, lane: int) -> LaneReader:
         """Return a new reader for a lane."""
@@ -440,14 +440,14 @@ def _generators_outside_shuffles(dataset: Any) -> list[Any]:
 
 def collate_stream_samples(
     items: list[Any], collate: Collate | None, *, is_batched: bool, copies: bool = True
-) -> tuple[Any, int, str | None]:
+) -> Fetched:
     """Like `collate_samples`. The script may modify samples, so use ``copies`` to keep them."""
     if not items:
-        return None, 0, None
+        return Fetched(None, 0)
     if copies and (collate is not None or is_batched):
         items = torch_internals.tree_map(_clone, items)
     if is_batched:
-        return items[0] if collate is None else collate(items[0]), 1, None
+        return Fetched(items[0] if collate is None else collate(items[0]), 1)
     return collate_samples(items, collate)
 
 

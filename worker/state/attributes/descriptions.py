@@ -631,11 +631,10 @@ def _new(kind: Any, option: Any, live: Any) -> Any:
 
 def refill(container: Any, members: Any) -> Any:
     """Replace the members of a container in place, and return it."""
+    container.clear()
     if isinstance(container, dict):
-        container.clear()
         for key, member in members.items():  # The `update` of a Counter would add.
             container[key] = member
     else:
-        container.clear()
         (container.update if isinstance(container, set) else container.extend)(members)
     return container

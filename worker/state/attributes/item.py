@@ -117,6 +117,12 @@ class ChangedAttributes:
         """The modules among the watched objects, by path."""
         return {path: each for path, each in self._owners.items() if is_module(each)}
 
+    def _root(self, place: Place) -> Root:
+        return self._roots[self._root_of[place[0]]]
+
+    def _watch_of(self, place: Place) -> Watch:
+        return self.watches[self._root_of[place[0]]]
+
     def _record_identities(self) -> None:
         for watch in self.watches.values():
             self.describer.initial.update((address, id(live)) for address, live in watch.values())
@@ -228,7 +234,7 @@ class ChangedAttributes:
         for place, kind in kinds.items():
             self._kinds[place] = kind
             self._held.pop(place, None)
-            watch = self.watches[self._root_of[place[0]]]
+            watch = self._watch_of(place)
             if kind == "cache" or (kind == "state" and self.is_settled(place)):
                 watch.ignore(place)
             else:
@@ -239,7 +245,7 @@ class ChangedAttributes:
 
         A container that changes in place stays state, so only effects and loading need its changes.
         """
-        is_data = self._roots[self._root_of[place[0]]].is_data
+        is_data = self._root(place).is_data
         return not (self._can_undo or is_data or place in self._initial)
 
     def reset_flags(self) -> None:
@@ -252,7 +258,7 @@ class ChangedAttributes:
     def _reset(self, place: Place) -> None:
         put(self._owners[place[0]], place[1], self._initial.pop(place))
         del self._kinds[place]
-        self.watches[self._root_of[place[0]]].accept([place])
+        self._watch_of(place).accept([place])
 
     # ------------------------------------------------------------------------- Reading and writing
 
@@ -271,7 +277,7 @@ class ChangedAttributes:
     def saves(self, module: nn.Module) -> bool:
         """Return whether an `entry` has a module that the training has created."""
         for place, kind in self._kinds.items():
-            if kind in ("state", "setup") and self._roots[self._root_of[place[0]]].is_saved:
+            if kind in ("state", "setup") and self._root(place).is_saved:
                 parts = self.describer.opaque_parts(self.value(place))
                 if any(part is module for part in parts):
                     return self.describer.can_recreate(module)
@@ -327,7 +333,7 @@ class ChangedAttributes:
             self._from_setup.add(place)
         self._kinds[place] = kind
         self._held.pop(place, None)
-        self.watches[self._root_of[place[0]]].accept([place])
+        self._watch_of(place).accept([place])
         return True
 
     def state_dict(self) -> dict[str, Any]:
@@ -353,7 +359,7 @@ class ChangedAttributes:
             for name, entry in places.items()
         }
         for place, kind in list(self._kinds.items()):
-            is_saved = self._roots[self._root_of[place[0]]].is_saved
+            is_saved = self._root(place).is_saved
             is_number = type(self._initial.get(place)) in (bool, int, float)
             is_index = kind == "setup" and _is_bit(self.value(place))
             is_state = is_saved and kind in undone and not is_index

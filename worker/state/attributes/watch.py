@@ -296,7 +296,7 @@ class Watch:
         self._changed_nodes = [*(node for node in containers if len(node.address) > 1), *contents]
         return changes + [Change(node.address, "overwritten", node.live) for node in contents]
 
-    def _copy_attributes(self, path: str, kept: Collection[str] = ()) -> None:
+    def _copy_attributes(self, path: str, kept: Collection[str]) -> None:
         """Accept an owner's attributes, except the ``kept`` ones."""
         node = self._attributes[path]
         copy = dict(node.members)
@@ -393,7 +393,7 @@ class Watch:
             if len(address) < 2 + _MAX_DEPTH and not isinstance(value, set | frozenset):
                 queue += self._watched_members(address, members)
         if queue:
-            self._sampled.add((address[0], address[1]))
+            self._sampled.add(address[:2])
 
     def _watched_members(self, address: Address, members: Any) -> list[tuple[Address, Any]]:
         keys: Collection[Any] = members if isinstance(members, Mapping) else range(len(members))
@@ -403,5 +403,5 @@ class Watch:
             keys = spread(keys, _SAMPLED_MEMBERS)
         watched = [((*address, key), get(key)) for key in keys if type(get(key)) not in SCALARS]
         if watched and not is_whole:
-            self._sampled.add((address[0], address[1]))
+            self._sampled.add(address[:2])
         return watched

@@ -29,7 +29,8 @@ def test_probe_finds_the_generation_buffers_and_rejects_renamed_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     require("trl")
-    from reknit.worker.integrations.transformers import _compat, training
+    from reknit.worker.integrations.transformers import _compat
+    from reknit.worker.integrations.transformers.restart import resizing
 
     monkeypatch.syspath_prepend(SCRIPTS)
     monkeypatch.setenv("OUT", str(tmp_path))
@@ -41,7 +42,7 @@ def test_probe_finds_the_generation_buffers_and_rejects_renamed_ones(
         monkeypatch.setattr("sys.argv", [str(script), method])
         trainer = runpy.run_path(str(script))["trainer"]
         _compat.probe(trainer)
-        constraints = training.size_constraints(trainer, [], 4, 4, resizable=True)
+        constraints = resizing.size_constraints(trainer, [], 4, 4, resizable=True)
         assert "generated completions" in constraints.fixed_size_reason
         del trainer._buffered_inputs
         with pytest.raises(UsageError, match="_buffered_"):

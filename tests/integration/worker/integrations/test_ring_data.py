@@ -88,7 +88,7 @@ class Worker:
     ) -> None:
         """With `own`, it expects only these slots, but it fetches those in `read`."""
         from reknit.worker.integrations.transformers.items import attribute_roots
-        from reknit.worker.integrations.transformers.ring_data import script_loader
+        from reknit.worker.integrations.transformers.ring.data import script_loader
 
         trainer = case.trainer
         torch.manual_seed(trainer.args.seed)

@@ -51,7 +51,7 @@ EXTRA_SLOTS = {
 @pytest.fixture
 def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     from reknit.worker.integrations import ring_role
-    from reknit.worker.integrations.transformers import ring_training
+    from reknit.worker.integrations.transformers.ring import training as ring_training
     from support import slot_effects
 
     def train(case: Any, *, in_ring: bool, slots: int = 4, norm: Any = None) -> Any:

@@ -90,10 +90,10 @@ def test_release_below_the_declared_bound_is_an_error(
 
 @pytest.mark.parametrize("option", ["auto_find_batch_size", "ignore_data_skip"])
 def test_settings_that_prevent_a_resume_are_errors(tmp_path: Path, option: str) -> None:
-    from reknit.worker.integrations.transformers import training
+    from reknit.worker.integrations.transformers import supported
 
     with pytest.raises(UsageError, match=option):
-        training.reject_unsupported(create_trainer(tmp_path, **{option: True}))
+        supported.reject_unsupported(create_trainer(tmp_path, **{option: True}))
 
 
 def test_arguments_that_change_the_meaning_of_saved_steps_are_errors(tmp_path: Path) -> None:
@@ -122,7 +122,7 @@ def test_arguments_that_change_the_meaning_of_saved_steps_are_errors(tmp_path: P
 def test_size_is_fixed_when_the_sampler_depends_on_the_accumulation(
     tmp_path: Path, sampling: str
 ) -> None:
-    from reknit.worker.integrations.transformers.training import size_constraints
+    from reknit.worker.integrations.transformers.restart.resizing import size_constraints
 
     trainer = create_trainer(tmp_path, train_sampling_strategy=sampling)
     loader = trainer.get_train_dataloader()
@@ -135,7 +135,7 @@ def test_eval_on_start_is_restored_if_a_resume_fails_before_its_first_epoch(
 ) -> None:
     import transformers
 
-    from reknit.worker.integrations.transformers import training
+    from reknit.worker.integrations.transformers import api
 
     class Failing(transformers.TrainerCallback):
         def on_train_begin(self, args: Any, *_: Any, **__: Any) -> None:
@@ -147,9 +147,9 @@ def test_eval_on_start_is_restored_if_a_resume_fails_before_its_first_epoch(
     handle.declared_items = {}
     handle.batch_planner.apply.return_value = 1
     handle.start.return_value.restore_counters.return_value = True
-    monkeypatch.setattr(training, "TrainerHandle", lambda *_, **__: handle)
+    monkeypatch.setattr(api, "TrainerHandle", lambda *_, **__: handle)
     trainer = create_trainer(tmp_path, eval_on_start=True)
-    training.attach(trainer)
+    api.attach(trainer)
     trainer.add_callback(Failing)
     with pytest.raises(OSError, match="the callback has failed"):
         trainer.train()
@@ -164,7 +164,7 @@ def test_temporary_files_are_not_removed_through_a_link(tmp_path: Path) -> None:
         file.parent.mkdir()
         file.touch()
     (tmp_path / "checkpoint-2").symlink_to("other")
-    CheckpointFiles(create_trainer(tmp_path), print).remove_temporary_files()
+    CheckpointFiles(create_trainer(tmp_path), print, print).remove_temporary_files()
     assert linked.exists()
     assert not own.exists()
 

@@ -14,9 +14,12 @@ from typing import Any
 from transformers import TrainerCallback, TrainerControl
 
 from reknit._compat.torch_internals import next_hook_id
+from reknit._utils.assignment import assigned
 from reknit.worker.integrations import ring_role
 from reknit.worker.integrations.ring_driver import Decisions
 from reknit.worker.integrations.stored_guards import StoredGuards
+from reknit.worker.integrations.transformers import _compat
+from reknit.worker.integrations.transformers.items import script_callbacks
 from reknit.worker.process.failure import Left
 from reknit.worker.process.global_generators import preserve_rng
 from reknit.worker.process.metrics import log_scalars
@@ -24,9 +27,7 @@ from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring.trainer_ring import TrainerRing
 from reknit.worker.state.attributes.classification import Section
 
-from . import _compat
-from .items import script_callbacks
-from .ring_additions import Additions
+from .additions import Additions
 from .shared_directory import SharedDirectory
 
 # After these events, all workers take the `TrainerControl` and the attributes of the main process.
@@ -192,11 +193,8 @@ class RingCallbacks:
         """Turn a slot's calls of ``log()`` into a part of its effect."""
         history = self._trainer.state.log_history
         length = len(history)
-        self._is_in_slot = True
-        try:
+        with assigned(self, "_is_in_slot", True):
             yield
-        finally:
-            self._is_in_slot = False
         self._additions.slot_logs.history += history[length:]
         del history[length:]
 

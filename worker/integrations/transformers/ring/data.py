@@ -13,16 +13,17 @@ from torch.utils.data import BatchSampler, DataLoader, RandomSampler, Sequential
 from transformers.trainer_pt_utils import LengthGroupedSampler
 from transformers.trainer_utils import has_length, seed_worker
 
+from reknit._utils.assignment import assigned
 from reknit.worker.integrations.ring_driver import unsupported
 from reknit.worker.ring.data.script_loader import ScriptLoader
-from reknit.worker.state.loaders import WithIterator, is_indexed, is_prepared
+from reknit.worker.state.loaders import WithIterator, base_loader, is_indexed, is_prepared
 
 
 def script_loader(trainer: Any) -> ScriptLoader:
     """Describe the loader of a Trainer that is about to train."""
     handler = trainer.callback_handler
     loader = handler.train_dataloader
-    base = loader.base_dataloader if is_prepared(loader) else loader
+    base = base_loader(loader)
     if type(base).__iter__ is not DataLoader.__iter__:
         raise unsupported(f"a training loader of the type {type(base).__name__}")
     init = base.worker_init_fn
@@ -82,10 +83,6 @@ def _at_step(
 ) -> Iterator[None]:
     state = trainer.state
     slots = trainer.args.gradient_accumulation_steps
-    current = state.global_step, state.epoch
-    state.global_step = first_step + done
-    state.epoch = epoch + done * slots / (length or state.max_steps * slots)
-    try:
+    progress = epoch + done * slots / (length or state.max_steps * slots)
+    with assigned(state, "global_step", first_step + done), assigned(state, "epoch", progress):
         yield
-    finally:
-        state.global_step, state.epoch = current

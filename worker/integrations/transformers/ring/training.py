@@ -12,7 +12,6 @@ import functools
 import json
 import math
 import os
-import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
@@ -21,12 +20,24 @@ import torch
 import torch.distributed as dist
 from transformers import EarlyStoppingCallback
 
+from reknit._utils.assignment import assigned
 from reknit._utils.errors import StateError, UsageError
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.api import State
 from reknit.worker.integrations import ring_role
 from reknit.worker.integrations.ring_driver import Decisions, trainer_session, unsupported
 from reknit.worker.integrations.trainers import wrap, wrapped
+from reknit.worker.integrations.transformers import _compat
+from reknit.worker.integrations.transformers.checkpoint_files import (
+    NO_CHECKPOINT,
+    CheckpointFiles,
+    request_checkpoint,
+)
+from reknit.worker.integrations.transformers.items import (
+    Progress,
+    check_not_replaced,
+    stateful_attributes,
+)
 from reknit.worker.process import current_session, devices
 from reknit.worker.process.failure import Left
 from reknit.worker.process.script_misuse import print_notice
@@ -35,14 +46,12 @@ from reknit.worker.ring.trainer_ring import TrainerRing
 from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.optimizers import parameters_of
 
-from . import _compat, ring_slots
-from .checkpoint_files import NO_CHECKPOINT, CheckpointFiles, request_checkpoint
-from .items import Progress, check_not_replaced, stateful_attributes
-from .ring_additions import Additions, warn
-from .ring_batches import StepBatches, count_operations, count_tokens
-from .ring_callbacks import RingCallbacks
-from .ring_data import idle_loader, script_loader
-from .ring_evaluation import Evaluations
+from . import slots as ring_slots
+from .additions import Additions, warn
+from .batches import StepBatches, count_operations, count_tokens
+from .callbacks import RingCallbacks
+from .data import idle_loader, script_loader
+from .evaluation import Evaluations
 
 _running: list[Any] = []  # The Trainer that is in `train`, if any.
 
@@ -87,7 +96,6 @@ class _RingTraining:
         self._until_resumed = ExitStack()
         self._decisions = Decisions(ring)
         self._has_joined = False
-        self._start_time: float | None = None  # As if one process had trained from the start.
 
     def run(
         self, original: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -180,7 +188,7 @@ class _RingTraining:
         ring_role.set_main_process(trainer, is_main=ring.is_main_process)
         ring.loop.use_attributes(additions.effects, additions.sharing)
         self._divide_work()
-        self._files = CheckpointFiles(trainer, print_notice)
+        self._files = CheckpointFiles(trainer, print_notice, ring.report_output)
         self._until_train_ends.enter_context(_compat.wrapped_rotation(self._files.rotate))
         if self._requested.is_withheld and self._requested.path and not trainer.state.global_step:
             # The next process finds no state, and lets the Trainer load its checkpoint.
@@ -208,34 +216,27 @@ class _RingTraining:
     def _prepare_directory(self) -> None:
         self._files.remove_temporary_files()
         self._files.protect_later()
-        total_steps = self._trainer.state.max_steps
-        self._ring.report_output(self._files.describe_output(total_steps, has_ended=False))
+        self._files.report_output(self._trainer.state.max_steps, has_ended=False)
 
     def _resume(self) -> None:
         """Prepare to undo the callbacks that the Trainer repeats on its way to the saved step."""
-        args = self._trainer.args
-        path = self._requested.path
-        if path and self._ring.is_main_process:
+        if self._ring.is_main_process:
             self._requested.check_resume(
-                self._progress.initial_path,
-                is_latest=self._files.is_latest(path),
-                report=print_notice,
+                self._progress.initial_path, self._files.is_latest, print_notice
             )
-        self._until_resumed.callback(setattr, args, "eval_on_start", args.eval_on_start)
-        args.eval_on_start = False
-        self._callbacks.is_resuming = True
-        self._until_resumed.callback(setattr, self._callbacks, "is_resuming", False)
+        self._until_resumed.enter_context(assigned(self._trainer.args, "eval_on_start", False))
+        self._until_resumed.enter_context(assigned(self._callbacks, "is_resuming", True))
         self._until_resumed.enter_context(self._ring.loop.undoing_changes())
 
     # ----------------------------------------------------------------------------------- The steps
 
     def _run_epoch(self, original: Callable[..., Any], call: _compat.Arguments) -> None:
         trainer = self._trainer
-        if self._start_time is None:
+        if not self._progress.start_time:
             self._additions.start(self._declared)
             if self._additions.stage != "inside step":
                 self._until_resumed.close()
-            self._start_time = call.start_time - self._progress.position.seconds
+            self._progress.start_clock(call.start_time)
         max_steps = trainer.state.max_steps
         if trainer.state.global_step >= max_steps or self._additions.finished_with == max_steps:
             trainer.control.should_training_stop = True
@@ -249,7 +250,7 @@ class _RingTraining:
         call.epoch = call.epochs_trained = epoch
         call.resume_from_checkpoint = NO_CHECKPOINT if done else None
         call.steps_trained_in_current_epoch = done * slots
-        call.start_time = self._start_time
+        call.start_time = self._progress.start_time
         if data.fills_steps:
             call.steps_in_epoch = call.num_update_steps_per_epoch * slots
         call.train_dataloader = idle_loader(call.train_dataloader)
@@ -265,8 +266,7 @@ class _RingTraining:
     ) -> Any:
         if self._ring.loop.data.has_epoch_ended(self._trainer.state.global_step):
             return [], None
-        assert self._start_time is not None
-        self._progress.position.seconds = time.time() - self._start_time
+        self._progress.read_clock()
         if self._additions.stage == "new":
             self._additions.stage = "between steps"
         self._additions.hooks.compare()  # A state may precede the hooks of `on_step_begin`.
@@ -387,9 +387,8 @@ class _RingTraining:
                     hint="all nodes must share output_dir; copy that directory there, and repeat "
                     "the command",
                 )
-        total_steps = self._trainer.state.max_steps
-        self._ring.report_output(self._files.describe_output(total_steps, has_ended=True))
-        call.start_time = self._start_time or call.start_time
+        self._files.report_output(trainer.state.max_steps, has_ended=True)
+        call.start_time = self._progress.start_time or call.start_time
         return original(**vars(call))
 
 

@@ -24,6 +24,7 @@ from transformers.trainer_pt_utils import find_batch_size
 from reknit._utils.formatting import format_names
 from reknit.worker.integrations.ring_driver import Decisions
 from reknit.worker.integrations.trainers import wrapped
+from reknit.worker.integrations.transformers import _compat
 from reknit.worker.process.global_generators import preserve_rng
 from reknit.worker.process.script_misuse import warn_once
 from reknit.worker.ring.attributes.appends import Appends
@@ -38,11 +39,16 @@ from reknit.worker.state.attributes.descriptions import Place, pack, unpack
 from reknit.worker.state.attributes.item import ChangedAttributes
 from reknit.worker.state.attributes.variables import ScriptVariables, name_variables
 from reknit.worker.state.items.items import accessors
-from reknit.worker.state.loaders import WithIterator, is_dispatched, is_prepared
+from reknit.worker.state.loaders import (
+    WithIterator,
+    base_loader,
+    is_dispatched,
+    is_prepared,
+    reading_from,
+)
 from reknit.worker.state.tensors import content_digest
 
-from . import _compat
-from .ring_callbacks import RingCallbacks
+from .callbacks import RingCallbacks
 
 _MAX_OUTPUT_BYTES = 2**28  # Of a batch. Sending more would take longer than computing it.
 
@@ -84,7 +90,7 @@ class Evaluations:
 
     def run(self, original: Callable[[Any], Any], loader: Any, name: str) -> Any:
         """Call ``original``, the Trainer's ``evaluation_loop``, for the evaluation set ``name``."""
-        base = loader.base_dataloader if is_prepared(loader) else loader
+        base = base_loader(loader)
         if self.decisions.is_local or getattr(type(base), "__iter__", 0) is not DataLoader.__iter__:
             return original(loader)
 
@@ -163,8 +169,7 @@ class _Evaluation:
             # A prepared loader must run, because it marks its last batch for the Trainer.
             if is_prepared(loader):
                 base = loader.base_dataloader
-                stack.callback(setattr, loader, "base_dataloader", base)
-                loader.base_dataloader = WithIterator(base, lambda: self._placeholders(base))
+                stack.enter_context(reading_from(loader, lambda: self._placeholders(base)))
                 output = original(loader)
             else:
                 output = original(WithIterator(loader, lambda: self._placeholders(loader)))

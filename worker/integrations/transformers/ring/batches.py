@@ -12,9 +12,8 @@ from accelerate.utils import send_to_device
 
 from reknit.checkpoint.codec import dtype_name, parse_dtype
 from reknit.worker.integrations.ring_driver import Decisions, unsupported
+from reknit.worker.integrations.transformers import _compat
 from reknit.worker.ring.trainer_loop import TrainerLoop
-
-from . import _compat
 
 
 class _Counts(NamedTuple):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Any
@@ -13,30 +12,18 @@ import torch
 from accelerate import skip_first_batches
 from transformers import DataCollatorForLanguageModeling, Trainer, TrainerCallback
 
+from reknit._utils.assignment import assigned
 from reknit._utils.errors import UsageError
-from reknit.worker.api import State
 from reknit.worker.integrations.trainer_handle import TrainerHandle
-from reknit.worker.integrations.trainers import RequestedCheckpoint, announce, wrap, wrapped
-from reknit.worker.process.current_session import is_ring_worker
-from reknit.worker.process.metrics import log_scalars
-from reknit.worker.restart.loops.moments import ATTRIBUTES_ITEM
-from reknit.worker.state.batch_plan import BatchPlan, Constraints
-from reknit.worker.state.checks.settings import LIMIT
-from reknit.worker.state.items.frameworks import unwrap_optimizer
-from reknit.worker.state.items.held_modules import HeldModules
-from reknit.worker.state.loaders import (
-    Resizable,
-    WithIterator,
-    has_workers,
-    is_indexed,
-    is_prepared,
-    samples_per_step,
+from reknit.worker.integrations.trainers import RequestedCheckpoint, wrap, wrapped
+from reknit.worker.integrations.transformers import _compat
+from reknit.worker.integrations.transformers.checkpoint_files import (
+    NO_CHECKPOINT,
+    RESUME_ARGUMENT,
+    CheckpointFiles,
+    request_checkpoint,
 )
-
-from . import _compat
-from .checkpoint_files import NO_CHECKPOINT, RESUME_ARGUMENT, CheckpointFiles, request_checkpoint
-from .items import (
-    BufferedGenerations,
+from reknit.worker.integrations.transformers.items import (
     CallbackStates,
     Position,
     Progress,
@@ -45,105 +32,38 @@ from .items import (
     module_owners,
     stateful_attributes,
 )
-from .output_location import OutputLocation, describe_unshared, is_unshared
+from reknit.worker.integrations.transformers.output_location import (
+    OutputLocation,
+    describe_unshared,
+    is_unshared,
+)
+from reknit.worker.integrations.transformers.supported import reject_unsupported
+from reknit.worker.process.metrics import log_scalars
+from reknit.worker.restart.loops.moments import ATTRIBUTES_ITEM
+from reknit.worker.state.checks.settings import LIMIT
+from reknit.worker.state.items.frameworks import unwrap_optimizer
+from reknit.worker.state.items.held_modules import HeldModules
+from reknit.worker.state.loaders import (
+    WithIterator,
+    has_workers,
+    is_prepared,
+    reading_from,
+)
+
+from .generations import BufferedGenerations
+from .resizing import keep_global_batch
 
 _COMPARED_ARGUMENTS = ("lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps", "optim", "seed")
 _IGNORED_ARGUMENTS = ("num_train_epochs", "logging_steps", "eval_steps", "eval_delay", "save_steps")
 
 
-def attach(
-    trainer: Trainer,
-    state: State | None = None,
-    *,
-    replay: bool = False,
-    resizable: Resizable = False,
-) -> None:
-    """Save a Trainer's state between steps, and continue at the same batch after a restart.
-
-    Call it before ``trainer.train()``. Under ``python`` or ``torchrun``, it changes nothing. It
-    saves the model, the optimizer, the scheduler, the gradient scaler, the random generators, the
-    position in the data, the Trainer's logs and running losses, and each callback that is an
-    ``ExportableState`` or has ``state_dict()``. It also saves the Trainer's further modules and
-    optimizers, TRL's buffered generations, and the plain data that the training changes in the
-    attributes of the Trainer, the callbacks, the model and the data. A saved state takes
-    precedence over ``resume_from_checkpoint``. The numbers that the Trainer logs are passed to
-    :func:`reknit.log`. After a resize, ``gradient_accumulation_steps`` is changed during
-    ``train()``, so that the global batch stays the same.
-
-    With ``reknit run --ring``, the workers instead share the Trainer's gradient accumulation, and
-    continue without a restart. ``replay``, ``resizable`` and the options of ``state`` then have no
-    meaning. See docs/how-to/ring-trainer.md.
-
-    Args:
-        trainer: A ``transformers.Trainer``, or a subclass that keeps its training loop.
-        state: Further items, and options such as ``snapshot_every``. A step is an optimizer step.
-        replay: Whether a resume loads the consumed batches again. See :meth:`reknit.State.loop`.
-        resizable: How the training loader continues at another world size. See
-            :meth:`reknit.State.loop`.
-
-    Raises:
-        UsageError: If the arguments have the wrong types, or if a setting or the version of
-            transformers is not supported. During ``train()``, if the script has
-            changed the global batch size of the saved run.
-
-    Example::
-
-        import reknit.transformers
-
-        trainer = Trainer(model=model, args=args, train_dataset=dataset)
-        reknit.transformers.attach(trainer)
-        trainer.train()
-    """
-    if not isinstance(trainer, Trainer):
-        raise UsageError(
-            "reknit.transformers.attach expects a transformers.Trainer, not a "
-            f"{type(trainer).__name__}"
-        )
-    if is_ring_worker():
-        wrap(trainer, "train", functools.partial(_train_in_ring, trainer, state))
-        return
-    handle = TrainerHandle(state, "reknit.transformers.attach", resizable=resizable)
-    if not handle.saves:
-        return
-    attachment = _find_attachment(trainer) or _Attachment(trainer, handle)
-    if attachment.is_explicit:
-        raise UsageError(
-            "reknit.transformers.attach was called twice for this Trainer",
-            hint="remove the second call; the first one applies to every call of train()",
-        )
-    attachment.is_explicit = True
-    attachment.handle = handle
-    attachment.replay = replay
-    wrap(trainer, "train", attachment.train)
-
-
-def train_attached(
-    trainer: Trainer, train: Callable[..., Any], /, *args: Any, **kwargs: Any
-) -> Any:
-    """Call the base class's ``train`` for ``--attach``, and attach the Trainer if necessary."""
-    if is_ring_worker():
-        return _train_in_ring(trainer, None, train, *args, **kwargs)
-    attachment = _find_attachment(trainer)
-    if attachment is None:
-        attachment = _Attachment(trainer, TrainerHandle(None, "--attach"))
-        announce(trainer)
-    return attachment.train(train, *args, **kwargs)
-
-
-def _train_in_ring(trainer: Trainer, /, *args: Any, **kwargs: Any) -> Any:
-    from . import ring_training  # noqa: PLC0415 - Restart mode should not pay for these imports.
-
-    _compat.probe(trainer)
-    reject_unsupported(trainer)
-    return ring_training.train(trainer, *args, **kwargs)
-
-
-def _find_attachment(trainer: Trainer) -> _Attachment | None:
+def find_attachment(trainer: Trainer) -> Attachment | None:
+    """Return what an earlier call of ``attach`` or of ``train`` has added to a Trainer."""
     callbacks = trainer.callback_handler.callbacks
-    return next((callback for callback in callbacks if isinstance(callback, _Attachment)), None)
+    return next((callback for callback in callbacks if isinstance(callback, Attachment)), None)
 
 
-class _Attachment(TrainerCallback):  # type: ignore[misc]
+class Attachment(TrainerCallback):  # type: ignore[misc]
     """The callback, and the wrappers around the Trainer's methods.
 
     They appear in the order in which a training calls them::
@@ -162,7 +82,6 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
     """
 
     def __init__(self, trainer: Any, handle: TrainerHandle) -> None:
-        _compat.probe(trainer)
         reject_unsupported(trainer)
         self.handle = handle
         self.replay = False
@@ -190,6 +109,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         trainer.callback_handler.callbacks.insert(0, self)
 
     def train(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call ``original``, the Trainer's ``train``."""
         if self._is_training:  # Both `attach` and `--attach` have wrapped this call.
             return original(*args, **kwargs)
 
@@ -209,7 +129,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         if self._must_adapt:  # The script may also call this method itself.
             self._must_adapt = False
             accumulation = args.gradient_accumulation_steps
-            dataloader = _keep_global_batch(self._trainer, dataloader, self.handle)
+            dataloader = keep_global_batch(self._trainer, dataloader, self.handle)
             if args.gradient_accumulation_steps != accumulation:
                 self._until_train_ends.callback(
                     setattr, args, "gradient_accumulation_steps", accumulation
@@ -217,10 +137,10 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         return original(args, dataloader, *rest, **kwargs)
 
     def on_train_begin(self, args: Any, *_: Any, **__: Any) -> None:
+        """Declare the items, and restore the counters."""
         trainer = self._trainer
         _compat.probe_attributes(trainer)
-        path = self._requested.path
-        self._progress = Progress(trainer, path, self._warn)
+        self._progress = Progress(trainer, self._requested.path, self._warn)
         items = {
             "model": trainer.model_wrapped,
             "scheduler": trainer.lr_scheduler,
@@ -236,10 +156,10 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         )
         loops.check_settings(_settings(trainer), is_trial=trainer.hp_search_backend is not None)
         self._prevents_skips = _setting_that_prevents_skips(trainer)
-        self._files = files = CheckpointFiles(trainer, loops.report)
+        self._files = files = CheckpointFiles(trainer, loops.report, loops.report_output)
 
         self._total_steps = 0  # It is known once the first loader has completed a resume.
-        loops.report_output(files.describe_output(self._total_steps, has_ended=False))
+        files.report_output(self._total_steps, has_ended=False)
         if loops.context.max_nodes > 1:
             own = OutputLocation.of(args.output_dir, loops.context.node)
             main = loops.broadcast(own, OutputLocation, source=0)
@@ -253,10 +173,8 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._epoch_offset = 0  # By how many epochs the run is ahead of the Trainer's loop.
         if not resumes:
             self._requested.check_new_run()
-        elif path and args.process_index == 0:
-            self._requested.check_resume(
-                self._progress.initial_path, is_latest=files.is_latest(path), report=loops.report
-            )
+        elif args.process_index == 0:
+            self._requested.check_resume(self._progress.initial_path, files.is_latest, loops.report)
 
         if resumes and args.should_save:
             files.remove_temporary_files()
@@ -267,8 +185,8 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             files.protect_later()
         self._until_train_ends.enter_context(_compat.wrapped_rotation(files.rotate))
         if resumes and args.eval_on_start:
-            self._until_first_epoch.callback(setattr, args, "eval_on_start", True)
-            args.eval_on_start = False  # That evaluation has preceded the first snapshot.
+            # That evaluation has preceded the first snapshot.
+            self._until_first_epoch.enter_context(assigned(args, "eval_on_start", False))
 
         self._has_stepped = resumes
         self._has_logged = resumes and bool(trainer.state.log_history)
@@ -280,6 +198,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._loops.warn(reason)  # The loops are created after the items that warn.
 
     def on_epoch_begin(self, *_: Any, **__: Any) -> None:
+        """Start the epoch in ``State``."""
         if not self._has_run_epoch:  # The other callbacks have now run their `on_train_begin`.
             self._until_first_epoch.close()
             self._attributes.begin("training")
@@ -306,10 +225,10 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._groups.end_setup()
         items[ATTRIBUTES_ITEM] = self._attributes
         self._generations: BufferedGenerations = BufferedGenerations(trainer, loops)
-        self.handle.declare(**items, buffered_generations=self._generations)
+        items["buffered_generations"] = self._generations
+        self.handle.declare(**items)
         # These items need not load all that they save, for example after a resize.
-        for name in (*items, "buffered_generations", "trainer"):
-            self.handle.skip_restore_check(name)
+        self.handle.skip_restore_check(*items, "trainer")
 
     def _run_epoch(self, original: Callable[..., Any], call: _compat.Arguments) -> None:
         trainer = self._trainer
@@ -318,7 +237,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         is_first = not self._has_run_epoch
         self._has_run_epoch = True
         if is_first:
-            self._start_time = call.start_time - progress.position.seconds
+            progress.start_clock(call.start_time)
             progress.extend_if_longer(call.num_update_steps_per_epoch, loops.report)
         if progress.position.finished:
             trainer.control.should_training_stop = True
@@ -348,7 +267,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             position = Position(call.epoch + self._epoch_offset, step - skipped, skipped)
             progress.position = position
         call.epoch = position.epoch
-        call.start_time = self._start_time
+        call.start_time = progress.start_time
 
         loader = call.train_dataloader
         if position.skipped_steps:  # `State` skips the batches that this run has consumed itself.
@@ -392,7 +311,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         state = self._trainer.state
         if self._counted_step != state.global_step:
             self._counted_step = state.global_step
-            self._progress.position.seconds = time.time() - self._start_time
+            self._progress.read_clock()
             # All ranks agree on this, whereas a callback may cause or cancel a save on one rank.
             has_interval = self._trainer.args.save_strategy == "steps" and state.save_steps > 0
             is_save_step = bool(has_interval and state.global_step % state.save_steps == 0)
@@ -401,8 +320,8 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             self._loops.step_completed(irregular=is_irregular)
         if not self._total_steps:
             # The run also counts earlier trainings, but not the steps of a Trainer's checkpoint.
-            self._total_steps = total = self._loops.step + state.max_steps - state.global_step
-            self._loops.report_output(self._files.describe_output(total, has_ended=False))
+            self._total_steps = self._loops.step + state.max_steps - state.global_step
+            self._files.report_output(self._total_steps, has_ended=False)
         if self._loops.start_step(self._prevents_skips):
             self._skip_step()
         return original(self._batches, *args, **kwargs)
@@ -429,8 +348,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             for name, loader in _compat.kept_evaluation_loaders(self._trainer).items():
                 if is_prepared(loader) and has_workers(base := loader.base_dataloader):
                     open_base = functools.partial(self._loops.open_evaluation, base, name)
-                    stack.callback(setattr, loader, "base_dataloader", base)
-                    loader.base_dataloader = WithIterator(base, open_base)
+                    stack.enter_context(reading_from(loader, open_base))
             return original(*args, **kwargs)
 
     def _skip_step(self) -> None:
@@ -441,12 +359,14 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         stack.enter_context(wrapped(trainer.optimizer, "step", lambda *_, **__: None))
 
     def on_step_end(self, *_: Any, **__: Any) -> None:
+        """Restore the methods that a skipped step has replaced."""
         self._until_step_ends.close()
         if not self._has_stepped:
             self._has_stepped = True
             self._loops.begin_first_report()
 
     def on_log(self, *_: Any, logs: dict[str, Any], **__: Any) -> None:
+        """Pass the Trainer's numbers to `reknit.log`."""
         log_scalars(logs)
         # An evaluation on start logs during the setup, and the script may log outside a training.
         if self._is_training and not self._has_logged and self._has_run_epoch:
@@ -454,6 +374,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             self._loops.begin_first_report()
 
     def on_evaluate(self, *_: Any, **__: Any) -> None:
+        """Mark the current step as irregular."""
         self._has_evaluated = True  # Unlike a save, an evaluation always involves all ranks.
 
     def _save_model(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -462,6 +383,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         return original(*args, **kwargs)
 
     def on_save(self, *_: Any, **__: Any) -> None:
+        """Record that the Trainer has written a checkpoint."""
         if hasattr(self, "_loops"):  # The script may save before its first training.
             self._loops.mark_save()
 
@@ -472,13 +394,13 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         has_trained = self._has_run_epoch and not position.finished
         position.finished = True
         if self._has_run_epoch:
-            call.start_time = self._start_time  # The Trainer computes its speed from this.
+            call.start_time = self._progress.start_time  # The Trainer computes its speed from this.
             # After a skipped training, the script must continue with the same weights as before.
             expected = position.best_checkpoint if self._loops.is_skipped else None
             position.best_checkpoint = self._files.identify_best(expected)
         if has_trained:
-            position.seconds = time.time() - self._start_time
-        self._loops.report_output(self._files.describe_output(self._total_steps, has_ended=True))
+            self._progress.read_clock()
+        self._files.report_output(self._total_steps, has_ended=True)
 
         if has_trained and state.global_step >= state.max_steps:
             self._files.finish()
@@ -494,33 +416,6 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
 
 
 # --- The Trainer's settings ---
-
-
-def reject_unsupported(trainer: Any) -> None:
-    """Raise ``UsageError`` for a setting with which the Trainer cannot resume."""
-    if trainer.args.auto_find_batch_size:
-        raise UsageError(
-            "auto_find_batch_size=True starts training again in the same process, which State "
-            "cannot follow",
-            hint="set per_device_train_batch_size to the size that it found, and remove the option",
-        )
-    if trainer.args.ignore_data_skip:
-        raise UsageError(
-            "ignore_data_skip=True would repeat samples after every restart",
-            hint=(
-                "remove it; reknit skips the consumed batches of a map-style dataset without "
-                "loading them"
-            ),
-        )
-    if getattr(trainer.args, "enable_jit_checkpoint", False):
-        raise UsageError(
-            "enable_jit_checkpoint=True would stop training in the middle of a step",
-            hint="remove it; reknit saves the state of all ranks when they receive SIGTERM",
-        )
-    if trainer.is_fsdp_enabled and trainer.accelerator.state.fsdp_plugin.fsdp_version == 1:
-        raise UsageError(
-            "reknit.transformers does not support FSDP1", hint='set fsdp_config={"version": 2}'
-        )
 
 
 def _settings(trainer: Any) -> dict[str, Any]:
@@ -558,71 +453,3 @@ def _seeds_workers(trainer: Any) -> bool:
     collator = trainer.data_collator
     has_seed = isinstance(collator, DataCollatorForLanguageModeling) and collator.seed is not None
     return bool(has_seed and collator.mlm and trainer.args.dataloader_num_workers)
-
-
-def _keep_global_batch(trainer: Any, loader: Any, handle: TrainerHandle) -> Any:
-    """Set the accumulation, and return the loader from whose length the Trainer counts its steps.
-
-    ``run_plan`` defines the steps of the run, and ``script_plan`` has the script's settings at the
-    current world size. See docs/design/restart-mode.md.
-    """
-    args = trainer.args
-    script_plan = BatchPlan(
-        args.world_size,
-        int(args.train_batch_size),  # The Trainer also accepts NumPy integers.
-        int(args.gradient_accumulation_steps),
-        trainer.get_tp_size() * trainer.get_cp_size() * trainer.get_sp_size(),
-    )
-    run_plan = handle.batch_planner.choose(script_plan)
-    script_batch = script_plan.samples_per_batch
-    run_batch = run_plan.samples_per_batch
-
-    constraints = size_constraints(trainer, loader, script_batch, run_batch, handle.resizable)
-    args.gradient_accumulation_steps = handle.batch_planner.apply(
-        run_plan, script_plan, constraints
-    )
-
-    if constraints.epoch_samples is None or run_batch == script_batch:
-        return loader
-    # With `drop_last`, 4 ranks with batches of 8 use 96 of 120 samples. On 2 ranks, the loader has
-    # 7 batches, but only 96 / 16 = 6 of them belong to the epoch.
-    return _Shortened(loader, constraints.epoch_samples // script_batch)
-
-
-def size_constraints(
-    trainer: Any, loader: Any, script_batch: int, run_batch: int, resizable: Resizable
-) -> Constraints:
-    """Return what limits the world sizes, given the samples that all ranks load per batch."""
-    base = loader.base_dataloader if is_prepared(loader) else loader
-    # The loader must have the script's batch size, and the same order at every world size.
-    can_redistribute = samples_per_step(loader) == script_batch
-    samples = None
-    if can_redistribute and is_indexed(base) and base.batch_sampler.drop_last:
-        samples = len(base.dataset) // run_batch * run_batch
-
-    reason = None
-    if trainer.is_deepspeed_enabled:
-        reason = "DeepSpeed's partitions and accumulation cannot be converted to another world size"
-    elif _compat.generation_buffers(trainer):
-        reason = (
-            f"each rank of the {type(trainer).__name__} keeps generated completions for later steps"
-        )
-    elif trainer.accelerator.split_batches:
-        reason = "with split_batches=True, the Trainer's batch size does not apply to a single rank"
-    elif is_indexed(base) and not can_redistribute and not resizable:
-        reason = (
-            "the Trainer's batches may depend on the world size or the accumulation, as they do "
-            "with group_by_length or a custom sampler or loader"
-        )
-    return Constraints(fixed_size_reason=reason, epoch_samples=samples)
-
-
-class _Shortened(WithIterator):
-    """Stands for a loader, but reports a lower length."""
-
-    def __init__(self, loader: Any, length: int) -> None:
-        super().__init__(loader, loader.__iter__)
-        self._length = min(length, len(loader))
-
-    def __len__(self) -> int:
-        return self._length

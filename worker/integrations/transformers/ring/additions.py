@@ -13,6 +13,12 @@ from transformers import TrainerState
 
 from reknit._compat.torch_internals import own_buffers
 from reknit._utils.errors import UsageError
+from reknit.worker.integrations.transformers.items import (
+    CallbackStates,
+    attribute_roots,
+    module_owners,
+    script_callbacks,
+)
 from reknit.worker.process.script_misuse import warn_once
 from reknit.worker.ring.attributes.effects import BUFFERS
 from reknit.worker.ring.attributes.sharing import SharedAttributes
@@ -20,11 +26,10 @@ from reknit.worker.ring.attributes.slots import SlotEffects
 from reknit.worker.state.attributes.descriptions import Place
 from reknit.worker.state.attributes.hooks import ChangedHooks
 from reknit.worker.state.attributes.item import ChangedAttributes
+from reknit.worker.state.attributes.modules import is_module
 from reknit.worker.state.attributes.owners import Root, is_helper
 from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.held_modules import HeldModules
-
-from .items import CallbackStates, attribute_roots, module_owners, script_callbacks
 
 
 class Additions:
@@ -126,7 +131,7 @@ class Additions:
             for name, value in vars(callback).items():
                 is_wrapper = not isinstance(value, nn.Module) and is_helper(value)
                 for each in vars(value).values() if is_wrapper else [value]:
-                    if issubclass(type(each), nn.Module) and each is not self._trainer.model:
+                    if is_module(each) and each is not self._trainer.model:
                         modules[owner, name] = each
         return modules
 
