@@ -19,6 +19,7 @@ import torch.distributed as dist
 from reknit._compat.torch_internals import tree_map
 from reknit._utils.assignment import assigned
 from reknit._utils.errors import UsageError
+from reknit.worker.state.items.optimizers import parameters_of
 
 T = TypeVar("T")
 
@@ -430,10 +431,9 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     def _buckets(self) -> Iterator[list[torch.Tensor]]:
         by_type: dict[tuple[torch.device, torch.dtype], list[torch.Tensor]] = {}
-        for group in self.param_groups:
-            for parameter in group["params"]:
-                if parameter.requires_grad:
-                    by_type.setdefault((parameter.device, parameter.dtype), []).append(parameter)
+        for parameter in parameters_of(self):
+            if parameter.requires_grad:
+                by_type.setdefault((parameter.device, parameter.dtype), []).append(parameter)
 
         for parameters in by_type.values():
             bucket: list[torch.Tensor] = []

@@ -31,17 +31,25 @@ def preserve_rng() -> Iterator[None]:
     # Reading a state would initialize an accelerator that the script has not used.
     if hasattr(module, "get_rng_state") and _is_initialized(module):
         device_states = [module.get_rng_state(index) for index in range(module.device_count())]
-    torch_state = torch.get_rng_state()
-    numpy_state = np.random.get_state(legacy=False)
-    python_state = random.getstate()
+    states = host_states()
     try:
         yield
     finally:
-        torch.set_rng_state(torch_state)
-        np.random.set_state(numpy_state)
-        random.setstate(python_state)
+        set_host_states(*states)
         for index, state in enumerate(device_states):
             module.set_rng_state(state, index)
+
+
+def host_states() -> tuple[Any, ...]:
+    """Return the states of the global generators of torch on the CPU, NumPy and ``random``."""
+    return torch.get_rng_state(), np.random.get_state(legacy=False), random.getstate()
+
+
+def set_host_states(torch_state: torch.Tensor, numpy_state: Any, python_state: Any) -> None:
+    """Restore the members of a result of `host_states`."""
+    torch.set_rng_state(torch_state)
+    np.random.set_state(numpy_state)
+    random.setstate(python_state)
 
 
 def _accelerator_module() -> Any:

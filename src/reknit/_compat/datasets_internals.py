@@ -14,6 +14,11 @@ _SELECTIONS = ("SkipExamplesIterable", "TakeExamplesIterable")
 _SHUFFLES = ("BufferShuffledExamplesIterable", "RandomlyCyclingMultiSourcesExamplesIterable")
 
 
+def is_from_datasets(value: Any) -> bool:
+    """Return whether this library defines a value's class. Its attributes are then private."""
+    return type(value).__module__.startswith("datasets.")
+
+
 def counts_samples(value: Any) -> bool:
     """Return whether a value is a stage of a stream that depends on the index of a sample."""
     if _is_stage(value, "MappedExamplesIterable"):  # A filter is a subclass.

@@ -12,6 +12,7 @@ import torch
 from torch.utils.data import DataLoader
 from transformers import TrainerCallback, trainer_callback
 
+from reknit._compat.datasets_internals import is_from_datasets
 from reknit._utils.errors import NEW_RUN_HINT, UsageError
 from reknit.worker.state.attributes.owners import Root
 from reknit.worker.state.items.capture import serialization_problem
@@ -279,7 +280,7 @@ def attribute_roots(trainer: Any) -> dict[str, Root]:
     roots = {
         name: Root(value, is_data=True)
         for name, value in data.items()
-        if value is not None and not type(value).__module__.startswith("datasets.")
+        if value is not None and not is_from_datasets(value)
     }
     if "eval_dataset" in roots:
         roots["eval_dataset"] = roots["eval_dataset"]._replace(is_only_loaded=True)

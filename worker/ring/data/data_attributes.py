@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 from io import IOBase
 from typing import Any, NamedTuple
 
+from reknit._compat.datasets_internals import is_from_datasets
 from reknit.worker.state.attributes import descriptions
 from reknit.worker.state.attributes.descriptions import ABSENT, SCALARS, Describer, Place
 from reknit.worker.state.attributes.owners import Owner, Root, find_owners, is_watched, spread
@@ -60,7 +61,7 @@ class DataAttributes:
             for name in vars(owner.value)
             if is_watched(owner, name)
         ]
-        self.values: Values = {place: value for place in places if (value := self._pack(place))}
+        self.values = self._pack_all(places)
         self._initial_places = set(places)
 
     def poll(
@@ -125,7 +126,7 @@ class DataAttributes:
         A large object that has been assigned stays, because a new iterator may refer to it.
         """
         watch = Watch(self._owners, self._describer, can_undo=True)
-        found = {place: value for place in self.values if (value := self._pack(place))}
+        found = self._pack_all(self.values)
         try:
             yield
         finally:
@@ -190,6 +191,9 @@ class DataAttributes:
         for place in self.lost:
             if place[0] in self._owners:
                 self._watch.ignore(place)
+
+    def _pack_all(self, places: Iterable[Place]) -> Values:
+        return {place: value for place in places if (value := self._pack(place))}
 
     def _pack(self, place: Place, max_bytes: int | None = None) -> bytes | None:
         path, name = place
@@ -260,7 +264,7 @@ def _owners_of(roots: Mapping[str, Any], excluded: Iterable[object]) -> dict[str
     plain = {
         name: Root(value)
         for name, value in roots.items()
-        if value is not None and not type(value).__module__.startswith("datasets.")
+        if value is not None and not is_from_datasets(value)
     }
     by_root = find_owners(plain, excluded).values()
     return {path: owner for owners in by_root for path, owner in owners.items()}

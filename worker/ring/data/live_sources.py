@@ -13,7 +13,6 @@ import dataclasses
 import itertools
 import multiprocessing
 import operator
-import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -28,7 +27,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 from reknit._compat import torch_internals
 from reknit.job.sampling.sample_order import slot_seed
 from reknit.job.sampling.stream_position import SNAPSHOT_INTERVAL
-from reknit.worker.process.global_generators import seed_all
+from reknit.worker.process.global_generators import host_states, seed_all, set_host_states
 from reknit.worker.state.attributes import descriptions
 from reknit.worker.state.attributes.owners import Root
 from reknit.worker.state.items.items import has_state_dict
@@ -298,9 +297,6 @@ class _GlobalGenerators:
         if self.states is None:
             seed_all(self._seed)
         else:
-            torch_state, numpy_state, python_state = self.states
-            torch.set_rng_state(torch_state)
-            np.random.set_state(numpy_state)
-            random.setstate(python_state)
+            set_host_states(*self.states)
         yield
-        self.states = torch.get_rng_state(), np.random.get_state(legacy=False), random.getstate()
+        self.states = host_states()

@@ -10,6 +10,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
+from reknit._compat.datasets_internals import is_from_datasets
 from reknit._utils.errors import StateError
 from reknit.worker.process.script_misuse import warn_once
 from reknit.worker.state.items.items import has_state_dict
@@ -70,7 +71,7 @@ class ScriptLoader:
         """Return the state of a stream before its first sample, or None if none can be loaded."""
         stream: Any = self.loader.dataset
         # A persistent process cannot forget a state, but Hugging Face ties one to its epoch.
-        can_forget = not is_persistent or type(stream).__module__.startswith("datasets.")
+        can_forget = not is_persistent or is_from_datasets(stream)
         if self.is_stream and can_forget and has_state_dict(stream):
             with suppress(Exception):  # The script itself may never call this method.
                 return copy.deepcopy(stream.state_dict())

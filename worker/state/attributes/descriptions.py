@@ -46,7 +46,7 @@ from reknit._utils.assignment import assigned
 from reknit.checkpoint.codec import Encoder, decode, dtype_name, has_plain_data, parse_dtype
 from reknit.worker.state.items.capture import serialization_problem
 from reknit.worker.state.items.items import RNG_CLASSES, accessors
-from reknit.worker.state.items.modules import is_writable
+from reknit.worker.state.items.modules import has_same_form, is_writable
 from reknit.worker.state.tensors.tensor_bytes import raw
 
 from . import modules
@@ -445,8 +445,8 @@ class Describer:
         has_form = (
             description[1]  # It is restored in place.
             and self.has_contents(live)
-            and (getattr(live, "shape", None), getattr(live, "dtype", None))
-            == (saved.shape, saved.dtype)
+            and not is_generator(live)
+            and has_same_form(live, saved)
         )
         if kind == "array":
             if not (has_form and live.flags.writeable):

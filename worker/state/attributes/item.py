@@ -27,7 +27,7 @@ from .descriptions import (
 )
 from .functions import is_script_function
 from .modules import is_module
-from .owners import Root, find_owners
+from .owners import Root, find_owners, named_members
 from .watch import Change, Watch
 
 _CLOCKS = (time.time, time.monotonic, time.perf_counter)
@@ -378,10 +378,10 @@ def _initial_functions(owners: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     for path, owner in owners.items():
         for name, value in list(vars(owner).items()):
             members: Iterable[tuple[Any, Any]] = [("", value)]
-            if type(value) in (dict, list, tuple) and len(value) <= _MAX_TABLE_LENGTH:
-                members = value.items() if type(value) is dict else enumerate(value)
+            if type(value) in (dict, list, tuple):
+                members = named_members(value, _MAX_TABLE_LENGTH)
             for key, member in members:
-                if type(key) in (str, int) and is_script_function(member):
+                if is_script_function(member):
                     yield f"{path}.{name}/{key}", member
 
 

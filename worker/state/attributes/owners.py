@@ -120,18 +120,22 @@ def _search(name: str, root: Root, seen: set[int]) -> Iterator[tuple[str, Owner]
                 continue
             if issubclass(type(member), list | tuple | dict):
                 remaining -= 1
-                members += _members(member_path, member, member_depth + 1)
+                members += [
+                    (f"{member_path}.{key}", nested, member_depth + 1)
+                    for key, nested in named_members(member, _MAX_CONTAINER_LENGTH)
+                ]
             elif is_helper(member, holder=kind):
                 remaining -= 1
                 seen.add(id(member))
                 queue.append((member_path, Owner(member), member_depth))
 
 
-def _members(path: str, container: Any, depth: int) -> list[tuple[str, Any, int]]:
-    if len(container) > _MAX_CONTAINER_LENGTH:
+def named_members(container: Any, max_length: int) -> list[tuple[str | int, Any]]:
+    """Return the members whose keys are equal in all processes, unless a container is too long."""
+    if len(container) > max_length:
         return []
     pairs = dict.items(container) if isinstance(container, dict) else enumerate(container)
-    return [(f"{path}.{key}", member, depth) for key, member in pairs if type(key) in (str, int)]
+    return [(key, member) for key, member in pairs if type(key) in (str, int)]
 
 
 def is_watched(owner: Owner, name: object) -> bool:

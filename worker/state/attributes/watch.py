@@ -56,7 +56,7 @@ class Change(NamedTuple):
     @property
     def place(self) -> Place:
         """The owner's path and the attribute's name."""
-        return self.address[0], self.address[1]
+        return self.address[:2]
 
     @property
     def replaces_place(self) -> bool:
