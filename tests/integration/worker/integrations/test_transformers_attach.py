@@ -15,6 +15,7 @@ import torch
 
 import reknit
 from reknit._utils.errors import UsageError
+from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, to_env
 from reknit.worker.state.items import _compat as items_compat
 from support.documentation import ROOT
 
@@ -147,6 +148,17 @@ def test_eval_on_start_is_restored_if_a_resume_fails_before_its_first_epoch(
     handle.declared_items = {}
     handle.batch_planner.apply.return_value = 1
     handle.start.return_value.restore_counters.return_value = True
+    context = WorkerContext(
+        endpoint=Endpoint(url=""),
+        job="j",
+        run="r",
+        node="n",
+        worker="w",
+        incarnation=1,
+        mode="restart",
+    )
+    monkeypatch.setenv(WORKER, to_env(context))
+    handle.start.return_value.context = context
     monkeypatch.setattr(api, "TrainerHandle", lambda *_, **__: handle)
     trainer = create_trainer(tmp_path, eval_on_start=True)
     api.attach(trainer)
