@@ -16,6 +16,7 @@ from reknit.events import (
     WorkerDiverged,
     WorkerFinished,
     WorkerLeaving,
+    WorldChanged,
 )
 from reknit.worker.ring.agreement import Proposal
 from reknit.worker.ring.core import RingCore
@@ -568,6 +569,32 @@ def test_audit_of_two_workers_blames_neither(seed: int) -> None:
     assert (run.outcomes, diverged(run)) == (["Diverged", "Diverged", FINISHED], [])
 
 
+@pytest.mark.parametrize("size", [3, 4], ids=["without a majority", "with a majority"])
+def test_worker_that_has_missed_a_rollback_does_not_resume_its_suspect_steps(
+    seed: int, size: int
+) -> None:
+    """It wakes up after its peers have exited, with more steps than their replacements restore."""
+
+    def wake(worker: Worker) -> None:
+        worker.is_lost = False
+        run.min_nodes = size  # The replacements wait for this worker.
+
+    def miss_rollback(worker: Worker) -> None:
+        peers = run.workers[1:size]
+        worker.is_lost = True
+        worker.freeze()
+        run.scheduler.whenever(
+            lambda: worker.is_lost and all(peer.outcome for peer in peers),
+            lambda: wake(worker),
+            100,
+        )
+
+    run = Run(seed, size, steps=6).after(4, "a", miss_rollback).after(4, "b", make_faulty)
+    run.play()
+    assert not any(event.memory for event in run.events(CheckpointRestored))
+    assert run.restored == [0, 3]
+
+
 def test_joiner_that_has_passed_an_audit_is_not_blamed_for_its_faulty_peer(seed: int) -> None:
     run = Run(seed, size=1).after(1, "a", join).after(1, "a", wait_for_generation)
     run.after(4, "a", make_faulty).play()
@@ -590,7 +617,8 @@ def test_successor_of_a_hand_written_loop_takes_over_before_the_next_handshake(s
 
 def test_hand_written_loop_keeps_its_main_process_when_the_order_changes(seed: int) -> None:
     run = Run(seed, is_erratic=True).after(1, "a", join).after(3, "b", Worker.reset_link).play()
-    assert [worker.name for worker in run.workers if worker.membership.is_main] == ["a"]
+    first = run.events(WorldChanged)[0].members[0].worker
+    assert [worker.name for worker in run.workers if worker.membership.is_main] == [first]
 
 
 def test_only_the_main_process_decides_and_runs_the_rest_of_the_script(seed: int) -> None:

@@ -186,6 +186,7 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         attribution="script",
         observer="n1-0",
     ),
+    events.WorkerRolledBack(worker="n1-0", incarnation=1, generation=5, good_step=33),
     events.WorkerDying(worker="n3-0", incarnation=1, node="n3", pid=73, expected=True),
     events.WorkerExited(
         worker="n3-0",

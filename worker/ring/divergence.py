@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Final, NoReturn
 
 from reknit._utils.errors import RefusedByJob, ReknitError, UsageError
-from reknit.events import JobInexact, WorkerDiverged
+from reknit.events import JobInexact, WorkerDiverged, WorkerRolledBack
 from reknit.network.links.ring_links import LinkBroken
 
 from . import agreement, audits
@@ -160,12 +160,12 @@ class Judge:
     def check_missed_rollback(self) -> None:
         """Before a restore, restart if the peers have rolled back while this worker was evicted."""
         state = self._state
-        fault = self._membership.latest_fault
-        if fault is None or fault.generation < state.generation:
+        missed = self._membership.latest_rollback
+        if missed is None or missed.generation < state.generation:
             return
-        if state.trust.is_intact and state.position.step > fault.good_step:
-            state.saving.abandon_after(fault.good_step, fault.generation)
-            self._leave_after(Rollback(fault.good_step, f"{fault.worker} was faulty"))
+        if state.trust.is_intact and state.position.step > missed.good_step:
+            state.saving.abandon_after(missed.good_step, missed.generation)
+            self._leave_after(Rollback(missed.good_step, "the other workers have rolled back"))
 
     def _roll_back(self, rollback: Rollback) -> NoReturn:
         """Abandon the suspect saved states, and restart, because the script's loop cannot go back.
@@ -173,9 +173,11 @@ class Judge:
         If the ring breaks before all members know the decision, the next handshake repeats it.
         """
         self.rollback = rollback
+        job = self._job
+        job.announce(WorkerRolledBack, generation=job.generation, good_step=rollback.good_step)
         # No member restarts before all have got here, so none can restore a suspect state.
-        self._job.set_phase("finish")
-        self._state.saving.abandon_after(rollback.good_step, self._job.generation)
+        job.set_phase("finish")
+        self._state.saving.abandon_after(rollback.good_step, job.generation)
         self._wait_for_peers()
         self._leave_after(rollback)
 

@@ -25,6 +25,7 @@ from reknit.events import (
     WorkerFinished,
     WorkerLeaving,
     WorkerRefused,
+    WorkerRolledBack,
     WorldChanged,
 )
 from reknit.network.links.ring_links import LinkBroken, RingLinks
@@ -82,7 +83,7 @@ class Membership:
         self._create_links = create_links
         self._latest = WorldChanged(generation=0, run=job.context.run, status="paused")
         self._flip: WorkerDiverged | None = None  # The job's latest, if no peer has confirmed it.
-        self.latest_fault: WorkerDiverged | None = None  # It has made committed steps suspect.
+        self.latest_rollback: WorkerRolledBack | None = None
         self._was_admitted = False
         self._is_partitioned = False
         self._is_released = False
@@ -112,11 +113,10 @@ class Membership:
                 owners = nonempty(event.ranges)
                 digest = xxhash.xxh3_64_intdigest(repr(owners).encode())
                 self.plan = Plan(event.generation, owners, digest)
-            case WorkerDiverged():
-                if event.attribution == "checksum":
-                    self._flip = event
-                if event.unverified_steps:
-                    self.latest_fault = event
+            case WorkerDiverged(attribution="checksum"):
+                self._flip = event
+            case WorkerRolledBack():
+                self.latest_rollback = event
             case JobStopRequested():
                 self.is_stopping = True
             case WorkerRefused(worker=job.worker, incarnation=job.incarnation):

@@ -142,6 +142,7 @@ from .worker import (
     WorkerFinished,
     WorkerLeaving,
     WorkerRegistered,
+    WorkerRolledBack,
     WorkerStarted,
     WorkerUnreachable,
 )

@@ -22,6 +22,7 @@ _RING_REPORTS = (
     "worker.started",
     "worker.setup",
     "worker.caught_up",
+    "worker.rolled_back",
     "worker.dying",
     "worker.exited",
 )

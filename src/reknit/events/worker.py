@@ -333,6 +333,18 @@ class WorkerDiverged(Event, frozen=True, tag="worker.diverged"):
         return self.step - self.unverified_steps
 
 
+class WorkerRolledBack(Event, frozen=True, tag="worker.rolled_back"):
+    """A worker of a ring abandons committed steps, because a wrong result may have reached them.
+
+    A worker that was evicted in the meantime then does not resume the run from these steps.
+    """
+
+    worker: str
+    incarnation: int
+    generation: int
+    good_step: int  # The run resumes from a state with at most this many steps.
+
+
 class WorkerUnreachable(Event, frozen=True, tag="worker.unreachable"):
     """The membership service could not open a TCP connection to a suspect worker."""
 

@@ -41,6 +41,7 @@ _WORKER_EVENTS = {
         "caught_up",
         "finished",
         "diverged",
+        "rolled_back",
     ),
     "world": ("refused",),  # After a failed redundant computation check.
 }

@@ -21,6 +21,7 @@ from reknit.events import (
     WorkerDiverged,
     WorkerFinished,
     WorkerRefused,
+    WorkerRolledBack,
     WorldChanged,
 )
 from reknit.worker.ring import ledger
@@ -42,6 +43,7 @@ _FOR_WORKERS = (
     | WorkerFinished
     | WorkerRefused
     | WorkerDiverged
+    | WorkerRolledBack
 )
 _MAX_WORKERS = 50
 
