@@ -183,8 +183,7 @@ class Session:
 
     def set_looping(self, *, looping: bool) -> None:
         """Hold back stop signals while the script is in its outermost loop, where it can save."""
-        if self.agent.is_postponed:
-            self.agent.wait_for_signal()
+        self.agent.complete_stop()
         if looping and not self.agent.has_stopped:
             self.agent.enter_loop()
             return

@@ -228,10 +228,7 @@ class Group:
             return [msgpack_codec.encode(value)]
 
         (sent,) = self._pad_on_all_ranks([value])
-        if self.rank != 0:
-            self._wait(dist.gather(sent, dst=0, group=self._group, async_op=True))
-            return []
-        gathered = [torch.empty_like(sent) for _ in range(self.size)]
+        gathered = [torch.empty_like(sent) for _ in range(self.size)] if self.rank == 0 else []
         self._wait(dist.gather(sent, gathered, dst=0, group=self._group, async_op=True))
         return [_unpadded(message) for message in gathered]
 

@@ -21,7 +21,6 @@ class SaveSchedule:
 
     def __init__(self, intervals: CheckpointSchedule, *, now: float) -> None:
         self.intervals = intervals
-        self._seconds = intervals.seconds
         self.stable_since = now
         self.record_checkpoint(0, now)
 
@@ -40,4 +39,4 @@ class SaveSchedule:
             requested_step: The minimum step of the latest request.
         """
         is_requested = self.checkpoint_step < requested_step <= step
-        return is_requested or step >= self.due_step or elapsed >= self._seconds
+        return is_requested or step >= self.due_step or elapsed >= self.intervals.seconds

@@ -52,13 +52,13 @@ class CheckpointRecord:
 
     def add(self, step: int, digests: StepDigests) -> None:
         """Add a step that all ranks have completed. This is collective."""
-        self._steps = self._steps | {step: dict(enumerate(self._group.gather(digests)))}
+        self._steps = self._gather_step(step, digests)
         if self._group.rank == 0:
             in_background(self._write)
 
     def add_and_wait(self, step: int, digests: StepDigests) -> None:
         """Like :meth:`add`, but wait briefly for the write."""
-        self.replace(self._steps | {step: dict(enumerate(self._group.gather(digests)))})
+        self.replace(self._gather_step(step, digests))
 
     def discard_after(self, last_step: int) -> None:
         """Remove later steps, so that a resume is not compared with faulty results."""
@@ -72,6 +72,10 @@ class CheckpointRecord:
         if self._group.rank == 0:
             with _logging_errors(self._path):
                 call_within(self._write, self._path)
+
+    def _gather_step(self, step: int, digests: StepDigests) -> RecordedSteps:
+        """Return the steps so far, and the digests of all ranks for a further one."""
+        return self._steps | {step: dict(enumerate(self._group.gather(digests)))}
 
     def _write(self) -> None:
         if not self._wait_for_commit():

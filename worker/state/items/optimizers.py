@@ -234,7 +234,7 @@ def empty_undeclared_optimizers(
         and not getattr(value, "state", None)
         and any(
             group.get("momentum") or type(value) is not torch.optim.SGD
-            for group in getattr(value, "param_groups", ())
+            for group in _groups(value)
             if not trained.isdisjoint(map(id, group["params"]))
         )
     ]
