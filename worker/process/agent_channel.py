@@ -24,6 +24,7 @@ from contextlib import suppress
 from typing import Literal
 
 import msgspec
+from msgspec.structs import replace
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import UsageError
@@ -54,10 +55,14 @@ _MAX_MESSAGE_BYTES = 128 * 1024
 _MAX_DESCRIPTORS = 3
 
 
+class _Tagged(msgspec.Struct, frozen=True, tag=True):
+    """Base class of the messages, whose encoding includes the name of their class."""
+
+
 # ------------------------------------------------------------------------------- Startup and health
 
 
-class Start(msgspec.Struct, frozen=True, tag=True):
+class Start(_Tagged, frozen=True):
     """From the agent: the idle rank process must run the training script."""
 
     # Added to the environment of the process. The values are bytes, because they can be paths.
@@ -84,11 +89,11 @@ class Start(msgspec.Struct, frozen=True, tag=True):
         return {name: os.fsdecode(value) for name, value in self.variables.items()}
 
 
-class Connecting(msgspec.Struct, frozen=True, tag=True):
+class Connecting(_Tagged, frozen=True):
     """To the agent: the script has called ``init_process_group()``."""
 
 
-class Progress(msgspec.Struct, frozen=True, tag=True):
+class Progress(_Tagged, frozen=True):
     """To the agent, periodically: the rank's Python stack, metrics and stall, if any."""
 
     # Python stack of the main thread.
@@ -111,13 +116,13 @@ class Progress(msgspec.Struct, frozen=True, tag=True):
 ASSUMED_SETUP = 60.0
 
 
-class SetupChanged(msgspec.Struct, frozen=True, tag=True):
+class SetupChanged(_Tagged, frozen=True):
     """To the agent: the script is starting, or may have started its first collective."""
 
     is_in_setup: bool
 
 
-class FeatureDisabled(msgspec.Struct, frozen=True, tag=True):
+class FeatureDisabled(_Tagged, frozen=True):
     """To the agent: warn that a feature does not work with this script or the installed torch."""
 
     warning: str
@@ -132,13 +137,13 @@ def unattached_warning(situation: str) -> str:
     )
 
 
-class Raised(msgspec.Struct, frozen=True, tag=True):
+class Raised(_Tagged, frozen=True):
     """To the agent: the script has raised an exception and is about to exit."""
 
     error: RankError
 
 
-class MilestonePassed(msgspec.Struct, frozen=True, tag=True):
+class MilestonePassed(_Tagged, frozen=True):
     """To the agent: publish that a part of a start or restart is complete."""
 
     event: MilestoneReached
@@ -147,7 +152,7 @@ class MilestonePassed(msgspec.Struct, frozen=True, tag=True):
 # --------------------------------------------------------------------------- Attaching and resuming
 
 
-class Attach(msgspec.Struct, frozen=True, tag=True):
+class Attach(_Tagged, frozen=True):
     """To the agent: the script uses ``reknit.State``.
 
     The reply is ``Attached``.
@@ -171,14 +176,14 @@ class ResumeTest(msgspec.Struct, frozen=True):
     confirms: bool = False
 
 
-class ResumeTestProgress(msgspec.Struct, frozen=True, tag=True):
+class ResumeTestProgress(_Tagged, frozen=True):
     """To the agent: the progress of the resume tests, to be passed to the rank's next attempt."""
 
     plan: ResumeTestPlan | None = None
     running: ResumeTest | None = None  # If it is set, the agent restarts the ranks.
 
 
-class Attached(msgspec.Struct, frozen=True, tag=True):
+class Attached(_Tagged, frozen=True):
     """From the agent: the snapshot files and checkpoint settings for ``reknit.State``."""
 
     # The generation of this attempt.
@@ -219,26 +224,24 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
         After a rollback from step 900 to step 500, `reached_step` is 500, and a checkpoint of the
         abandoned step 800 no longer counts as `latest_checkpoint`.
         """
-        attached = msgspec.structs.replace(self, history=history)
+        attached = replace(self, history=history)
         if history.rollback is None:
             return attached
         if history.rollback != self.history.rollback:
-            attached = msgspec.structs.replace(attached, reached_step=history.rollback.step)
+            attached = replace(attached, reached_step=history.rollback.step)
         if self.latest_checkpoint is None or history.abandons(self.latest_checkpoint[0]):
             # The target of the rollback precedes all remaining snapshots, so it gets generation 0.
-            attached = msgspec.structs.replace(
-                attached, latest_checkpoint=(0, history.rollback.step)
-            )
+            attached = replace(attached, latest_checkpoint=(0, history.rollback.step))
         return attached
 
 
-class EventLogReplaced(msgspec.Struct, frozen=True, tag=True):
+class EventLogReplaced(_Tagged, frozen=True):
     """From the agent: the new value of ``Attached.event_log``."""
 
     event_log: str
 
 
-class ResumeCompared(msgspec.Struct, frozen=True, tag=True):
+class ResumeCompared(_Tagged, frozen=True):
     """To the agent: publish whether the steps that were repeated after a restart were identical."""
 
     event: ResumeChecked
@@ -247,66 +250,66 @@ class ResumeCompared(msgspec.Struct, frozen=True, tag=True):
 # ------------------------------------------------------------------------ Snapshots and checkpoints
 
 
-class HoldFile(msgspec.Struct, frozen=True, tag=True):
+class HoldFile(_Tagged, frozen=True):
     """To the agent: keep the attached snapshot file open, so that it survives a restart."""
 
     name: str
 
 
-class ReleaseFile(msgspec.Struct, frozen=True, tag=True):
+class ReleaseFile(_Tagged, frozen=True):
     """To the agent: the rank no longer needs a snapshot file."""
 
     name: str
 
 
-class Peers(msgspec.Struct, frozen=True, tag=True):
+class Peers(_Tagged, frozen=True):
     """To the agent: the addresses at which the nodes of an attempt serve their snapshot files."""
 
     generation: int
     addresses: dict[str, str]  # By node, including this one.
 
 
-class ReplicationChanged(msgspec.Struct, frozen=True, tag=True):
+class ReplicationChanged(_Tagged, frozen=True):
     """To the agent: copying the rank's snapshots to another node has failed or works again."""
 
     error: str | None  # None if it works again.
 
 
-class SaveRequested(msgspec.Struct, frozen=True, tag=True):
+class SaveRequested(_Tagged, frozen=True):
     """From the agent: a user has requested a checkpoint with at least ``step`` steps."""
 
     step: int
 
 
-class CheckpointEnded(msgspec.Struct, frozen=True, tag=True):
+class CheckpointEnded(_Tagged, frozen=True):
     """To the agent: publish that a checkpoint was committed or has failed."""
 
     event: CheckpointCommitted | CheckpointFailed
 
 
-class OutputChanged(msgspec.Struct, frozen=True, tag=True):
+class OutputChanged(_Tagged, frozen=True):
     """To the agent: publish where a Trainer writes its result."""
 
     event: TrainerOutput
 
 
-class ResultChanged(msgspec.Struct, frozen=True, tag=True):
+class ResultChanged(_Tagged, frozen=True):
     """To the agent: whether the job would lack its final checkpoint if the rank exited now."""
 
     error: str | None  # Why that checkpoint is not durable. None clears an earlier error.
 
 
-class TrainingChanged(msgspec.Struct, frozen=True, tag=True):
+class TrainingChanged(_Tagged, frozen=True):
     """To the agent: whether the rank would leave its outermost loop early if it exited now."""
 
     is_unfinished: bool
 
 
-class FinalSaveStarted(msgspec.Struct, frozen=True, tag=True):
+class FinalSaveStarted(_Tagged, frozen=True):
     """To the agent: the ranks are saving for a stop or after a loop, so no saver is needed."""
 
 
-class FinalSaveEnded(msgspec.Struct, frozen=True, tag=True):
+class FinalSaveEnded(_Tagged, frozen=True):
     """To the agent: the save that ``FinalSaveStarted`` announced has ended."""
 
     # The generation and step of the latest snapshot in memory, if a checkpoint is at least as new.
@@ -316,13 +319,13 @@ class FinalSaveEnded(msgspec.Struct, frozen=True, tag=True):
 SaverStatus = Literal["running", "succeeded", "failed"]
 
 
-class SaverChanged(msgspec.Struct, frozen=True, tag=True):
+class SaverChanged(_Tagged, frozen=True):
     """From the agent: a saver has started or ended."""
 
     status: SaverStatus
 
 
-class SaverEnded(msgspec.Struct, frozen=True, tag=True):
+class SaverEnded(_Tagged, frozen=True):
     """To the agent, from a saver: the result of the save."""
 
     problem: str | None  # None if the latest complete snapshot needs no further checkpoint.
@@ -331,7 +334,7 @@ class SaverEnded(msgspec.Struct, frozen=True, tag=True):
 # ------------------------------------------------------------------- Numerical faults and rollbacks
 
 
-class FaultFound(msgspec.Struct, frozen=True, tag=True):
+class FaultFound(_Tagged, frozen=True):
     """To the agent: a numerical fault, which all ranks report identically.
 
     See ``NumericalFaultReported``.
@@ -341,13 +344,13 @@ class FaultFound(msgspec.Struct, frozen=True, tag=True):
     fault: NumericalFault
 
 
-class SpikesChanged(msgspec.Struct, frozen=True, tag=True):
+class SpikesChanged(_Tagged, frozen=True):
     """To the agent: publish the spikes of the loss."""
 
     event: LossSpikesChanged
 
 
-class HistoryDecided(msgspec.Struct, frozen=True, tag=True):
+class HistoryDecided(_Tagged, frozen=True):
     """To the agent, from rank 0: publish that a rollback or a skip was applied or refused."""
 
     event: HistoryChanged | HistoryChangeRefused
@@ -356,7 +359,7 @@ class HistoryDecided(msgspec.Struct, frozen=True, tag=True):
 # ----------------------------------------------------------------------------------------- Resizing
 
 
-class SizesRestricted(msgspec.Struct, frozen=True, tag=True):
+class SizesRestricted(_Tagged, frozen=True):
     """To the agent: the usable world sizes, which all ranks report identically.
 
     See ``UsableSizesReported``.
@@ -367,20 +370,20 @@ class SizesRestricted(msgspec.Struct, frozen=True, tag=True):
     ends_attempt: bool = False  # The current size is not usable, so the rank waits to be killed.
 
 
-class ResizeDeferred(msgspec.Struct, frozen=True, tag=True):
+class ResizeDeferred(_Tagged, frozen=True):
     """From the agent: whether only temporary restrictions keep the job from being resized."""
 
     is_deferred: bool
 
 
-class ResizeAllowed(msgspec.Struct, frozen=True, tag=True):
+class ResizeAllowed(_Tagged, frozen=True):
     """To the agent, from rank 0: restart the ranks for the deferred resize."""
 
 
 # ------------------------------------------------------------------------------------ Graceful stop
 
 
-class Looping(msgspec.Struct, frozen=True, tag=True):
+class Looping(_Tagged, frozen=True):
     """To the agent: whether the rank is in ``state.loop()``, where it can save before it stops."""
 
     looping: bool
@@ -390,7 +393,7 @@ class Looping(msgspec.Struct, frozen=True, tag=True):
     pending_signal: int | None = None
 
 
-class StopRequested(msgspec.Struct, frozen=True, tag=True):
+class StopRequested(_Tagged, frozen=True):
     """From the agent: save at a step boundary, and then reply with ``ReadyToStop``."""
 
     leaving: bool  # This node leaves the job.
@@ -398,15 +401,15 @@ class StopRequested(msgspec.Struct, frozen=True, tag=True):
     checkpoint_seconds: float | None  # The duration of the job's latest checkpoint.
 
 
-class ReadyToStop(msgspec.Struct, frozen=True, tag=True):
+class ReadyToStop(_Tagged, frozen=True):
     """To the agent: the rank has saved its state and is waiting for the stop signal."""
 
 
-class Terminating(msgspec.Struct, frozen=True, tag=True):
+class Terminating(_Tagged, frozen=True):
     """From the agent: a stop signal follows, which ``state.loop()`` must not defer."""
 
 
-class SignalSent(msgspec.Struct, frozen=True, tag=True):
+class SignalSent(_Tagged, frozen=True):
     """From the agent: the stop signal has been sent."""
 
 
@@ -460,11 +463,10 @@ _to_agent: dict[int, socket.socket] = {}
 _reported_sizes: dict[str, UsableSizes | None] = {}
 
 
-def set_agent(channel: socket.socket | None) -> None:
-    """Set the socket to this rank's agent, or clear it with ``None``."""
+def set_agent(channel: socket.socket) -> None:
+    """Set the socket to this rank's agent."""
     _to_agent.clear()
-    if channel is not None:
-        _to_agent[os.getpid()] = channel
+    _to_agent[os.getpid()] = channel
 
 
 def to_agent() -> socket.socket | None:
@@ -499,6 +501,12 @@ def send(channel: socket.socket, message: Message, descriptors: Sequence[int] = 
         OSError: If the other end is closed.
     """
     socket.send_fds(channel, [msgpack_codec.encode(message)], descriptors)
+
+
+def notify(channel: socket.socket, message: Message) -> None:
+    """Send a message, and ignore the error if the other end is closed."""
+    with suppress(OSError):
+        send(channel, message)
 
 
 def has_message(channel: socket.socket) -> bool:
@@ -536,6 +544,14 @@ def receive(channel: socket.socket, *, wait: bool = True) -> tuple[Message, list
     return msgpack_codec.decode(data, Message), list(descriptors)
 
 
+def flush_output() -> None:
+    """Flush stdout and stderr before the agent kills this rank, which would lose their buffers."""
+    for stream in (sys.stdout, sys.stderr):
+        # The script may have replaced or closed it.
+        with suppress(AttributeError, OSError, ValueError):
+            stream.flush()
+
+
 def restrict_sizes(source: str, usable: UsableSizes | None, *, world_size: int) -> None:
     """Restrict the job to some world sizes.
 
@@ -561,10 +577,7 @@ def restrict_sizes(source: str, usable: UsableSizes | None, *, world_size: int) 
                 describe_unusable(usable, world_size),
                 hint="start the job with a usable number of ranks",
             )
-        for stream in (sys.stdout, sys.stderr):
-            # The script may have replaced or closed it.
-            with suppress(AttributeError, OSError, ValueError):
-                stream.flush()
+        flush_output()
         send(agent, SizesRestricted(source, usable, ends_attempt=True))
         # The agent kills this rank. An exception would let the script save a state that has not
         # been restored.

@@ -218,8 +218,7 @@ def _run_script(
         if error is not None and not isinstance(error, SystemExit):
             for handler in script_runner.error_handlers:
                 handler(error)
-            with suppress(OSError):
-                agent_channel.send(agent, agent_channel.Raised(rank_error(error)))
+            agent_channel.notify(agent, agent_channel.Raised(rank_error(error)))
     if isinstance(error, KeyboardInterrupt) and script_runner.stop_signal_expected.is_set():
         # The traceback would only show where `State` waited. The script's excepthook still runs.
         error.__traceback__ = None

@@ -16,38 +16,42 @@ from .record import Import
 _MAX_MESSAGE_BYTES = 128 * 1024
 
 
-class ModulesInherited(msgspec.Struct, frozen=True, tag=True):
+class _Tagged(msgspec.Struct, frozen=True, tag=True):
+    """Base class of the messages, whose encoding includes the name of their class."""
+
+
+class ModulesInherited(_Tagged, frozen=True):
     """The script starts, and these modules of ``SHARED`` were loaded before any of its code."""
 
     modules: tuple[str, ...]
 
 
-class ImportingTorch(msgspec.Struct, frozen=True, tag=True):
+class ImportingTorch(_Tagged, frozen=True):
     """The script has started to import torch, so the node will need a forkserver with torch."""
 
 
-class Imported(msgspec.Struct, frozen=True, tag=True):
+class Imported(_Tagged, frozen=True):
     """The script has completed an import that a standby can repeat."""
 
     recorded: Import
 
 
-class StartedUp(msgspec.Struct, frozen=True, tag=True):
+class StartedUp(_Tagged, frozen=True):
     """The script's imports have paused or ended. This is sent again after further imports."""
 
 
-class Ready(msgspec.Struct, frozen=True, tag=True):
+class Ready(_Tagged, frozen=True):
     """A standby has completed its imports."""
 
 
-class ImportFailed(msgspec.Struct, frozen=True, tag=True):
+class ImportFailed(_Tagged, frozen=True):
     """An import has failed in a standby, which exits."""
 
     module: str
     error: str
 
 
-class Activate(msgspec.Struct, frozen=True, tag=True):
+class Activate(_Tagged, frozen=True):
     """Message from the agent that turns a standby into a worker."""
 
     context: str  # The `WorkerContext` as JSON.

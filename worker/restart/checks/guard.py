@@ -7,11 +7,9 @@ from __future__ import annotations
 
 import math
 import socket
-import sys
 import traceback
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, wait
-from contextlib import suppress
 from typing import Any, NoReturn
 
 import msgspec
@@ -24,7 +22,14 @@ from reknit.checkpoint.description import Description
 from reknit.checkpoint.storage import LISTING_TIMEOUT, in_background
 from reknit.events import FaultKind, FaultOutcome, LossSpike, LossSpikesChanged, NumericalFault
 from reknit.job.run.history import may_skip
-from reknit.worker.process.agent_channel import Attached, FaultFound, SpikesChanged, receive, send
+from reknit.worker.process.agent_channel import (
+    Attached,
+    FaultFound,
+    SpikesChanged,
+    flush_output,
+    notify,
+    receive,
+)
 from reknit.worker.process.metrics import recorder
 from reknit.worker.restart.checks.flips import FlipCheck
 from reknit.worker.state.checks.levels import Level, readable_shard, worst_level
@@ -319,10 +324,7 @@ class NumericalGuard:
     def _end_attempt(
         self, outcome: FaultOutcome, fault: NumericalFault, *, on_all_ranks: bool
     ) -> NoReturn:
-        # A killed process loses its buffered output. The script may have replaced the streams.
-        for stream in (sys.stdout, sys.stderr):
-            with suppress(AttributeError, OSError, ValueError):
-                stream.flush()
+        flush_output()
         if on_all_ranks:
             self._before_rollback()  # After the report, the agent may kill the rank at any time.
         self._send(outcome, fault)
@@ -332,8 +334,7 @@ class NumericalGuard:
             receive(self._agent)
 
     def _send(self, outcome: FaultOutcome, fault: NumericalFault) -> None:
-        with suppress(OSError):
-            send(self._agent, FaultFound(outcome, fault))
+        notify(self._agent, FaultFound(outcome, fault))
 
     def _stop_tracing(self) -> None:
         if self._tracer:
@@ -531,8 +532,7 @@ class LossWatcher:
             self._checkpoints = {
                 spike.step: spike.good_step for spike in located if spike.has_checkpoint
             }
-            with suppress(OSError):
-                send(self._agent, SpikesChanged(LossSpikesChanged(self._run, located)))
+            notify(self._agent, SpikesChanged(LossSpikesChanged(self._run, located)))
 
         self._latest_report = [in_background(report)]
 

@@ -31,6 +31,7 @@ from reknit.worker.process.agent_channel import (
     ResumeCompared,
     ResumeTest,
     ResumeTestProgress,
+    notify,
     receive,
     send,
 )
@@ -372,8 +373,8 @@ class ResumeCheck:
                     f"{found.summary}. {found.explanation}".strip() for found in findings
                 ),
             )
-            with suppress(OSError):  # A lost agent must not prevent the stop for a mismatch.
-                send(self._agent, ResumeCompared(event))
+            # A lost agent must not prevent the stop for a mismatch.
+            notify(self._agent, ResumeCompared(event))
 
     # The confirmation of a difference. All ranks make the same calls.
 
@@ -454,8 +455,8 @@ class ResumeCheck:
     def _store_plan(self, plan: ResumeTestPlan) -> None:
         """Adopt a plan. This also erases the agent's copy of a running test."""
         self._plan = plan
-        with suppress(OSError):  # An agent that has exited starts no further attempt.
-            send(self._agent, ResumeTestProgress(plan))
+        # An agent that has exited starts no further attempt.
+        notify(self._agent, ResumeTestProgress(plan))
 
     def _restart(self, test: ResumeTest, message: str) -> NoReturn:
         if self._comparison.differing.keys() & BATCH_FIELDS:
