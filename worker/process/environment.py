@@ -73,10 +73,7 @@ _KEPT_VARIABLES = frozenset(
 
 def foreign_variables(names: Iterable[str]) -> tuple[str, ...]:
     """Return the sorted names of an outer launcher's variables, which workers must not see."""
-    return tuple(sorted(name for name in names if _is_foreign(name)))
-
-
-def _is_foreign(name: str) -> bool:
-    if name in _KEPT_VARIABLES:
-        return False
-    return name in _RANK_VARIABLES or name.startswith(_LAUNCHER_PREFIXES)
+    found = {
+        name for name in names if name in _RANK_VARIABLES or name.startswith(_LAUNCHER_PREFIXES)
+    }
+    return tuple(sorted(found - _KEPT_VARIABLES))

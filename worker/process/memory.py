@@ -39,10 +39,10 @@ class OomKills(NamedTuple):
     machine: int
 
 
-def free_memory(root: Path = _CGROUP_ROOT, cgroup_file: Path = _CGROUP_FILE) -> int:
+def free_memory() -> int:
     """Return the available bytes: the minimum over the machine and this process's cgroups."""
     free = int(psutil.virtual_memory().available)
-    for directory, names, limit in _limits(root, cgroup_file):
+    for directory, names, limit in _limits():
         with contextlib.suppress(OSError, ValueError):
             used = int((directory / names.usage_file).read_text())
             words = (directory / "memory.stat").read_text().split()
@@ -52,27 +52,27 @@ def free_memory(root: Path = _CGROUP_ROOT, cgroup_file: Path = _CGROUP_FILE) -> 
     return free
 
 
-def total_memory(root: Path = _CGROUP_ROOT, cgroup_file: Path = _CGROUP_FILE) -> int:
+def total_memory() -> int:
     """Return the bytes that this process may use: the minimum over the machine and its cgroups."""
-    limits = [limit for _, _, limit in _limits(root, cgroup_file)]
+    limits = [limit for _, _, limit in _limits()]
     return min([int(psutil.virtual_memory().total), *limits])
 
 
-def oom_kills(root: Path = _CGROUP_ROOT, cgroup_file: Path = _CGROUP_FILE) -> OomKills:
+def oom_kills() -> OomKills:
     """Return the counters of the OOM killer."""
 
     def count(file: str | Path) -> int:
         return int(procfs.word_after(procfs.read(file), "\noom_kill "))
 
     # The first group is that of this process. If version 1 controls the memory, it is listed first.
-    own = _parse_groups(root, procfs.read(cgroup_file))[:1]
+    own = _parse_groups(_CGROUP_ROOT, procfs.read(_CGROUP_FILE))[:1]
     in_cgroup = sum(count(directory / names.events_file) for directory, names in own)
     return OomKills(in_cgroup, count("/proc/vmstat"))
 
 
-def _limits(root: Path, cgroup_file: Path) -> Iterator[tuple[Path, _Controller, int]]:
+def _limits() -> Iterator[tuple[Path, _Controller, int]]:
     """Yield the cgroups that limit this process's memory, directly or indirectly."""
-    for directory, names in _parse_groups(root, procfs.read(cgroup_file)):
+    for directory, names in _parse_groups(_CGROUP_ROOT, procfs.read(_CGROUP_FILE)):
         # The memory controller may be missing, or the limit may be `max`.
         with contextlib.suppress(OSError, ValueError):
             if (limit := int((directory / names.limit_file).read_text())) < _NO_LIMIT:

@@ -114,34 +114,25 @@ class Recorder:
 
     Attributes:
         step: The number of steps that ``State`` has counted on the host, or None without it.
+        on_replayed_loss: Receives every logged loss while steps are replayed to find the origin of
+            a numerical fault. Logging a loss then synchronizes with its device.
+        on_sampled_loss: Receives the step and the value of each loss that reaches the host.
     """
 
     def __init__(self) -> None:
         self.step: int | None = None
-        self._on_replayed_loss: Callable[[float], None] | None = None
-        self._on_sampled_loss: Callable[[int, float], None] | None = None
+        self.on_replayed_loss: Callable[[float], None] | None = None
+        self.on_sampled_loss: Callable[[int, float], None] | None = None
         self._values: dict[str, LoggedValue] = {}
         # The contents of `_values` at the previous `take_new`.
         self._taken: dict[str, LoggedValue] = {}
         self._next_copy_at: dict[str, float] = {}  # It has an entry for each accepted name.
         self._copies: dict[str, _PendingCopy] = {}
 
-    def watch_replayed_losses(self, callback: Callable[[float], None] | None) -> None:
-        """Pass every logged loss to ``callback``, or stop doing so with None.
-
-        This is used while steps are replayed to find the origin of a numerical fault. Logging a
-        loss then synchronizes with its device.
-        """
-        self._on_replayed_loss = callback
-
-    def watch_sampled_losses(self, callback: Callable[[int, float], None]) -> None:
-        """Pass the step and the value of each loss that reaches the host to ``callback``."""
-        self._on_sampled_loss = callback
-
     def record(self, name: str, value: float | torch.Tensor) -> None:
         """Record a number, or start to copy a tensor from an accelerator if a copy is due."""
-        if name == "loss" and self._on_replayed_loss is not None:
-            self._on_replayed_loss(value if isinstance(value, float) else float(value.item()))
+        if name == "loss" and self.on_replayed_loss is not None:
+            self.on_replayed_loss(value if isinstance(value, float) else float(value.item()))
 
         if name not in self._next_copy_at and not self._accept(name):
             return
@@ -172,10 +163,8 @@ class Recorder:
 
     def _store(self, name: str, value: float, step: int | None) -> None:
         self._values[name] = LoggedValue(value, step)
-        if self._on_sampled_loss is None:
-            return
-        if name == "loss" and step is not None:
-            self._on_sampled_loss(step, value)
+        if name == "loss" and step is not None and self.on_sampled_loss is not None:
+            self.on_sampled_loss(step, value)
 
     def latest(self) -> dict[str, LoggedValue]:
         """Return the latest value of each metric."""

@@ -19,7 +19,7 @@ import io
 import os
 import sys
 import sysconfig
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
@@ -120,8 +120,9 @@ def activate(file: Path) -> tuple[str, ...]:
     changed = {name: text for name, text in load(file).items() if _current_source(name) != text}
     if changed:
         _from_snapshot.update(changed)
-        sys.meta_path.insert(0, _Finder(changed))
-        io.open_code = _opener(io.open_code, changed)  # type: ignore[assignment] # The script is read through this function.
+        sys.meta_path.insert(0, _Finder())
+        # The script is read through this function.
+        io.open_code = functools.partial(_open_code, io.open_code)
     return tuple(changed)
 
 
@@ -146,39 +147,37 @@ def is_user_file(file: str) -> bool:
     return not any(resolved.is_relative_to(directory) for directory in _REKNIT_DIRS)
 
 
-def _opener(
-    original: Callable[[str], IO[bytes]], sources: Mapping[str, bytes]
-) -> Callable[[str], IO[bytes]]:
-    def open_code(path: str) -> IO[bytes]:
-        text = sources.get(str(Path(path).absolute()))
-        if text is None:
-            return original(path)
-        return io.BytesIO(text)
+def _open_code(original: Callable[[str], IO[bytes]], path: str) -> IO[bytes]:
+    text = _from_snapshot.get(str(Path(path).absolute()))
+    if text is None:
+        return original(path)
+    return io.BytesIO(text)
 
-    return open_code
+
+def find_spec_with(
+    finders: Iterable[Any], name: str, path: Sequence[str] | None, target: ModuleType | None
+) -> ModuleSpec | None:
+    """Return the spec from the first of some meta path finders that finds a module."""
+    for finder in finders:
+        if hasattr(finder, "find_spec"):
+            spec: ModuleSpec | None = finder.find_spec(name, path, target)
+            if spec is not None:
+                return spec
+    return None
 
 
 def _find_on_disk(
     name: str, path: Sequence[str] | None, target: ModuleType | None
 ) -> ModuleSpec | None:
     """Search ``sys.path``, and then use the later finders, which serve editable installations."""
-    spec = PathFinder.find_spec(name, path, target)
-    finders: list[Any] = list(sys.meta_path)
-    if spec is not None or PathFinder not in finders:
-        return spec
-    for finder in finders[finders.index(PathFinder) + 1 :]:
-        if hasattr(finder, "find_spec") and not isinstance(finder, _Finder):
-            spec = finder.find_spec(name, path, target)
-            if spec is not None:
-                break
-    return spec
+    finders: list[Any] = [finder for finder in sys.meta_path if not isinstance(finder, _Finder)]
+    if PathFinder not in finders:
+        return PathFinder.find_spec(name, path, target)
+    return find_spec_with(finders[finders.index(PathFinder) :], name, path, target)
 
 
 class _Finder(MetaPathFinder):
     """An import finder that loads modules from the source snapshot if their files have changed."""
-
-    def __init__(self, sources: Mapping[str, bytes]) -> None:
-        self._sources = sources
 
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
@@ -190,7 +189,7 @@ class _Finder(MetaPathFinder):
         else:
             files = list(self._candidate_paths(name, path))
         for file in files:
-            text = self._sources.get(str(Path(file).absolute()))
+            text = _from_snapshot.get(str(Path(file).absolute()))
             if text is not None:
                 return importlib.util.spec_from_file_location(
                     name, file, loader=_Loader(name, file, text)

@@ -35,7 +35,7 @@ from typing import Any
 
 from reknit._compat import torch_internals
 from reknit._utils.procfs import resident_bytes
-from reknit.worker.process.script_snapshot import is_user_file
+from reknit.worker.process.script_snapshot import find_spec_with, is_user_file
 
 from . import channel, collector
 from .record import SHARED, TORCH, Import
@@ -190,7 +190,8 @@ class _Recorder:
         if self._has_stopped or self not in sys.meta_path:
             return None
 
-        spec = self._delegate(name, path, target)
+        later_finders = sys.meta_path[sys.meta_path.index(self) + 1 :]
+        spec = find_spec_with(later_finders, name, path, target)
         if spec is None:
             return None
         if name in SHARED:
@@ -201,17 +202,6 @@ class _Recorder:
 
     def _is_recorded_thread(self) -> bool:
         return os.getpid() == self._pid and threading.get_ident() == self._thread
-
-    def _delegate(
-        self, name: str, path: Sequence[str] | None, target: ModuleType | None
-    ) -> ModuleSpec | None:
-        position = sys.meta_path.index(self)
-        for finder in sys.meta_path[position + 1 :]:
-            if hasattr(finder, "find_spec"):
-                spec = finder.find_spec(name, path, target)
-                if spec is not None:
-                    return spec
-        return None
 
     def _note_shareable(self, spec: ModuleSpec) -> None:
         if self._is_shareable(spec):

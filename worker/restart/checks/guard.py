@@ -413,7 +413,7 @@ class _OriginTracer:
             if shard.is_floating_point() and not is_captured:
                 self._gradient_sums.append(shard.detach().sum(dtype=torch.float32))
 
-        recorder.watch_replayed_losses(record_loss)
+        recorder.on_replayed_loss = record_loss
         for parameter in self._items.parameters():
             if parameter in self._hooks or is_dtensor(parameter):  # FSDP2 hides local gradients.
                 continue
@@ -443,7 +443,7 @@ class _OriginTracer:
         self._clear_step()
 
     def close(self) -> None:
-        recorder.watch_replayed_losses(None)
+        recorder.on_replayed_loss = None
         for handle in self._hooks.values():
             handle.remove()
 
@@ -484,7 +484,7 @@ class LossWatcher:
         # The checkpoint that was reported for each spike, by the step of the spike. A reporting
         # thread writes nothing else, and replaces the whole dictionary.
         self._checkpoints: dict[int, int] = {}
-        recorder.watch_sampled_losses(self._observe)
+        recorder.on_sampled_loss = self._observe
 
     def start_training(self, step: int) -> None:
         """Forget the losses of the previous training, whose level is unrelated."""

@@ -10,9 +10,24 @@ import pytest
 
 from reknit.worker.agent.health import pressure, worker_capacity
 from reknit.worker.agent.processes import Processes
+from reknit.worker.process import memory
 from reknit.worker.process.memory import free_memory, oom_kills
 
 MIB = 1 << 20
+
+
+@pytest.fixture
+def root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Replace the directory in which the cgroups are mounted."""
+    monkeypatch.setattr(memory, "_CGROUP_ROOT", tmp_path / "cgroup")
+    return tmp_path / "cgroup"
+
+
+@pytest.fixture
+def own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Replace the file that lists the cgroups of this process."""
+    monkeypatch.setattr(memory, "_CGROUP_FILE", tmp_path / "own")
+    return tmp_path / "own"
 
 
 def group(directory: Path, **files: object) -> None:
@@ -21,8 +36,7 @@ def group(directory: Path, **files: object) -> None:
         (directory / name.replace("__", ".")).write_text(f"{value}\n")
 
 
-def test_free_memory_uses_tightest_enclosing_cgroup(tmp_path: Path) -> None:
-    root, own = tmp_path / "cgroup", tmp_path / "own"
+def test_free_memory_uses_tightest_enclosing_cgroup(root: Path, own: Path) -> None:
     own.write_text("0::/pod/container\n")
     group(
         root / "pod",
@@ -31,29 +45,27 @@ def test_free_memory_uses_tightest_enclosing_cgroup(tmp_path: Path) -> None:
         memory__stat=f"inactive_file {50 * MIB}",
     )
     group(root / "pod/container", memory__max="max", memory__current=700 * MIB, memory__stat="")
-    assert free_memory(root, own) == 150 * MIB, "the page cache counts as free"
+    assert free_memory() == 150 * MIB, "the page cache counts as free"
     group(root / "pod/container", memory__max=720 * MIB)
-    assert free_memory(root, own) == 20 * MIB
+    assert free_memory() == 20 * MIB
 
 
-def test_free_memory_supports_cgroup_v1(tmp_path: Path) -> None:
-    root, own = tmp_path / "cgroup", tmp_path / "own"
+def test_free_memory_supports_cgroup_v1(root: Path, own: Path) -> None:
     own.write_text("5:cpu:/a\n4:memory:/job_7\n0::/\n")
     names = {"memory__limit_in_bytes": 500 * MIB, "memory__usage_in_bytes": 480 * MIB}
     group(root / "memory/job_7", **names, memory__stat=f"total_inactive_file {30 * MIB}")
-    assert free_memory(root, own) == 50 * MIB
+    assert free_memory() == 50 * MIB
 
 
-def test_oom_kills_are_counted_only_in_the_own_cgroup(tmp_path: Path) -> None:
-    root, own = tmp_path / "cgroup", tmp_path / "own"
+def test_oom_kills_are_counted_only_in_the_own_cgroup(root: Path, own: Path) -> None:
     group(root / "pod", memory__events="oom 9\noom_kill 7")
     group(root / "pod/container", memory__events="oom 9\noom_kill 2")
     group(root / "memory/job_7", memory__oom_control="oom_kill_disable 0\noom_kill 3")
-    assert oom_kills(root, own).cgroup == 0
+    assert oom_kills().cgroup == 0
     own.write_text("0::/pod/container\n")
-    assert oom_kills(root, own).cgroup == 2
+    assert oom_kills().cgroup == 2
     own.write_text("5:cpu:/a\n4:memory:/job_7\n0::/\n")
-    assert oom_kills(root, own).cgroup == 3
+    assert oom_kills().cgroup == 3
 
 
 def available_memory(pids: list[int], limit: int) -> int:

@@ -47,9 +47,13 @@ def test_free_memory_is_plausible() -> None:
     assert 0 < free_memory() < 1 << 50
 
 
-def test_total_memory_is_limited_by_parent_cgroup(tmp_path: Path) -> None:
+def test_total_memory_is_limited_by_parent_cgroup(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("reknit.worker.process.memory._CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr("reknit.worker.process.memory._CGROUP_FILE", tmp_path / "own")
     (tmp_path / "pod/worker").mkdir(parents=True)
     (tmp_path / "own").write_text("0::/pod/worker\n")
     (tmp_path / "pod/memory.max").write_text("1000000\n")
     (tmp_path / "pod/worker/memory.max").write_text("max\n")
-    assert total_memory(tmp_path, tmp_path / "own") == 1_000_000
+    assert total_memory() == 1_000_000
