@@ -35,22 +35,22 @@ def rank_environment(
         UsageError: If ``--virtual-local-rank`` is set and there is no visible device for the rank.
     """
     members = world.members
+    nodes = [member.node for member in members]
+    values = layout_environment(
+        nodes, rank, options, max_restarts=max_restarts, inherited=inherited
+    )
     master_addr, master_port = split(members[0].address)
-    values: dict[str, object] = {
+    values |= {
         "MASTER_ADDR": master_addr,
-        "MASTER_PORT": master_port,
-        "TORCHELASTIC_RESTART_COUNT": world.restarts,
+        "MASTER_PORT": str(master_port),
+        "TORCHELASTIC_RESTART_COUNT": str(world.restarts),
     }
     if options.tf_config:
         cluster = {"worker": [member.address for member in members]}
         values["TF_CONFIG"] = json.dumps(
             {"cluster": cluster, "task": {"type": "worker", "index": rank}}
         )
-    nodes = [member.node for member in members]
-    layout = layout_environment(
-        nodes, rank, options, max_restarts=max_restarts, inherited=inherited
-    )
-    return layout | {name: str(value) for name, value in values.items()}
+    return values
 
 
 def layout_environment(

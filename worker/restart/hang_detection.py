@@ -14,7 +14,7 @@ from typing import NamedTuple, NoReturn, TypeVar
 from reknit._compat import flight_recorder, torch_internals
 from reknit._compat.flight_recorder import Counters
 from reknit._compat.torch_features import HANG_DETECTION
-from reknit._utils.errors import UsageError
+from reknit._utils.errors import UsageError, describe_error
 from reknit.events import RankError, Stall
 from reknit.worker.process import agent_channel
 
@@ -142,7 +142,7 @@ class FlightRecorder:
             return function()
         except Exception as error:  # noqa: BLE001 - A changed private API can raise anything.
             self._is_disabled = True
-            reason = f"{type(error).__name__}: {error}"
+            reason = describe_error(error)
             # A later error must not end a job that has been training.
             if self._is_required and not self._has_worked:
                 fail(self._agent, reason)

@@ -157,10 +157,7 @@ class RankStream:
             self._partial_line = lines.pop()
         self._write(self._console, b"".join(self._prefix + line for line in lines))
 
-        matches = [line for line in lines if self._matches_filter(line)]
+        matches = [line for line in lines if any(text in line for text in self._filters)]
         if matches:
             filtered = self._file.parent.with_name(f"filtered_{self._file.name}")
             self._write(filtered, b"".join(self._prefix + line for line in matches))
-
-    def _matches_filter(self, line: bytes) -> bool:
-        return any(text in line for text in self._filters)

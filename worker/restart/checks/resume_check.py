@@ -562,21 +562,21 @@ class StepRecorder:
 
     def record_next_batch(self, saved_step: int, digest: int) -> None:
         """Store the digest of the batch after a planned stop. This is collective."""
-        if self._memory.fits:  # Otherwise, the journal belongs to an earlier snapshot.
-            self._memory.journal.record(saved_step, StepDigests(digest))
-        if self.record:
-            self.record.add_and_wait(saved_step, StepDigests(digest))
+        self._store_after_stop(saved_step, StepDigests(digest))
 
     def record_step_after_stop(self, step: int, group: Group) -> None:
         """Store the digests of the step that has followed a planned stop. This is collective."""
         digests = of_step(self._check.items, self._batch_digest)
         self._steps.check_collectives()
         group.barrier()  # The step is valid only if all ranks have completed it.
-        if self._memory.fits:
+        self._store_after_stop(step, digests)
+        group.barrier()
+
+    def _store_after_stop(self, step: int, digests: StepDigests) -> None:
+        if self._memory.fits:  # Otherwise, the journal belongs to an earlier snapshot.
             self._memory.journal.record(step, digests)
         if self.record:
             self.record.add_and_wait(step, digests)
-        group.barrier()
 
     def _is_due(self, step: int) -> bool:
         return (step - self.snapshot_step - 1) % self.interval == 0

@@ -77,12 +77,17 @@ class Context:
 
     def __init__(self, session: Session) -> None:
         self.session = session
-        self.items = Items({})
         self.device: torch.device | None = None
         self.histories = Histories()
+        self.report_difference = session.resume_check.report_difference
         self.workers = WorkerLoaders({}, self.warn, self.report_difference)
         # The saved variables of idle loaders, until a loop starts with matching ones.
         self.unclaimed: list[SavedVariable] = []
+        self.clear_training()
+
+    def clear_training(self) -> None:
+        """Drop the items and the callbacks of a training."""
+        self.items = Items({})
         # A resume calls this before it loads the batch again that Accelerate had prefetched.
         self.before_prefetch: Callable[[], None] = lambda: None
         # It receives the number of items that a sampler or a stream has yielded in this loop.
@@ -93,10 +98,6 @@ class Context:
         self.session.group.report_once(
             f"warning: a loop over a {type(iterable).__name__} may not resume exactly: {reason}"
         )
-
-    def report_difference(self, reason: str) -> None:
-        """Record that this resume is known to differ."""
-        self.session.resume_check.report_difference(reason)
 
     def warn_inexact(self, iterable: object, reason: str) -> None:
         """Warn about a problem that has affected this resume, and add it to the verdict."""
@@ -245,7 +246,7 @@ class DataOrder:
             is_initial = variable.digest == variable.history.initial
             site.between_loops[path] = "reset" if is_initial else "changed"
             if path in site.assumed:
-                self._session.resume_check.report_difference(
+                self._context.report_difference(
                     "one epoch may have had a different data order",
                     f"reknit restored {self._describe(saved)} to its value at the end of the "
                     "previous epoch, but the script changes it between epochs; derive the order "
@@ -378,7 +379,7 @@ class DataOrder:
             advice = "derive the order from the epoch"
             if is_replayed_stream(self._iterable):
                 advice = "a stream that depends on the training needs state_dict()"
-            self._session.resume_check.report_difference(
+            self._context.report_difference(
                 f"the data order of the {self._name} is not the one that was consumed before the "
                 f"restart; {advise(advice)}",
                 "This epoch may repeat some samples and omit others. Likely cause: the data or the "
@@ -469,7 +470,7 @@ class DataOrder:
                 hint="its load_state_dict() must affect only the next iterator, even if that is "
                 "not read to its end; to accept the shorter epoch, add --allow-dataset-change",
             )
-        self._session.resume_check.report_difference(
+        self._context.report_difference(
             f"{problem} after the restart",
             "Likely cause: its saved position is ahead of training, or omits buffered samples.",
             Severity.LOST_STEPS,

@@ -166,9 +166,7 @@ class Loops:
 
     def end_training(self) -> None:
         """Release the objects of the training, so that the script can free their memory."""
-        self.context.items = Items({})
-        self.context.before_prefetch = lambda: None
-        self.context.before_item = lambda _: None
+        self.context.clear_training()
         self.resume = self._edit_watch = None
         self.session.end_training()
 

@@ -209,7 +209,7 @@ class LoopResume:
     def _check_timing(self, loop: OpenLoop) -> None:
         loaders = source_of(loop.iterable), *loop.order.wrapped_loaders.values()
         if any(map(is_out_of_order, loaders)):
-            self._session.resume_check.report_difference(
+            self._context.report_difference(
                 "with in_order=False, the skipped batches need not be the consumed ones; set "
                 "in_order=True",
                 "This epoch may repeat some samples and omit others.",
@@ -225,7 +225,7 @@ class LoopResume:
             self._session.resume_check.note_change(Condition.DATASET)
             self._session.resume_check.note_caveat(problem)
         else:
-            self._session.resume_check.report_difference(
+            self._context.report_difference(
                 f"{problem}; {advice}, or accept the loss with --allow-dataset-change"
             )
 
@@ -389,7 +389,7 @@ class LoopResume:
     def _report_losses(self, not_iterated: Collection[str]) -> None:
         """Report state that is known to be missing, even if no repeated step can show that."""
         items = self._items
-        report = self._session.resume_check.report_difference
+        report = self._context.report_difference
         values = {name: items.values.get(name) for name in sorted(not_iterated)}
         for name, value in values.items():
             if loses_shuffle_buffer(value) and _compat.is_inside_stream(
