@@ -97,7 +97,7 @@ class ScriptLoader:
             raise StateError(
                 problem,
                 hint="keep whatever determines the samples in small attributes of the dataset or "
-                "the sampler; to continue this run with other samples, set ignore_data_skip=True "
-                "and start it with one worker",
+                "the sampler; to continue this run with other samples, add "
+                "--allow-dataset-change and start it with one worker",
             )
-        warn_once("other samples", f"warning: {problem}; continuing because of ignore_data_skip")
+        warn_once("other samples", f"warning: {problem}; continuing with --allow-dataset-change")

@@ -19,7 +19,7 @@ from reknit.worker.ring.data.script_loader import ScriptLoader
 from reknit.worker.state.loaders import WithIterator, base_loader, is_indexed, is_prepared
 
 
-def script_loader(trainer: Any) -> ScriptLoader:
+def script_loader(trainer: Any, *, accepts_other_data: bool) -> ScriptLoader:
     """Describe the loader of a Trainer that is about to train."""
     handler = trainer.callback_handler
     loader = handler.train_dataloader
@@ -48,7 +48,7 @@ def script_loader(trainer: Any) -> ScriptLoader:
         excluded=[trainer, trainer.model, trainer.state, trainer.args, *handler.callbacks],
         is_standard=is_standard,
         distinct_samples=distinct,
-        accepts_other_data=trainer.args.ignore_data_skip,
+        accepts_other_data=accepts_other_data,
     )
 
 

@@ -177,7 +177,7 @@ class _RingTraining:
         own_directory = args.output_dir
         callbacks = trainer.callback_handler.callbacks
         ring.start(
-            script_loader(trainer),
+            script_loader(trainer, accepts_other_data=ring.context.allow_dataset_change),
             claims_main=ring_role.wait_for_turn(),
             stops_early=any(isinstance(each, EarlyStoppingCallback) for each in callbacks),
             slots=args.gradient_accumulation_steps,
