@@ -23,12 +23,14 @@ class Collator:
     offset = 0
     calls = 0
     counts = True
+    log: Any = None
 
     def __call__(self, samples: list[Any]) -> dict[str, torch.Tensor]:
         if self.counts:
             self.calls += 1
         numbers = [each["n"] if isinstance(each, dict) else each for each in samples]
-        COLLATED.append(numbers)
+        if self.log:
+            self.log.write(str(numbers))
         return {"n": torch.tensor(numbers) + self.offset}
 
 
@@ -111,7 +113,30 @@ class Resumable(IterableDataset[int]):
 
 
 READS: list[int] = []
-COLLATED: list[list[int]] = []
+calls = 0
+generator = random.Random()
+
+
+def count_globally() -> int:
+    global calls  # noqa: PLW0603
+    calls += 1
+    return calls
+
+
+def new_counter() -> Callable[[], int]:
+    count = 0
+
+    def count_in_closure() -> int:
+        nonlocal count
+        count += 1
+        return count
+
+    return count_in_closure
+
+
+def shifting(shift: Callable[[], int]) -> Any:
+    """Return a collator without attributes."""
+    return lambda samples: {"n": torch.tensor(samples) + 1000 * shift()}
 
 
 class Curriculum(Sampler[int]):
@@ -190,6 +215,7 @@ class Case:
     before_epoch: Callable[[], object] = lambda: None
     steps: int = 20
     trainer: Any = None
+    accepts_other_data: bool = False
 
 
 def _numbers(shards: list[int]) -> Iterator[dict[str, int]]:
@@ -202,8 +228,19 @@ def hugging_face_stream() -> Any:
 
 
 def _case(name: str) -> Case:  # noqa: C901
+    global calls  # noqa: PLW0603
     case = Case(Rows())
     match name:
+        case "global counter":
+            calls = 0
+            case.collator = shifting(count_globally)
+        case "global generator":
+            generator.seed(0)
+            case.collator = shifting(lambda: generator.randrange(100))
+        case "closure counter":
+            case.collator = shifting(new_counter())
+        case "stream with a closure":
+            case = Case(Resumable(), shifting(new_counter()))
         case "collator schedule":
             case.after_step = lambda step: setattr(case.collator, "offset", 100 * step)
         case "counting collator":

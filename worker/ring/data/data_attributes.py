@@ -51,7 +51,7 @@ class DataAttributes:
     def __init__(self, roots: Mapping[str, Any], excluded: Iterable[object]) -> None:
         self.changed: dict[Place, bool] = {}
         self.lost: set[Place] = set()
-        self._owners = _owners_of(roots, excluded)
+        self._owners = owners_of(roots, excluded)
         self._describer = Describer()
         self._describer.name({path: owner.value for path, owner in self._owners.items()})
         self._watch = Watch(self._owners, self._describer, can_undo=False)
@@ -238,7 +238,7 @@ class DataAttributes:
 
 def watch_counters(roots: Mapping[str, Any]) -> Callable[[], None]:
     """Return a function that undoes the changes to the attributes, except for initializations."""
-    watch = Watch(_owners_of(roots, ()), Describer(), can_undo=True)
+    watch = Watch(owners_of(roots, ()), Describer(), can_undo=True)
 
     def undo() -> None:
         changes = watch.changes(thorough=False)
@@ -259,7 +259,8 @@ def _is_loaded(place: Place) -> bool:
     return not place[0].startswith(("sampler", "generator"))
 
 
-def _owners_of(roots: Mapping[str, Any], excluded: Iterable[object]) -> dict[str, Owner]:
+def owners_of(roots: Mapping[str, Any], excluded: Iterable[object]) -> dict[str, Owner]:
+    """Return the owners of some data objects, by path."""
     # The attributes of a Hugging Face dataset are caches, and its own position.
     plain = {
         name: Root(value)

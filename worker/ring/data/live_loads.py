@@ -6,7 +6,7 @@ import collections
 import copy
 import dataclasses
 from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import Any
+from typing import Any, TypeVar
 
 from torch.utils.data import DataLoader, get_worker_info
 
@@ -15,14 +15,33 @@ from reknit._utils.assignment import assigned
 from reknit.worker.state.attributes.descriptions import is_generator
 from reknit.worker.state.attributes.item import ChangedAttributes
 from reknit.worker.state.attributes.owners import Root
+from reknit.worker.state.attributes.variables import ScriptVariables
 from reknit.worker.state.attributes.watch import Change
 
-from .batches import Fetched
+from .batches import Fetched, Seeder
+from .data_attributes import owners_of
 from .loader import Read
 from .loader_processes import Request, RequestQueue
 
 Response = tuple[Fetched, bool]
-"""A micro-batch, and whether it has changed an attribute in a loader process that has watched."""
+"""A micro-batch, and whether loading changes a variable, or an attribute in a loader process."""
+T = TypeVar("T")
+
+
+class WatchingSeeder(Seeder):
+    """Also notes whether the first load of this process has changed a variable of the script."""
+
+    changes_variables = False
+
+    def load(self, seed: int, load: Callable[[], T]) -> T:
+        """See `Seeder.load`."""
+        if self.has_loaded:
+            return super().load(seed, load)
+        owners = {path: owner.value for path, owner in owners_of(self._roots, ()).items()}
+        variables = ScriptVariables(owners, self.generators)
+        result = super().load(seed, load)
+        self.changes_variables = bool(variables.changes())
+        return result
 
 
 @dataclasses.dataclass
@@ -99,12 +118,18 @@ class Prefetcher:
 
 
 def read_watched(  # noqa: PLR0917 - A request has only positional arguments.
-    read: Read, roots: Mapping[str, Root], index: int, seed: int, keys: Any, watches: bool
+    read: Read,
+    seeder: WatchingSeeder,
+    roots: Mapping[str, Root],
+    index: int,
+    seed: int,
+    keys: Any,
+    watches: bool,
 ) -> Response:
     """Load the micro-batch with the arguments of a `Drawn`."""
     info = get_worker_info()
     if info is None:
-        return read(seed, keys), False
+        return read(seed, keys), seeder.changes_variables
 
     attributes = ChangedAttributes(roots, (), lambda _loss: None) if watches else None
     # A sample may depend on the process that would load it under plain `python`.
@@ -113,7 +138,7 @@ def read_watched(  # noqa: PLR0917 - A request has only positional arguments.
     torch_internals.update_worker_info(usual, id=number, seed=info.seed - info.id + number)
     with torch_internals.worker_info(usual):
         fetched = read(seed, keys)
-    return fetched, bool(attributes and loading_effects(attributes))
+    return fetched, seeder.changes_variables or bool(attributes and loading_effects(attributes))
 
 
 def loading_effects(
@@ -123,7 +148,7 @@ def loading_effects(
 
     def is_effect(value: Any) -> bool:
         # Each micro-batch has its own seeds, and a flag usually suppresses a repeated warning.
-        is_opaque = any(part is value for part in attributes.describer.opaque_parts(value))
+        is_opaque = attributes.describer.is_opaque(value)
         return not (is_generator(value) or type(value) is bool or is_opaque)
 
     changes = attributes.changes("loading", thorough=False, roots=roots)

@@ -34,8 +34,8 @@ from reknit.worker.state.items.items import has_state_dict
 from reknit.worker.state.loaders import index_sampler
 from reknit.worker.state.tensors import content_digest
 
-from .batches import Fetched, Seeder, derive_seed
-from .live_loads import Demand, Drawn, Prefetcher, Response, read_watched
+from .batches import Fetched, derive_seed
+from .live_loads import Demand, Drawn, Prefetcher, Response, WatchingSeeder, read_watched
 from .loader import custom_collate, key_reader
 from .loader_processes import Responses, internal_loader, original_iter
 from .stream import MAX_STATE_BYTES, collate_stream_samples
@@ -96,7 +96,7 @@ class LiveSource:
         self.is_stream = isinstance(loader.dataset, IterableDataset)
         # The generators of a stream determine its order, so they are not seeded.
         self.seeded_dataset = None if self.is_stream else loader.dataset
-        self.seeder = Seeder(dataset=self.seeded_dataset, collate=custom_collate(loader))
+        self.seeder = WatchingSeeder(dataset=self.seeded_dataset, collate=custom_collate(loader))
         self.seeder.counts_once = not loader.num_workers
         self._seed = seed
         self._slots = slots
@@ -141,7 +141,7 @@ class LiveSource:
             "dataset": Root(loader.dataset, is_data=True),
             "collate": Root(loader.collate_fn, is_data=True),
         }
-        read = partial(read_watched, key_reader(loader, self.seeder), roots)
+        read = partial(read_watched, key_reader(loader, self.seeder), self.seeder, roots)
         return internal_loader(loader, Responses(read), self._prefetcher.queue, init, generator)
 
     def _new_lane(self) -> _Lane:
@@ -214,7 +214,7 @@ class _Lane(IterableDataset[Item]):
     collate: Any
     size: int | None
     drop_last: bool
-    seeder: Seeder
+    seeder: WatchingSeeder
     seed: int
     state_interval: int
     epoch: Any
@@ -275,7 +275,7 @@ class _Lane(IterableDataset[Item]):
                 copies=not self.seeder.has_loaded,
             )
 
-        return self.seeder.load(seed, collate), False
+        return self.seeder.load(seed, collate), self.seeder.changes_variables
 
     def _pack_state(self, generators: _GlobalGenerators) -> bytes:
         try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import io
 import itertools
 import random
 from collections.abc import Iterator, Sequence
@@ -95,9 +96,8 @@ class Worker:
         trainer.callback_handler.train_dataloader = trainer.get_train_dataloader()
         trainer.state.max_steps = case.steps
         self.case = case
-        self.data: Any = batches_of(
-            script_loader(trainer), slots=3, epochs=1, seed=42, steps=case.steps
-        )
+        loader = script_loader(trainer, accepts_other_data=case.accepts_other_data)
+        self.data: Any = batches_of(loader, slots=3, epochs=1, seed=42, steps=case.steps)
         self.data.fingerprint(0.01)
         self.own, self.read = own, read
         if own:
@@ -210,13 +210,12 @@ def test_slots_of_a_peer_are_loaded_as_they_were_drawn(
 
 @pytest.mark.parametrize("name", ["plain", "curriculum", "resumable"])
 def test_worker_loads_only_its_slots_after_the_first_step(name: str, tmp_path: Path) -> None:
-    from support.trainer_data import COLLATED
-
-    worker = Worker(build_without_counter(name, tmp_path), own=[1], read=[1])
-    steps = worker.steps()
+    case = build_without_counter(name, tmp_path)
+    case.collator.log = collated = io.StringIO()  # A list would make every worker load everything.
+    steps = Worker(case, own=[1], read=[1]).steps()
     next(steps)
-    COLLATED.clear()
-    assert [batch for step in steps for batch in step] == COLLATED
+    collated.seek(collated.truncate(0))
+    assert "".join(str(batch) for step in steps for batch in step) == collated.getvalue()
 
 
 @pytest.mark.parametrize("arguments", [{}, PROCESSES])
@@ -226,6 +225,17 @@ def test_counting_collator_is_loaded_in_order(tmp_path: Path, arguments: dict[st
     worker = Worker(build("counting collator", tmp_path, **arguments), own=[1], read=[1])
     assert list(worker.steps()) == expected
     assert worker.case.collator.calls == reference.collator.calls
+
+
+@pytest.mark.parametrize("arguments", [{}, PROCESSES])
+@pytest.mark.parametrize(
+    "name", ["global counter", "global generator", "closure counter", "stream with a closure"]
+)
+def test_collator_that_changes_a_variable_is_loaded_in_order(
+    name: str, arguments: dict[str, Any], tmp_path: Path
+) -> None:
+    expected = [step[1:2] for step in train_plainly(build(name, tmp_path, **arguments))]
+    assert list(Worker(build(name, tmp_path, **arguments), own=[1], read=[1]).steps()) == expected
 
 
 def test_collator_that_starts_to_count_later_counts_each_call_once(tmp_path: Path) -> None:
@@ -292,7 +302,8 @@ def test_joining_worker_draws_one_epoch_of_a_standard_sampler(
 @pytest.mark.parametrize("is_accepted", [False, True])
 def test_replay_with_other_samples_is_refused(tmp_path: Path, *, is_accepted: bool) -> None:
     def case(limit: int) -> Any:
-        built = build("curriculum", tmp_path, ignore_data_skip=is_accepted)
+        built = build("curriculum", tmp_path)
+        built.accepts_other_data = is_accepted
         built.sampler.read_limit = lambda: limit
         return built
 
