@@ -249,10 +249,11 @@ def _object_row(name: str, entries: list[StoredTensor]) -> dict[str, Any]:
 
 def _manifest_fields(manifest: Manifest) -> dict[str, Any]:
     """Return a manifest as a JSON document."""
-    files = [{**msgspec.structs.asdict(stored), "file": stored.file} for stored in manifest.files]
-    for entry, stored in zip(files, manifest.files, strict=True):
-        if entry.pop("in_base"):
-            entry["file"] = f"../{BASE}/{stored.base_file}"
+    files = []
+    for stored in manifest.files:
+        entry = msgspec.structs.asdict(stored)
+        entry["file"] = f"../{BASE}/{stored.base_file}" if entry.pop("in_base") else stored.file
+        files.append(entry)
     index, *chunks = files
     # The output uses the stored names of the fields, and includes their defaults.
     fields = {
@@ -378,16 +379,17 @@ def _set_pinned(reference: str, settings: Settings, *, pinned: bool) -> None:
     if listed.manifest is None and not removes_pin:
         action = f"protect {listed.path} from deletion" if pinned else f"unpin {listed.path}"
         raise UsageError(f"cannot {action}: {listed.problem}")
+    pin_file = listed.path / PIN
     if pinned:
-        (listed.path / PIN).write_bytes(b"")
+        pin_file.write_bytes(b"")
         # A running job may have deleted the checkpoint since it was listed.
         if not (listed.path / MANIFEST).exists():
-            (listed.path / PIN).unlink(missing_ok=True)
+            pin_file.unlink(missing_ok=True)
             raise UsageError(
                 f"cannot pin {listed.name.checkpoint}: the checkpoint has just been deleted"
             )
     else:
-        (listed.path / PIN).unlink(missing_ok=True)
+        pin_file.unlink(missing_ok=True)
     if isinstance(listed.path, Path):
         sync_directory(listed.path)
 

@@ -15,7 +15,6 @@ from reknit._utils import output
 from reknit._utils.errors import ControlPlaneUnreachable, RunFailed, StoreUnreachable, UsageError
 from reknit._utils.formatting import did_you_mean
 from reknit.bus.bus import Received
-from reknit.config.home import Home
 from reknit.config.settings import Settings, get_help_text
 from reknit.config.value_types import (
     InvalidValueError,
@@ -99,16 +98,13 @@ async def stop(
     reason = reason or "requested by reknit stop"
     async with open_active_job(settings, require_running=False) as (reader, status, liveness):
         job = reader.job
-        directory = Home.at(settings.control.home).job(job)
         if liveness.state == "absent":
             await _end_without_nodes(reader, status.run, reason)
-            directory.mark_stopped()
             output.note(f"job {job} had been interrupted and is now marked as stopped")
             return
         if liveness.state == "unknown":
             if force:
                 await _end_without_nodes(reader, status.run, reason)
-                directory.mark_stopped()
                 output.warn(f"job {job} is now marked as stopped, but {liveness.reason}")
                 return
             if not reader.live:
@@ -144,6 +140,7 @@ async def _end_without_nodes(reader: JobReader, run: str, reason: str) -> None:
     with contextlib.nullcontext() if reader.live else temporary_membership_service(reader.endpoint):
         async with _within(_SERVICE_TIMEOUT, f"the membership service did not end run {run}", hint):
             await _wait_for_end(reader, run)
+    reader.directory.mark_stopped()
 
 
 def _report_unsaved_steps(status: Status) -> None:

@@ -157,7 +157,7 @@ def workers(report: StatusReport) -> list[dict[str, object]]:
         cells = msgspec.to_builtins(worker)
         cells.update(pid=worker.pid or "", note=worker.stuck or worker.note)
         if rss := cells.get("rss"):
-            cells["memory"] = f"{rss / 2**20:.0f} MiB"
+            cells["memory"] = format_bytes(rss)
         rows.append({column: cells.get(column, "") for column in columns})
     return rows
 
