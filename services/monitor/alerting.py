@@ -20,7 +20,7 @@ from msgspec import structs
 
 from reknit.bus.reducer_types import Publication, not_yet_requested
 from reknit.events import Alert
-from reknit.job.status.alerts import AlertType
+from reknit.job.status.alerts import ALERT_TYPES, AlertType
 from reknit.job.status.incidents import FAILURES, trace_name
 from reknit.job.status.model import AlertKey, Status
 
@@ -29,7 +29,6 @@ from reknit.job.status.model import AlertKey, Status
 FLAP_WINDOW = 600.0
 FLAPPING_RELEASES = (0, 0, 0, 10, 20, 40, 80, 160, 300)  # By the number of recent occurrences.
 
-_TYPES = {(alert.value.name, alert.value.variant): alert for alert in AlertType}
 # A variant supersedes those that `AlertType` declares before it.
 _PRECEDENCE = {alert: index for index, alert in enumerate(AlertType)}
 
@@ -114,7 +113,7 @@ class AlertTimers:
         events = []
         releases = {}
         for key, alert in status.alerts.items():
-            active = _TYPES.get((alert.alert, alert.variant))
+            active = ALERT_TYPES.get((alert.alert, alert.variant))
             # No rule clears an alert that only an earlier release has, such as the variant `left`
             # of `bad-node` in a log of 0.5.0.
             if active is None:

@@ -21,15 +21,10 @@ from reknit.checkpoint.carried_records import CarriedRecords, StoredIncidents
 from reknit.checkpoint.keeper_loop import KeeperLoop
 from reknit.checkpoint.storage import in_thread
 from reknit.events import Alert, IncidentsCarried, JobSubmitted
-from reknit.job.status.alerts import AlertType
+from reknit.job.status.alerts import ALERT_TYPES
 from reknit.job.status.goodput import summarize
 
 from .state import View
-
-_SUMMARIES = {
-    (kind.value.name, kind.value.variant): kind.value.description.partition(". ")[0].rstrip(".")
-    for kind in AlertType
-}
 
 
 class IncidentKeeper:
@@ -132,7 +127,8 @@ def _redact_alert(alert: Alert) -> Alert:
     """Remove the details, and describe the alert's type instead of a reason that may quote."""
     reason = alert.reason
     if redact(reason) != reason:
-        summary = _SUMMARIES.get((alert.alert, alert.variant), alert.alert)
+        kind = ALERT_TYPES.get((alert.alert, alert.variant))
+        summary = kind.value.description.partition(". ")[0].rstrip(".") if kind else alert.alert
         name = name_error(reason)
         reason = f"{summary} ({name})" if name else summary
     return replace(alert, reason=reason, details="")

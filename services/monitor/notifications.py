@@ -19,12 +19,12 @@ from reknit._utils import log
 from reknit._utils.background_tasks import Tasks
 from reknit._utils.formatting import format_count
 from reknit.config.settings import MonitorSettings
-from reknit.job.status.alerts import AlertGroup, AlertType, group_alerts
+from reknit.events import Alert
+from reknit.job.status.alerts import SEVERITIES, AlertType, group_alerts
 
 from .alerting import Notification
 from .external import run_command, send_json
 
-SEVERITIES = ("info", "warning", "critical")
 MAX_QUEUED = 1000
 GROUP_SECONDS = 5.0  # Alerts within this time share one message, except in the JSON format.
 _FLUSH_TIMEOUT = 2.0
@@ -267,7 +267,7 @@ def headline(batch: Batch) -> str:
     return f"job {job}: {worst.alert} ({worst.severity}){more}"
 
 
-def _title(group: AlertGroup) -> str:
+def _title(group: Alert) -> str:
     return group.alert + (" resolved" if group.state == "cleared" else f" ({group.severity})")
 
 

@@ -230,9 +230,9 @@ class View:
         return self.job if failure.unattributed else failure.worker
 
     def _observe_ring(self, world: WorldChanged, at: float) -> None:
-        processes = {(member.worker, member.incarnation) for member in world.members}
-        for process in self.memory.keys() - processes:
-            del self.memory[process]
+        for process in list(self.memory):
+            if not self.status.find_member(*process):
+                del self.memory[process]
         if world.removed or world.planned:
             return
         nodes = {member.worker: member.node for member in world.members}

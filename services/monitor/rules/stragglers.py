@@ -99,12 +99,12 @@ def find_delays(waits: Mapping[int, Waits]) -> dict[int, Delay]:
 
 @rule(AlertType.SLOW_RANK, AlertType.SLOW_NODE, heartbeats=0.0)
 def _slow_ranks(view: View) -> Findings:
-    members = view.status.world.members if view.status.world else ()
-    reports = {(rank.worker, rank.incarnation): rank.waits for rank in view.heartbeats}
+    status = view.status
+    members = status.world.members if status.world else ()
     waits = {
-        rank: report
-        for rank, member in enumerate(members)
-        if (report := reports.get((member.worker, member.incarnation)))
+        status.ranks[heartbeat.worker]: heartbeat.waits
+        for heartbeat in view.heartbeats
+        if heartbeat.waits and status.find_member(heartbeat.worker, heartbeat.incarnation)
     }
     delays = find_delays(waits)
     by_node = defaultdict(list)  # A slow node usually slows all of its ranks.

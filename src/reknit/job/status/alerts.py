@@ -5,12 +5,15 @@ from __future__ import annotations
 import dataclasses
 import enum
 from collections.abc import Iterable
-from typing import Literal
+from typing import Literal, get_args
+
+from msgspec import structs
 
 from reknit._utils.formatting import format_names
 from reknit.events import Alert
 
 Severity = Literal["info", "warning", "critical"]
+SEVERITIES = get_args(Severity)  # In ascending order.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -582,29 +585,21 @@ class AlertType(enum.Enum):
     )
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class AlertGroup:
-    """Alerts with the same name, state and severity, which are displayed as one line."""
-
-    alert: str
-    state: Literal["raised", "cleared"]
-    severity: Severity
-    reason: str  # The reason of the first alert, followed by the number of further subjects.
-    suggestion: str
+# The type of an `Alert`, by its name and variant.
+ALERT_TYPES = {(alert.value.name, alert.value.variant): alert for alert in AlertType}
 
 
-def group_alerts(alerts: Iterable[Alert]) -> list[AlertGroup]:
-    """Group alerts by name, state and severity, in order of first appearance."""
+def group_alerts(alerts: Iterable[Alert]) -> list[Alert]:
+    """Merge the alerts with the same name, state and severity, in order of first appearance."""
     groups: dict[tuple[str, str, str], list[Alert]] = {}
     for alert in alerts:
         groups.setdefault((alert.alert, alert.state, alert.severity), []).append(alert)
-    return [_group(group) for group in groups.values()]
+    return [_merge(group) for group in groups.values()]
 
 
-def _group(alerts: list[Alert]) -> AlertGroup:
+def _merge(alerts: list[Alert]) -> Alert:
+    """Return the first alert, with the further subjects added to its reason."""
     first = alerts[0]
-    subjects = tuple(dict.fromkeys(alert.subject for alert in alerts))
-    reason = first.reason
-    if len(subjects) > 1:
-        reason += f" (and {len(subjects) - 1} more: {format_names(subjects[1:], 4)})"
-    return AlertGroup(first.alert, first.state, first.severity, reason, first.suggestion)
+    _, *others = dict.fromkeys(alert.subject for alert in alerts)
+    more = f" (and {len(others)} more: {format_names(others, 4)})" if others else ""
+    return structs.replace(first, reason=first.reason + more)

@@ -196,8 +196,7 @@ class Cluster:
     @property
     def members(self) -> list[WorkerStatus]:
         """The workers that currently take part in the job, in ring order."""
-        members = self.world.members if self.world else ()
-        return [self.workers[member.worker] for member in members if member.worker in self.workers]
+        return [self.workers[name] for name in self.ranks if name in self.workers]
 
     @property
     def member_heartbeats(self) -> list[WorkerHeartbeat]:
@@ -280,9 +279,7 @@ class Cluster:
     # --- Nodes ---
 
     def _node(self, name: str) -> NodeStatus:
-        if name not in self.nodes:
-            self.nodes[name] = NodeStatus(name)
-        return self.nodes[name]
+        return self.nodes.setdefault(name, NodeStatus(name))
 
     def _on_agent_joined(self, event: AgentJoined, seq: int) -> None:
         if self.interrupted:

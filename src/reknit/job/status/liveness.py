@@ -39,7 +39,7 @@ def liveness_without_heartbeats(
     """
     if status.spec is None or status.finished is not None:
         return ABSENT
-    remote = {name for name, node in status.nodes.items() if node.up and name not in local}
+    remote = {node.node for node in status.nodes_up} - local.keys()
     unaccounted = sorted(remote | {name for name, running in local.items() if running})
     if not unaccounted:
         return ABSENT

@@ -59,6 +59,7 @@ from reknit.job.leases import state as lease_state
 from reknit.job.run import lifecycle, retries
 from reknit.job.sampling.sample_order import known_schedule
 
+from .alerts import SEVERITIES
 from .cluster import GONE, Cluster, NodeStatus, WorkerEvent
 from .deaths import Deaths, Eviction
 from .failures import Failures
@@ -492,8 +493,7 @@ class Status(Cluster):
 
 def sort_by_severity(alerts: Mapping[AlertKey, Alert]) -> list[Alert]:
     """Return the alerts sorted by severity, with the most severe first."""
-    severity_order = {"critical": 0, "warning": 1, "info": 2}
     return sorted(
         alerts.values(),
-        key=lambda alert: (severity_order[alert.severity], alert.alert, alert.subject),
+        key=lambda alert: (-SEVERITIES.index(alert.severity), alert.alert, alert.subject),
     )

@@ -29,7 +29,6 @@ from reknit.events import (
 class ServerStatus:
     """A reduction server. The address distinguishes processes that share a name."""
 
-    server: str
     address: str
     pid: int = 0
     since: float = 0.0
@@ -114,9 +113,7 @@ class RingStatus:
             case ReductionSelected():
                 self.reduction = event
             case ReductionServerJoined():
-                self.servers[event.server] = ServerStatus(
-                    event.server, event.address, event.pid, now
-                )
+                self.servers[event.server] = ServerStatus(event.address, event.pid, now)
             case ReductionServerLeft() if server := self._server(event):
                 server.is_draining = True
 

@@ -25,9 +25,10 @@ from reknit.config.child_process_env import Endpoint
 from reknit.config.resolve import from_environment
 from reknit.config.settings import MonitorSettings
 from reknit.events import Alert, JobFinished
+from reknit.job.status.alerts import SEVERITIES
 from reknit.services.monitor import notifications
 from reknit.services.monitor.alerting import Notification
-from reknit.services.monitor.notifications import SEVERITIES, recipients
+from reknit.services.monitor.notifications import recipients
 from support.buses import joined, until
 from support.servers.webhook_receiver import WebhookReceiver
 from support.services.monitored import RUNS, STUCK, submit_job
