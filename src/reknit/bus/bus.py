@@ -95,8 +95,8 @@ _ELECTION_JITTER = 0.3  # Seconds over which the clients spread their replays af
 _log = log.get("bus")
 
 
-class FollowFrom(enum.IntEnum):
-    """The special starting points of `Bus.follow`. Sequence numbers start at 1."""
+class FollowFrom(enum.Enum):
+    """The starting points of `Bus.follow`."""
 
     NEW = 0  # Only the messages that are published from now on.
     BEGINNING = 1  # All stored events and ledger records, and then the new ones.
@@ -412,7 +412,7 @@ class Bus:
         *,
         job: str = "*",
         areas: Sequence[str] | None = None,
-        from_seq: FollowFrom | int = FollowFrom.BEGINNING,
+        from_seq: FollowFrom = FollowFrom.BEGINNING,
         abridged: bool = False,
         timeout: float = 10.0,
     ) -> LogSubscription:
@@ -423,8 +423,7 @@ class Bus:
             job: Name of the job, or `*` for all jobs.
             areas: Categories from `events.AREAS`, or single event types such as `worker.failed`.
                 None selects all categories except `results`, whose events are large.
-            from_seq: A `FollowFrom`, or a later sequence number of the event log. Only
-                `FollowFrom.BEGINNING` delivers stored ledger records.
+            from_seq: Whether to start with the stored messages, or with the new ones.
             abridged: Whether `FollowFrom.BEGINNING` omits old messages, as `backlog.py` describes.
             timeout: Seconds for finding the end of the event log with `FollowFrom.NEW`.
         """
@@ -437,10 +436,8 @@ class Bus:
 
         sink = self._decoding(deliver)
         backlog = self._backlog(job, areas, timeout if from_seq == FollowFrom.NEW else math.inf)
-        if from_seq != FollowFrom.BEGINNING:
+        if from_seq == FollowFrom.NEW:
             await backlog.find_end()
-            if from_seq != FollowFrom.NEW:
-                backlog.events.end = from_seq - 1
         elif backlog.records.filters or abridged:  # Otherwise, the subscription's replay suffices.
             with suppress(LogReplaced):  # The subscription then delivers the new log.
                 await backlog.read(sink, abridged=abridged)

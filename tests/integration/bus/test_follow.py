@@ -71,22 +71,16 @@ async def test_follower_receives_stored_events_then_live_events(endpoint: Endpoi
         assert len(received) == 10
 
 
-async def test_follower_starts_at_given_sequence_or_at_end(endpoint: Endpoint) -> None:
+async def test_follower_can_start_at_the_end(endpoint: Endpoint) -> None:
     async with joined(endpoint) as bus:
         for n in range(1, 6):
             await bus.publish("j", numbered(n))
-        late: list[Received] = []
-        await bus.follow(late.append, from_seq=4)
         new: list[Received] = []
         await bus.follow(new.append, from_seq=FollowFrom.NEW)
-        future: list[Received] = []
-        await bus.follow(future.append, from_seq=7)
-        assert numbers(late) == [4, 5]
         await bus.publish("j", numbered(6))
         await bus.publish("j", numbered(7))
-        await until(lambda: len(late) == 4 and len(new) == 2 and future, "the live events")
+        await until(lambda: len(new) == 2, "the live events")
         assert numbers(new) == [6, 7]
-        assert numbers(future) == [7]
 
 
 async def test_filtered_follower_preserves_log_order(endpoint: Endpoint) -> None:
