@@ -16,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
+import itertools
 import os
 from pathlib import Path
 from types import TracebackType
@@ -54,7 +55,7 @@ class DurableFile:
         self._is_resumable = resume_at is not None
         truncate = 0 if self._is_resumable else os.O_TRUNC
         # The name is predictable, so another user of the directory could have made it a link.
-        flags = os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
+        flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW
         self._fd = os.open(self.temp, flags | truncate, mode)
         if resume_at is not None:
             self._resume(resume_at)
@@ -146,6 +147,27 @@ def write_file(path: Path, data: bytes, mode: int = 0o666) -> None:
         file.write(data)
 
 
+def rename_unless_exists(draft: Path, path: Path, *, require_links: bool = False) -> None:
+    """Rename a file, or delete it if `path` exists.
+
+    On a file system without hard links, such as a mounted bucket, two concurrent calls can both
+    create `path`, unless `require_links` makes them fail.
+    """
+    try:
+        path.hardlink_to(draft)
+    except FileExistsError:
+        pass  # Another process created the file first.
+    except OSError:  # The file system does not support hard links.
+        if require_links:
+            raise
+        try:
+            path.stat()  # `Path.exists` can return False during an outage.
+        except FileNotFoundError:
+            draft.replace(path)
+    finally:
+        draft.unlink(missing_ok=True)
+
+
 def temporary_path(path: Path) -> Path:
     """Return the name under which this process writes a `DurableFile`."""
     return path.with_name(f".{path.name}.{os.getpid()}-{_TAG}{TEMP_SUFFIX}")
@@ -153,7 +175,12 @@ def temporary_path(path: Path) -> Path:
 
 def sync_directory(directory: Path) -> None:
     """Fsync a directory, which makes the creation, renaming and removal of its entries durable."""
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    sync_path(directory, os.O_DIRECTORY)
+
+
+def sync_path(path: Path, flags: int = 0) -> None:
+    """Fsync a file or a directory that is not open."""
+    fd = os.open(path, os.O_RDONLY | flags)
     try:
         os.fsync(fd)
     finally:
@@ -162,26 +189,23 @@ def sync_directory(directory: Path) -> None:
 
 def make_directory(directory: Path, mode: int = 0o777) -> None:
     """Create a directory and its missing parents, and fsync the parent of each."""
-    missing = []
-    while not directory.is_dir():
-        missing.append(directory)
-        if directory.parent == directory:
-            break
-        directory = directory.parent
-    for path in reversed(missing):
+    missing = itertools.takewhile(lambda path: not path.is_dir(), (directory, *directory.parents))
+    for path in reversed(list(missing)):
         path.mkdir(mode, exist_ok=True)
         sync_directory(path.parent)
 
 
-def own_directory(directory: Path) -> Path:
+def own_directory(directory: Path, forbidden: int = 0o022) -> Path:
     """Create a private directory in a shared location such as /tmp.
 
     Raises:
-        OSError: If the path already exists and another user owns it or can write to it.
+        OSError: If the path already exists, and another user owns it or it has one of the
+            `forbidden` permissions. By default, those let other users write to it.
     """
     directory.mkdir(0o700, exist_ok=True)
     status = directory.lstat()
-    if status.st_uid != os.geteuid() or status.st_mode & 0o022:  # This also rejects symbolic links.
+    # This also rejects symbolic links.
+    if status.st_uid != os.geteuid() or status.st_mode & forbidden:
         raise PermissionError(
             errno.EPERM, "the directory is writable by other users", str(directory)
         )

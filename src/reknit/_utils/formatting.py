@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Sequence
+from datetime import UTC, datetime
+
+_DAY = 86_400  # In seconds.
 
 
 def format_count(number: int, word: str, plural: str = "") -> str:
@@ -80,9 +83,7 @@ def format_time_of_day(unix_time: float) -> str:
 
     The reader may be in another time zone than the job.
     """
-    minutes, seconds = divmod(int(unix_time), 60)
-    hours, minutes = divmod(minutes, 60)
-    return f"{hours % 24:02}:{minutes:02}:{seconds:02} UTC"
+    return datetime.fromtimestamp(unix_time % _DAY, UTC).strftime("%H:%M:%S UTC")
 
 
 def without_cuda_advice(text: str) -> str:

@@ -107,9 +107,7 @@ class LogFile:
     def _open(self) -> int:
         if self._descriptor is None:
             self.path.parent.mkdir(0o700, parents=True, exist_ok=True)
-            self._descriptor = os.open(
-                self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600
-            )
+            self._descriptor = os.open(self.path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
             self._size = os.fstat(self._descriptor).st_size
         return self._descriptor
 

@@ -7,9 +7,8 @@ that file before it tries to connect, so it needs no access to the checkpoint di
 from __future__ import annotations
 
 import os
-from pathlib import Path
 
-from reknit._utils import memfd
+from reknit._utils import memfd, procfs
 
 _SIZE = 512  # Each URL is padded, so that one write replaces the previous one.
 
@@ -32,7 +31,4 @@ class UrlFile:
 
 def read_url(path: str) -> str:
     """Return the URL in a `UrlFile`, or an empty string if its process has exited."""
-    try:
-        return Path(path).read_text().strip()
-    except OSError:
-        return ""
+    return procfs.read(path).strip()

@@ -17,7 +17,7 @@ import torch
 from safetensors.torch import save_file
 
 from reknit._compat import torch_internals
-from reknit._utils.atomic_file import make_directory, sync_directory
+from reknit._utils.atomic_file import make_directory, sync_directory, sync_path
 from reknit._utils.errors import StateError, UsageError, parsing
 from reknit._utils.formatting import format_names
 
@@ -311,11 +311,7 @@ def _atomic_output(destination: Path) -> Iterator[Path]:
         temp = Path(private, destination.name)
         yield temp
         for path in (*temp.rglob("*"), temp):
-            descriptor = os.open(path, os.O_RDONLY)
-            try:
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
+            sync_path(path)
         if destination.is_dir():  # The user may have restricted access to this empty directory.
             shutil.copymode(destination, temp)
         temp.rename(destination)

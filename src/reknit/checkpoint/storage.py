@@ -25,7 +25,12 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from reknit._utils import log
-from reknit._utils.atomic_file import make_directory, sync_directory, write_file
+from reknit._utils.atomic_file import (
+    make_directory,
+    rename_unless_exists,
+    sync_directory,
+    write_file,
+)
 from reknit._utils.background_writer import resolve
 from reknit._utils.backoff import pauses
 from reknit._utils.errors import CheckpointError, StoreUnreachable, UsageError
@@ -328,8 +333,8 @@ def write_record(
 ) -> None:
     """Atomically and durably write a file that several machines may write at the same time.
 
-    Without `overwrite`, an existing file is left unchanged. On a file system without hard links,
-    such as a mounted bucket, two calls can both create it, unless `require_links` makes them fail.
+    Without `overwrite`, an existing file is left unchanged. `rename_unless_exists` describes
+    `require_links`.
     """
     if isinstance(path, ObjectPath):
         write = path.write_bytes if overwrite else path.create
@@ -342,17 +347,7 @@ def write_record(
     if overwrite:
         draft.replace(path)
     else:
-        try:
-            path.hardlink_to(draft)
-        except FileExistsError:
-            pass
-        except OSError:
-            if require_links:
-                raise
-            if not exists(path):
-                draft.replace(path)
-        finally:
-            draft.unlink(missing_ok=True)
+        rename_unless_exists(draft, path, require_links=require_links)
     sync_directory(path.parent)
 
 

@@ -34,7 +34,7 @@ from pathlib import Path
 import msgspec
 
 from reknit._utils import procfs
-from reknit._utils.atomic_file import write_file
+from reknit._utils.atomic_file import rename_unless_exists, write_file
 from reknit._utils.errors import UsageError
 from reknit._utils.file_locks import is_locked, locked
 from reknit._utils.formats import FIRST_FORMAT, NewerFormat, check_format, read_if_valid
@@ -332,13 +332,7 @@ def stored_secret(file: Path) -> str:
     if not file.exists():
         new = file.with_name(f".secret.{os.getpid()}-{secrets.token_hex(4)}")
         write_private(new, secrets.token_hex(32).encode())
-        try:
-            os.link(new, file)
-        except FileExistsError:
-            pass  # Another process created the file first.
-        except OSError:
-            new.replace(file)  # The file system does not support hard links.
-        new.unlink(missing_ok=True)
+        rename_unless_exists(new, file)
     return read_secret(file)
 
 

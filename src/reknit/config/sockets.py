@@ -27,10 +27,22 @@ _FALLBACKS = ("/tmp", "/var/tmp", "/dev/shm")  # noqa: S108 - mkdtemp creates a 
 def loopback() -> str:
     """Return the loopback address: `127.0.0.1`, or `::1` on an IPv6-only machine."""
     for host in ("127.0.0.1", "::1"):
-        with contextlib.suppress(OSError), socket.socket(family_of(host)) as probe:
-            probe.bind((host, 0))
+        with contextlib.suppress(OSError):
+            free_port(host)
             return host
     return "127.0.0.1"  # Neither works. The caller reports the error when it binds.
+
+
+def free_port(host: str) -> int:
+    """Return a port that is unused now. Another process can take it at any time.
+
+    Raises:
+        OSError: If this machine cannot listen on `host`.
+    """
+    family, *_, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+    with socket.socket(family) as probe:
+        probe.bind(address)
+        return int(probe.getsockname()[1])
 
 
 def family_of(host: str) -> socket.AddressFamily:

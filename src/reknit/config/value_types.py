@@ -2,7 +2,7 @@
 
 A type is `str`, `bool`, a `Literal`, `int` or `float`, which accept no negative numbers, or an
 `Annotated` type with `msgspec.Meta` constraints. The description in `Meta` completes the error
-message "NAME must be ...". A function after `Meta` prepares the value before msgspec validates it.
+message "NAME must be ...". Functions after `Meta` prepare the value before msgspec validates it.
 Whitespace around a value is removed first, unless its type is `Verbatim`. The types that
 `RunOptions` needs are in `reknit.events.options`.
 """
@@ -200,10 +200,6 @@ def _labels(value: Any) -> str:
     )
 
 
-def _scaling_goal(value: Any) -> str:
-    return format_goal(parse_goal(_comma_separated(value)))
-
-
 def _steps(value: Any) -> str:
     return "" if value == "" else str(StepRanges.parse(str(value)))
 
@@ -266,7 +262,13 @@ HttpUrl = Annotated[
 ]
 Labels = Annotated[str, Meta(description="a list of KEY=VALUE"), _labels]
 DiscoverySource = Annotated[str, Meta(description="script:PATH or file:PATH"), _host_source]
-ScalingGoal = Annotated[str, Meta(description="a goal such as efficiency=0.8"), _scaling_goal]
+ScalingGoal = Annotated[
+    str,
+    Meta(description="a goal such as efficiency=0.8"),
+    _comma_separated,
+    parse_goal,
+    format_goal,
+]
 Steps = Annotated[
     str, Meta(description="steps from 1 on, such as 121 or 121,200-250, or none"), _steps
 ]

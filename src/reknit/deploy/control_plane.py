@@ -42,7 +42,7 @@ from reknit.config.sockets import loopback
 from reknit.config.text_files import read_text
 from reknit.security.dashboard_token import TOKEN_FILE
 
-from .broker_lookup import LOCK_TIMEOUT, READ_ONLY_HOLDER, READER_TIMEOUT
+from .broker_lookup import LOCK_TIMEOUT, READ_ONLY_HOLDER, READER_TIMEOUT, connected
 from .embedded_broker import Broker, BrokerCredentials, StorageFailure
 from .process_supervisor import MAX_PAUSE, MIN_PAUSE, ProcessSupervisor, Program, module
 from .service_health import (
@@ -147,9 +147,8 @@ class ControlPlane:
         while not self.try_start_broker("run", host, port):
             if endpoint := directory.endpoint():
                 with contextlib.suppress(ControlPlaneUnreachable):
-                    bus = await Bus.connect(endpoint, source="launcher-look", timeout=1.0)
-                    await bus.close()
-                    self.endpoint = endpoint
+                    async with connected(endpoint, "launcher-look", timeout=1.0):
+                        self.endpoint = endpoint
                     return
             if time.monotonic() > deadline:
                 raise ControlPlaneUnreachable(

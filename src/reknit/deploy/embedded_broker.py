@@ -31,7 +31,7 @@ from reknit._utils.processes import with_parent_death_signal
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import write_private
 from reknit.config.hosts import join
-from reknit.config.sockets import loopback
+from reknit.config.sockets import free_port, loopback
 from reknit.security.key_file import BROKER_NAME, broker_context, key_path, read_key
 from reknit.security.shared_secret import (
     TLS_PASSWORD_PREFIX,
@@ -40,7 +40,7 @@ from reknit.security.shared_secret import (
 )
 
 from .broker_storage import SERVER_LOG, BrokerStorage
-from .local_addresses import WILDCARDS, free_port, is_loopback
+from .local_addresses import WILDCARDS, is_loopback
 
 CREDENTIALS_FILE = "credentials.json"
 # The largest message in bytes, which is enough for a membership event with thousands of members.

@@ -31,13 +31,13 @@ from reknit.checkpoint.commit import RunRecords
 from reknit.checkpoint.storage import in_background, in_thread, is_outage
 from reknit.config.child_process_env import BROKER_HOST, PREVIOUS_BROKER_HOST
 from reknit.config.hosts import join, split
+from reknit.config.sockets import free_port
 from reknit.job.run import failover
 from reknit.job.run.failover import BrokerLease, BrokerRecord, BrokerWatch, Contact, Verdict
 
 from . import greeting, rendezvous
 from .broker_lookup import stored_server_name
 from .control_plane import ControlPlane, Notify
-from .local_addresses import free_port
 from .rendezvous import RendezvousRole
 
 _POLL_INTERVAL = 0.2  # While this node has no broker.

@@ -9,7 +9,7 @@ import socket
 import urllib.parse
 
 from reknit._utils.errors import UsageError
-from reknit.config.sockets import family_of, loopback
+from reknit.config.sockets import free_port, loopback
 from reknit.config.value_types import MAX_NODE_NAME_LENGTH
 
 WILDCARDS = ("0.0.0.0", "::")  # noqa: S104 - these addresses are recognized, not bound
@@ -83,21 +83,12 @@ def _assigned_addresses() -> list[str]:
 def check_host(host: str) -> None:
     """Raise `UsageError` unless this machine can listen on the address `host`."""
     try:
-        family, kind, _, _, address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
-        with socket.socket(family, kind) as probe:
-            probe.bind(address)
+        free_port(host)
     except OSError as error:
         raise UsageError(
             f"this machine cannot listen on {host!r}: {error.strerror or error}",
             hint="set --host to one of this machine's addresses (`hostname -I` lists them)",
         ) from error
-
-
-def free_port(host: str) -> int:
-    """Return a port that is unused now. Another process can take it at any time."""
-    with socket.socket(family_of(host)) as probe:
-        probe.bind((host, 0))
-        return int(probe.getsockname()[1])
 
 
 def broker_key(url: str) -> str:

@@ -15,7 +15,6 @@ import dataclasses
 import hashlib
 import os
 import signal
-import stat
 import sys
 import tempfile
 import time
@@ -25,6 +24,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from reknit._utils import output
+from reknit._utils.atomic_file import own_directory
 from reknit._utils.errors import ReknitError, RendezvousTimeout, Unauthorized, UsageError
 from reknit.bus.bus import Bus
 from reknit.checkpoint.broker_records import DIRECTORY_GROUP, BrokerRecords
@@ -350,13 +350,12 @@ def _address_toward(rendezvous: Rendezvous) -> str:
 def _user_secret() -> str:
     """Return a secret that this user's launchers on this host share across state directories."""
     directory = Path(tempfile.gettempdir(), f"reknit-secret-{os.getuid()}")
-    directory.mkdir(mode=0o700, exist_ok=True)
-    status = directory.lstat()
-    is_private = status.st_uid == os.getuid() and not status.st_mode & 0o077
-    if not stat.S_ISDIR(status.st_mode) or not is_private:
+    try:
+        own_directory(directory, forbidden=0o077)
+    except PermissionError as error:
         raise UsageError(
             f"cannot store a secret in {directory}, because the directory is not private to this "
             "user",
             hint="set REKNIT_SECRET to the same value for every node",
-        )
+        ) from error
     return stored_secret(directory / "secret")

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import contextlib
 import functools
 import hmac
 import json
@@ -192,14 +193,19 @@ def read_key(path: str, *, wait: bool = True) -> Key:
     if path not in _last_read:
         _load(path)
     elif _reload_queue.blocked_seconds < _REREAD_TIMEOUT:
-        _reload_queue.offer(lambda: _load(path))
+        _reload_queue.offer(lambda: _reload(path))
         if wait:
             _reload_queue.flush(_REREAD_TIMEOUT)
     return _last_read[path]
 
 
+def _reload(path: str) -> None:
+    with contextlib.suppress(UsageError):  # The last valid contents remain in use.
+        _load(path)
+
+
 def _load(path: str) -> None:
-    """Validate a file and store it in `_last_read`. Raise only if it has no earlier entry."""
+    """Validate a file and store it in `_last_read`, or raise `UsageError`."""
     hint = (
         "create one with `reknit secure node NAME` on the broker's machine, copy it here and pass "
         "it to --nats"
@@ -210,15 +216,11 @@ def _load(path: str) -> None:
         for credentials in key.credentials:
             tls_context(credentials.identity, credentials.authority)
         _last_read[path] = key
-    except UsageError:
-        if path not in _last_read:
-            raise
     except (OSError, *MALFORMED) as error:
-        if path not in _last_read:
-            raise UsageError(
-                f"failed to read the credentials file {path}: {getattr(error, 'strerror', error)}",
-                hint=hint,
-            ) from None
+        raise UsageError(
+            f"failed to read the credentials file {path}: {getattr(error, 'strerror', error)}",
+            hint=hint,
+        ) from None
 
 
 def broker_context(path: str) -> ssl.SSLContext:
