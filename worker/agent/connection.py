@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-import time
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -112,7 +111,7 @@ class Connection:
         )
         self.joined_seq = await bus.publish(context.job, self._joined)
         self._will.enable(self.joined_seq)
-        return RegistrationSent(self.joined_seq, time.monotonic())
+        return RegistrationSent(self.joined_seq)
 
     async def gossip_epoch(self) -> int:
         """Return a number above that of the node's earlier agents, in any log."""
@@ -138,13 +137,13 @@ class Connection:
                         joined, client_id=self.bus.client_id, is_reregistration=True
                     )
                     self.bus.post(self._context.job, again)
-                    return RegistrationSent(seq, time.monotonic())
+                    return RegistrationSent(seq)
             case AgentJoined(
                 is_reregistration=True, node=joined.node, host=joined.host, pid=joined.pid
             ):
                 self.joined_seq = seq
                 self._will.enable(seq)
-                return Registered(seq, time.monotonic())
+                return Registered(seq)
             case WorldChanged(run=joined.run):
                 if not self.world or event.generation >= self.world.generation:
                     self.world = event

@@ -8,7 +8,6 @@ import os
 import re
 import signal
 import subprocess
-import time
 from contextlib import closing, suppress
 from http import HTTPStatus
 from pathlib import Path
@@ -44,8 +43,8 @@ class HealthCheck:
                 file.seek(max(0, file.seek(0, os.SEEK_END) - _MAX_OUTPUT_BYTES))
                 output = file.read(_MAX_OUTPUT_BYTES).decode(errors="replace").strip()
         except OSError as cause:
-            return HealthChecked(time.monotonic(), f"could not be run ({cause})")
-        return HealthChecked(time.monotonic(), error, output)
+            return HealthChecked(f"could not be run ({cause})")
+        return HealthChecked(error, output)
 
     async def _execute(self, output: int) -> str | None:
         if self._process and self._process.returncode is None:

@@ -259,7 +259,6 @@ class Processes:
             process.worker,
             process.pid,
             code,
-            time.monotonic(),
             out_of_memory=kills.cgroup > kills_before.cgroup,
             machine_out_of_memory=kills.machine > kills_before.machine,
             orphaned=self.forkserver.lost,
@@ -323,7 +322,7 @@ class Processes:
             others = self._pids()
             if others.pop(process.pid, None):
                 also_dying = tuple(others[pid] for pid in others if procfs.is_terminating(pid))
-                on_dying(Dying(process.worker, process.pid, time.monotonic(), also_dying))
+                on_dying(Dying(process.worker, process.pid, also_dying))
 
         if not process.lock or process.lock.holder != process.pid:
             self._disable_locks(f"{process.worker} does not hold its liveness lock")

@@ -288,9 +288,8 @@ class Rank:
             saving_seconds=self.progress.counter.saving_before,
         )
 
-    def describe_exit(self, exited: Exited) -> Exited:
+    def describe_exit(self, exited: Exited, now: float) -> Exited:
         """Update `progress`, and add the rank's error and position to `exited`."""
-        now = exited.now
         counter = step_counter.read(self.counter_fd)
         self.progress.observe_counter(counter)
         stall = self.final_stall.freeze(now)

@@ -7,7 +7,11 @@ from msgspec import Struct
 from reknit.events import Event, WorldChanged
 
 
-class Fork(Struct, frozen=True):
+class Action(Struct, frozen=True):
+    """The base class of the actions."""
+
+
+class Fork(Action, frozen=True):
     """Fork a worker's process once the children of its previous process have exited."""
 
     worker: str
@@ -17,21 +21,21 @@ class Fork(Struct, frozen=True):
     low_priority: bool = False  # Until it is admitted, because other workers are training.
 
 
-class StartRanks(Struct, frozen=True):
+class StartRanks(Action, frozen=True):
     """Start the training script in this node's idle processes."""
 
     world: WorldChanged
     serve_store: bool = True  # Whether the agent may start a TCPStore for the ranks.
 
 
-class PrepareStandbys(Struct, frozen=True):
+class PrepareStandbys(Action, frozen=True):
     """Start standbys for a planned resize, or for the current ranks if `workers` is empty."""
 
     nodes: tuple[str, ...]  # The node of each rank.
     workers: tuple[str, ...]  # This node's workers, in rank order.
 
 
-class CheckHealth(Struct, frozen=True):
+class CheckHealth(Action, frozen=True):
     """Check the node. A `HealthChecked` input follows."""
 
     command: bool = True  # That of `--health-check`.
@@ -39,60 +43,45 @@ class CheckHealth(Struct, frozen=True):
     ports: bool = False  # Whether the devices include the InfiniBand ports.
 
 
-class SaveSnapshot(Struct, frozen=True):
+class SaveSnapshot(Action, frozen=True):
     """Write the latest snapshot as a checkpoint if it is unsaved. A `SaveEnded` input follows."""
 
     after_failure: bool = False
 
 
-class RequestExit(Struct, frozen=True):
+class RequestExit(Action, frozen=True):
     """Send SIGTERM to a ring worker, or the node's stop signal to a rank's process group."""
 
     worker: str
 
 
-class Kill(Struct, frozen=True):
+class Kill(Action, frozen=True):
     """Send SIGKILL to a worker and its process group."""
 
     worker: str
 
 
-class Watch(Struct, frozen=True):
+class Watch(Action, frozen=True):
     """Monitor a worker process, to detect its termination before it is reaped."""
 
     worker: str
 
 
-class Post(Struct, frozen=True):
+class Post(Action, frozen=True):
     """Queue an event for publishing to the job's event log."""
 
     event: Event
     id: str
 
 
-class PrintMessage(Struct, frozen=True):
+class PrintMessage(Action, frozen=True):
     """Print a message on stderr."""
 
     text: str
 
 
-class End(Struct, frozen=True):
+class End(Action, frozen=True):
     """Exit the agent with a code and an optional final message."""
 
     code: int
     final_message: str | None = None
-
-
-Action = (
-    Fork
-    | StartRanks
-    | PrepareStandbys
-    | CheckHealth
-    | SaveSnapshot
-    | RequestExit
-    | Kill
-    | Watch
-    | Post
-    | PrintMessage
-    | End
-)

@@ -9,16 +9,19 @@ from msgspec import Struct
 from reknit.events import Event, RankError, Stall
 
 
-class EventReceived(Struct, frozen=True):
+class Input(Struct, frozen=True):
+    """The base class of the observations."""
+
+
+class EventReceived(Input, frozen=True):
     """An event of the job was received from the event log."""
 
     event: Event
     seq: int
-    now: float
     broker_clock_offset: float = 0.0  # The broker's Unix time minus the agent's monotonic time.
 
 
-class RegistrationSent(Struct, frozen=True):
+class RegistrationSent(Input, frozen=True):
     """The agent is publishing `node.joined`, and accepts the events after `seq`.
 
     At startup, `seq` is the sequence number of that `node.joined`. If the run is resubmitted, as
@@ -26,59 +29,51 @@ class RegistrationSent(Struct, frozen=True):
     """
 
     seq: int
-    now: float
 
 
-class Registered(Struct, frozen=True):
+class Registered(Input, frozen=True):
     """After a resubmission, the agent's new `node.joined` was stored at `seq`.
 
     The supervisor then announces the node's workers again. This input does not occur at startup.
     """
 
     seq: int
-    now: float
 
 
-class StartupCompleted(Struct, frozen=True):
+class StartupCompleted(Input, frozen=True):
     """The agent has caught up with the event log, so workers may start."""
 
-    now: float
 
-
-class Forked(Struct, frozen=True):
+class Forked(Input, frozen=True):
     """A worker process was forked."""
 
     worker: str
     incarnation: int
     pid: int
-    now: float
     address: str = ""  # The `host:port` reserved for a rank process; empty for a ring worker.
 
 
-class ForkFailed(Struct, frozen=True):
+class ForkFailed(Input, frozen=True):
     """A worker process could not be forked."""
 
     worker: str
     error: str
-    now: float
 
 
-class Dying(Struct, frozen=True):
+class Dying(Input, frozen=True):
     """A worker process is terminating. `Exited` follows once it has been reaped."""
 
     worker: str
     pid: int
-    now: float
     also_dying: tuple[str, ...] = ()  # Other local workers that were also sent SIGKILL.
 
 
-class Exited(Struct, frozen=True):
+class Exited(Input, frozen=True):
     """A worker process has exited and was reaped. `WorkerExited` describes most fields."""
 
     worker: str
     pid: int
     code: int  # The exit status, or the negated signal number.
-    now: float
     out_of_memory: bool = False  # The OOM kill counter of the agent's cgroup increased.
     machine_out_of_memory: bool = False  # The machine-wide counter increased.
     orphaned: bool = False  # It died because the forkserver was killed.
@@ -99,75 +94,62 @@ class Exited(Struct, frozen=True):
     before_first_collective: bool = False
 
 
-class RankConnecting(Struct, frozen=True):
+class RankConnecting(Input, frozen=True):
     """A rank has started to use the connections of ``torch.distributed``."""
 
     worker: str
-    now: float
 
 
-class Blocked(Struct, frozen=True):
+class Blocked(Input, frozen=True):
     """A rank that is being stopped is blocked in a collective."""
 
     worker: str
-    now: float
 
 
-class Hanging(Struct, frozen=True):
+class Hanging(Input, frozen=True):
     """A rank that uses a GPU has been stalled for `--hang-alert-after`. This input repeats."""
 
-    now: float
 
-
-class HealthChecked(Struct, frozen=True):
+class HealthChecked(Input, frozen=True):
     """A `CheckHealth` action has ended."""
 
-    now: float
     error: str | None = None  # How the command failed.
     output: str = ""
     device_fault: str | None = None
 
 
-class RestartRequested(Struct, frozen=True):
+class RestartRequested(Input, frozen=True):
     """A rank has requested a planned restart of all ranks."""
 
     reason: str
-    now: float
 
 
-class Preloaded(Struct, frozen=True):
+class Preloaded(Input, frozen=True):
     """New worker processes are now forked with torch already loaded."""
 
-    now: float
 
-
-class StandbysChecked(Struct, frozen=True):
+class StandbysChecked(Input, frozen=True):
     """The agent has updated its standbys."""
 
-    now: float
     depends_on_rank: bool  # Whether their imports may read `RANK`, so a resize needs new standbys.
     are_ready: bool  # This is also true if they are turned off.
 
 
-class SnapshotsChanged(Struct, frozen=True):
+class SnapshotsChanged(Input, frozen=True):
     """The node may hold a snapshot that no checkpoint contains."""
 
-    now: float
     ranks_are_saving: bool = False  # They are expected to write a checkpoint themselves.
 
 
-class SaveEnded(Struct, frozen=True):
+class SaveEnded(Input, frozen=True):
     """A `SaveSnapshot` action has succeeded or failed."""
 
-    now: float
 
-
-class Waiting(Struct, frozen=True):
+class Waiting(Input, frozen=True):
     """A ring worker's heartbeat shows that it waits for a membership."""
 
     worker: str
     incarnation: int
-    now: float
 
 
 class ProcessSample(Struct, frozen=True):
@@ -177,42 +159,16 @@ class ProcessSample(Struct, frozen=True):
     switches: int = 0  # Context switches. An increase shows that the thread ran.
 
 
-class Ticked(Struct, frozen=True):
+class Ticked(Input, frozen=True):
     """The periodic timer fired."""
 
-    now: float
     samples: Mapping[str, ProcessSample]  # For each running worker.
     connected: bool = True  # The broker is reachable.
     ring_step: int | None = None  # The number of steps that the local ring workers have committed.
     orphans: Mapping[int, float] = {}  # When each remaining child of a dead worker was killed.
 
 
-class Signaled(Struct, frozen=True):
+class Signaled(Input, frozen=True):
     """The agent received a stop signal, such as SIGTERM."""
 
     number: int
-    now: float
-
-
-Input = (
-    EventReceived
-    | RegistrationSent
-    | Registered
-    | StartupCompleted
-    | Forked
-    | ForkFailed
-    | Waiting
-    | Dying
-    | Exited
-    | Ticked
-    | Signaled
-    | RankConnecting
-    | Blocked
-    | Hanging
-    | HealthChecked
-    | Preloaded
-    | StandbysChecked
-    | RestartRequested
-    | SnapshotsChanged
-    | SaveEnded
-)

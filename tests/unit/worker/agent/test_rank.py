@@ -25,5 +25,5 @@ def test_setup_lasts_only_while_the_rank_reports(reported_at: float, expected: b
     with socket.socket() as connection:
         rank = Rank(mock.sentinel.process, connection, 1, False, started_at=1, is_in_setup=True)
     rank.reported_at = reported_at
-    exited = rank.describe_exit(Exited(worker="a-0", pid=2, code=1, now=300))
+    exited = rank.describe_exit(Exited(worker="a-0", pid=2, code=1), now=300)
     assert exited.before_first_collective == expected

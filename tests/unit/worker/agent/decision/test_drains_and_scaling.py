@@ -98,13 +98,13 @@ def test_immediate_stop_kills_workers() -> None:
 
 def test_first_signal_drains_and_second_kills() -> None:
     node = Node(2).train()
-    node.feed(Signaled(signal.SIGTERM, node.now))
+    node.feed(Signaled(signal.SIGTERM))
     # Slurm signals all processes, and the launcher forwards its own signal.
-    node.feed(Signaled(signal.SIGTERM, node.now))
+    node.feed(Signaled(signal.SIGTERM))
     assert len(node.all(RequestExit)) == 2
     assert not node.all(Kill)
     node.now += 2.0
-    node.feed(Signaled(signal.SIGINT, node.now))
+    node.feed(Signaled(signal.SIGINT))
     assert len(node.all(Kill)) == 2
     node.exit(0)
     node.exit(1)
@@ -113,7 +113,7 @@ def test_first_signal_drains_and_second_kills() -> None:
 
 def test_drain_reason_can_arrive_after_signal() -> None:
     node = Node(1).train()
-    node.feed(Signaled(signal.SIGTERM, node.now))
+    node.feed(Signaled(signal.SIGTERM))
     node.receive(DrainRequested(target="w0", reason="instance preempted"))
     node.exit(0, 143)
     assert node.last(AgentLeft).reason == "drained: instance preempted"
@@ -121,7 +121,7 @@ def test_drain_reason_can_arrive_after_signal() -> None:
 
 def test_signal_during_fork_drains_new_worker() -> None:
     node = Node(1)
-    node.feed(Signaled(signal.SIGTERM, node.now))
+    node.feed(Signaled(signal.SIGTERM))
     assert not node.all(End)
     node.fork()
     assert len(node.all(RequestExit)) == 1
@@ -132,9 +132,9 @@ def test_signal_during_fork_drains_new_worker() -> None:
 
 def test_second_signal_during_fork_kills_new_worker() -> None:
     node = Node(1)
-    node.feed(Signaled(signal.SIGTERM, node.now))
+    node.feed(Signaled(signal.SIGTERM))
     node.now += 2.0
-    node.feed(Signaled(signal.SIGINT, node.now))
+    node.feed(Signaled(signal.SIGINT))
     node.fork()
     assert len(node.all(Kill)) == 1
     node.exit(0, -9)
@@ -143,7 +143,7 @@ def test_second_signal_during_fork_kills_new_worker() -> None:
 
 def test_agent_exits_when_killed_process_is_not_reaped() -> None:
     node = Node(1).train()
-    node.feed(Signaled(signal.SIGTERM, node.now))
+    node.feed(Signaled(signal.SIGTERM))
     node.tick(6)
     node.tick(6)
     assert any("PID 101 not reaped" in s.text for s in node.all(PrintMessage))
