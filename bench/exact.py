@@ -37,7 +37,7 @@ from harness import waiting
 from harness.sandbox import Sandbox
 from harness.waiting import WaitFailed
 from reknit.events import JobFinished, StepsCommitted, WorldChanged
-from reknit.job.ledger.exactly_once import verify
+from support.services.ledger_records import verify
 
 RANDOM = 3
 """Default number of randomly generated fault scenarios."""

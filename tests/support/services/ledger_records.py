@@ -3,17 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from reknit.bus.bus import Received
 from reknit.events import Event, JobFinished, JobSubmitted, Logged, RunConfiguration, StepsCommitted
 from reknit.job.ledger.exactly_once import Proof, prove
-from reknit.job.ledger.history import read_history
+from reknit.job.ledger.history import RunHistories, read_history
 from reknit.job.sampling.micro_batch_assignment import split
 from support.services.history import chain_of, member, registered, world
 
 # 5 steps per epoch. The last step has 2 samples.
 TERMS = RunConfiguration(slots=4, micro_batch=3, samples=50, epochs=2, seed=7)
+
+
+def verify(events: Iterable[Event | Logged]) -> Proof:
+    """Verify the latest run of an event log that fits in memory."""
+    runs = RunHistories(None, set())
+    for number, item in enumerate(events, start=1):
+        if isinstance(item, Event):
+            runs.add(item, number)
+        else:
+            runs.add(item.event, item.seq)
+    return prove(runs.latest)
 
 
 def baseline_events(finish: bool = True, steps: int = 10) -> list[Event]:

@@ -15,11 +15,10 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from reknit._utils.formatting import format_count
-from reknit.events import Event, Logged
 from reknit.events.common import Order
 from reknit.job.sampling.sample_order import IndexedSchedule, SampleSchedule
 
-from .history import RunHistories, Span, StepHistory, clip, count_steps, describe_steps
+from .history import Span, StepHistory, clip, count_steps, describe_steps
 
 _MAX_LISTED_PROBLEMS = 20
 _MAX_LISTED_EPOCHS = 5
@@ -158,17 +157,6 @@ class Proof:
             yield f"PROBLEM: {problem}"
         if unlisted := self.problems[_MAX_LISTED_PROBLEMS:]:
             yield f"PROBLEM: and {len(unlisted)} more"
-
-
-def verify(events: Iterable[Event | Logged]) -> Proof:
-    """Verify the latest run of an event log that fits in memory."""
-    runs = RunHistories(None, set())
-    for number, item in enumerate(events, start=1):
-        if isinstance(item, Event):
-            runs.add(item, number)
-        else:
-            runs.add(item.event, item.seq)
-    return prove(runs.latest)
 
 
 def prove(history: StepHistory | None) -> Proof:

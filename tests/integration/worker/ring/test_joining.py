@@ -23,8 +23,8 @@ from reknit.events import (
     WorkerLeaving,
     WorkerRefused,
 )
-from reknit.job.ledger.exactly_once import verify
 from support.scripts.joining import SLOTS, STEPS
+from support.services.ledger_records import verify
 from support.worker_group import WorkerGroup, alone
 
 SCRIPT = "support.scripts.joining:train"

@@ -22,11 +22,11 @@ from reknit.events import (
     StepsCommitted,
 )
 from reknit.events.common import Order
-from reknit.job.ledger.exactly_once import Proof, verify
+from reknit.job.ledger.exactly_once import Proof
 from reknit.job.sampling.micro_batch_assignment import split
 from reknit.job.sampling.sample_order import ENDLESS, IndexedSchedule
 from support.services.history import chain_of, member, registered, world
-from support.services.ledger_records import TERMS, baseline_events, read_with
+from support.services.ledger_records import TERMS, baseline_events, read_with, verify
 
 
 def replaced(events: list[Event], step: int, **change: object) -> list[Event]:

@@ -13,9 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from reknit.events import CheckpointRestored, Event, Range, StepsCommitted
-from reknit.job.ledger.exactly_once import verify
 from support.services.history import History, random_history
-from support.services.ledger_records import TERMS, baseline_events, read_with
+from support.services.ledger_records import TERMS, baseline_events, read_with, verify
 
 EXAMPLES = settings().max_examples * 3 // 2
 

@@ -14,8 +14,8 @@ import pytest
 
 from reknit.config.child_process_env import Endpoint
 from reknit.events import WorkerDiverged
-from reknit.job.ledger.exactly_once import verify
 from support.loader_datasets import START_METHODS
+from support.services.ledger_records import verify
 from support.worker_group import WorkerGroup, alone
 
 SCRIPT = "support.scripts.loaders:train"

@@ -11,7 +11,7 @@ import pytest
 
 from reknit.config.child_process_env import Endpoint
 from reknit.events import WorkerFinished
-from reknit.job.ledger.exactly_once import verify
+from support.services.ledger_records import verify
 from support.worker_group import WorkerGroup, alone
 
 SCRIPT = "support.scripts.streams:train"

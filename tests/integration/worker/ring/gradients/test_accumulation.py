@@ -22,7 +22,7 @@ from reknit._utils.errors import UsageError
 from reknit.checkpoint.manifest import is_final_checkpoint
 from reknit.config.child_process_env import Endpoint
 from reknit.events import CheckpointCommitted, CheckpointRequested, StepsCommitted, WorkerCaughtUp
-from reknit.job.ledger.exactly_once import verify
+from support.services.ledger_records import verify
 from support.worker_group import WorkerGroup, alone
 
 SCRIPT = "support.scripts.growing:train"
