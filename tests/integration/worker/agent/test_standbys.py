@@ -67,7 +67,7 @@ class Node(Processes):
             await until(lambda: not agent_channel.has_message(ours), "the messages")
 
     async def maintain(self) -> None:
-        await self.standbys.maintain(lambda _worker: True)
+        await self.standbys.maintain({"a-0", "a-1"})
 
 
 @pytest.fixture
@@ -81,7 +81,7 @@ async def node() -> AsyncIterator[Node]:
 async def test_attempt_that_is_stopped_during_its_imports_publishes_no_record(node: Node) -> None:
     await node.run_script("a-0", STARTUP[0])
     assert not node.standbys.take_publication()
-    await node.standbys.maintain(lambda _worker: False)
+    await node.standbys.maintain(())
     assert not node.standbys.take_publication()
 
     await node.run_script("a-0", *STARTUP)
