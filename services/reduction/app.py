@@ -23,7 +23,6 @@ from reknit.bus.service import run_process
 from reknit.config.child_process_env import REDUCTION_SERVER, ServerContext, from_env
 from reknit.config.home import secret_check
 from reknit.events import (
-    JobFinished,
     JobSubmitted,
     ReductionServerJoined,
     ReductionServerLeft,
@@ -70,8 +69,7 @@ class _Service:
         self._context = context
         self._bus = bus
         self._server = server
-        self._submitted: JobSubmitted | None = None
-        self._run_finished = False
+        self._run_state = lifecycle.RunState()
         self._replay_done = False
         self._own_offer_seen = False
         self._stop = asyncio.Event()
@@ -92,10 +90,8 @@ class _Service:
             tasks.start(self._send_heartbeats())
             await self._stop.wait()
             server.draining = True
-            if self._submitted is not None:
-                left = ReductionServerLeft(
-                    run=self._submitted.run, server=context.name, address=server.address
-                )
+            if run := self._run_state.run:
+                left = ReductionServerLeft(run=run, server=context.name, address=server.address)
                 bus.post(context.job, left)
             deadline = time.monotonic() + context.grace
             while server.clients and time.monotonic() < deadline:  # noqa: ASYNC110 - Other threads remove them.
@@ -106,18 +102,15 @@ class _Service:
             raise self._error
 
     def _forget_run(self) -> None:
-        self._submitted = None
+        self._run_state = lifecycle.RunState()
         self._own_offer_seen = False
 
     def _on_event(self, received: Received) -> None:
-        run = self._submitted.run if self._submitted else ""
-        match event := received.event:
-            case JobSubmitted() if lifecycle.is_run_start(event, run, over=self._run_finished):
-                self._submitted = event
-                self._run_finished = False
+        event = received.event
+        self._run_state = lifecycle.apply_event(self._run_state, event, received.seq)
+        match event:
+            case JobSubmitted() if event is self._run_state.spec:  # It has started a run.
                 self._offer()
-            case JobFinished() if lifecycle.is_run_end(event, run, over=self._run_finished):
-                self._run_finished = True
             case ReductionServerJoined(server=self._context.name) if self._replay_done:
                 # Two servers with one name read their offers in the same order, and the earlier
                 # one exits. A restarted server thus replaces its predecessor.
@@ -132,8 +125,8 @@ class _Service:
                     self._stop.set()
 
     def _offer(self) -> None:
-        context, submitted = self._context, self._submitted
-        if not self._replay_done or self._stop.is_set() or not submitted or self._run_finished:
+        context, submitted = self._context, self._run_state.spec
+        if not self._replay_done or self._stop.is_set() or not submitted or self._run_state.end:
             return
         if submitted.mode != "ring":
             # The server keeps running, because the job's next run may use ring mode.

@@ -121,9 +121,7 @@ def _involved_ranks(waiting: Mapping[int, Stall], overdue: Iterable[int], size: 
     while added:
         involved |= added
         groups = {waiting[rank].members for rank in added if rank in waiting}
-        peers: set[int] = set()
-        for members in groups:
-            peers.update(_group_ranks(members, size))
+        peers = {rank for members in groups for rank in _group_ranks(members, size)}
         added = {rank for rank in peers - involved if rank < size}
     return involved
 
