@@ -10,7 +10,7 @@ To add a source, add it to `KINDS`, to `ring/failure_detector.py` and to docs/de
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection
 from typing import Literal, NamedTuple, TypeAlias
 
 from reknit.events import Evidence, EvidenceSource
@@ -78,8 +78,7 @@ def make_evidence(
     return Evidence(about=about, source=source, observer=observer, detail=detail, certain=certain)
 
 
-def is_conclusive(evidence: Iterable[Evidence]) -> bool:
+def is_conclusive(evidence: Collection[Evidence]) -> bool:
     """Return whether this evidence is sufficient to declare a worker dead."""
-    seen = list(evidence)
-    channels = {KINDS[item.source].channel for item in seen if item.source in KINDS}
-    return any(item.certain for item in seen) or len(channels) >= 2
+    channels = {KINDS[item.source].channel for item in evidence if item.source in KINDS}
+    return any(item.certain for item in evidence) or len(channels) >= 2

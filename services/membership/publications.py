@@ -7,7 +7,7 @@ compare-and-set, which accepts only the first one.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from typing import Any, Literal
 
 import xxhash
@@ -123,16 +123,15 @@ def next_world(
 
 
 def node_events(
-    state: MembershipState[LogState], monitored: Iterable[str]
+    state: MembershipState[LogState], monitored: Container[str]
 ) -> Iterator[Publication]:
     """Yield the events about nodes that are lost, quarantined or no longer on the host list.
 
     The caller's own failure detection covers the `monitored` nodes.
     """
     job, log_state, local = state.job, state.log_state, state.local
-    covered = set(monitored)
     for name, node in log_state.present_nodes.items():
-        if name not in covered and not local.is_cut_off and local.is_gone(name, LOST_AFTER):
+        if name not in monitored and not local.is_cut_off and local.is_gone(name, LOST_AFTER):
             reason = "agent is unresponsive and no workers are alive"
             lost = AgentLeft(name, reason, lost_join_seq=node.seq, lost=True)
             yield Publication(lost, f"lost/{job}/{name}/{node.seq}/{log_state.generation}")

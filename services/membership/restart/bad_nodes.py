@@ -160,7 +160,8 @@ def record_fault(log_state: RestartState, fault: NodeFault, nodes: Collection[st
         # The first error stops the other ranks, so an error that all nodes share may appear on one
         # node at a time. Once all nodes have had it, it no longer counts as a hardware error.
         related = [each for each in faults if _recurs(each, fault)]
-        if fault.kind == "device" and _affects_all(_nodes_of(related), log_state.attempt.nodes):
+        affected = {each.node for each in related}
+        if fault.kind == "device" and _affects_all(affected, log_state.attempt.nodes):
             faults = [replace(each, kind="failure") if each in related else each for each in faults]
     for node in (None, *nodes):
         for oldest in [each for each in faults if each.node == node][:-_MAX_FAULTS_PER_NODE]:
@@ -171,10 +172,6 @@ def record_fault(log_state: RestartState, fault: NodeFault, nodes: Collection[st
 def _recurs(earlier: NodeFault, fault: NodeFault) -> bool:
     is_near = earlier.rank == fault.rank or fault.at - earlier.at < HOUR
     return is_near and earlier.signature == fault.signature
-
-
-def _nodes_of(faults: Collection[NodeFault]) -> set[str | None]:
-    return {fault.node for fault in faults}
 
 
 def _has_moved(fault: NodeFault, nodes: Collection[str], related: Collection[NodeFault]) -> bool:

@@ -92,7 +92,7 @@ class RestartTick:
     def decide(self) -> Decision[MembershipState[LogState]]:
         """Return the events to publish, and the agents to probe."""
         state, log_state, attempt = self._state, self._log_state, self._log_state.attempt
-        publications = list(node_events(state, self._log_state.running_nodes))
+        publications = list(node_events(state, log_state.running_nodes))
         # New targets make the agents restart their ranks.
         targets = propose_targets(state) if log_state.spec.may_resize or not attempt else None
         deferred = None
@@ -160,7 +160,7 @@ class RestartTick:
     def _after_ranks_exited(self, attempt: Attempt | None) -> Event | None:  # noqa: PLR0911 - One per rule.
         log_state, nodes, ready = self._log_state, self._nodes, self._log_state.ready
         end = retries.failure_of_run(log_state, nodes.live)
-        skip = retries.skip_instead(self._log_state, end)
+        skip = retries.skip_instead(log_state, end)
         # A bad node may have caused the numerical fault. The job therefore waits for the health
         # checks before it skips steps, just as it does before it ends the run.
         if end and (not skip or nodes.delays_end(end)):

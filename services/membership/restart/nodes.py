@@ -58,9 +58,9 @@ class Nodes:
         self._log_state = log_state = state.log_state
         self._local = local = state.local
         self.limits = in_effect(log_state.size_limits, local.broker_time)
-        present, running = log_state.present_nodes, log_state.running_nodes
+        running = log_state.running_nodes
         self._gone = set(filter(local.is_gone, log_state.nodes))
-        self._joined = present.keys() - log_state.dead_agents
+        self._joined = log_state.present_nodes.keys() - log_state.dead_agents
 
         # These send no heartbeats, but their agents are not known to have exited.
         self.unresponsive = {
@@ -136,11 +136,11 @@ class Nodes:
             details = f"{len(usable)} of {needed} present"
             if usable:
                 details += f": {_names(usable)}"
-            if unhealthy := self._log_state.unhealthy.keys() & self._joined:
+            if unhealthy := log_state.unhealthy.keys() & self._joined:
                 details += f"; unhealthy: {_names(unhealthy)}"
             return f"{format_count(needed - len(usable), 'more node')} ({details})"
         if self._are_too_few:
-            counts, limits = rank_counts(log_state, sorted(usable)), self._log_state.size_limits
+            counts, limits = rank_counts(log_state, sorted(usable)), log_state.size_limits
             # The ranks may reject 5 nodes because of the batch size, and may have crashed on 4.
             # The user needs to see the crash, so describe the largest size that the ranks accept.
             largest = select(log_state, counts, without_failures(limits))
@@ -227,7 +227,7 @@ class Nodes:
             is_incomplete = len(log_state.nodes) < allocated
             return is_incomplete and local.is_recent(local.idle_since, RETURN_TIMEOUT)
         # The ranks can fail before a spare that was started along with them has joined.
-        is_last_restart = self._log_state.attempt and not log_state.spec.known_to_resume
+        is_last_restart = log_state.attempt and not log_state.spec.known_to_resume
         return bool(is_last_restart) and local.is_recent(local.idle_since, _SPARE_TIMEOUT)
 
     def to_replace(self) -> set[str]:

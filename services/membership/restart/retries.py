@@ -28,6 +28,7 @@ from reknit.events import (
     NodeFault,
     NumericalFaultReported,
     StepRanges,
+    WorkerExited,
     WorkerFailed,
 )
 from reknit.events.worker import FailureCause
@@ -88,7 +89,7 @@ def handle_failure(log_state: RestartState, attempt: Attempt, failure: WorkerFai
         is_unclear = is_accelerator_error(failure.signature) and not is_device_error
         if attempt.has_failed_to_start and is_evidence and is_unclear:
             _start_last_trial(log_state, node)
-        _give_up(log_state, failure, _explain_end(log_state, attempt, failure))
+        _give_up(log_state, failure, _explain_end(log_state, failure, exit_))
         return
 
     # An external failure, such as the loss of a node, causes no pause.
@@ -183,9 +184,9 @@ def bad_suspects(log_state: RestartState) -> set[str]:
     return bad.intersection(member.node for member in attempt.suspects)
 
 
-def _explain_end(log_state: RestartState, attempt: Attempt, failure: WorkerFailed) -> str:
+def _explain_end(log_state: RestartState, failure: WorkerFailed, exit_: WorkerExited | None) -> str:
     """Return why a script that is not known to resume is not restarted."""
-    if (exit_ := attempt.exits.get(failure.worker)) and exit_.code == _USAGE_CODE:
+    if exit_ and exit_.code == _USAGE_CODE:
         return "that code usually means that the script has rejected its arguments"
     return _RESTART_IS_USELESS if failure.fatal else explain_no_restart(log_state.spec)
 

@@ -73,7 +73,7 @@ class Attempt(Struct):
         """Return the attempt of a running membership."""
         attempt = cls(world.generation, world.members, at)
         for rank, member in enumerate(world.members):
-            attempt.ranks[member.worker, member.incarnation] = rank
+            attempt.ranks[key_of(member)] = rank
             attempt.by_node.setdefault(member.node, []).append(member)
             attempt.running.setdefault(member.node, set()).add(member.worker)
         return attempt

@@ -9,6 +9,7 @@ Each ``*_difference`` function describes the first difference, or returns ``None
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from itertools import zip_longest
 
@@ -257,10 +258,10 @@ def _script_difference(log_state: RingState, event: WorkerRegistered) -> str | N
     compared only with the version that the same node ran before, or on which several nodes agree.
     """
     for position, (name, digest) in enumerate(event.terms.source_digests.items()):
-        by_node: dict[str, set[str]] = {}
+        by_node = defaultdict(set)
         for peer in log_state.workers.values():
             if name in peer.source_digests:
-                by_node.setdefault(peer.node, set()).add(peer.source_digests[name])
+                by_node[peer.node].add(peer.source_digests[name])
         versions = set[str]().union(*by_node.values())
         is_shared = len(versions) == 1 and (position == 0 or len(by_node) > 1)
         expected = versions if is_shared else by_node.get(event.node)

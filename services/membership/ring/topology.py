@@ -7,6 +7,7 @@ differences are noise and do not justify deviating from the alphabetical order.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import math
 import statistics
@@ -74,15 +75,15 @@ class Topology(Struct, frozen=True):
             ordered += self._arranged(groups[index], level + 1, closed=False)
         return ordered
 
-    def _latencies(self, groups: Sequence[Sequence[str]]) -> dict[tuple[int, int], float]:
-        """Return the lowest round-trip time between each pair of groups, by sorted indices."""
+    def _latencies(self, groups: Sequence[Sequence[str]]) -> dict[frozenset[int], float]:
+        """Return the lowest round-trip time between each pair of groups, by their indices."""
         group_of = {node: i for i, nodes in enumerate(groups) for node in nodes}
-        latencies: dict[tuple[int, int], float] = {}
+        latencies: dict[frozenset[int], float] = {}
         for node, i in group_of.items():
             for other, ms in self.rtt.get(node, {}).items():
                 j = group_of.get(other, i)
                 if j != i and 0 <= ms < math.inf:
-                    pair = (min(i, j), max(i, j))
+                    pair = frozenset((i, j))
                     latencies[pair] = min(round_latency(ms), latencies.get(pair, math.inf))
         return latencies
 
@@ -95,7 +96,7 @@ def round_latency(ms: float) -> float:
 
 
 def _order_by_latency(
-    count: int, latencies: Mapping[tuple[int, int], float], *, closed: bool
+    count: int, latencies: Mapping[frozenset[int], float], *, closed: bool
 ) -> list[int]:
     """Order groups of nodes by repeatedly appending the group with the lowest latency.
 
@@ -108,7 +109,7 @@ def _order_by_latency(
     default = statistics.median(latencies.values())
 
     def latency(i: int, j: int) -> float:
-        return latencies.get((min(i, j), max(i, j)), default)
+        return latencies.get(frozenset((i, j)), default)
 
     def length(order: Sequence[int]) -> float:
         if closed:
@@ -118,8 +119,7 @@ def _order_by_latency(
     chain = [0]
     unvisited = original[1:]
     while unvisited:
-        here = chain[-1]
-        nearest = min(unvisited, key=lambda j: (latency(here, j), j))
+        nearest = min(unvisited, key=functools.partial(latency, chain[-1]))
         unvisited.remove(nearest)
         chain.append(nearest)
 
