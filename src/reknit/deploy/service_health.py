@@ -55,17 +55,24 @@ async def responding_nodes(
     return set(itertools.compress(nodes, replies))
 
 
+async def launcher_replies(
+    bus: Bus, job: str, nodes: Iterable[str], request: bytes, timeout: float
+) -> list[bytes]:
+    """Return the reply of each node's launcher, which is empty if it does not arrive in time."""
+
+    async def reply_of(node: str) -> bytes:
+        try:
+            return await bus.request(run_service(job), node, request, timeout)
+        except ControlPlaneUnreachable:
+            return b""  # The node may have exited in the meantime.
+
+    return await asyncio.gather(*map(reply_of, nodes))
+
+
 async def count_leaving_nodes(bus: Bus, job: str, nodes: Iterable[str]) -> int:
     """Return how many of `nodes` are about to exit, for example after a preemption notice."""
-
-    async def is_leaving(node: str) -> bool:
-        try:
-            reply = await bus.request(run_service(job), node, LEAVING_REQUEST, PING_TIMEOUT)
-        except ControlPlaneUnreachable:
-            return False
-        return reply == LEAVING_REQUEST
-
-    return sum(await asyncio.gather(*map(is_leaving, nodes)))
+    replies = await launcher_replies(bus, job, nodes, LEAVING_REQUEST, PING_TIMEOUT)
+    return replies.count(LEAVING_REQUEST)
 
 
 async def ping_services(bus: Bus, timeout: float = PING_TIMEOUT) -> dict[str, bool]:

@@ -171,7 +171,7 @@ def _launch(
         launcher = Launcher(launch, console, slurm)
         namer.record_start(directory)
         code = asyncio.run(launcher.main())
-        left_loop_early = bool(launcher.run and launcher.run.left_loop_early)
+        left_loop_early = bool(launcher.run and launcher.run.status.left_loop_early)
         namer.record_exit(directory, code, left_loop_early=left_loop_early)
         if code == 0:
             repetitions.record_success(left_loop_early=left_loop_early)

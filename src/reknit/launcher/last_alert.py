@@ -15,7 +15,6 @@ _TIMEOUT = 10.0
 
 async def wait_for_failure_alert(status: Status) -> None:
     """Wait if the alert has a recipient. A script can fail before the monitor has started."""
-    has_failed = status.finished is not None and status.finished.outcome == "failed"
-    if has_failed and any(map(os.getenv, _RECIPIENT_VARIABLES)):
+    if status.state == "failed" and any(map(os.getenv, _RECIPIENT_VARIABLES)):
         alert = AlertType.JOB_FAILED.value.name
         await wait_until(lambda: any(name == alert for name, _ in status.alerts), _TIMEOUT)

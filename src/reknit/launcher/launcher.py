@@ -606,9 +606,9 @@ class Launcher:
 
     @property
     def _is_leaving(self) -> bool:
-        has_agent_exited = self._agent_code is not None and bool(self.run and self.run.agent_left)
-        has_finished = bool(self.run and self.run.finished.is_set())
-        return self._stop.requested.is_set() or has_finished or has_agent_exited
+        if run := self.run:
+            return run.is_leaving or (self._agent_code is not None and bool(run.agent_left))
+        return self._stop.requested.is_set()
 
     async def _reply_to_ping(self, request: bytes) -> bytes:
         """Reply with the run's ID, or with no data if this node will not continue the run."""

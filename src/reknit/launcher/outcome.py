@@ -13,8 +13,8 @@ import time
 from collections.abc import Callable
 
 from reknit._utils.background_tasks import wait_for_event
-from reknit._utils.errors import MISSING_NODES_EXIT_CODE, ControlPlaneUnreachable, RunFailed
-from reknit.deploy.service_health import responding_nodes, run_service
+from reknit._utils.errors import MISSING_NODES_EXIT_CODE, RunFailed
+from reknit.deploy.service_health import launcher_replies, responding_nodes
 from reknit.events import AgentLeft
 from reknit.events.job import JOIN_TIMEOUT
 from reknit.job.run.lifecycle import describe_nan_weights
@@ -176,13 +176,7 @@ async def has_successor(run: Participation, peers: set[str]) -> bool:
 
 
 async def _any_affirms(run: Participation, peers: set[str], request: bytes) -> bool:
-    async def reply_of(node: str) -> bytes:
-        try:
-            return await run.bus.request(run_service(run.job), node, request, timeout=1.0)
-        except ControlPlaneUnreachable:
-            return b""  # The node has exited in the meantime.
-
-    return any(await asyncio.gather(*map(reply_of, peers)))
+    return any(await launcher_replies(run.bus, run.job, peers, request, timeout=1.0))
 
 
 def _are_workers_leaving(status: Status, nodes: set[str]) -> bool:

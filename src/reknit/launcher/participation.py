@@ -313,18 +313,13 @@ class Participation:
     def _is_connected(self) -> bool:
         return self.bus.connected and self.bus.event_log_id == self._event_log
 
-    @property
-    def left_loop_early(self) -> bool:
-        """Whether the run has completed with a training that may be unfinished."""
-        return bool(self.status.finished and self.status.finished.left_loop_early)
-
     async def record_completion(self) -> None:
         """Record in the checkpoint directory that the run has completed."""
         spec = self.spec
 
         def record() -> None:
             RunRecords.of(spec, self.job).record_completion(
-                spec.run, self._event_log, left_loop_early=self.left_loop_early
+                spec.run, self._event_log, left_loop_early=self.status.left_loop_early
             )
 
         try:

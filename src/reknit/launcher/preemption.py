@@ -128,15 +128,15 @@ class PreemptionWatcher:
         return None
 
     def _poll_url(self, url: str) -> list[Notice]:
+        read = _read_plain
+        if _AWS_PATH in url:
+            read = _read_aws
+        elif _AZURE_PATH in url:
+            read = self._read_azure
+        elif _GOOGLE_PATH in url:
+            read = self._read_google
         try:
-            if _AWS_PATH in url:
-                notices = list(_read_aws(url))
-            elif _AZURE_PATH in url:
-                notices = list(self._read_azure(url))
-            elif _GOOGLE_PATH in url:
-                notices = list(self._read_google(url))
-            else:
-                notices = list(_read_plain(url))
+            notices = list(read(url))
         except (OSError, HTTPException, *MALFORMED) as error:
             if url not in self._unreachable:
                 self._unreachable.add(url)

@@ -107,9 +107,7 @@ def choose_claim(new: Invocation, claims: Sequence[Claim], running: Collection[P
         elif not claim.has_ended and _is_repetition(new, claim.invocation):
             interrupted.add(claim.job)
 
-    candidates = interrupted
-    if not candidates:
-        candidates = _jobs_before_requeue(new, claims) - current.keys()
+    candidates = interrupted or (_jobs_before_requeue(new, claims) - current.keys())
     if len(candidates) == 1:
         return Claim(invocation=new, job=candidates.pop(), resumes=True)
     last_job = max((claim.job for claim in claims), default=0)

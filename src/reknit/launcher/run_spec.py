@@ -114,14 +114,16 @@ def build_launch_spec(
     if key:
         check_torch_connections(node, spec)
 
-    identity = settings.job.run_id
-    # A claim gives each repetition its own job. As with torchrun, a rendezvous starts a new run.
-    if not has_slurm_claim:
-        spec = replace(spec, repetition=repetition)
-    spec = replace(spec, fails_over=bool(rendezvous and rendezvous.checkpoint_dir))
     has_endpoint = bool(rendezvous and rendezvous.rendezvous)
-    if rendezvous and not has_endpoint:
-        spec = replace(spec, script_digest=script.digest())
+    has_met_in_directory = bool(rendezvous) and not has_endpoint
+    # A claim gives each repetition its own job. As with torchrun, a rendezvous starts a new run.
+    spec = replace(
+        spec,
+        repetition=0 if has_slurm_claim else repetition,
+        fails_over=bool(rendezvous and rendezvous.checkpoint_dir),
+        script_digest=script.digest() if has_met_in_directory else "",
+    )
+    identity = settings.job.run_id
     if not has_endpoint and not has_slurm_claim:
         identity = scheduler_run_id(identity, os.environ, at_terminal=is_at_terminal())
     return LaunchSpec(
@@ -140,7 +142,7 @@ def build_launch_spec(
         rendezvous=rendezvous,
         external_broker=external_broker,
         auto_resume=resumes or bool(settings.job.job),
-        may_be_late=bool(rendezvous) and not has_endpoint,
+        may_be_late=has_met_in_directory,
     )
 
 

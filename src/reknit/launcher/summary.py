@@ -134,7 +134,7 @@ async def update_status_from_storage(run: Participation, console: Console) -> No
             latest.step, latest.checkpoint, str(usable[0].path), None, finite=latest.finite
         )
         status.ring.committed = max(status.ring.committed, latest.step)
-    if status.finished and status.finished.outcome == "completed" and not console.is_quiet:
+    if status.state == "completed" and not console.is_quiet:
         console.note(describe_stored(listed))
 
 
@@ -197,7 +197,7 @@ class RunSummary:
             yield problem, "yellow"
         elif status.spec and has_checkpoint and self.outcome == "stopped":
             yield f"  the checkpoints are in {status.spec.checkpoint_dir}/{status.job}", ""
-        if self._lacks_final_weights():
+        if status.left_loop_early and status.final_weights_step is None:
             problem = (
                 "  the script has left its training loop early, and reknit has not saved the final "
                 "weights; they exist only if the script has saved them itself"
@@ -216,11 +216,6 @@ class RunSummary:
             yield f"  {describe_bad_node(node)}", "yellow"
         if warning := status.saving.non_finite_warning:
             yield f"  {warning}", "red"
-
-    def _lacks_final_weights(self) -> bool:
-        status = self.status
-        was_left = status.finished is not None and status.finished.left_loop_early
-        return was_left and status.final_weights_step is None
 
     def _restart_mode_lines(self) -> Iterator[Line]:
         # The console has already printed the root cause.
@@ -310,7 +305,7 @@ class RunSummary:
             return f"the weights of step {step}, in which the loop was left, are saved for export"
         unsaved = status.unsaved_steps(self.outcome)
         # The step in which a script leaves its loop is not counted, but it may have been completed.
-        bound = "at least " if status.finished and status.finished.left_loop_early else ""
+        bound = "at least " if status.left_loop_early else ""
         if saved is None:
             if unsaved:
                 return f"no checkpoint; {bound}{format_count(unsaved, 'step')} not saved"
@@ -338,7 +333,7 @@ class RunSummary:
         saving = status.saving
         has_weights = saving.step is not None and saving.finite and not saving.is_elsewhere
         is_current = has_weights and (is_final or self.outcome == "stopped")
-        if finished and finished.left_loop_early:
+        if status.left_loop_early:
             is_current = status.final_weights_step is not None
         # After `load_best_model_at_end`, the latest weights are not the script's result.
         if is_current and not (status.output and status.output.best_checkpoint):

@@ -167,10 +167,12 @@ def read_leases(checkpoint_dir: str, job: str) -> tuple[int, dict[str, LauncherL
 
 def _has_died(lease: LauncherLease | None) -> bool:
     """Return whether a lease's launcher is known to have exited."""
+    if lease is None:
+        return False
     job, restarts = _slurm_allocation()
-    if lease and job and lease.slurm_job == job and lease.slurm_restarts < restarts:
+    if job and lease.slurm_job == job and lease.slurm_restarts < restarts:
         return True  # If its node was only cut off, the next term fences its writes.
-    if lease is None or lease.machine is None or lease.machine != _machine():
+    if lease.machine is None or lease.machine != _machine():
         return False
     return not ProcessId(pid=lease.pid, started=lease.started).alive
 

@@ -462,6 +462,11 @@ class Status(Cluster):
         return "degraded" if self.degraded_reason else "running"
 
     @property
+    def left_loop_early(self) -> bool:
+        """Whether the run has completed with a training that may be unfinished."""
+        return bool(self.finished and self.finished.left_loop_early)
+
+    @property
     def is_training(self) -> bool:
         """Whether the job is in a state in which its workers complete steps."""
         return self.state in ("running", "degraded", "stopping")
