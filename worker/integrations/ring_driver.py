@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import collections
-import signal
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any
@@ -13,9 +12,8 @@ from reknit._utils.errors import UsageError
 from reknit.worker.api import State, open_ring_session
 from reknit.worker.process import current_session, script_runner
 from reknit.worker.process.failure import Left
+from reknit.worker.ring.process import TERMINATED
 from reknit.worker.ring.trainer_ring import TrainerRing
-
-_TERMINATED = 128 + signal.SIGTERM  # The code 0 would show that the script has run to its end.
 
 
 @contextmanager
@@ -33,7 +31,8 @@ def trainer_session(state: State | None) -> Iterator[TrainerRing]:
     except Left as left:
         # A `finally` block of the script could replace the result with this worker's weights.
         has_trained = current_session.history.has_trained
-        script_runner.exit_interpreter(script_runner.report(left) if has_trained else _TERMINATED)
+        # The code 0 would show that the script has run to its end.
+        script_runner.exit_interpreter(script_runner.report(left) if has_trained else TERMINATED)
 
 
 class Decisions:

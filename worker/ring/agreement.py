@@ -83,7 +83,7 @@ class Position(msgspec.Struct):
         """Return a worker's slots among the first `used`, which are those that have samples."""
         for owner in self.owners:
             if owner.worker == worker:
-                return range(min(owner.first, used), min(owner.end, used))
+                return range(used)[owner.first : owner.end]
         return range(0)
 
     def assign(self, owners: Owners, unproven: Collection[str] = ()) -> None:
@@ -485,6 +485,11 @@ def is_repair_postponed(reports: Sequence[Report]) -> bool:
     return bool(missed_commit(reports)) or any(report.evaluation for report in reports)
 
 
+def have_all_hashed(reports: Sequence[Report]) -> bool:
+    """Return whether each member has proposed the step, or has reached the end."""
+    return all(report.digests for report in reports)
+
+
 def holders(reports: Sequence[Report]) -> list[Report]:
     """Return the members that have the leader's state, and thus need no transfer."""
     first = leader(reports)
@@ -615,8 +620,7 @@ def unconfirmed_flip(reports: Sequence[Report]) -> Report | None:
 
     If two members have made the same change independently, the script is the cause.
     """
-    have_all_hashed = all(report.digests is not None for report in reports)
-    if not have_all_hashed or sum(report.trust.is_verified for report in reports) > 1:
+    if not have_all_hashed(reports) or sum(report.trust.is_verified for report in reports) > 1:
         return None
     return next((report for report in reports if report.flipped), None)
 

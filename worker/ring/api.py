@@ -222,7 +222,7 @@ class Ring:
         )
         self._evaluator = Evaluator(loop)
         session.loop = loop
-        session.tracked.start_training()
+        session.tracked.items.is_frozen = True  # The script may no longer add or replace objects.
         current_session.history.has_trained = True
         loop.register(self._evaluator.on_event)
         if session.leave_reason is not None:  # The request has preceded the loop.

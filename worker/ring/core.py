@@ -329,7 +329,7 @@ class RingCore:
         used = range(self._used_slots)
         owned = {owner.worker: used[owner.first : owner.end] for owner in commit.owners}
         ranges = [owned.get(member.worker, range(0)) for member in links.world.members]
-        work = self.gradients.prepare_sum(self.position.chain, ranges)
+        work = self.gradients.prepare_sum(self.state.position.chain, ranges)
         chain = self.transport.ordered_sum(links, work, negotiate=commit.proposal.negotiates)
         self._negotiates = False
 
@@ -475,7 +475,7 @@ class RingCore:
         expected_activity = "end" if position.is_at_end else "step"
         if any(report.activity != expected_activity for report in reports):
             return  # For example, a joining worker's script has yet to reach its micro-batch loop.
-        have_all_hashed = all(report.digests is not None for report in reports)
+        have_all_hashed = agreement.have_all_hashed(reports)
         if position.is_at_end:
             self._is_settled = have_all_hashed
         elif have_all_hashed:  # All members have proposed this step, and the proposals differed.

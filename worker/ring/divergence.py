@@ -84,7 +84,7 @@ class Judge:
                 mismatch = Mismatch("weights", 0, 0, "checksum", position.step - good_step)
                 self._report(mismatch, witness.worker)
             self._roll_back(Rollback(good_step, reason))
-        if all(report.digests for report in holders):
+        if agreement.have_all_hashed(holders):
             self._state.replica.accept_flip()
 
     def compare_attempts(self, audit: Audit, reports: Sequence[Report]) -> bool:

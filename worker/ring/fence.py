@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 import xxhash
 
+from reknit._utils import libc
 from reknit._utils.errors import ReknitError
 from reknit.events import WorldChanged, heartbeats
 from reknit.worker.process.script_misuse import print_notice
@@ -132,8 +133,7 @@ class _Lease:
         # A `struct sigevent` has 64 bytes, and starts with a pointer that is not needed here.
         event = (ctypes.c_int * 16)(0, 0, _EXPIRY_SIGNAL, _SIGEV_THREAD_ID, thread.native_id or 0)
         if self._library.timer_create(time.CLOCK_BOOTTIME, event, ctypes.byref(self._timer)):
-            number = ctypes.get_errno()
-            raise OSError(number, f"timer_create: {os.strerror(number)}")
+            raise libc.error("timer_create", ctypes.get_errno())
         if threading.current_thread() is thread:  # Only the main thread can handle signals.
             signal.signal(_EXPIRY_SIGNAL, lambda *_: on_expiry())
             signal.siginterrupt(_EXPIRY_SIGNAL, False)

@@ -11,7 +11,7 @@ import statistics
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeVar
 
 import psutil
 
@@ -46,6 +46,8 @@ from reknit.worker.process.current_session import BROKER_TIMEOUT
 from reknit.worker.process.liveness_lock import note_step
 
 from .agreement import Commit, Position
+
+E = TypeVar("E", bound=Event)
 
 _WINDOW = 5.0  # The seconds over which the throughput is averaged.
 _MAX_STEPS = 2048  # The greatest number of steps in that average.
@@ -192,6 +194,12 @@ class Job:
                 with self._registration_lock:  # A newer event must not overtake these.
                     for event in self._registration.values():
                         self.bus.post(context.job, event)
+
+    def latest(self, kind: type[E], timeout: float = BROKER_TIMEOUT) -> E | None:
+        """Read the job's latest event of a type from the broker, if there is one."""
+        assert self.bus is not None
+        received = self.bus.call(lambda bus: bus.last(self.context.job, kind, timeout))
+        return received.event if received and isinstance(received.event, kind) else None
 
     def announce(self, kind: type[Event], **fields: Any) -> None:
         """Post an event whose `worker` and `incarnation` default to those of this worker."""

@@ -9,17 +9,14 @@ from __future__ import annotations
 import functools
 import time
 from contextlib import closing, suppress
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from reknit._utils.errors import ReknitError
-from reknit.events import Event, StepsCommitted, WorkerLeaving, WorldChanged
-from reknit.worker.process.current_session import BROKER_TIMEOUT
+from reknit.events import StepsCommitted, WorkerLeaving, WorldChanged
 
 if TYPE_CHECKING:
     from .core import RingCore
-    from .job import Job
-
-E = TypeVar("E", bound=Event)
+    from .job import E, Job
 
 _CHECK_INTERVAL = 1.0  # Seconds between checks whether the ring still trains.
 _ROUNDS = 2  # The second one draws the epochs that the ring has completed during the first.
@@ -68,9 +65,7 @@ def _current_step(job: Job) -> int | None:
 
 
 def _latest(job: Job, kind: type[E]) -> E | None:
-    assert job.bus is not None
     try:
-        received = job.bus.call(lambda bus: bus.last(job.context.job, kind, BROKER_TIMEOUT))
+        return job.latest(kind)
     except ReknitError:  # The registration reports a lasting problem with the broker.
         return None
-    return received.event if received and isinstance(received.event, kind) else None

@@ -57,7 +57,7 @@ _USE_RESTART_MODE = (
     "transformers in ring mode, add --attach"
 )
 _NEEDS_TORCHRUN = re.compile(r"torch[./]distributed|\b(RANK|LOCAL_RANK|WORLD_SIZE|MASTER_ADDR)\b")
-_TERMINATED = 128 + signal.SIGTERM
+TERMINATED = 128 + signal.SIGTERM
 
 # The arguments of mallopt(3) that stop glibc from returning freed memory to the kernel, which would
 # cause page faults in every step: the highest threshold for mmap, and no trimming.
@@ -172,9 +172,9 @@ def _drain() -> None:
         session.drain("SIGTERM")
     elif not current_session.history.has_left and not sigterm.has_script_handler():
         if current_session.history.is_attached:
-            os._exit(_TERMINATED)  # As under `python`, no `finally` block saves untrained weights.
+            os._exit(TERMINATED)  # As under `python`, no `finally` block saves untrained weights.
         current_session.history.must_leave = True
-        raise SystemExit(_TERMINATED)
+        raise SystemExit(TERMINATED)
 
 
 def _report(error: BaseException | None, context: WorkerContext) -> int:
@@ -196,7 +196,7 @@ def _report(error: BaseException | None, context: WorkerContext) -> int:
     if error is None or isinstance(error, Interrupted):
         return 0
     if isinstance(error, Left) and not current_session.history.has_trained:
-        return _TERMINATED  # The code 0 would indicate that the script has run to its end.
+        return TERMINATED  # The code 0 would indicate that the script has run to its end.
 
     code = script_runner.report(error)
     if isinstance(error, ControlPlaneUnreachable):

@@ -6,6 +6,7 @@ the script has created. One member restores the state, and the others receive it
 
 from __future__ import annotations
 
+import dataclasses
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -40,7 +41,6 @@ from reknit.events import (
 )
 from reknit.job.run.history import RecordedChange
 from reknit.job.sampling.sample_order import schedule_of
-from reknit.worker.process.current_session import BROKER_TIMEOUT
 from reknit.worker.process.script_misuse import print_notice, warn_once
 from reknit.worker.state.checkpoints.finder import CheckpointSource, list_resumable
 from reknit.worker.state.checkpoints.frozen_base import live_weights
@@ -61,35 +61,26 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _STORE_TIMEOUT = 3.0  # Seconds to wait for the storage while other sources may have the state.
+_LOOKUP_TIMEOUT = 10.0  # Seconds to wait for the broker before the snapshots are skipped.
 _RETRY_PAUSE = 10.0
 
 _log = log.get("checkpoint")
 
 
+@dataclasses.dataclass
 class SavedStates:
     """The snapshots and checkpoints from which this worker can resume the run."""
 
-    def __init__(
-        self,
-        job: Job,
-        replica: Replica,
-        batches: Batches,
-        ledger: Ledger,
-        files: Sequence[SnapshotFile],
-        *,
-        preloaded_steps: int,
-    ) -> None:
-        self._job = job
-        self._context = job.context
-        self._replica = replica
-        self._batches = batches
-        self._ledger = ledger
-        self._files = files
-        self._preloaded_steps = preloaded_steps
+    job: Job
+    replica: Replica
+    batches: Batches
+    ledger: Ledger
+    files: Sequence[SnapshotFile]
+    preloaded_steps: int
 
     def latest_step(self) -> int:
         """Return the step of the latest saved state, or -1 if there is none."""
-        manifest, store_error = _latest_manifest(self._context)
+        manifest, store_error = _latest_manifest(self.job.context)
         for part, _ in self._snapshots(manifest):
             return part.step
         if store_error:
@@ -103,7 +94,7 @@ class SavedStates:
 
         Returns that event, and the uptime that a planned stop has passed on.
         """
-        context = self._context
+        context = self.job.context
         if inside_step is not None and self.latest_step() >= 0:
             raise StateError(
                 "no worker has the latest state, and this worker cannot load a saved state in "
@@ -112,7 +103,7 @@ class SavedStates:
             )
         # A script that loads its own checkpoint and passes `done=500` takes precedence over saved
         # states with fewer steps, until training or corruption has changed those weights.
-        preloaded_steps = self._preloaded_steps if has_initial_weights else 0
+        preloaded_steps = self.preloaded_steps if has_initial_weights else 0
         skipped: list[str] = []
 
         def resume(
@@ -128,36 +119,36 @@ class SavedStates:
                 **fields,
             )
             if checkpoint or event.memory:
-                self._replica.tracked.watch_edits()
+                self.replica.tracked.watch_edits()
             # A restart from step 0 is published too, because it voids the committed steps.
             if step or world.generation > world.first_generation:
-                self._job.post(event)
-            if self._batches.export() is not None:
-                self._batches.restore(position, step)
+                self.job.post(event)
+            if self.batches.export() is not None:
+                self.batches.restore(position, step)
             return event
 
-        manifest, store_error = _latest_manifest(self._context)
+        manifest, store_error = _latest_manifest(context)
         for part, file in self._snapshots(manifest):
             if part.step >= preloaded_steps and (saved := self._load_snapshot(part, file, skipped)):
                 assert part.ring
                 position, records = msgpack_codec.unpack(saved.description.position)
-                self._ledger.merge(records)  # The previous workers may not have published them.
+                self.ledger.merge(records)  # The previous workers may not have published them.
                 return resume(part.step, position, chain=part.ring.chain, memory=True), 0.0
 
         if context.checkpoint_dir:
-            self._job.store_error = store_error  # The next attempt can take minutes to fail.
+            self.job.store_error = store_error  # The next attempt can take minutes to fail.
             opened, damaged = self._through_outages(
                 lambda: read_latest(
                     context.checkpoint_dir,
                     context.job,
-                    lambda path: open_checkpoint(path, self._replica.tracked.items),
+                    lambda path: open_checkpoint(path, self.replica.tracked.items),
                     RunSelection.of(context),
                 )
             )
             skipped += damaged
             if opened and (step := self._resume_step(opened[0])) >= preloaded_steps:
                 manifest, state = opened
-                self._through_outages(lambda: self._replica.load(state))
+                self._through_outages(lambda: self.replica.load(state))
                 self._check_schedulers(manifest, step)
                 self._warn_about_rounding(manifest)
                 position, _ = msgpack_codec.unpack(state.description.position)
@@ -166,7 +157,7 @@ class SavedStates:
                     position,
                     manifest.checkpoint,
                     chain=manifest.chain,
-                    verified_steps=manifest.verified_steps_for(self._job.terms),
+                    verified_steps=manifest.verified_steps_for(self.job.terms),
                     # The checkpoint may have counted steps of a different batch size.
                     counted=manifest.step if manifest.step != step else -1,
                 )
@@ -186,40 +177,37 @@ class SavedStates:
 
         All members store the same record, so it is enough that one of them succeeds.
         """
-        root, run = self._context.checkpoint_dir, self._context.run
+        root, run = self.job.context.checkpoint_dir, self.job.context.run
         if not root:
             return
         request = HistoryRequest(f"{run}-{generation}", rollback_to=good_step)
         event = HistoryChanged(run, generation + 1, request, StepRanges(), good_step)
         change = RecordedChange(event, (run,), target_number=sys.maxsize)  # Only the step counts.
-        directory = storage_path(root) / self._context.job
+        directory = storage_path(root) / self.job.context.job
         self._through_outages(
             lambda: call_with_retries(lambda: append_change(directory, change), root)
         )
 
     def _snapshots(self, manifest: Manifest | None) -> list[tuple[Part, SnapshotFile]]:
         """Return the snapshots that take precedence over a checkpoint, best first."""
-        parts = [read_header(file.descriptor) for file in self._files]
-        run = self._context.run
+        parts = [read_header(file.descriptor) for file in self.files]
+        run = self.job.context.run
         restored = None
-        if any(parts) and self._job.bus:
+        if any(parts) and self.job.bus:
             try:
-                last = self._job.bus.call(
-                    lambda bus: bus.last(self._context.job, CheckpointRestored)
-                )
+                restored = position_in(run, self.job.latest(CheckpointRestored, _LOOKUP_TIMEOUT))
             except ControlPlaneUnreachable:
                 return []  # The run may have resumed from another state since they were taken.
-            if last and isinstance(last.event, CheckpointRestored):
-                restored = position_in(run, last.event)
         order = restore_order(filter(None, parts), position_in(run, manifest), restored=restored)
-        return [(part, self._files[parts.index(part)]) for part in order]
+        return [(part, self.files[parts.index(part)]) for part in order]
 
     def _load_snapshot(
         self, part: Part, file: SnapshotFile, skipped: list[str]
     ) -> SavedState | None:
         """Load a snapshot, or change no object and record why it is unusable."""
-        copy = PartCopy(part, "shared", self._context.node, address="", last_step=part.step)
-        with closing(MemorySource([copy], {copy.name: file.descriptor}, self._context)) as source:
+        context = self.job.context
+        copy = PartCopy(part, "shared", context.node, address="", last_step=part.step)
+        with closing(MemorySource([copy], {copy.name: file.descriptor}, context)) as source:
             try:
                 saved = SavedState(source, rank=0, current_world_size=1)
                 saved.verify(templates=dict)
@@ -230,9 +218,9 @@ class SavedStates:
                 file.invalidate()  # The next snapshot must not overwrite the only intact one.
                 return None
             try:
-                self._replica.load(saved)
+                self.replica.load(saved)
             except StateError:  # The next worker then resumes from a checkpoint.
-                for other in self._files:
+                for other in self.files:
                     other.invalidate()
                 raise
         return saved
@@ -249,16 +237,16 @@ class SavedStates:
                         error=str(error),
                         hint=error.hint,
                     )
-                    self._job.store_error = str(error)
+                    self.job.store_error = str(error)
                 time.sleep(_RETRY_PAUSE)
         finally:
-            self._job.store_error = None
+            self.job.store_error = None
 
     def _resume_step(self, manifest: Manifest) -> int:
         """Return the step of this run's schedule at which a checkpoint resumes."""
         if manifest.terms is None:
             raise StateError("the checkpoint was written in restart mode", hint=NEW_RUN_HINT)
-        schedule = self._batches.schedule
+        schedule = self.batches.schedule
         try:
             step = schedule.resume_step(schedule_of(manifest.terms), manifest.step)
         except UsageError as error:
@@ -276,7 +264,7 @@ class SavedStates:
         return step
 
     def _warn_about_rounding(self, manifest: Manifest) -> None:
-        saved, current = manifest.terms, self._job.terms
+        saved, current = manifest.terms, self.job.terms
         assert saved
         assert current
         if saved.block_size != current.block_size:
@@ -300,7 +288,7 @@ class SavedStates:
         if manifest.step == step:
             return
         started_epochs = manifest.step // schedule_of(manifest.terms).steps_per_epoch + 1
-        for name, item in self._replica.tracked.non_modules.items():
+        for name, item in self.replica.tracked.non_modules.items():
             if not isinstance(item, LRScheduler) or isinstance(item, ReduceLROnPlateau):
                 continue
             # A `ChainedScheduler` has only the counters of its members.
@@ -312,7 +300,7 @@ class SavedStates:
                 f"the global batch size has changed, so step {manifest.step} of the checkpoint is "
                 f"step {step} of this run, but {name} would continue to count from the former"
             )
-            if self._context.on_resume_mismatch == "stop":
+            if self.job.context.on_resume_mismatch == "stop":
                 raise UsageError(
                     f"{problem}; no state was lost",
                     hint="restore the batch size, or add `--on-resume-mismatch alert` to `reknit "
@@ -324,9 +312,7 @@ class SavedStates:
 def is_state_available(job: Job) -> bool:
     """Return whether a peer, a snapshot on this node or a checkpoint has a state of the run."""
     context = job.context
-    assert job.bus is not None
-    latest = job.bus.call(lambda bus: bus.last(context.job, WorldChanged, BROKER_TIMEOUT))
-    match latest and latest.event:
+    match job.latest(WorldChanged):
         case WorldChanged(run=context.run, members=members) if members:
             return True
     for path in context.memory:

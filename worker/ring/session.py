@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import sys
 import threading
 import time
@@ -25,6 +24,7 @@ from reknit.worker.state.items.items import Items
 
 from .job import Job
 from .loop import StepLoop
+from .process import TERMINATED
 from .tracked import Tracked
 
 _FLUSH_TIMEOUT = 5.0
@@ -64,7 +64,7 @@ def open_session(context: WorkerContext | None, items: Items | None) -> RingSess
     """Connect this process to its job."""
     sigterm.reinstall_handler()
     if current_session.history.must_leave:
-        raise SystemExit(128 + signal.SIGTERM)
+        raise SystemExit(TERMINATED)
     torch_features.RING_MODE.require()
     session = RingSession(context, items)
     current_session.set_current(session)

@@ -6,7 +6,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Any
 
 from reknit.bus.bus import Received
@@ -39,7 +39,7 @@ class SetupRole:
         self._pid = current_session.history.worker_pid or os.getpid()  # A fork may ask first.
         own = None
         while own is None:  # The broker may have lost its event log after the first request.
-            self._publish(self._event(stage="start"))
+            self._publish(stage="start")
             with self._following() as wait_for:
                 own = wait_for(lambda roles: roles.process(context.worker, self._pid))
         self.is_main: bool = own.is_main
@@ -48,7 +48,7 @@ class SetupRole:
     def open(self, barrier: str) -> None:
         """Release the workers that wait for this process at a barrier."""
         if self.is_local_main and os.getpid() == self._pid:
-            self._publish(self._event(stage="barrier", barrier=barrier))
+            self._publish(stage="barrier", barrier=barrier)
 
     def wait(self, barrier: str = "", *, local: bool) -> None:
         """Wait until the main process, or the local one, has opened a barrier or has registered.
@@ -79,18 +79,16 @@ class SetupRole:
             f"{consequence}, so it restarts to run that setup"
         )
         print_notice(reason)
-        self._publish(self._event(stage="successor_failed"))
+        self._publish(stage="successor_failed")
         return Left(reason, os.EX_TEMPFAIL)
 
-    def _event(self, **fields: Any) -> SetupReached:
+    def _publish(self, **fields: Any) -> None:
         context = self._context
-        return SetupReached(
+        event = SetupReached(
             worker=context.worker, node=context.node, run=context.run, pid=self._pid, **fields
         )
-
-    def _publish(self, event: SetupReached) -> None:
         with self._connection() as bus:
-            bus.publish(self._context.job, event, timeout=BROKER_TIMEOUT)
+            bus.publish(context.job, event, timeout=BROKER_TIMEOUT)
 
     @contextmanager
     def _following(self) -> Iterator[Callable[[Callable[[Election], Any]], Any]]:
@@ -111,11 +109,7 @@ class SetupRole:
             bus.follow(on_event, job=self._context.job, areas=KINDS)
             yield wait_for
 
-    @contextmanager
-    def _connection(self) -> Iterator[BusThread]:
+    def _connection(self) -> closing[BusThread]:
         bus = BusThread(self._context.endpoint, self._context.worker)
         bus.start(timeout=BROKER_TIMEOUT)
-        try:
-            yield bus
-        finally:
-            bus.close()
+        return closing(bus)

@@ -41,8 +41,8 @@ class TensorLocation(NamedTuple):
 class Tracked:
     """The live items of a ``State`` (or else ``objects``) by kind, in their declared order.
 
-    Until `start_training`, the script may assign further objects, which `refresh` includes. After
-    that, it can still replace layers inside a module, which `rescan_modules` detects.
+    Until ``items`` is frozen, the script may assign further objects, which `refresh` includes.
+    After that, it can still replace layers inside a module, which `rescan_modules` detects.
     """
 
     def __init__(self, items: Items | None = None, /, **objects: object) -> None:
@@ -83,10 +83,6 @@ class Tracked:
             if name not in self.items.declared and needs_object(item)
         ]
         self._scan_modules()
-
-    def start_training(self) -> None:
-        """Forbid the script to add or replace objects in its ``State``."""
-        self.items.is_frozen = True
 
     def prepare(self, accumulation: object | None) -> None:
         """Complete the objects before the first step, and save any accumulation with them."""

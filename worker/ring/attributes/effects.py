@@ -87,8 +87,8 @@ class Effects:
             effect[self._describer.describe_address(address)] = kind == "extended", description
         return effect
 
-    def collect(self, effects: Mapping[int, Effect], last_slot: int) -> list[Update] | None:
-        """Group the slots' effects by address. Return None if some of them exclude each other."""
+    def collect(self, effects: Mapping[int, Effect], last_slot: int) -> list[Update]:
+        """Group the slots' effects by address. Return nothing if some exclude each other."""
         updates: dict[Address, Update] = {}
         for slot in sorted(effects):
             for address, (extends, value) in effects[slot].items():
@@ -96,11 +96,11 @@ class Effects:
                     before = self._describe([], address) if extends else self.read(address)
                     updates[address] = Update(address, extends, before, {}, last_slot)
                 if updates[address].extends != extends:
-                    return None
+                    return []
                 updates[address].values[slot] = value
         parents = {address[:end] for address in updates for end in range(2, len(address))}
         if any(not updates[address].extends for address in parents & updates.keys()):
-            return None
+            return []
         return list(updates.values())
 
     def read(self, address: Address) -> Description:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Callable, Mapping, Sequence
 
@@ -22,6 +23,7 @@ _NOISE_FACTOR = 8  # By how much a difference must exceed that of nondeterminist
 _NOISE_SAMPLES = 3
 
 
+@dataclasses.dataclass
 class Examination:
     """Teaches the rules, and leaves all attributes as they were at the start of the step.
 
@@ -30,26 +32,23 @@ class Examination:
         needs_replay: Whether the rules do not apply to this step, although they may to later ones.
     """
 
-    def __init__(
-        self, effects: Effects, rules: Rules, patterns: Mapping[Address, str], repeat: Repeat
-    ) -> None:
-        self.feeding = ""
-        self.needs_replay = False
-        self._effects = effects
-        self._rules = rules
-        self._patterns = patterns
-        self._repeat = repeat
+    effects: Effects
+    rules: Rules
+    patterns: Mapping[Address, str]
+    repeat: Repeat
+    feeding: str = ""
+    needs_replay: bool = False
 
     def run(self, step_updates: Sequence[Update], slots: Sequence[int]) -> None:
         """Examine the first ``slots`` of the step."""
         last = slots[-1]
         updates = [each.until(last) for each in step_updates if min(each.values) <= last]
-        *_, gradient = map(self._repeat, slots)
+        *_, gradient = map(self.repeat, slots)
         truth, effect = self._take_truth(updates)
         gradient_alone, effect_alone = self._compute_alone(last)
         if self._exceeds_noise(gradient, gradient_alone, last):
             self.feeding = name_places(effect)
-        elif not step_updates or self._rules.learn_strides(updates, truth):
+        elif not step_updates or self.rules.learn_strides(updates, truth):
             self.needs_replay = True
         elif not all(_is_related(address, truth) for address in effect):
             # For example, a slot empties a list when the earlier slots have filled it.
@@ -59,9 +58,9 @@ class Examination:
 
     def _take_truth(self, updates: Sequence[Update]) -> tuple[dict[Address, Description], Effect]:
         truth = {
-            each.address: self._effects.read(each.address) for each in updates if not each.extends
+            each.address: self.effects.read(each.address) for each in updates if not each.extends
         }
-        effect = self._effects.take()
+        effect = self.effects.take()
         for update in updates:
             if update.extends:
                 extends, members = effect.get(update.address, (True, update.before))
@@ -69,8 +68,8 @@ class Examination:
         return truth, effect
 
     def _compute_alone(self, slot: int) -> tuple[torch.Tensor, Effect]:
-        offsets = self._effects.advance_counters(self._rules.strides, slot)
-        return self._repeat(slot), self._effects.take(offsets)
+        offsets = self.effects.advance_counters(self.rules.strides, slot)
+        return self.repeat(slot), self.effects.take(offsets)
 
     def _exceeds_noise(self, in_sequence: torch.Tensor, alone: torch.Tensor, slot: int) -> bool:
         difference = (in_sequence - alone).norm()
@@ -88,14 +87,14 @@ class Examination:
     ) -> None:
         unresolved = []
         for update in updates:
-            address, pattern = update.address, self._patterns[update.address]
+            address, pattern = update.address, self.patterns[update.address]
             noise = 0.0
             if last in update.values and address in effect_alone:
                 noise = distance(update.values[last], effect_alone[address][1])
-            if matching := self._rules.matching(
+            if matching := self.rules.matching(
                 update, pattern, truth[address], is_noisy=1 < noise < math.inf
             ):
-                self._rules.learn(pattern, matching)
+                self.rules.learn(pattern, matching)
             else:
                 unresolved.append(update)
         if not unresolved:
@@ -103,12 +102,12 @@ class Examination:
         may_derive = all(self._may_derive(update) for update in unresolved)
         if may_derive:
             for update in unresolved:
-                self._rules.learn(self._patterns[update.address], ["derived"])
+                self.rules.learn(self.patterns[update.address], ["derived"])
         if not (may_derive and self._is_derived(updates, truth, last)):
             self._give_up(unresolved)
 
     def _may_derive(self, update: Update) -> bool:
-        if update.extends or self._rules.rule(self._patterns[update.address]) == "replayed":
+        if update.extends or self.rules.rule(self.patterns[update.address]) == "replayed":
             return False
         # A cache that only some slots renew must stay consistent with the length beside it.
         is_always_written = len(update.values) == update.last_slot + 1
@@ -119,17 +118,17 @@ class Examination:
         self, updates: Sequence[Update], truth: Mapping[Address, Description], last: int
     ) -> bool:
         rules: dict[Address, Rule] = {
-            each.address: self._rules.rule(self._patterns[each.address]) for each in updates
+            each.address: self.rules.rule(self.patterns[each.address]) for each in updates
         }
-        self._effects.write([update.until(last - 1) for update in updates], rules)
-        self._repeat(last)
+        self.effects.write([update.until(last - 1) for update in updates], rules)
+        self.repeat(last)
         found, _ = self._take_truth(updates)
         derived = [address for address, rule in rules.items() if rule == "derived"]
         return all(distance(found[address], truth[address]) <= 1 for address in derived)
 
     def _give_up(self, updates: Sequence[Update]) -> None:
         for update in updates:
-            self._rules.learn(self._patterns[update.address], ["replayed"])
+            self.rules.learn(self.patterns[update.address], ["replayed"])
         names = name_places(update.address for update in updates)
         warn_once(
             f"replayed {names}",

@@ -137,8 +137,7 @@ class Rules:
             return [closest] if closest and distances[closest] < math.inf else []
         if min(distances.values(), default=math.inf) > 1 and not has_decay:
             distances = _distances(fit_decay(update, truth), update, truth)
-            distances = {rule: 0 for rule in distances if distances[rule] <= 1}
-            return list(distances)[:1]
+            return [rule for rule in distances if distances[rule] <= 1][:1]
         return sorted(
             (rule for rule in distances if distances[rule] <= 1), key=distances.__getitem__
         )

@@ -123,7 +123,7 @@ class SlotEffects:
         if not effects:
             return False
 
-        updates = self._effects.collect(effects, slots[-1]) or []
+        updates = self._effects.collect(effects, slots[-1])
         patterns = self.rules.count_step(updates, len(slots))
         needs_replay = not updates
         if self.rules.is_due(patterns.values()) or not self._is_certain(updates, patterns):

@@ -118,15 +118,15 @@ def squared_norm(tensors: Iterable[torch.Tensor]) -> float:
     return 0.0 if total is None else float(total)
 
 
+@dataclasses.dataclass
 class GradientSum:
     """Adds up the summed gradients of the rounds of one optimizer step."""
 
-    def __init__(self, *, measures_norm: bool) -> None:
-        self._measures_norm = measures_norm
-        self.is_last_round = True  # Whether the next `add` completes the optimizer step.
-        self.squared_norm = 0.0  # Of the latest complete step's gradient.
-        # The arguments of `add`, summed over the rounds so far.
-        self.totals: tuple[list[str], list[torch.Tensor], list[float]] | None = None
+    measures_norm: bool
+    is_last_round: bool = True  # Whether the next `add` completes the optimizer step.
+    squared_norm: float = 0.0  # Of the latest complete step's gradient.
+    # The arguments of `add`, summed over the rounds so far.
+    totals: tuple[list[str], list[torch.Tensor], list[float]] | None = None
 
     def add(
         self, names: list[str], values: list[torch.Tensor], counts: list[float]
@@ -154,7 +154,7 @@ class GradientSum:
 
     def record_norm(self, means: Iterable[torch.Tensor]) -> None:
         """Measure a complete step's mean gradient, if the noise estimate needs it."""
-        if self._measures_norm and self.is_last_round:
+        if self.measures_norm and self.is_last_round:
             self.squared_norm = squared_norm(means)
 
 

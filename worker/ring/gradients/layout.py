@@ -20,10 +20,10 @@ from reknit._utils.large_buffers import Buffer
 from reknit.network.reduction.block_sum import Blocks, Dtype
 
 GRADIENT = "gradient"
-_SECTION_DTYPES: dict[torch.dtype, Dtype] = {
-    torch.bfloat16: "bf16",
-    torch.float32: "f4",
-    torch.float64: "f8",
+SECTION_DTYPES: dict[Dtype, torch.dtype] = {
+    "bf16": torch.bfloat16,
+    "f4": torch.float32,
+    "f8": torch.float64,
 }
 _ALIGNMENT = 8
 
@@ -87,7 +87,7 @@ class Packing:
         self.sections: list[Section] = []
         self.padding: list[slice] = []
         self.end = offset
-        for dtype, name in _SECTION_DTYPES.items():
+        for name, dtype in SECTION_DTYPES.items():
             lengths = [math.prod(shape) for kind, shape in tensors if kind is dtype]
             start = self.end
             stop = start + dtype.itemsize * sum(lengths)

@@ -37,7 +37,7 @@ from reknit.network.reduction.block_sum import Target
 from reknit.worker.process import accelerator
 from reknit.worker.process.accelerator import check_backend
 from reknit.worker.process.gloo_interface import gloo_interface
-from reknit.worker.ring.gradients.layout import Section, Sum
+from reknit.worker.ring.gradients.layout import SECTION_DTYPES, Section, Sum
 from reknit.worker.state.tensors.tensor_bytes import row_sums
 
 from . import tcp
@@ -50,7 +50,6 @@ DIAGNOSIS_TIMEOUT = 1.0
 MAX_FAILURES = 3  # The run fails after this many consecutive failures without such a cause.
 _CLOSE_TIMEOUT = 2.0
 _POLL_INTERVAL = 0.02  # Seconds between checks whether the ring has broken.
-_DTYPES = {"bf16": torch.bfloat16, "f4": torch.float32, "f8": torch.float64}
 # The membership service decides which workers have failed, but torch's watchdog would terminate the
 # process when a peer dies. Variables that the user has set take precedence.
 _NCCL_ENVIRONMENT = {
@@ -308,9 +307,7 @@ class GroupTransport:
             group.check()
             links.send(sent)
             links.flush()
-            if links.receive() != received:
-                reason = f"diverged: the partial sums of step {work.step} were corrupted in transit"
-                raise LinkBroken("previous", reason, diverged=True)
+            tcp.verify_partial_sums(links, work, received)
         return checksum
 
 
@@ -399,7 +396,7 @@ class Pipeline:
 
 def _view(data: Tensor | None, bucket: Section) -> Tensor:
     assert data is not None
-    return data[bucket.start : bucket.end].view(_DTYPES[bucket.dtype])
+    return data[bucket.start : bucket.end].view(SECTION_DTYPES[bucket.dtype])
 
 
 def _checksums(sums: Sequence[Tensor | None]) -> list[Tensor]:

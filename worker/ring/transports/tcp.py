@@ -149,7 +149,7 @@ def _add_terms(
                 outgoing.update(values.data)
 
     if slots_before:
-        _verify_partial_sums(links, work, incoming)
+        verify_partial_sums(links, work, incoming.digest())
     if not is_last:
         links.send(outgoing.digest())
     return offset
@@ -159,19 +159,16 @@ def _sum_halves(links: RingLinks, work: Sum, digest: xxhash.xxh3_64) -> int:
     """Let each of two workers add half of their two terms, so that neither waits for the other."""
     total = work.total.buffer
     halves: tuple[list[Section], ...] = [], []
+    own_term = {}
     for chunk in chunks(work.shape, CHUNK_BYTES):
         halves[2 * chunk.start // work.shape.nbytes].append(chunk)
-    incoming, outgoing = xxhash.xxh3_64(), xxhash.xxh3_64()
-
-    def own_term(chunk: Section) -> Buffer:
         # After a recovery, the term can consist of several sums.
         terms = [(term.slots, term.buffer[chunk.start : chunk.end]) for term in work.terms]
-        return work.blocks.sum(
-            terms, lambda left, right, _: add(chunk.dtype, left, right, np.empty_like(left))
-        )
+        own_term[chunk] = work.blocks.sum_bytes(chunk.dtype, terms)
+    incoming, outgoing = xxhash.xxh3_64(), xxhash.xxh3_64()
 
     for chunk in halves[1 - links.rank]:
-        view = own_term(chunk).data
+        view = own_term[chunk].data
         outgoing.update(view)
         links.write(view)
     links.send(outgoing.digest())
@@ -180,9 +177,9 @@ def _sum_halves(links: RingLinks, work: Sum, digest: xxhash.xxh3_64) -> int:
         out = total[chunk.start : chunk.end]
         links.read(out.data)
         incoming.update(out.data)
-        left, right = (out, own_term(chunk)) if links.rank else (own_term(chunk), out)
+        left, right = (out, own_term[chunk]) if links.rank else (own_term[chunk], out)
         links.write(add(chunk.dtype, left, right, out).data)
-    _verify_partial_sums(links, work, incoming)
+    verify_partial_sums(links, work, incoming.digest())
 
     for rank, half in enumerate(halves):
         for chunk in half:
@@ -196,8 +193,9 @@ def _sum_halves(links: RingLinks, work: Sum, digest: xxhash.xxh3_64) -> int:
     return digest.intdigest()
 
 
-def _verify_partial_sums(links: RingLinks, work: Sum, digest: xxhash.xxh3_64) -> None:
-    if links.receive() != digest.digest():
+def verify_partial_sums(links: RingLinks, work: Sum, digest: bytes) -> None:
+    """Compare the digest of the received partial sums with the one that their sender reports."""
+    if links.receive() != digest:
         reason = f"diverged: the partial sums of step {work.step} were corrupted in transit"
         raise LinkBroken("previous", reason, diverged=True)
 
