@@ -8,6 +8,7 @@ import os
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -15,7 +16,7 @@ import torch
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, to_env
 from reknit.worker.process import current_session
-from reknit.worker.ring import session, trainer_ring
+from reknit.worker.ring import session, trainer_loop, trainer_ring
 from reknit.worker.ring.attributes.slots import SlotEffects
 
 pytestmark = pytest.mark.slow  # Importing transformers takes several seconds.
@@ -65,6 +66,7 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
                 patch.setenv(WORKER, to_env(CONTEXT))
                 patch.setattr(current_session, "history", type(current_session.history)())
                 patch.setattr(session, "check_join", lambda: None)
+                patch.setattr(trainer_loop, "Fence", mock.Mock())  # It needs a broker.
                 patch.setattr(trainer_ring, "is_state_available", lambda _: False)
                 patch.setattr(ring_role, "_setup", lambda: ONLY_WORKER)
                 ring_training.train(trainer, None, trainer.train)
