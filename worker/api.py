@@ -10,13 +10,12 @@ training can run at a time, and nothing here is thread-safe.
 from __future__ import annotations
 
 import functools
-import os
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from reknit._utils.errors import UsageError
 from reknit.checkpoint.storage import CHECKPOINT_FAULT_HINT
-from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.config.child_process_env import find_worker_context
 from reknit.worker.process import agent_channel
 
 from .state.items.capture import capture
@@ -216,7 +215,7 @@ class _Runner:
         self._has_checked_serialization = False
         self.saves = agent_channel.to_agent() is not None
 
-        self._context = from_env(WORKER, WorkerContext) if os.environ.get(WORKER) else None
+        self._context = find_worker_context()
         self.in_ring_mode = self._context is not None and self._context.mode == "ring"
 
     def run(self, iterable: Iterable[T], *, replay: bool, resizable: Resizable) -> Iterator[T]:

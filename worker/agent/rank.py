@@ -7,7 +7,6 @@ import signal
 import socket
 import time
 from collections import deque
-from contextlib import suppress
 from dataclasses import dataclass, field
 
 import msgspec
@@ -217,8 +216,7 @@ class Rank:
 
     def send(self, message: agent_channel.Message) -> None:
         """Send a message, unless the rank has died or stopped reading, as after its loop."""
-        with suppress(OSError):
-            agent_channel.send(self.process.channel, message)
+        agent_channel.notify(self.process.channel, message)
 
     def set_counter(self, descriptor: int | None) -> None:
         """Replace the step counter. A script attaches again if it retries a failed setup."""

@@ -9,7 +9,7 @@ import os
 import shutil
 from pathlib import Path
 
-from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.config.child_process_env import worker_context
 from reknit.worker.process.script_misuse import print_notice
 
 _PATTERN = "checkpoint-*"
@@ -50,5 +50,5 @@ def _link(source: str, target: str) -> None:
 
 
 def _kept_directory(output_dir: Path) -> Path:
-    context = from_env(WORKER, WorkerContext)
+    context = worker_context()
     return output_dir.parent / f".{output_dir.name}-{context.first_run or context.run}"

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import importlib
 import math
-import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import PurePath
 from typing import Any
@@ -17,10 +16,8 @@ import xxhash
 
 from reknit._utils.errors import StateError, UsageError
 from reknit._utils.formatting import format_bytes
-from reknit.config.child_process_env import WORKER, WorkerContext, from_env
-from reknit.events import (
-    LeaseLoopChanged,
-)
+from reknit.config.child_process_env import find_worker_context
+from reknit.events import LeaseLoopChanged
 from reknit.events.subjects import valid_name
 from reknit.worker.process import current_session
 
@@ -141,8 +138,8 @@ class Lease:
             UsageError: If some shards are not finished yet.
         """
         results, finished = self._local.results, self._local.finished
-        if os.environ.get(WORKER):
-            results, finished = read_results(from_env(WORKER, WorkerContext), self.name, len(self))
+        if context := find_worker_context():
+            results, finished = read_results(context, self.name, len(self))
         if finished < len(self):
             message = f"{len(self) - finished} shards of lease {self.name!r} are not done yet"
             raise UsageError(message, hint="read the results after the loop over the shards")
@@ -170,9 +167,9 @@ class Lease:
                 _open_leases.discard(self.name)
 
     def _open_queue(self) -> contextlib.AbstractContextManager[LocalQueue | LeaseClient]:
-        if not os.environ.get(WORKER):
+        context = find_worker_context()
+        if context is None:
             return contextlib.nullcontext(self._local)
-        context = from_env(WORKER, WorkerContext)
         opened = LeaseLoopChanged(
             worker=context.worker,
             incarnation=context.incarnation,

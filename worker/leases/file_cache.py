@@ -27,7 +27,7 @@ from reknit._utils import memfd, output
 from reknit._utils.atomic_file import own_directory
 from reknit._utils.background_writer import BackgroundWriter
 from reknit._utils.errors import ReknitError, UsageError
-from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.config.child_process_env import WorkerContext, find_worker_context
 from reknit.events import Member
 from reknit.network.links.listener import Identity, Listener, connect
 from reknit.network.links.peer_connection import SLICE_BYTES, receive, receive_into, send
@@ -101,10 +101,8 @@ def open(  # noqa: A001 - the same name as in fsspec and PIL
 @functools.cache
 def _run_files() -> Files | None:
     """Return the file cache of this worker's run, or None if it has none."""
-    if not os.environ.get(WORKER):
-        return None
-    context = from_env(WORKER, WorkerContext)
-    return Files(context) if context.data_dir else None
+    context = find_worker_context()
+    return Files(context) if context and context.data_dir else None
 
 
 def rank_nodes(address: str, nodes: Iterable[str]) -> list[str]:

@@ -11,7 +11,6 @@ import importlib
 import os
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from types import ModuleType
 from typing import Any
 
@@ -83,8 +82,7 @@ class AutoAttach:
             return
         if agent := agent_channel.to_agent():
             warning = agent_channel.unattached_warning("the script is training")
-            with suppress(OSError):
-                agent_channel.send(agent, agent_channel.FeatureDisabled(warning))
+            agent_channel.notify(agent, agent_channel.FeatureDisabled(warning))
         elif not current_session.history.has_joined:
             raise UsageError(
                 "--ring --attach was given, but the script trains without a Trainer of "

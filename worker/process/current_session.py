@@ -18,7 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from reknit._utils.errors import UsageError
-from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.config.child_process_env import WORKER, worker_context
 
 if TYPE_CHECKING:
     from reknit.bus.bus_thread import BusThread
@@ -71,12 +71,12 @@ _current: ActiveSession | None = None
 
 def is_ring_worker() -> bool:
     """Return whether this process or an ancestor was started by ``reknit run --ring``."""
-    return bool(os.environ.get(WORKER)) and from_env(WORKER, WorkerContext).mode == "ring"
+    return bool(os.environ.get(WORKER)) and worker_context().mode == "ring"
 
 
 def restart_mode_hint(*, has_trainer: bool = True) -> str:
     """Return the advice to run this worker's script in restart mode, with the command."""
-    workers = from_env(WORKER, WorkerContext).local_workers
+    workers = worker_context().local_workers
     arguments = f"--nproc-per-node {workers} {shlex.join(sys.orig_argv[1:])}"
     if has_trainer:
         return f"use restart mode, without --ring and --slots: reknit run --attach {arguments}"

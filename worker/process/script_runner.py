@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from reknit._compat import stdlib_internals
 from reknit._utils import processes, procfs
 from reknit._utils.processes import die_with_parent
-from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.config.child_process_env import WORKER, WorkerContext, worker_context
 from reknit.config.sockets import is_outside_tmpdir, restore_socket_directory
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ def set_up_process(spec: WorkerSpec) -> WorkerContext:
     os.setsid()
     die_with_parent(os.getppid())
     os.environ[WORKER] = spec.context
-    context = from_env(WORKER, WorkerContext)
+    context = worker_context()
     kind = "worker" if spec.standby is None else "standby"
     set_title(spec, context, kind)
     become_main_process()

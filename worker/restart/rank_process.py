@@ -26,7 +26,7 @@ import msgspec
 
 from reknit._compat import flight_recorder, torch_internals
 from reknit._utils import printed_tracebacks
-from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.config.child_process_env import WORKER, WorkerContext, worker_context
 from reknit.worker.process import agent_channel, script_runner
 from reknit.worker.process.failure import rank_error
 from reknit.worker.process.preloading import recorder
@@ -171,7 +171,7 @@ def continue_after_exec(arguments: int, agent: int, imports_channel: int) -> NoR
         del os.environ["PYTHONHASHSEED"]
     for descriptor in (agent, imports_channel):
         os.set_inheritable(descriptor, False)
-    context = from_env(WORKER, WorkerContext)
+    context = worker_context()
     script_runner.set_title(spec, context, "worker")
     _set_up_interpreter()
     if context.seed < 0:
@@ -197,7 +197,7 @@ def _run_script(
     reporter = ProgressReporter(agent, start)
     agent_channel.set_agent(agent)
     if spec.standby is None:
-        script_runner.seed_generators(from_env(WORKER, WorkerContext))
+        script_runner.seed_generators(worker_context())
     if start.attach:
         # Only these ranks should pay for the import of wrapt.
         from reknit.worker.process.auto_attach import AutoAttach  # noqa: PLC0415

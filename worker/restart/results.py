@@ -11,7 +11,6 @@ import dataclasses
 import os
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 
 import torch
 
@@ -234,8 +233,8 @@ class Results:
         session.losses.flush()
 
     def _fail_job(self, error: str) -> None:
-        with suppress(OSError):  # The agent may already have exited.
-            agent_channel.send(self._session.socket, agent_channel.ResultChanged(error))
+        # The agent may already have exited.
+        agent_channel.notify(self._session.socket, agent_channel.ResultChanged(error))
 
 
 def _fits_in_memory(size: int) -> bool:

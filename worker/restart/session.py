@@ -19,7 +19,7 @@ from reknit._utils import log
 from reknit._utils.errors import UsageError
 from reknit.checkpoint.description import LOOP_STATE_KEY
 from reknit.checkpoint.policy import CheckpointSchedule
-from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.config.child_process_env import worker_context
 from reknit.events import Milestone, MilestoneReached, TrainerOutput
 from reknit.worker.process import agent_channel, script_runner, step_counter
 from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints, Wait
@@ -77,7 +77,7 @@ class Session:
     """
 
     def __init__(self, agent: socket.socket) -> None:
-        self.context = context = from_env(WORKER, WorkerContext)
+        self.context = context = worker_context()
         self.group = group = Group(context.host)
         self.socket = agent
         self.steps = Steps(self._on_device_completed)
@@ -284,8 +284,8 @@ class Session:
             step_work=self.step_work,
             setup_seed=self.attached.setup_seed,
         )
-        with suppress(OSError):  # A lost timing report must not interrupt the training.
-            agent_channel.send(self.socket, agent_channel.MilestonePassed(event))
+        # A lost timing report must not interrupt the training.
+        agent_channel.notify(self.socket, agent_channel.MilestonePassed(event))
 
     # Coordination points. All of these methods are collective.
 

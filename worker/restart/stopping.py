@@ -126,8 +126,7 @@ class AgentLink:
         if message != self._announced:
             self._announced = message
             # This also runs while a loop unwinds, where an error would hide the script's own.
-            with suppress(OSError):
-                agent_channel.send(self.socket, message)
+            agent_channel.notify(self.socket, message)
 
     def accumulation_timeout(self, now: float) -> float:
         """Return the seconds for which this rank's stop, if any, may wait for an update."""
@@ -172,8 +171,7 @@ class AgentLink:
 
     def _allow_signal(self) -> None:
         script_runner.stop_signal_expected.set()
-        with suppress(OSError):
-            agent_channel.send(self.socket, agent_channel.ReadyToStop())
+        agent_channel.notify(self.socket, agent_channel.ReadyToStop())
 
     def complete_stop(self) -> None:
         """Let the signal of a stop that is running its further step arrive."""

@@ -27,7 +27,7 @@ from typing import BinaryIO, NoReturn
 
 from reknit._utils.atomic_file import own_directory
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, UsageError
-from reknit.config.child_process_env import AGENT, ENDPOINT, WORKER, WorkerContext, from_env
+from reknit.config.child_process_env import AGENT, ENDPOINT, WORKER, WorkerContext, worker_context
 from reknit.worker.process import (
     cpu_priority,
     current_session,
@@ -88,7 +88,7 @@ def main(
             spec.standby, imports, argv=argv, script_directory=directory, until=imports
         )
         os.environ[WORKER] = activation.context
-        context = from_env(WORKER, WorkerContext)
+        context = worker_context()
         script_runner.set_title(spec, context, "worker")
         if activation.low_priority:
             cpu_priority.lower()

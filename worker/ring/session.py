@@ -14,7 +14,7 @@ from reknit._compat import stdlib_internals, torch_features
 from reknit._utils.errors import StateError, UnsupportedInRingMode, UsageError
 from reknit.bus.bus_thread import BusThread
 from reknit.checkpoint.storage import CHECKPOINT_FAULT_HINT
-from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, from_env
+from reknit.config.child_process_env import Endpoint, WorkerContext, find_worker_context
 from reknit.config.resolve import from_environment
 from reknit.events.options import RunOptions
 from reknit.worker.process import current_session, sigterm
@@ -51,7 +51,7 @@ def check_join() -> WorkerContext | None:
         )
     current_session.require_ring_mode("reknit.join()")
 
-    context = from_env(WORKER, WorkerContext) if os.environ.get(WORKER) else None
+    context = find_worker_context()
     may_train_again = context is None and _is_interactive()
     if current_session.history.has_trained and not may_train_again:
         raise UnsupportedInRingMode(

@@ -11,7 +11,7 @@ from typing import Any
 
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
-from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.config.child_process_env import worker_context
 from reknit.events import SetupReached
 from reknit.worker.process import current_session
 from reknit.worker.process.current_session import BROKER_TIMEOUT
@@ -35,7 +35,7 @@ class SetupRole:
     """
 
     def __init__(self) -> None:
-        self._context = context = from_env(WORKER, WorkerContext)
+        self._context = context = worker_context()
         self._pid = current_session.history.worker_pid or os.getpid()  # A fork may ask first.
         own = None
         while own is None:  # The broker may have lost its event log after the first request.

@@ -14,7 +14,7 @@ from typing import TypeVar
 
 from reknit._utils.errors import CheckpointError, ReknitError, StoreUnreachable, UsageError
 from reknit._utils.formatting import format_names
-from reknit.config.home import Home, JobDirectory
+from reknit.config.home import JobDirectory
 
 from .chunks import fetch
 from .commit import RunRecords
@@ -290,7 +290,7 @@ def latest_job() -> JobLocation:
     """Return the location of the most recent job on this machine that has a checkpoint."""
     from reknit.config.resolve import resolve  # noqa: PLC0415 - slow, and a resume does not need it
 
-    home = Home.at(resolve({}, os.environ, Path.cwd()).control.home)
+    home = resolve({}, os.environ, Path.cwd()).home
     for job in home.jobs():
         if list_checkpoints(job.checkpoint_dir(), job.name):
             return job.checkpoint_dir(), job.name

@@ -24,7 +24,6 @@ from reknit._utils import output
 from reknit._utils.errors import ReknitError, UsageError
 from reknit._utils.non_utf8_text import BYTES
 from reknit._utils.version import VERSION
-from reknit.config.home import Home
 from reknit.config.resolve import resolve
 from reknit.config.settings import Settings, get_help_text
 from reknit.config.value_types import InvalidValueError, convert
@@ -218,7 +217,7 @@ def resolve_and_export_settings(**flags: Any) -> Settings:
     """
     settings = _resolve_and_export(flags)
     with contextlib.suppress(OSError, UsageError):
-        home = Home.at(settings.control.home)
+        home = settings.home
         if home.fallback.root.exists():
             from reknit.launcher.storage_checks import usable_home
 
@@ -240,7 +239,7 @@ def _resolve_and_export(flags: dict[str, Any]) -> Settings:
     resolved = resolve(given, os.environ, directory)
     # Child processes must use the same directory, even if it comes from reknit.toml.
     if resolved.control.home:
-        os.environ["REKNIT_HOME"] = str(Home.at(resolved.control.home).root)
+        os.environ["REKNIT_HOME"] = str(resolved.home.root)
     os.environ.update(resolved.exported())
     return resolved
 

@@ -25,7 +25,6 @@ from reknit.checkpoint.lookup import LATEST, JobLocation, find, find_listed
 from reknit.checkpoint.manifest import BASE, MANIFEST, PIN, Manifest, base_bytes, parse_directory
 from reknit.checkpoint.policy import find_dependent_run, find_kept_for_spikes
 from reknit.checkpoint.storage import is_address
-from reknit.config.home import Home
 from reknit.config.paths import parse_path
 from reknit.config.settings import Settings
 from reknit.deploy.job_reader import (
@@ -37,14 +36,7 @@ from reknit.deploy.job_reader import (
 from reknit.events import JobSubmitted
 from reknit.job.status import requests
 
-from .app import (
-    JOB,
-    JsonFlag,
-    command,
-    command_group,
-    format_time,
-    print_rows,
-)
+from .app import JOB, JsonFlag, command, command_group, format_time, print_rows
 
 CheckpointArgument = Annotated[
     str,
@@ -84,7 +76,7 @@ def _locate(settings: Settings, *, strict: bool = False) -> JobLocation:
         if needs_broker_lookup(settings):
             name, recorded = asyncio.run(_locate_via_broker(settings, strict=strict))
         else:
-            job = local_job_directory(Home.at(settings.control.home), name, strict=strict)
+            job = local_job_directory(settings.home, name, strict=strict)
             name, recorded = job.name, job.checkpoint_dir()
         directory = directory or recorded
     if not is_address(directory):

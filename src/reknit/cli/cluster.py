@@ -12,7 +12,7 @@ from reknit._utils.errors import ControlPlaneUnreachable, UsageError
 from reknit._utils.formatting import did_you_mean
 from reknit.bus.service import CONNECT_TIMEOUT
 from reknit.config.child_process_env import Endpoint
-from reknit.config.home import ControlDirectory, Home
+from reknit.config.home import ControlDirectory
 from reknit.config.settings import Settings, get_help_text
 from reknit.deploy import broker_lookup, local_addresses, shared_control_plane
 from reknit.deploy.control_plane import server_program, service_program
@@ -22,11 +22,7 @@ from reknit.events.subjects import valid_name
 from reknit.launcher import run_spec
 from reknit.launcher.run_spec import job_secret, key_for, take_secret
 
-from .app import (
-    NatsFlag,
-    command,
-    resolve_and_export_settings,
-)
+from .app import NatsFlag, command, resolve_and_export_settings
 
 REDUCTION = "reduction"
 _NAMES = (*SERVICES, REDUCTION)
@@ -75,7 +71,7 @@ def down(
     If jobs are running, the command lists them and stops nothing. The event logs of the jobs are
     kept and remain readable.
     """
-    return shared_control_plane.stop(Home.at(settings.control.home), force=force)
+    return shared_control_plane.stop(settings.home, force=force)
 
 
 @command()
@@ -125,7 +121,7 @@ def service(
     if name == REDUCTION:
         program = _reduction_server(settings, server)
     else:
-        endpoint = _endpoint(settings, Home.at(settings.control.home).up)
+        endpoint = _endpoint(settings, settings.home.up)
         asyncio.run(_check_jobs(endpoint, name))
         program = service_program(name, endpoint)
     os.execve(program.argv[0], program.argv, program.environment)  # noqa: S606
@@ -141,7 +137,7 @@ def _reduction_server(settings: Settings, name: str | None) -> Program:
         raise UsageError("a reduction server needs the name of its job", hint="add --job NAME")
     name = valid_name(name or f"{local_addresses.node_name()}-rs", "server")
 
-    home = Home.at(settings.control.home)
+    home = settings.home
     directory = home.job(settings.job.job)
     endpoint = _endpoint(settings, directory, home.up)
     host = settings.node.host or local_addresses.route_to(endpoint.url)

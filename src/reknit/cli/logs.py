@@ -10,7 +10,6 @@ from typer import Argument, Option
 
 from reknit._utils.errors import UsageError
 from reknit._utils.formatting import format_names
-from reknit.config.home import Home
 from reknit.config.settings import Settings
 from reknit.deploy.job_reader import local_job_directory
 from reknit.deploy.service_health import SERVICES
@@ -39,7 +38,7 @@ def logs(
     A worker's log includes the processes that it has replaced. In restart mode, it lacks the output
     that a rank has written directly to a terminal.
     """
-    job = local_job_directory(Home.at(settings.control.home), settings.job.job, strict=False)
+    job = local_job_directory(settings.home, settings.job.job, strict=False)
     known = sorted(file.stem for file in job.logs.glob("*.log"))
     names = names or [name for name in known if name not in SERVICES]
     if not names:

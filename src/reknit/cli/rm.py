@@ -46,10 +46,7 @@ from reknit.events.subjects import valid_name
 from reknit.launcher.term_lease import has_live_term
 from reknit.security.dashboard_token import TOKEN_FILE
 
-from .app import (
-    command,
-    resolve_and_export_settings,
-)
+from .app import command, resolve_and_export_settings
 
 _RECORD_DIRECTORIES = ("leases", "marks", "brokers", "incidents", "results")
 _STATE_FILES = (
@@ -84,7 +81,7 @@ def rm(
     follow symbolic links.
     """
     settings = resolve_and_export_settings(checkpoint_dir=checkpoint_dir)
-    home = Home.at(settings.control.home)
+    home = settings.home
     # A directory from the environment may have another user's job of the same name.
     given = [str(storage_path(settings.checkpoint.checkpoint_dir))] if checkpoint_dir else []
     try:  # A refusal must precede the first deletion.

@@ -18,13 +18,7 @@ from reknit.deploy import broker_lookup
 from reknit.security import authority
 from reknit.security.key_file import ALL_JOBS, CONTROL, MAX_DAYS, Role, format_date, key_path
 
-from .app import (
-    JsonFlag,
-    command,
-    command_group,
-    print_rows,
-    resolve_and_export_settings,
-)
+from .app import JsonFlag, command, command_group, print_rows, resolve_and_export_settings
 
 _ROLES: dict[str, Role] = {"agent": "agent", "reader": "reader", "service": "service"}
 _RELOAD_TIMEOUT = 15.0  # Seconds to wait for a running broker to load new credentials.
@@ -190,7 +184,7 @@ def ls(*, as_json: JsonFlag = False) -> None:
 
 
 def _home() -> Home:
-    return Home.at(resolve_and_export_settings().control.home)
+    return resolve_and_export_settings().home
 
 
 def _check_no_broker_runs(home: Home) -> None:

@@ -15,10 +15,7 @@ from reknit.config.home import Home, JobDirectory, RunFile
 from reknit.config.settings import Settings
 from reknit.deploy.job_reader import JobReader, build_status, read_broker, read_job
 from reknit.deploy.service_health import check_services
-from reknit.events import (
-    ServerHeartbeat,
-    WorldChanged,
-)
+from reknit.events import ServerHeartbeat, WorldChanged
 from reknit.job.status.cluster import MembershipRecord
 from reknit.job.status.model import Status
 from reknit.job.status.report import DetailedNodeReport, StatusReport
@@ -26,13 +23,7 @@ from reknit.job.status.reporting import describe_nodes, status_report
 from reknit.job.status.text import ADD_WORKERS_HINT, count_spares, describe_missing_service
 
 from . import status_lines
-from .app import (
-    JOB,
-    JsonFlag,
-    command,
-    format_time,
-    print_rows,
-)
+from .app import JOB, JsonFlag, command, format_time, print_rows
 
 _HEARTBEAT_TIMEOUT = 3.0  # Seconds to wait for a heartbeat before a node is shown as unresponsive.
 _SERVICE_TIMEOUT = 1.0  # Seconds to wait for the replies of services.
@@ -106,7 +97,7 @@ def status(  # noqa: PLR0912 - One branch per view.
             hint="to watch a job, run `reknit dashboard` or `watch reknit status`",
         )
     if all_jobs:
-        _show_jobs(Home.at(settings.control.home), as_json=as_json)
+        _show_jobs(settings.home, as_json=as_json)
     elif history:
         _show_history(*read_job(settings, _read_membership), as_json=as_json)
     elif membership and as_json:

@@ -263,3 +263,13 @@ def from_env(name: str, kind: type[C]) -> C:
 def usable_cores() -> int:
     """Return the number of CPU cores that this process may run on."""
     return len(os.sched_getaffinity(0))
+
+
+def worker_context() -> WorkerContext:
+    """Return the configuration of the worker that this process is, or descends from."""
+    return from_env(WORKER, WorkerContext)
+
+
+def find_worker_context() -> WorkerContext | None:
+    """Like `worker_context`, but return None without a launcher."""
+    return worker_context() if os.environ.get(WORKER) else None

@@ -13,7 +13,7 @@ jobs/<job>/    endpoint.json, secret      the broker's address and credentials (
                broker/  logs/  traces/  checkpoints/
 ```
 
-Use `Home.at(settings.control.home).job("mnist")` to access a job's directory.
+Use `settings.home.job("mnist")` to access a job's directory.
 """
 
 from __future__ import annotations

@@ -43,6 +43,7 @@ from typing import Annotated, Any, Literal, Self, get_args
 import msgspec
 from msgspec.structs import fields, replace
 
+from reknit.config.home import Home
 from reknit.events import Mode
 from reknit.events.options import RESTART, RING, OptionalIndex, RunOptions, Setting
 
@@ -677,6 +678,11 @@ class Settings(_Group, frozen=True):
     def mode(self) -> Mode:
         """The mode in which `reknit run` runs the job."""
         return "ring" if self.job.ring else "restart"
+
+    @property
+    def home(self) -> Home:
+        """The state directory."""
+        return Home.at(self.control.home)
 
     def given(self, name: str) -> bool:
         """Return whether a flag, an environment variable or a config file has set `name`."""

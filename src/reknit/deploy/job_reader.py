@@ -23,12 +23,7 @@ from reknit.bus.bus import Bus, Received, sender_of
 from reknit.config.child_process_env import ROLE_OF_KEY, Endpoint
 from reknit.config.home import Home, JobDirectory
 from reknit.config.settings import Settings
-from reknit.events import (
-    AnyHeartbeat,
-    JobFinished,
-    JobSubmitted,
-    ServerHeartbeat,
-)
+from reknit.events import AnyHeartbeat, JobFinished, JobSubmitted, ServerHeartbeat
 from reknit.events.subjects import valid_name
 from reknit.job.status.liveness import ABSENT, RUNNING, Liveness, liveness_without_heartbeats
 from reknit.job.status.model import Status
@@ -108,7 +103,7 @@ async def open_job(settings: Settings, *, strict: bool = False) -> AsyncIterator
     If no job is specified, the most recent job is used and its name is printed to stderr.
     A command that changes a job passes `strict`, which refuses to choose among several jobs.
     """
-    home = Home.at(settings.control.home)
+    home = settings.home
     control = settings.control
     name = settings.job.job
     names_directory = settings.is_from_flag("checkpoint_dir")
@@ -190,7 +185,7 @@ def needs_broker_lookup(settings: Settings) -> bool:
     command line. Unlike in `open_job`, a broker from the environment or a config file is ignored
     for such a job.
     """
-    home = Home.at(settings.control.home)
+    home = settings.home
     name = settings.job.job
     if not settings.control.nats:
         return _is_remote_job(home, name)

@@ -56,7 +56,7 @@ def read_up_file(directory: ControlDirectory) -> UpFile | None:
 
 def start(settings: Settings, *, foreground: bool) -> int:
     """Start the broker and the services unless they are running. Return the exit code."""
-    home = Home.at(settings.control.home)
+    home = settings.home
     directory = home.up
     host = settings.node.host
     if host:

@@ -7,10 +7,7 @@ import os
 import uuid
 
 from reknit._utils import output
-from reknit._utils.errors import (
-    ControlPlaneUnreachable,
-    ReknitError,
-)
+from reknit._utils.errors import ControlPlaneUnreachable, ReknitError
 from reknit.config.home import Home
 from reknit.config.resolve import restrict_to_mode
 from reknit.config.settings import Settings
@@ -25,12 +22,7 @@ from .launcher import Launcher
 from .preemption import fit_grace_to_notice
 from .preflight import apply_accelerate_config, find
 from .repetitions import Repetitions
-from .run_spec import (
-    build_launch_spec,
-    checked_failover_directory,
-    meets_in_directory,
-    take_secret,
-)
+from .run_spec import build_launch_spec, checked_failover_directory, meets_in_directory, take_secret
 from .slurm.allocation import Allocation, RepeatedSubmission
 from .storage_checks import describe_volatility, usable_home
 
@@ -38,7 +30,7 @@ from .storage_checks import describe_volatility, usable_home
 def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int:
     """Run this node's part of a job, and return the exit code of `reknit run`."""
     settings, warnings = restrict_to_mode(settings)
-    home = usable_home(Home.at(settings.control.home))
+    home = usable_home(settings.home)
     if home.is_fallback:
         os.environ["REKNIT_HOME"] = str(home.root)  # Child processes must use it too.
     command = (script_name, *args)

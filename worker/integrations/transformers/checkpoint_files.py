@@ -17,7 +17,7 @@ from transformers.trainer import TRAINER_STATE_NAME
 
 from reknit._utils.assignment import assigned
 from reknit._utils.errors import UsageError
-from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.config.child_process_env import worker_context
 from reknit.events import TrainerOutput
 from reknit.worker.integrations.trainers import RequestedCheckpoint, report_later_checkpoint
 
@@ -125,7 +125,7 @@ class CheckpointFiles:
 
     def report_output(self, total_steps: int, *, has_ended: bool) -> None:
         """Publish where the Trainer writes its result, for the run's summary."""
-        context, trainer = from_env(WORKER, WorkerContext), self._trainer
+        context, trainer = worker_context(), self._trainer
         loads_best = has_ended and trainer.args.load_best_model_at_end
         best = trainer.state.best_model_checkpoint if loads_best else None
         paths = (os.fsencode(path) for path in (self._directory, best or ""))

@@ -9,7 +9,7 @@ from typing import Any
 import wrapt
 
 from reknit._utils.errors import UsageError
-from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.config.child_process_env import worker_context
 from reknit.worker.ring.restore import saved_slots
 
 _replaced: list[int] = []  # The script's own values that the slots have replaced.
@@ -73,11 +73,11 @@ def _apply(arguments: Any) -> None:
 @functools.cache
 def _chosen_slots() -> int:
     """Return the slots of ``--slots`` or of the resumed run, or 0 if there are neither."""
-    context = from_env(WORKER, WorkerContext)
+    context = worker_context()
     return context.slots or (saved_slots(context) if context.resume else 0)
 
 
 def _max_workers() -> int:
     """Return the size for which the run was submitted. Scaling does not change it."""
-    context = from_env(WORKER, WorkerContext)
+    context = worker_context()
     return context.nproc_per_node * context.max_nodes

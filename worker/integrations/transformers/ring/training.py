@@ -22,7 +22,7 @@ from transformers import EarlyStoppingCallback
 
 from reknit._utils.assignment import assigned
 from reknit._utils.errors import StateError, UsageError
-from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+from reknit.config.child_process_env import worker_context
 from reknit.worker.api import State
 from reknit.worker.integrations import ring_role
 from reknit.worker.integrations.ring_driver import Decisions, trainer_session, unsupported
@@ -395,7 +395,7 @@ class _RingTraining:
 def _reject_unsupported(trainer: Any) -> None:
     """Raise ``UsageError`` for a Trainer whose step is not a sum of independent gradients."""
     optimizer = str(getattr(trainer.args.optim, "value", trainer.args.optim))
-    workers = from_env(WORKER, WorkerContext).local_workers
+    workers = worker_context().local_workers
     features = {
         "a second training in one script": current_session.history.has_trained,
         "a hyperparameter search": trainer.hp_search_backend is not None,
