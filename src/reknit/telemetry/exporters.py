@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib.metadata
 import os
-import queue
 import socket
 import threading
 from collections.abc import Callable, Mapping
@@ -22,6 +21,7 @@ from opentelemetry.trace import StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from reknit._utils import log
+from reknit._utils.background_writer import BackgroundWriter
 from reknit._utils.version import VERSION
 
 from ._compat import isolate_exporter_randomness
@@ -72,7 +72,6 @@ class Exporters:
                 processor = BatchSpanProcessor(
                     _exporter(_OTLP_EXPORTERS[protocol] if name == "otlp" else name, os.environ),
                     schedule_delay_millis=None if "OTEL_BSP_SCHEDULE_DELAY" in os.environ else 500,
-                    export_timeout_millis=None if "OTEL_BSP_EXPORT_TIMEOUT" in os.environ else 2000,
                 )
                 self.provider.add_span_processor(processor)
             except Exception as error:  # noqa: BLE001 - third-party code must not stop training
@@ -84,27 +83,17 @@ class Exporters:
         isolate_exporter_randomness()
         # The SDK ignores the timeout of a flush. The thread starts now, because Python 3.12 cannot
         # start one in an exit handler.
-        self._flushes: queue.SimpleQueue[threading.Event] = queue.SimpleQueue()
-        self._overdue: threading.Event | None = None
-        threading.Thread(target=self._flush_on_request, name="trace", daemon=True).start()
+        self._flusher = BackgroundWriter("trace")
+        self.start_flush()
 
-    def start_flush(self) -> threading.Event:
-        """Export the queued spans in the background, and return an event that marks the end."""
-        done = threading.Event()
-        self._flushes.put(done)
-        return done
+    def start_flush(self) -> None:
+        """Export the queued spans in the background."""
+        self._flusher.submit(self.provider.force_flush)
 
     def flush(self, timeout: float) -> None:
         """Wait for the export of the queued spans, unless an earlier flush still hangs."""
-        if self._overdue is None or self._overdue.is_set():
-            done = self.start_flush()
-            self._overdue = None if done.wait(timeout) else done
-
-    def _flush_on_request(self) -> None:
-        while True:
-            done = self._flushes.get()
-            self.provider.force_flush()
-            done.set()
+        self.start_flush()
+        self._flusher.flush(timeout)
 
     def samples(self, trace_id: str, name: str) -> bool:
         """Return whether `OTEL_TRACES_SAMPLER` selects a new trace."""
