@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 
 from reknit.config.hosts import Address
 from reknit.network.gossip.config import TRAIN, LocalNode, Preset
-from reknit.network.gossip.dissemination import GossipEvent
 from reknit.network.gossip.members import MemberUpdate
 from reknit.network.gossip.packets import Packet
 from reknit.network.gossip.protocol import Gossip
+from support.membership.watched_gossip import WatchedEvent, WatchedGossip
 from support.simulation.clock import Clock
 from support.simulation.network import Network
 
@@ -31,7 +31,7 @@ class Net:
     preset: Preset = TRAIN
     loss: float = 0.0
     nodes: dict[str, Gossip] = field(default_factory=dict)
-    events: list[tuple[float, str, GossipEvent]] = field(default_factory=list)
+    events: list[tuple[float, str, WatchedEvent]] = field(default_factory=list)
     passes: Callable[[str, str], bool] = lambda _a, _b: True
     """Returns whether a packet can travel from the first node to the second."""
     stopped: set[str] = field(default_factory=set)
@@ -57,7 +57,7 @@ class Net:
         seeds: Iterable[str] = (),
     ) -> Gossip:
         """Start a gossip node."""
-        node = Gossip(
+        node = WatchedGossip(
             LocalNode(name, epoch, address(name)),
             preset=self.preset,
             seed=self._rng.randrange(2**32),

@@ -19,10 +19,10 @@ from typing import Literal, TypeAlias
 from reknit.config.hosts import Address
 from reknit.events import JobSubmitted, WorldChanged
 from reknit.network.gossip.config import TRAIN, Preset
-from reknit.network.gossip.dissemination import GossipEvent
 from reknit.network.gossip.members import MemberState, MemberUpdate
 from reknit.network.gossip.packets import Packet
 from reknit.services.membership.decide import decide
+from support.membership.watched_gossip import WatchedEvent
 
 from .clock import Clock
 from .network import Network
@@ -75,7 +75,7 @@ class Cluster:
         self.worlds: list[tuple[float, WorldChanged]] = []
         self.messages = 0
         self.bytes = 0
-        self.watchers: list[Callable[[Node, GossipEvent], None]] = []
+        self.watchers: list[Callable[[Node, WatchedEvent], None]] = []
         self._draw = stream(seed, "faults")
         self.nodes = [Node(self, i, stream(seed, f"node/{i}")) for i in range(nodes)]
         self._at = {node.address: node for node in self.nodes}
@@ -225,7 +225,7 @@ class Cluster:
         node.address = address
         self._at[address] = node
 
-    def on_gossip_events(self, node: Node, events: Sequence[GossipEvent]) -> None:
+    def on_gossip_events(self, node: Node, events: Sequence[WatchedEvent]) -> None:
         """Record a node's gossip events and pass them to the watchers."""
         for what in events:
             self.trace.note(self.clock.now, node.name, what.what, what.name)

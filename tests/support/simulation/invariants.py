@@ -19,7 +19,7 @@ import itertools
 from reknit._utils import msgpack_codec
 from reknit._utils.formatting import format_names
 from reknit.events import NodeQuarantined, WorldChanged
-from reknit.network.gossip.dissemination import GossipEvent
+from support.membership.watched_gossip import WatchedEvent
 
 from .cluster import Cluster
 from .processes.log_entry import Entry
@@ -125,7 +125,7 @@ class Invariants:
 
     # Gossip
 
-    def _on_gossip_event(self, node: Node, what: GossipEvent) -> None:
+    def _on_gossip_event(self, node: Node, what: WatchedEvent) -> None:
         if what.what not in ("joined", "gone", "refuted", "suspected") or node.gossip is None:
             return
         held = node.gossip.view.get(what.name)

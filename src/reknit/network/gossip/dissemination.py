@@ -34,11 +34,6 @@ from .packets import MAX_PACKET, Message, Packet, Ping, Sync
 
 _MAX_BATCHES = 64  # The packets in reply to one `Sync`, which a socket buffer must hold.
 _LEAVE_FANOUT_FACTOR = 4  # A leaving node cannot retransmit, so it needs more recipients.
-_DESCRIPTIONS = {
-    "gone": "is no longer a member",
-    "joined": "joined",
-    "refuted": "refuted a suspicion",
-}
 
 
 class GossipEvent(Struct, frozen=True):
@@ -48,17 +43,9 @@ class GossipEvent(Struct, frozen=True):
     immediately. `superseded` means that a newer process uses this node's name.
     """
 
-    what: Literal["joined", "gone", "suspected", "refuted", "report", "superseded"]
+    what: Literal["report", "superseded"]
     name: str = ""
     detail: str = ""
-
-    @property
-    def message(self) -> str:
-        """The log message, which is empty if the event is not logged."""
-        if self.what not in _DESCRIPTIONS:
-            return ""
-        message = f"{self.name} {_DESCRIPTIONS[self.what]}"
-        return f"{message} ({self.detail})" if self.detail else message
 
 
 class Peers:
@@ -143,8 +130,6 @@ class Peers:
         self._suspicions.pop(name, None)
         if update.state == MemberState.SUSPECT:
             self._suspicions[name] = Suspicion(self._preset, self._view.size, update.by, now)
-        if (event := _describe_change(before, update)) is not None:
-            self.events.append(event)
         self._broadcast(update, now)
 
     def suspect(self, target: MemberUpdate, now: float) -> None:
@@ -273,14 +258,3 @@ def _batches(updates: Iterable[MemberUpdate], budget: int) -> Iterator[list[Memb
         batch.append(update)
         size += update.size
     yield batch
-
-
-def _describe_change(before: MemberUpdate | None, update: MemberUpdate) -> GossipEvent | None:
-    if before is None or not before.present:
-        return GossipEvent("joined", update.name) if update.present else None
-    if not update.present:
-        reason = "left" if update.state == MemberState.LEFT else f"declared dead by {update.by}"
-        return GossipEvent("gone", update.name, reason)
-    if update.state == MemberState.SUSPECT:
-        return GossipEvent("suspected", update.name, update.by)
-    return GossipEvent("refuted", update.name) if before.state == MemberState.SUSPECT else None

@@ -21,10 +21,10 @@ from reknit.events import (
     heartbeats,
 )
 from reknit.network.gossip.config import LocalNode, Preset
-from reknit.network.gossip.dissemination import GossipEvent
 from reknit.network.gossip.members import MemberUpdate
 from reknit.network.gossip.packets import Packet
 from reknit.network.gossip.protocol import Gossip
+from support.membership.watched_gossip import WatchedEvent, WatchedGossip
 from support.simulation.clock import Clock
 
 from .broker import Broker
@@ -64,7 +64,7 @@ class ClusterInterface(Protocol):
     def moved(self, node: Node, address: Address) -> None:
         """Change the address at which a node receives gossip packets."""
 
-    def on_gossip_events(self, node: Node, events: Sequence[GossipEvent]) -> None:
+    def on_gossip_events(self, node: Node, events: Sequence[WatchedEvent]) -> None:
         """Record a node's gossip events."""
 
 
@@ -263,7 +263,7 @@ class Node:
         me = LocalNode(self.name, self.boots, self.address)
         seed = self._random.getrandbits(48)
         seeds = () if roster is not None else self._cluster.seed_addresses(self)
-        self.gossip = Gossip(
+        self.gossip = WatchedGossip(
             me,
             preset=self._cluster.preset,
             seed=seed,
