@@ -30,7 +30,7 @@ from .members import (
     Suspicion,
     with_state,
 )
-from .packets import MAX_PACKET, Message, Packet, Ping, Sync
+from .packets import MAX_PACKET, Message, Packet, Sync
 
 _MAX_BATCHES = 64  # The packets in reply to one `Sync`, which a socket buffer must hold.
 _LEAVE_FANOUT_FACTOR = 4  # A leaving node cannot retransmit, so it needs more recipients.
@@ -211,14 +211,8 @@ class Peers:
         """Contact a random dead node or unreached seed, so that partitions can merge again."""
         targets = self._view.lost()
         targets += [seed for seed in self._seeds if self._view.at_address(seed) is None]
-        if not targets:
-            return
-        target = self._rng.choice(targets)
-        if isinstance(target, MemberUpdate):
-            # No probe has sequence number 0, so the reply cannot be mistaken for a probe's.
-            self.send(target.name, Ping(0, self._view.digest))
-        else:
-            self._start_sync(address=target)
+        if targets:
+            self._start_sync(address=self._rng.choice(targets))
 
     def sync_if_different(self, name: str, digest: int, now: float) -> None:
         """Start a sync with a peer, unless a recent update may explain a different digest."""

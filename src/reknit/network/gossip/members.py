@@ -90,7 +90,7 @@ class MemberList:
         self._rings: list[list[tuple[int, str]]] = []  # Each is sorted, and built on first use.
         self._names_at: dict[Address, list[str]] = {}  # A dead process may share its successor's.
         self._tombstones: dict[str, float] = {}  # When each member died or left, in that order.
-        self._dead_addresses: dict[str, Address] = {}  # What remains after a tombstone.
+        self._dead_addresses: dict[str, Address] = {}  # They outlast the tombstones.
         for update in members:
             self.put(update, 0.0)
 
@@ -128,9 +128,13 @@ class MemberList:
             self._toggle_digests(update)
             self._names_at.setdefault(update.address, []).append(name)
             self._tombstones.pop(name, None)
-            self._dead_addresses.pop(name, None)
         else:
             self._tombstones.setdefault(name, now)
+
+        if update.state == MemberState.DEAD:  # It may only be behind a network partition.
+            self._dead_addresses[name] = update.address
+        else:
+            self._dead_addresses.pop(name, None)
 
         if update.present != was_present:
             self.version += 1
@@ -177,17 +181,13 @@ class MemberList:
             if departed_at > before:
                 break
             del self._tombstones[name]
-            update = self._updates.pop(name)
-            if update.state == MemberState.DEAD:  # It may only be behind a network partition.
-                self._dead_addresses[name] = update.address
+            del self._updates[name]
         while len(self._dead_addresses) > MAX_DEAD_ADDRESSES:
             del self._dead_addresses[next(iter(self._dead_addresses))]
 
-    def lost(self) -> list[MemberUpdate | Address]:
-        """Return the last update about each dead node, or its address if that has expired."""
-        absent = (self._updates[name] for name in self._tombstones)
-        dead = (update for update in absent if update.state == MemberState.DEAD)
-        return [*dead, *self._dead_addresses.values()]
+    def lost(self) -> list[Address]:
+        """Return the addresses of the dead nodes."""
+        return list(self._dead_addresses.values())
 
 
 def _bucket_of(name: str) -> int:

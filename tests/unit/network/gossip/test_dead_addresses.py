@@ -11,4 +11,4 @@ def test_limit_applies_while_a_tombstone_has_not_expired() -> None:
         for state in (MemberState.ALIVE, MemberState.DEAD):
             view.put(MemberUpdate(f"n{number}", 1, 0, state, "host", number), now=number)
     view.forget(before=MAX_DEAD_ADDRESSES)
-    assert sum(isinstance(entry, tuple) for entry in view.lost()) == MAX_DEAD_ADDRESSES
+    assert len(view.lost()) == MAX_DEAD_ADDRESSES

@@ -104,13 +104,14 @@ def test_late_confirmation_is_not_mistaken_for_a_local_pause() -> None:
     assert node.view.get("n5").state == MemberState.DEAD
 
 
-def test_views_merge_after_partition_heals() -> None:
+@pytest.mark.parametrize("seconds", [40.0, 200.0])  # Shorter and longer than a tombstone lasts.
+def test_views_merge_after_partition_heals(seconds: float) -> None:
     net = Net()
     names = net.add_many(12)
     left = set(names[:4])
     net.run(3.0)
     net.passes = lambda a, b: (a in left) == (b in left)
-    net.run(200.0)  # This is longer than the retention period for dead nodes.
+    net.run(seconds)
     assert {n: net.nodes[n].view.size for n in names} == {n: 4 if n in left else 8 for n in names}
     net.passes = lambda _a, _b: True
     net.until(net.agree, 40.0)
