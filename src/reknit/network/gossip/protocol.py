@@ -29,7 +29,6 @@ from .members import MemberList, MemberUpdate
 from .observers import Observer
 from .packets import Ack, Message, Nack, Packet, Ping, PingReq, Sync
 
-_HOUSEKEEPING_INTERVAL = 1.0
 _INITIAL_SYNC_SECONDS = 10.0
 _RTT_SMOOTHING = 0.2  # The weight of a new sample in the moving average.
 
@@ -94,8 +93,7 @@ class Gossip:
         self._due = now
         self._next_round = now + rng.random() * preset.ping_interval
         self._next_probe = now + rng.random() * preset.probe_interval
-        self._next_reconnect = now + rng.random() * preset.reconnect_interval
-        self._next_housekeeping = now + rng.random() * _HOUSEKEEPING_INTERVAL
+        self._next_housekeeping = now + rng.random() * preset.reconnect_interval
         self.join(seeds)
 
     def report(self) -> dict[str, Any]:
@@ -204,11 +202,9 @@ class Gossip:
         if self._probe is None and now >= self._next_probe:
             self._start_probe(now)
         self._expire(now)
-        if now >= self._next_reconnect:
-            self._next_reconnect = now + self._preset.reconnect_interval
-            peers.reconnect()
         if now >= self._next_housekeeping:
-            self._next_housekeeping = now + _HOUSEKEEPING_INTERVAL
+            self._next_housekeeping = now + self._preset.reconnect_interval
+            peers.reconnect()
             self.view.forget(now - self._preset.tombstone_seconds)
             if now - self._started_at > _INITIAL_SYNC_SECONDS:
                 peers.is_synced = True
@@ -220,7 +216,6 @@ class Gossip:
         self._due = min(
             self._next_round,
             self._next_probe if probe is None else min(probe.indirect_at, probe.ends_at),
-            self._next_reconnect,
             self._next_housekeeping,
             self.observer.next_timeout(now),
             peers.due(),
