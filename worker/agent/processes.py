@@ -30,7 +30,7 @@ from reknit.config.child_process_env import (
     fields_of,
     to_env,
 )
-from reknit.worker.process import agent_channel, liveness_lock
+from reknit.worker.process import agent_channel
 from reknit.worker.process.environment import choose_threads
 from reknit.worker.process.liveness_lock import LivenessLock
 from reknit.worker.process.memory import free_memory, oom_kills
@@ -126,8 +126,6 @@ class Processes:
         self.orphans = Orphans(REAP_SECONDS if context.mode == "ring" else math.inf)
         self._sweeps: dict[str, asyncio.Task[set[int]]] = {}  # The latest one of each worker.
         self._is_ring = self._uses_locks = context.mode == "ring"
-        if self._is_ring and (problem := liveness_lock.unsupported_reason()):
-            self._disable_locks(problem)
 
     # --- Forks ---
 

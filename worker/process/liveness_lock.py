@@ -24,14 +24,12 @@ from typing import Any, Self
 
 from reknit._compat import stdlib_internals
 from reknit._utils import libc, memfd
-from reknit._utils.errors import describe_error
 
 _PAGE_BYTES = mmap.PAGESIZE
 # The offset of `_Values` in the shared page. The mutex at its start takes about 40 bytes.
 _VALUES_OFFSET = 2048
 _PTHREAD_PROCESS_SHARED = 1
 _PTHREAD_MUTEX_ROBUST = 1
-_SELF_TEST_SECONDS = 1.0
 # The lock of this process, if it is a worker.
 _worker_lock: LivenessLock | None = None
 
@@ -73,7 +71,7 @@ class LivenessLock:
     def make(cls) -> Self:
         """Create the lock, unlocked.
 
-        Raise `OSError` if resources are exhausted or the C library is not supported.
+        Raise `OSError` if resources are exhausted or the kernel lacks robust mutexes.
         """
         fd = memfd.create("reknit-lifeline")
         try:
@@ -97,11 +95,6 @@ class LivenessLock:
         _call("pthread_mutexattr_setrobust", attributes, _PTHREAD_MUTEX_ROBUST)
         _call("pthread_mutex_init", self._mutex, attributes)
         libc.library.pthread_mutexattr_destroy(attributes)
-
-        max_mutex_bytes = _VALUES_OFFSET // 2
-        rest_of_page = ctypes.string_at(self._page + max_mutex_bytes, _PAGE_BYTES - max_mutex_bytes)
-        if any(rest_of_page):
-            raise OSError(errno.ENOTSUP, "the mutex of this C library is larger than supported")
 
     def __reduce__(self) -> tuple[Callable[[Any], LivenessLock], tuple[Any]]:
         return _unpickle, (stdlib_internals.picklable_fd(self.fileno()),)
@@ -199,28 +192,6 @@ def note_step(step: int) -> None:
     """Store the number of committed steps, which the agent can read without a broker."""
     if _worker_lock is not None:
         _worker_lock.step = step
-
-
-def unsupported_reason() -> str | None:
-    """Return why robust mutexes cannot detect deaths on this machine, or None if they can."""
-    try:
-        version = os.confstr("CS_GNU_LIBC_VERSION")
-        if version is None or not version.startswith("glibc"):
-            return "not the GNU C library"
-
-        lock = LivenessLock.make()
-        lock.close_descriptor()
-        holder = threading.Thread(target=lock.hold, name="liveness-self-test")
-        holder.start()
-        holder.join()
-        if lock.holder and lock.wait_for_release(_SELF_TEST_SECONDS):
-            lock.close()
-            return None
-    except (OSError, ValueError, AttributeError) as error:
-        # AttributeError means that the C library lacks a function.
-        return describe_error(error)
-    # Keep the page mapped, because the kernel may still refer to the mutex in it.
-    return "this kernel does not report the death of a robust lock's owner"
 
 
 def _unpickle(descriptor: Any) -> LivenessLock:

@@ -15,7 +15,6 @@ import psutil
 import pytest
 
 from harness.waiting import until
-from reknit._utils import memfd
 from reknit.events import (
     Event,
     ProcessStateChanged,
@@ -25,7 +24,6 @@ from reknit.events import (
     WorkerFinished,
     WorkerStarted,
 )
-from reknit.worker.process import liveness_lock
 from reknit.worker.process.liveness_lock import LivenessLock
 from support.agents import AgentUnderTest, alive
 
@@ -79,10 +77,6 @@ def make_lock() -> LivenessLock:
     return lock
 
 
-def test_liveness_locks_are_supported() -> None:
-    assert liveness_lock.unsupported_reason() is None
-
-
 def test_stopped_process_keeps_lock() -> None:
     lock = make_lock()
     with child(lock) as pid:
@@ -106,29 +100,6 @@ def test_exit_of_forked_child_does_not_release_lock() -> None:
         assert lock.holder == pid
     assert lock.wait_for_release(30)
     lock.close()
-
-
-@pytest.mark.parametrize("version", [None, "musl 1.2.5"])
-def test_unsupported_c_library_is_detected(
-    monkeypatch: pytest.MonkeyPatch, version: str | None
-) -> None:
-    monkeypatch.setattr(os, "confstr", lambda _: version)
-    assert "not the GNU C library" in liveness_lock.unsupported_reason()
-
-
-def test_kernel_without_memfd_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(_: str) -> int:
-        raise OSError(38, "Function not implemented")
-
-    monkeypatch.setattr(memfd, "create", fail)
-    assert "Function not implemented" in liveness_lock.unsupported_reason()
-
-
-def test_kernel_without_owner_death_notification_is_detected(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(LivenessLock, "wait_for_release", lambda *_: False)
-    assert "does not report" in liveness_lock.unsupported_reason()
 
 
 # With a real agent
@@ -338,7 +309,11 @@ def test_killed_agent_publishes_no_worker_events(make_agent: Make) -> None:
 def test_agent_falls_back_to_exit_status_without_liveness_locks(
     make_agent: Make, tmp_path: Path
 ) -> None:
-    (tmp_path / "sitecustomize.py").write_text("import os\nos.confstr = lambda _: None\n")
+    (tmp_path / "sitecustomize.py").write_text(
+        "import errno\n"
+        "from reknit._utils import libc\n"
+        "libc.library.pthread_mutex_init = lambda *_: errno.ENOTSUP\n"
+    )
     agent = (
         make_agent(FOREVER.format(megabytes=1), nproc=2)
         .submit()
@@ -352,7 +327,7 @@ def test_agent_falls_back_to_exit_status_without_liveness_locks(
     agent.started(3)
     assert not agent.events(WorkerDying)
     assert agent.output().count(FALLBACK) == 1
-    assert "not the GNU C library" in agent.output()
+    assert "pthread_mutex_init: Operation not supported" in agent.output()
 
 
 @pytest.mark.slow
