@@ -81,7 +81,7 @@ class LastWill:
         with suppress(OSError):
             self._lock = LivenessLock.make()
             self._lock.hold()
-            fields = context.endpoint, context.job, context.node, self._lock.fileno()
+            fields = context.endpoint, context.job, context.node, self._lock.descriptor
             self.text = msgspec.json.encode(fields).decode()
 
     def enable(self, joined_seq: int) -> None:
@@ -98,7 +98,7 @@ def _publish_will(agent: int, will: str) -> None:
     """
     with suppress(Exception):  # Without the will, the other failure detectors notice the death.
         endpoint, job, node, fd = msgspec.json.decode(will, type=tuple[Endpoint, str, str, int])
-        lock = LivenessLock(os.open(f"/proc/{agent}/fd/{fd}", os.O_RDWR))
+        lock = LivenessLock.open(os.open(f"/proc/{agent}/fd/{fd}", os.O_RDWR))
         prepare_interpreter()
         from reknit.bus.bus_thread import BusThread  # noqa: PLC0415 - It would delay the forkserver.
 

@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from multiprocessing.connection import Connection
@@ -63,7 +63,7 @@ class Process:
     channel: socket.socket  # Carries the messages of `agent_channel` in restart mode.
     imports: socket.socket  # Reports the script's imports, and activates a standby.
     lock: LivenessLock | None  # A ring worker holds it until it dies.
-    is_watched: bool = False  # A thread waits on the lock, and closes it.
+    is_watched: bool = False  # A thread waits on the lock.
     step: int = -1  # The latest step in a ring worker's heartbeats.
 
     # `Processes.add` sets these fields.
@@ -90,8 +90,6 @@ class Process:
         """Close the connections."""
         for connection in (self.stdout, self.stderr, self.channel, self.imports):
             connection.close()
-        if self.lock and not self.is_watched:
-            self.lock.close()
 
 
 class Processes:
@@ -173,7 +171,6 @@ class Processes:
             channel, child_channel = own(agent_channel.pair())
             imports, child_imports = own(agent_channel.pair())
             if lock := self._create_lock():
-                on_error.callback(lock.close)
                 after_fork.callback(lock.close_descriptor)
 
             common = replace(spec, liveness_lock=lock), child_stdout, child_stderr
@@ -309,7 +306,7 @@ class Processes:
 
         def wait(lock: LivenessLock) -> None:
             # RuntimeError means that the event loop is closed, because the agent is exiting.
-            with suppress(OSError, RuntimeError), closing(lock):
+            with suppress(OSError, RuntimeError):
                 while not lock.wait_for_release(10.0):
                     if process.stdout.closed:
                         return

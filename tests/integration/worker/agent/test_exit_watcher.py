@@ -84,7 +84,6 @@ def test_stopped_process_keeps_lock() -> None:
         assert not lock.wait_for_release(0.2)
         os.kill(pid, signal.SIGKILL)
         assert lock.wait_for_release(30)
-    lock.close()
 
 
 def test_exit_of_forked_child_does_not_release_lock() -> None:
@@ -99,7 +98,19 @@ def test_exit_of_forked_child_does_not_release_lock() -> None:
         assert not lock.wait_for_release(0.3)
         assert lock.holder == pid
     assert lock.wait_for_release(30)
-    lock.close()
+
+
+def test_lock_is_released_after_its_holder_has_dropped_the_object() -> None:
+    lock = LivenessLock.make()
+
+    def hold_and_drop() -> None:
+        LivenessLock.open(lock.descriptor).hold()
+        lock.step = 3
+
+    with child(lock, hold=False, then=hold_and_drop):
+        until(lambda: lock.step == 3, "the child has held the lock")
+        assert lock.wait_for_release(30)
+    lock.close_descriptor()
 
 
 # With a real agent
@@ -346,8 +357,8 @@ def test_agent_leaks_nothing_after_many_worker_deaths(make_agent: Make) -> None:
     agent.started(2 * count)
     until(lambda: watchers(agent) == 0, "no watcher thread remains")
     held = psutil.Process(agent.pid)
-    # Each running worker costs one mapped page and no file descriptor. The agent's own lock, on
-    # which its guard waits, costs one of each. A watcher thread that is no longer blocked may not
+    # Each running worker costs one mapped page and one file descriptor. The agent's own lock has a
+    # second descriptor, which its guard opens. A watcher thread that is no longer blocked may not
     # have unmapped its page yet.
     maps = Path(f"/proc/{agent.pid}/maps")
     until(
@@ -358,5 +369,5 @@ def test_agent_leaks_nothing_after_many_worker_deaths(make_agent: Make) -> None:
     for descriptor in Path(f"/proc/{agent.pid}/fd").iterdir():
         with contextlib.suppress(FileNotFoundError):  # The agent has closed it since the listing.
             targets.append(str(descriptor.readlink()))
-    assert sum("lifeline" in target for target in targets) == 1
+    assert sum("lifeline" in target for target in targets) == count + 2
     assert held.num_threads() < count
