@@ -165,7 +165,7 @@ class StepLoop:
             self._notify,
             stops_at_mismatch=context.on_resume_mismatch == "stop",
         )
-        self.timeline = StepTimeline(context.run, tracked.optimizers().values())
+        self.timeline = StepTimeline(context.run)
         self._faults = FaultInjector(context, tracked)
 
     def register(self, on_event: Callable[[Event], None]) -> None:
@@ -214,7 +214,6 @@ class StepLoop:
         self._batches.close()
         self.checks.close()
         self._accumulation.lr_scaler.close()
-        self.timeline.close()
         self._saving.close()
         self._ledger.close()
 

@@ -1,15 +1,12 @@
 """Records the phases of sampled training steps as spans. All workers share a step's trace.
 
 A step's trace lasts from the end of the previous sum to the end of its own. The spans are
-consecutive, except for those of the optimizers, which are nested.
+consecutive.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
-
-from torch.optim import Optimizer
 
 from reknit import telemetry
 
@@ -26,16 +23,12 @@ def is_traced(step: int) -> bool:
 class StepTimeline:
     """Times the traced steps, and exports those in which this worker has computed a slot."""
 
-    def __init__(self, run: str, optimizers: Iterable[Optimizer]) -> None:
+    def __init__(self, run: str) -> None:
         self._run = run
         self._step: int | None = None  # None unless the current step is traced.
         self._slot: dict[str, int] = {}  # The attributes of the spans within a slot.
         self._spans: list[tuple[str, int, int, dict[str, int]]] = []
-        self._started = self._marked = self._optimizer_started = 0
-        self._hooks = []
-        for optimizer in optimizers:
-            self._hooks.append(optimizer.register_step_pre_hook(self._before_optimizer))
-            self._hooks.append(optimizer.register_step_post_hook(self._after_optimizer))
+        self._started = self._marked = 0
 
     def mark(self, name: str) -> None:
         """Record the time since the previous mark as a phase."""
@@ -76,16 +69,3 @@ class StepTimeline:
         if is_traced(step + 1):
             self._step = step + 1
             self._started = self._marked = time.time_ns()
-
-    def close(self) -> None:
-        """Remove the optimizer hooks."""
-        for hook in self._hooks:
-            hook.remove()
-
-    def _before_optimizer(self, *_: object) -> None:
-        if self._step is not None:
-            self._optimizer_started = time.time_ns()
-
-    def _after_optimizer(self, *_: object) -> None:
-        if self._step is not None:
-            self._spans.append(("step.optimizer", self._optimizer_started, time.time_ns(), {}))

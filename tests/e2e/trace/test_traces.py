@@ -139,7 +139,7 @@ def test_step_trace_has_the_phases_of_all_workers(job: TracedJob) -> None:
                 s.name.removeprefix("step.") for s in spans if s.instance == instance and s.parent
             ]
             slots = ["data", "forward", "backward"] * phases.count("data")
-            assert phases == ["optimizer", "script", *slots, "reduce"], describe(spans)
+            assert phases == ["script", *slots, "reduce"], describe(spans)
 
 
 def test_spans_identify_their_job_and_process(job: TracedJob) -> None:

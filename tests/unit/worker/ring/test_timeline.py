@@ -7,7 +7,6 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
-import torch
 
 from reknit import telemetry
 from reknit.worker.ring.timeline import StepTimeline, is_traced
@@ -54,39 +53,29 @@ def step(timeline: StepTimeline, number: int, slots: int, *, backward: bool = Tr
     timeline.finish_step(number, 1, records_root=True)
 
 
-def test_trace_has_consecutive_phases_with_nested_optimizer_phase(traced: list[Mock]) -> None:
-    optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=0.1)
-    timeline = StepTimeline("run", [optimizer])
+def test_trace_has_consecutive_phases(traced: list[Mock]) -> None:
+    timeline = StepTimeline("run")
     for number in range(30):
-        optimizer.step()
         step(timeline, number, 2, backward=number < 15)
-    timeline.close()
-    optimizer.step()
     first, second = traced
     assert (first.step, second.step) == (10, 20)
     slot = ["data", "forward", "backward"]
     assert [p.name for p in first.phases] == [
-        f"step.{name}" for name in ("optimizer", "script", *slot, *slot, "reduce")
+        f"step.{name}" for name in ("script", *slot, *slot, "reduce")
     ]
-    assert [(p.name, p.slot) for p in second.phases[2:6]] == [
+    assert [(p.name, p.slot) for p in second.phases[1:5]] == [
         ("step.data", 0),
         ("step.compute", 0),
         ("step.data", 1),
         ("step.compute", 1),
     ]
-    optimized, *phases = first.phases
-    assert (
-        first.started
-        <= phases[0].started
-        <= optimized.started
-        <= optimized.ended
-        <= phases[0].ended
-    )
+    phases = first.phases
+    assert first.started <= phases[0].started
     assert [p.started for p in phases[1:]] == [p.ended for p in phases[:-1]]
 
 
 def test_no_trace_when_worker_computed_nothing_or_skipped_steps(traced: list[Mock]) -> None:
-    timeline = StepTimeline("run", [])
+    timeline = StepTimeline("run")
     for number in range(15):
         step(timeline, number, 0)
     step(timeline, 19, 1)
