@@ -227,7 +227,7 @@ class RunSummary:
         yield text, color
         if saved:
             yield f"  {saved}", ""
-        if warning := checkpoint_warning(self.status, self.outcome):
+        if warning := checkpoint_warning(self.status):
             yield f"  {warning}", "yellow"
 
     def _ring_mode_lines(self) -> Iterator[Line]:
@@ -250,7 +250,7 @@ class RunSummary:
             yield f"  {failure}; {failure.hint}", "yellow"
         for line in leases:
             yield f"  {line}", ""
-        if warning := checkpoint_warning(status, outcome):
+        if warning := checkpoint_warning(status):
             yield f"  {warning}", "yellow"
 
         proof = self.proof if self.proof and self.proof.steps else None
@@ -402,22 +402,16 @@ def _describe_failure(failure: WorkerFailure) -> str:
     return f"worker {failure.worker}{node}{step}: {failure.description}"
 
 
-def checkpoint_warning(status: Status, outcome: str) -> str | None:
-    """Return a warning if checkpoints have failed, or if a ring has stopped without one."""
+def checkpoint_warning(status: Status) -> str | None:
+    """Return a warning if checkpoints have failed."""
     saving = status.saving
-    if count := saving.failures:
-        reason = saving.failure_reason
-        if saving.step is None:
-            return f"no checkpoint was written: {count} failed; last error: {reason}"
-        later = "a later checkpoint" if count == 1 else f"{count} later checkpoints"
-        return f"the latest checkpoint is at step {saving.step}; {later} failed: {reason}"
-    unsaved = status.unsaved_steps(outcome)
-    if status.mode == "ring" and outcome == "stopped" and saving.step is None and unsaved:
-        effect = f"--resume latest will resume from step {saving.restored} again"
-        if saving.restored is None:
-            effect = f"the {format_count(unsaved, 'step')} of this run cannot be resumed"
-        return f"no checkpoint was written: {effect}"
-    return None
+    if not (count := saving.failures):
+        return None
+    reason = saving.failure_reason
+    if saving.step is None:
+        return f"no checkpoint was written: {count} failed; last error: {reason}"
+    later = "a later checkpoint" if count == 1 else f"{count} later checkpoints"
+    return f"the latest checkpoint is at step {saving.step}; {later} failed: {reason}"
 
 
 def describe_bad_node(node: BadNode) -> str:

@@ -50,46 +50,29 @@ def restored(step: int) -> CheckpointRestored:
 
 
 @pytest.mark.parametrize(
-    ("events", "outcome", "expected"),
+    ("events", "expected"),
     [
-        ((), "completed", None),
-        ((finished(50),), "completed", None),
-        ((committed("a", 20), finished(50)), "completed", None),
+        ((), None),
+        ((committed("a", 20),), None),
         (
-            (failed("a", "w0: other"), failed("b"), finished(50)),
-            "completed",
+            (failed("a", "w0: other"), failed("b")),
             f"no checkpoint was written: 2 failed; last error: {FULL}",
         ),
         (
-            (committed("a", 20), failed("b"), finished(50)),
-            "completed",
+            (committed("a", 20), failed("b")),
             f"the latest checkpoint is at step 20; a later checkpoint failed: {FULL}",
         ),
         (
-            (committed("a", 20), failed("b"), failed("c"), finished(50)),
-            "stopped",
+            (committed("a", 20), failed("b"), failed("c")),
             f"the latest checkpoint is at step 20; 2 later checkpoints failed: {FULL}",
         ),
-        ((failed("a"), committed("b", 40), finished(50)), "completed", None),
-        (
-            (finished(50, "stopped"),),
-            "stopped",
-            "no checkpoint was written: the 50 steps of this run cannot be resumed",
-        ),
-        ((finished(0, "stopped"),), "stopped", None),
-        ((finished(50),), "drained", None),
-        (
-            (restored(40), finished(50, "stopped")),
-            "stopped",
-            "no checkpoint was written: --resume latest will resume from step 40 again",
-        ),
-        ((restored(40), finished(40, "stopped")), "stopped", None),
+        ((failed("a"), committed("b", 40)), None),
     ],
 )
-def test_final_warning_describes_resumable_state(
-    events: tuple[Event, ...], outcome: str, expected: str | None
+def test_final_warning_describes_failed_checkpoints(
+    events: tuple[Event, ...], expected: str | None
 ) -> None:
-    assert checkpoint_warning(status(*events), outcome) == expected
+    assert checkpoint_warning(status(*events, finished(50))) == expected
 
 
 def test_failure_reported_by_several_writers_counts_once() -> None:
@@ -156,9 +139,6 @@ def test_summary_uses_the_singular_for_one_step() -> None:
     text = "\n".join(lines)
     assert "1 step" in text
     assert "1 steps" not in text
-    assert checkpoint_warning(stopped, "stopped") == (
-        "no checkpoint was written: the 1 step of this run cannot be resumed"
-    )
 
 
 def test_count_of_unsaved_steps_is_a_lower_bound_after_an_early_exit() -> None:
