@@ -156,7 +156,10 @@ def test_expected_exits_and_previous_runs_are_not_failures() -> None:
     ("event", "what"),
     [
         (exited("w", -9), "killed by signal 9 (SIGKILL)"),
-        (exited("w", -9, oom=True), "killed by signal 9 (SIGKILL): out of memory"),
+        (
+            exited("w", -9, oom=True),
+            "killed by signal 9 (SIGKILL): out of memory, terminated by the kernel's OOM killer",
+        ),
         (exited("w", 2), "exit code 2"),
         (
             WorkerRefused(worker="w", incarnation=1, reason="torch 2.9 here, 2.13 there"),

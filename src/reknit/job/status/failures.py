@@ -24,7 +24,7 @@ from reknit.events import (
 from reknit.job.run import lifecycle
 
 from .cluster import Cluster
-from .text import exit_line, failure_line
+from .text import describe_exit_code, exit_line, failure_line
 
 MAX_FAILURES = 1000
 
@@ -188,9 +188,7 @@ class Failures:
                 return
             description = f"exit code {event.code}"
             if event.code < 0:
-                description = f"killed by signal {-event.code} ({event.signal})"
-            if event.out_of_memory:
-                description += ": out of memory"
+                description = describe_exit_code(event.code, out_of_memory=event.out_of_memory)
             failure = self._add(event, description, exit_line(event))
             # A process cannot write anything about SIGKILL, so its latest output is unrelated.
             if event.code != -signal.SIGKILL:

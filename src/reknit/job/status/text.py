@@ -72,18 +72,12 @@ def describe_exit_code(
 
 
 def describe_worker_exit(event: WorkerExited) -> str:
-    """Describe how a worker exited, naming the signal even if the worker has handled it."""
-    if event.out_of_memory:
-        return "killed (out of memory)"
-    cause = event.signal or _signal_of(event.code)
-    if event.expected and cause:
-        return f"stopped as requested ({cause})"
+    """Describe how a worker exited. A requested stop names its signal even if it was handled."""
     if event.expected and event.code == 0:
         return "exited normally"
-    if event.code < 0:
-        return f"killed by signal {cause or -event.code}"
-    description = f"exited with code {event.code}"
-    return f"{description} ({cause})" if cause else description
+    if event.expected and not event.out_of_memory and (cause := _signal_of(event.code)):
+        return f"stopped as requested ({cause})"
+    return describe_exit_code(event.code, out_of_memory=event.out_of_memory)
 
 
 def exited_cleanly(event: WorkerExited) -> bool:

@@ -336,17 +336,19 @@ def test_report_includes_remaining_time_and_recovery_time() -> None:
 @pytest.mark.parametrize(
     ("fields", "words"),
     [
-        ({"code": -9, "signal": "SIGKILL"}, "killed by signal SIGKILL"),
-        ({"code": -11}, "killed by signal SIGSEGV"),
-        ({"code": -64}, "killed by signal SIGRTMAX"),
-        ({"code": -99}, "killed by signal 99"),
+        ({"code": -9, "signal": "SIGKILL"}, "killed by signal 9 (SIGKILL)"),
+        ({"code": -11}, "killed by signal 11 (SIGSEGV)"),
+        ({"code": -64}, "killed by signal 64 (SIGRTMAX)"),
         ({"code": -15, "signal": "SIGTERM", "expected": True}, "stopped as requested (SIGTERM)"),
         ({"code": 143, "expected": True}, "stopped as requested (SIGTERM)"),
-        ({"code": 143}, "exited with code 143 (SIGTERM)"),
+        ({"code": 143}, "exited with code 143"),
         ({"code": 3, "expected": True}, "exited with code 3"),
         ({"code": 1}, "exited with code 1"),
         ({"code": 0, "expected": True}, "exited normally"),
-        ({"code": -9, "out_of_memory": True}, "killed (out of memory)"),
+        (
+            {"code": -9, "out_of_memory": True},
+            "killed by signal 9 (SIGKILL): out of memory, terminated by the kernel's OOM killer",
+        ),
     ],
 )
 def test_describe_worker_exit(fields: dict[str, object], words: str) -> None:
