@@ -26,13 +26,13 @@ from reknit.events import (
     SizeLimited,
     StepsCommitted,
     WorkerFailed,
-    WorkerHeartbeat,
     WorldChanged,
 )
 from reknit.job.leases.progress import describe_resumed, progress_of, short_summaries
 from reknit.job.status.cluster import GONE
 from reknit.job.status.model import Status
-from reknit.job.status.reporting import metrics_of
+from reknit.job.status.report import ProgressReport
+from reknit.job.status.reporting import metrics_of, progress_report
 from reknit.job.status.text import (
     ADD_WORKERS_HINT,
     describe_group_size,
@@ -297,8 +297,7 @@ class Console(Screen):
 
     def _log_ring_progress(self, status: Status, now: float, *, started: bool) -> None:
         """Print a line as soon as training has started, and then at intervals if it has changed."""
-        leader, _ = _leader(status)
-        is_first = not self._has_shown_throughput and leader is not None and leader.rate > 0
+        is_first = not self._has_shown_throughput and bool(_ring_progress(status).rate)
         if now < self._next_progress_at and not is_first:
             return
         world, progress = status.world, progress_key(status, started=started)
@@ -379,7 +378,7 @@ def progress_bar(status: Status, width: int, *, started: bool = True, unicode: b
     text = live_line(status, started=started)
     if width - len(text) <= _BAR_INCREMENT:
         text = live_line(status, started=started, compact=True)
-    _, done = _leader(status)
+    done = _ring_progress(status).committed or 0
     total = status.steps if started else 0
     if status.ringless:
         leases = progress_of(status.leases)
@@ -436,21 +435,21 @@ def live_line(status: Status, *, started: bool = True, compact: bool = False) ->
 
 
 def _training_line(status: Status, size: str, *, compact: bool) -> str:
-    leader, step = _leader(status)
+    progress = _ring_progress(status)
+    step = progress.committed or 0
     total = status.steps
     line = f"step {step}/{total}" if total else f"step {step}"
     epochs = status.terms.epochs if status.terms else 0
-    if leader and not compact and epochs > 1 and status.steps_per_epoch:
+    if status.member_heartbeats and not compact and epochs > 1 and status.steps_per_epoch:
         epoch = min(max(step - 1, 0) // status.steps_per_epoch + 1, epochs)
         line += f"  epoch {epoch}/{epochs}" if total else f"  epoch {epoch}"
-    loss = leader.loss if leader and leader.loss is not None else status.ring.losses.latest
-    if loss is not None:
-        line += f"  loss {loss:.4g}"
-    if leader and leader.rate > 0:
-        line += f"  {leader.rate:,.0f} samples/s"
+    if progress.loss is not None or not progress.loss_finite:
+        line += f"  {format_metric('loss', progress.loss)}"
+    if progress.rate:
+        line += f"  {progress.rate:,.0f} samples/s"
     line += f"  {size}"
-    if total and leader and leader.step_seconds > 0 and status.state in ("running", "degraded"):
-        minutes, seconds = divmod(round(max(total - step, 0) * leader.step_seconds), 60)
+    if progress.seconds_left is not None and status.state in ("running", "degraded"):
+        minutes, seconds = divmod(round(progress.seconds_left), 60)
         clock = f"{minutes // 60}:{minutes % 60:02}" if minutes >= 60 else minutes
         line += f"  {clock}:{seconds:02} left"
     return line
@@ -461,15 +460,13 @@ def progress_key(status: Status, *, started: bool = True) -> tuple[object, ...]:
     startup = None
     if not status.members or not started:
         startup = sorted(worker.state == "starting" for worker in status.workers.values())
-    _, step = _leader(status)
+    step = _ring_progress(status).committed
     tenths = [10 * lease.done // lease.shards for lease in progress_of(status.leases)]
     return status.state, status.world and status.world.generation, step, startup, started, tenths
 
 
-def _leader(status: Status) -> tuple[WorkerHeartbeat | None, int]:
-    """Return the most advanced heartbeat and the committed steps, which it reports first."""
-    leader = max(status.member_heartbeats, key=lambda heartbeat: heartbeat.committed, default=None)
-    return leader, max(status.ring.committed, leader.committed if leader else 0)
+def _ring_progress(status: Status) -> ProgressReport:
+    return progress_report(status, time.monotonic())
 
 
 def _indented(text: str) -> str:

@@ -91,7 +91,7 @@ def report(status: Status, now: float | None = None) -> StatusReport:
             summarize_checks(status, ended=finished is not None),
         ),
         numerical_faults=FaultsReport(faults.rollbacks, faults.summarize()),
-        progress=_progress(status, now),
+        progress=progress_report(status, now),
         world=_world(status),
         workers=list(_workers(status, now)),
         deferred_growth=_deferred_growth(status),
@@ -169,7 +169,8 @@ def metrics_of(metrics: Mapping[str, LoggedValue]) -> dict[str, float | None]:
     return {name: finite_or_none(logged.value) for name, logged in sorted(metrics.items())}
 
 
-def _progress(status: Status, now: float | None) -> ProgressReport:
+def progress_report(status: Status, now: float | None) -> ProgressReport:
+    """Return the steps, the loss and the speed of a job."""
     of_mode = _ring_progress if status.mode == "ring" else _restart_progress
     progress = of_mode(status, now)
     if status.steps and progress.committed is not None and progress.step_seconds:
