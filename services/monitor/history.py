@@ -14,14 +14,12 @@ from itertools import chain, groupby
 from typing import Any, NamedTuple
 
 from reknit.events import (
-    AgentLeft,
     Alert,
     CheckpointCommitted,
     CheckpointDeleted,
     CheckpointFailed,
     EvaluationFinished,
     Event,
-    MilestoneReached,
     NodeProgress,
     RingRecovered,
     StepsCommitted,
@@ -163,7 +161,7 @@ class History:
     def apply(self, event: Event, status: Status, committed_before: int, time: float) -> None:
         """Record an event that `status` has accepted."""
         self.latest = max(self.latest, time)
-        self.active_until = max(self.active_until, time if _is_sign_of_life(event) else 0.0)
+        self.active_until = max(self.active_until, status.timeline.alive_at)
         match event:
             case StepsCommitted():
                 self._add_steps(event, status, committed_before, time)
@@ -276,17 +274,6 @@ class History:
             "loss": loss[-1].mean if loss else None,
         }
         return [*self._earlier_runs, (status.run, RunSummary(row, loss))]
-
-
-def _is_sign_of_life(event: Event) -> bool:
-    match event:
-        case StepsCommitted() | MilestoneReached() | CheckpointCommitted() | WorkerExited():
-            return True
-        case WorldChanged():
-            return event.status == "running"
-        case AgentLeft():
-            return not event.is_third_party_report
-    return False
 
 
 def _add_to(curves: dict[str, Series], name: str, time: float, step: int, value: float) -> None:

@@ -141,6 +141,7 @@ class Timeline:
         self.archive = Costs()
         self.startup: Incident | None = None
         self.last_event_at = 0.0
+        self.alive_at = 0.0  # The time of the latest event from a node.
         self.ended: float | None = None  # None while the latest run is open.
         self.counts_steps = False  # False until a script in restart mode uses `State`.
         self.has_lost_events = False
@@ -155,8 +156,8 @@ class Timeline:
         self._progress_at: float | None = None  # The end of the latest step that is known.
         self._step_seconds: float | None = None
 
-        self._alive_at = 0.0  # The time of the latest event from a node.
-        self._is_end_forced = False  # Whether a request since then ends the run without its nodes.
+        # Whether a request since `alive_at` ends the run without its nodes.
+        self._is_end_forced = False
         # The nodes of the latest running membership whose agents have not been replaced. The set is
         # emptied if one of them leaves gracefully.
         self._agents: set[str] = set()
@@ -337,13 +338,13 @@ class Timeline:
             case WorldChanged(status="running"):
                 self._agents = {member.node for member in event.members}
                 self._silence = None
-                self._alive_at = at
+                self.alive_at = at
             case RunRequested() | RunEndRequested():
                 self._is_end_forced = True
                 return
         self.last_event_at = at
         if isinstance(event, _FROM_NODES):
-            self._alive_at = at
+            self.alive_at = at
             self._is_end_forced = False
 
     def _watch_membership_service(self, event: Event, cluster: Cluster, at: float) -> None:
@@ -400,7 +401,7 @@ class Timeline:
             self._is_end_forced or self.is_attempt_running or not cluster.nodes_up
         )
         if is_abandoned:
-            at = self._alive_at  # The nodes may have disappeared days ago.
+            at = self.alive_at  # The nodes may have disappeared days ago.
         self.ended = at
         # The time after the last step is an incident too.
         incident = self._break_ring(at, math.inf) if cluster.mode == "ring" else self._disrupt(at)
@@ -621,7 +622,7 @@ class Timeline:
                 elif incident.kind not in _KEPT_ON_STOP:
                     incident.label("preemption", f"all nodes left: {event.reason}")
                 # Killed nodes may be reported only when the job is submitted again.
-                incident.lose_all_nodes(self._alive_at if event.is_third_party_report else at)
+                incident.lose_all_nodes(self.alive_at if event.is_third_party_report else at)
                 self._agents.clear()
             # The eviction of a killed node's worker may precede this report.
             case AgentLeft(is_third_party_report=True, node=node) if node == self.incident.node:
@@ -629,7 +630,7 @@ class Timeline:
                     self.incident.kind = "node lost"
             case AgentJoined(is_reregistration=False) if event.node in self._agents:
                 self._agents.remove(event.node)
-                self._silence = self._silence or (self._alive_at, at)
+                self._silence = self._silence or (self.alive_at, at)
                 if not self._agents:  # The job was killed as a whole, and has been started again.
                     lost_at, returned_at = self._silence
                     incident = self._break_ring(at, generation + 1)
