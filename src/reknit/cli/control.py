@@ -116,8 +116,6 @@ async def stop(
 
         await reader.bus.publish(job, JobStopRequested(reason=reason, at_once=now))
         output.note(f"requested that job {job} stop{' immediately' if now else ''}")
-        if not now:
-            _report_unsaved_steps(status)
         if not wait:
             return
         started = time.monotonic()
@@ -141,21 +139,6 @@ async def _end_without_nodes(reader: JobReader, run: str, reason: str) -> None:
         async with _within(_SERVICE_TIMEOUT, f"the membership service did not end run {run}", hint):
             await _wait_for_end(reader, run)
     reader.directory.mark_stopped()
-
-
-def _report_unsaved_steps(status: Status) -> None:
-    """Print a notice if a job has unsaved steps, but no worker left to save them."""
-    saved = status.saving.resumable_step
-    if status.members or status.ring.committed <= (saved or 0):
-        return
-
-    latest = "the run has no checkpoint"
-    if saved is not None:
-        latest = f"the latest checkpoint is at step {saved}"
-    output.note(
-        "cannot save a final checkpoint, because no worker has the state of step "
-        f"{status.ring.committed}; {latest}"
-    )
 
 
 @contextlib.asynccontextmanager
