@@ -17,10 +17,8 @@ from reknit._utils.formatting import did_you_mean
 from reknit.bus.bus import Received
 from reknit.config.settings import Settings, get_help_text
 from reknit.config.value_types import (
-    InvalidValueError,
     PositiveInt,
     Steps,
-    convert,
 )
 from reknit.deploy.control_plane import temporary_membership_service
 from reknit.deploy.job_reader import JobReader, open_active_job, unknown_state_error
@@ -274,10 +272,11 @@ async def _wait_for_restart(
 @command(JOB)
 async def scale(
     settings: Settings,
-    number: Annotated[
-        str,
+    workers: Annotated[
+        int,
         Argument(
             metavar="N",
+            parser=parser_for(PositiveInt),
             help="Total number of workers to train with across all nodes, excluding spares.",
         ),
     ],
@@ -287,7 +286,6 @@ async def scale(
     Workers are started or gracefully removed until the job has the requested number. In restart
     mode, the number is rounded to a usable world size.
     """
-    workers = _parse_worker_count(number)
     async with open_active_job(settings) as (reader, status, _):
         await reader.bus.publish(reader.job, requests.scale(status, workers))
     if status.world and status.world.members:
@@ -301,17 +299,6 @@ async def scale(
     # A scale request makes the job retry sizes that have failed, so those do not limit it.
     if cause := sizes.reason_against(sizes.without_failures(status.restart.size_limits), workers):
         output.note(f"the request is rounded to a usable size (down, if possible): {cause}")
-
-
-def _parse_worker_count(text: str) -> int:
-    try:
-        return int(convert(text, PositiveInt))
-    except InvalidValueError as error:
-        stop_hint = "; to stop the run, use `reknit stop`" if text.strip() == "0" else ""
-        raise UsageError(
-            f"the number of workers {error}, not {text!r}",
-            hint=f"pass the total number of active workers, as in `reknit scale 4`{stop_hint}",
-        ) from None
 
 
 @command(JOB)

@@ -169,11 +169,7 @@ def test_unknown_job_error_lists_known_jobs(tmp_path: Path, subcommand: list[str
 @pytest.mark.parametrize("number", ["x", "0", "1.5", ""])
 def test_scale_rejects_invalid_worker_count(number: str) -> None:
     message = rejected("scale", number, "--job", "j")
-    assert (
-        f"the number of workers must be an integer from 1 to 2147483647, not {number!r}" in message
-    )
-    assert "reknit scale 4" in message
-    assert ("reknit stop" in message) == (number == "0")
+    assert f"{number!r} must be an integer from 1 to 2147483647" in message
 
 
 @pytest.mark.parametrize(
