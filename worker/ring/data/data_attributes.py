@@ -173,14 +173,6 @@ class DataAttributes:
         finally:
             adopt(now)
 
-    def label(self, place: Place) -> str:
-        """Return the name of an attribute, for a message."""
-        path, name = place
-        owner = self._owners[path].value if path in self._owners else None
-        if owner is None or isinstance(owner, type):
-            return f"{path}.{name}"
-        return f"{type(owner).__name__}.{name}"
-
     def _is_kept(self, change: Change) -> bool:
         if change.replaces_place and self._pack(change.place) is None:
             return True

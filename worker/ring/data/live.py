@@ -504,7 +504,7 @@ class LiveBatches(Batches):
         else:
             if self._restart:
                 self._restart("the sampler's earlier epochs must be drawn after on_train_begin")
-            self._script.report_difference(saved, attributes)
+            self._script.report_difference(saved)
         self._position = saved
         self._seeder.search_again()
         self._attributes = self._find_attributes()

@@ -77,7 +77,7 @@ class ScriptLoader:
                 return copy.deepcopy(stream.state_dict())
         return None
 
-    def report_difference(self, position: EpochPosition, attributes: DataAttributes) -> None:
+    def report_difference(self, position: EpochPosition) -> None:
         """Raise ``StateError`` or warn, because no replay has given the samples of a position."""
         sampler = index_sampler(self.loader)
         source = self.loader.dataset if self.is_stream else getattr(sampler, "sampler", sampler)
@@ -86,7 +86,7 @@ class ScriptLoader:
             "random generator"
         )
         if position.lost:
-            names = ", ".join(sorted(map(attributes.label, position.lost)))
+            names = ", ".join(sorted(map(".".join, position.lost)))
             cause += f", or on the earlier values of {names}, which could not be recorded"
         problem = (
             f"cannot continue epoch {position.epoch + 1} after {position.loaded_steps} steps, "
