@@ -19,7 +19,6 @@ import xxhash
 from torch.utils.data import DataLoader, default_collate
 
 from reknit._compat import torch_internals
-from reknit._utils import log
 from reknit.events.common import Order
 from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
 from reknit.worker.process.object_walker import walk
@@ -28,7 +27,6 @@ from .batches import Batches, Collate, Fetched, Seeder, load_samples
 from .loader_processes import Request, RequestQueue, Responses, internal_loader
 
 _MAX_STEPS_AHEAD = 64
-_WARN_AFTER_CHANGES = 5
 _WATCHED_DEPTH = 3
 _WATCHED_OBJECTS = 500
 _WATCHED_ARRAY_BYTES = 1 << 16  # In-place changes to larger arrays are not detected.
@@ -147,7 +145,6 @@ class DatasetWatcher:
         self._roots = roots
         self._signature: list[object] = []
         self._objects: list[object] = []  # They stay alive, so that their IDs are not reused.
-        self._changes = -1  # The first call does not count.
 
     def poll(self) -> bool:
         """Return whether an object that the roots refer to has changed. True on the first call."""
@@ -162,12 +159,6 @@ class DatasetWatcher:
         if signature == self._signature:
             return False
         self._signature = signature
-        self._changes += 1
-        if self._changes == _WARN_AFTER_CHANGES:
-            log.get("loader").warning(
-                "the script changes its dataset frequently, and each change restarts the "
-                "data loader processes"
-            )
         return True
 
 
