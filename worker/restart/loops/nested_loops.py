@@ -332,11 +332,6 @@ class Loops:
         )
         if self.session.optimizer_steps.update_step == step:
             self.session.guard.end_update(step)
-            if self.session.optimizer_steps.longest_interval > 1:
-                self._group.report_once(
-                    "reknit counts each iteration of state.loop() as a step, so its step numbers "
-                    "can exceed the number of optimizer steps"
-                )
         # The code after a loop may use the variables of its last iteration, so one must remain
         # after a resume. A loop of one iteration is exempt, because it could otherwise never save.
         is_last_to_run = is_last or self._skips.covers_rest(frame, after=step)

@@ -12,7 +12,7 @@ from torch import nn
 
 import reknit
 from support.forked_job import ForkedJob, Rank
-from support.forked_training import Fault, train
+from support.forked_training import Fault
 
 
 @pytest.mark.parametrize(
@@ -33,11 +33,6 @@ def test_hint_names_the_own_resume_of_a_script(
 
     assert error in attempt.output
     assert "also resumes from its own checkpoint" in attempt.output
-
-
-def test_meaning_of_a_step_is_explained_once_when_the_script_accumulates(job: ForkedJob) -> None:
-    attempt = job.run(train(accumulation=2))
-    assert attempt.output.count("counts each iteration of state.loop() as a step") == 1
 
 
 def uneven(rank: Rank) -> Iterable[int]:
