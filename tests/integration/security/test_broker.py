@@ -146,7 +146,7 @@ def test_permissions_cover_all_events_that_workers_and_agents_create() -> None:
         # The ranks of `reknit.State` hand their events to the agent, which publishes them.
         role: BrokerRole = (
             "agent"
-            if {"agent", "cli", "launcher", "state"} & set(file.relative_to(root).parts)
+            if {"agent", "cli", "launcher", "restart", "state"} & set(file.relative_to(root).parts)
             else "worker"
         )
         # Ring workers publish the reports of their writers.
