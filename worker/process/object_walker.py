@@ -59,8 +59,11 @@ def _children(value: Any, depth: int) -> list[tuple[str, Any]]:
     if isinstance(value, ModuleType) and depth > 0:
         return []
     if isinstance(value, dict):
-        entries = enumerate(itertools.islice(value.items(), _MAX_ITEMS))
-        return [(_key_name(key, position), item) for position, (key, item) in entries]
+        # The keys of an optimizer's state are parameters, which take milliseconds to format.
+        return [
+            (str(key if isinstance(key, str | int | float) else position), item)
+            for position, (key, item) in enumerate(itertools.islice(value.items(), _MAX_ITEMS))
+        ]
     if isinstance(value, list | tuple):
         return [(str(number), item) for number, item in enumerate(value[:_MAX_ITEMS])]
     if isinstance(value, functools.partial):
@@ -74,13 +77,6 @@ def _children(value: Any, depth: int) -> list[tuple[str, Any]]:
         cells = zip(value.__code__.co_freevars, value.__closure__, strict=True)
         children += [(name, cell.cell_contents) for name, cell in cells if _has_value(cell)]
     return [(key, item) for key, item in children if not key.startswith("__")]
-
-
-def _key_name(key: Any, position: int) -> str:
-    if isinstance(key, str | int | float):
-        return str(key)
-    # The keys of an optimizer's state are parameters, and formatting a tensor takes milliseconds.
-    return str(position)
 
 
 def _has_value(cell: CellType) -> bool:

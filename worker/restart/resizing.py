@@ -91,17 +91,13 @@ def restrict_for_snapshot(part: Part, items: Items, group: Group) -> None:
     """Report the restrictions of a snapshot that is about to be written. Collective."""
     # The digests differ unless all ranks hold replicas or shards of one model.
     is_reshardable = group.are_equal_on_all([part.replicated_digest, part.first_shard_digest])
-    _restrict_for_state(part, items, group, is_reshardable=is_reshardable)
+    restrict_for_state(part, items, group, is_reshardable=is_reshardable)
     if part.is_result or not part.inside_accumulation:
         agent_channel.restrict_sizes("accumulation", None, world_size=group.size)
 
 
-def restrict_for_resume(saved: SavedState, items: Items, group: Group) -> None:
-    """Report the restrictions of a state to restore."""
-    _restrict_for_state(saved.header, items, group, is_reshardable=saved.is_reshardable)
-
-
-def _restrict_for_state(part: Part, items: Items, group: Group, *, is_reshardable: bool) -> None:
+def restrict_for_state(part: Part, items: Items, group: Group, *, is_reshardable: bool) -> None:
+    """Report the restrictions of a state that is being saved or restored."""
     reason = None
     if items.engines():
         reason = "the state of a DeepSpeed engine cannot be resharded"

@@ -70,7 +70,9 @@ def _start_from_beginning(session: Session) -> None:
 def _resume(session: Session, found: FoundState) -> None:
     """Move the counters and checks to a saved step. The loops load the items later."""
     saved = found.saved
-    resizing.restrict_for_resume(saved, session.items, session.group)
+    resizing.restrict_for_state(
+        saved.header, session.items, session.group, is_reshardable=saved.is_reshardable
+    )
     if saved.resized and saved.header.inside_accumulation:
         session.resume_check.note_caveat(
             f"a training ended inside a gradient accumulation at step {saved.step}",

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import functools
 import zlib
+from collections.abc import Callable
 from typing import Any, TypeVar, overload
 
 import msgpack
@@ -68,9 +69,7 @@ def decode(data: bytes | memoryview, kind: Any) -> Any:
         return typed(unpack(data), kind)
 
 
-@functools.cache
-def _decoder(kind: Any) -> msgspec.msgpack.Decoder[Any]:
-    return msgspec.msgpack.Decoder(kind)
+_decoder: Callable[[Any], msgspec.msgpack.Decoder[Any]] = functools.cache(msgspec.msgpack.Decoder)
 
 
 def plain(value: Any) -> Any:

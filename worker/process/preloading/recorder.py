@@ -196,7 +196,8 @@ class _Recorder:
             return None
         if name in SHARED:
             self._note_shareable(spec)
-        if not self.is_importing and _is_installed_file(spec):
+        file = spec.origin if type(spec.loader) in _FILE_LOADERS else None
+        if file and not self.is_importing and not is_user_file(file):
             self._patch_loader(name, spec.loader)
         return spec
 
@@ -327,12 +328,6 @@ def _comparable(value: Any) -> object:
     if hasattr(value, "tobytes"):
         return value.tobytes()
     return repr(value)
-
-
-def _is_installed_file(spec: ModuleSpec) -> bool:
-    if type(spec.loader) not in _FILE_LOADERS or spec.origin is None:
-        return False
-    return not is_user_file(spec.origin)
 
 
 def _changed(before: dict[Any, Any], after: dict[Any, Any]) -> set[Any]:
