@@ -169,6 +169,11 @@ class Broker:
             _update_file(credentials_file, msgspec.json.encode(self._credentials))
             self._move_log_to_account()
             self.storage.open()
+            if self._secure:
+                # Importing cryptography would delay the start of every other broker.
+                from reknit.security.authority import update_permissions  # noqa: PLC0415
+
+                update_permissions(self._secure)
             self._copy_security_files()
             password = self._credentials.password
             if not self._secure and broker_certificate(password):

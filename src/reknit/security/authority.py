@@ -376,6 +376,16 @@ def create(directory: Path) -> None:
         pass  # Leaving the block generates the files.
 
 
+def update_permissions(directory: Path) -> None:
+    """Let the broker accept the events of this version, if an earlier one has written its files.
+
+    A directory that has no authority, or that is read-only, stays as it is.
+    """
+    with contextlib.suppress(UsageError, OSError), locked(directory / "lock", math.inf):
+        text = read_authority(directory).broker_files()["security.conf"]
+        write_private(directory / "broker" / "security.conf", text.encode())
+
+
 @contextlib.contextmanager
 def editing(directory: Path) -> Iterator[Authority]:
     """Lock and yield the certificate authority for editing.

@@ -165,6 +165,21 @@ def test_permissions_cover_all_events_that_workers_and_agents_create() -> None:
                 assert subject_of(JOB, kind) in permissions(role, JOB)[0], file
 
 
+async def test_broker_does_not_keep_the_permissions_of_an_earlier_release(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(authority, "permissions", lambda *_: (["_INBOX.>"], ["_INBOX.>"]))
+        keys = Keys(tmp_path)
+    broker = Broker(tmp_path / "broker", secure=keys.directory)
+    broker.start()
+    try:
+        async with connected(user(broker, keys["node"], "worker")) as connection:
+            assert await may_publish(connection, subject_of(JOB, events.WorkerRolledBack))
+    finally:
+        broker.stop()
+
+
 async def test_client_cannot_escalate_beyond_its_credentials(broker, keys, monkeypatch) -> None:
     monkeypatch.setattr(Key, "check", lambda *_: "")
     for job in (OTHER, "*", ">"):
