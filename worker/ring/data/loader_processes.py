@@ -85,7 +85,7 @@ class RequestQueue:
 
     def open(self, loader: DataLoader[Any]) -> None:
         """Start to iterate over the loader, and discard the requests in flight."""
-        self._has_processes = bool(loader.num_workers)
+        self._answered_turns = 0
         self.in_flight.clear()
         self.iterator = original_iter(loader)
 
@@ -97,8 +97,6 @@ class RequestQueue:
             result, error = request.response
         finally:
             request.arguments, request.response = (), None
-            if not self._has_processes:  # A load that has raised in this process has no response.
-                self.in_flight.clear()
         if error:
             error.reraise()
         return result
@@ -106,14 +104,20 @@ class RequestQueue:
     def advance(self) -> None:
         """Wait for the next response, and send another request."""
         assert self.iterator is not None
-        response = next(self.iterator)
+        turn, response = next(self.iterator)
+        # If `next` has raised an exception, it may have consumed the response of an earlier turn.
+        for _ in range(self._answered_turns, turn):
+            if lost := self.in_flight.popleft():
+                lost.arguments = ()
+        self._answered_turns = turn + 1
         if request := self.in_flight.popleft():
             request.response = response
 
     def __iter__(self) -> Iterator[tuple[Any, ...]]:
-        for request in map(self._choose, itertools.count()):
+        for turn in itertools.count():
+            request = self._choose(turn)
             self.in_flight.append(request)
-            yield request.arguments if request else ()
+            yield turn, request.arguments if request else ()
 
 
 # ----------------------------------------------------------------------------- In a loader process
@@ -125,9 +129,11 @@ class Responses(Dataset[Any]):
 
     read: Callable[..., Any]
 
-    def __getitem__(self, arguments: tuple[Any, ...]) -> Any:
-        if not arguments:
-            return None
+    def __getitem__(self, request: tuple[int, tuple[Any, ...]]) -> tuple[int, Any]:
+        turn, arguments = request
+        return turn, self._respond(arguments) if arguments else None
+
+    def _respond(self, arguments: tuple[Any, ...]) -> Any:
         try:
             return self.read(*arguments), None
         except Exception:

@@ -114,3 +114,15 @@ def test_drawn_batch_can_be_loaded_again_after_an_error(processes: int) -> None:
         assert next(items).read()[0].batch[0][:, 0].tolist() == [3, 4, 5]
     finally:
         source.reset(Plan())
+
+
+def test_slots_keep_their_samples_after_torch_has_lost_a_response() -> None:
+    """torch consumes a response when it raises the error of its thread that pins memory."""
+    reference, batches = make_batches(0), make_batches(1)
+    try:
+        fetched(batches, 0, 0)
+        next(batches._queue.iterator)
+        for step, slot in [(0, 1), (0, 2), (0, 3), (1, 0)]:
+            assert fetched(batches, step, slot)[0] == fetched(reference, step, slot)[0]
+    finally:
+        batches.close()
