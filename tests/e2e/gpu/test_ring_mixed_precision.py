@@ -25,9 +25,11 @@ trainer.accelerator.scaler.load_state_dict(
 """
 
 
-def assert_same_result_after_kill(sandbox: Sandbox, source: str, precision: str) -> list[Any]:
+def assert_same_result_after_kill(
+    sandbox: Sandbox, source: str, precision: str, **more: Any
+) -> list[Any]:
     """Compare a ring whose main process is killed with `python`. Return the ring's log history."""
-    arguments = json.dumps({precision: True, "logging_steps": 1})
+    arguments = json.dumps({precision: True, "logging_steps": 1, **more})
     variables = GPU_VARIABLES | {"ARGUMENTS": arguments}
     # With several visible GPUs, the Trainer would use DataParallel.
     first_gpu = sandbox.env.get("CUDA_VISIBLE_DEVICES", "0").split(",")[0]
@@ -61,4 +63,6 @@ def test_fp16_skips_the_same_steps_when_the_main_process_is_killed(sandbox: Sand
 
 @pytest.mark.gpu
 def test_bf16_has_the_same_weights_when_the_main_process_is_killed(sandbox: Sandbox) -> None:
-    assert_same_result_after_kill(sandbox, script_source("ring_trainer"), "bf16")
+    """The forked loader process must not read the global tensor."""
+    source = script_source("ring_trainer").replace("# ATTACH", "ones = torch.ones(2).cuda()")
+    assert_same_result_after_kill(sandbox, source, "bf16", dataloader_num_workers=1)

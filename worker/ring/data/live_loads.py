@@ -40,7 +40,8 @@ class WatchingSeeder(Seeder):
         owners = {path: owner.value for path, owner in owners_of(self._roots, ()).items()}
         variables = ScriptVariables(owners, self.generators)
         result = super().load(seed, load)
-        self.changes_variables = bool(variables.changes())
+        # A flag usually suppresses a repeated warning.
+        self.changes_variables = any(type(each.new) is not bool for each in variables.changes())
         return result
 
 

@@ -7,10 +7,14 @@ from __future__ import annotations
 
 import functools
 import sys
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from types import CellType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
+
+import torch
+from torch.utils.data import get_worker_info
 
 from reknit._utils.formatting import format_names
 from reknit.worker.state.items.held_modules import is_from_script
@@ -20,6 +24,21 @@ from .owners import Owner
 from .watch import Change, Watch
 
 _MAX_TABLE_LENGTH = 64  # Of a container that may hold functions, such as the hooks of a module.
+
+
+class _CautiousDescriber(Describer):
+    """Treats the values as opaque that are unsafe to read, because a variable can hold anything."""
+
+    def members(self, value: Any) -> Any:
+        # A lazy table, such as `CONFIG_MAPPING` of transformers, imports modules when it is read.
+        members = super().members(value)
+        is_lazy = type(getattr(type(members), "__getitem__", None)) is FunctionType
+        return None if is_lazy else members
+
+    def has_contents(self, value: Any) -> bool:
+        # A forked loader process cannot use a device.
+        is_on_device = issubclass(type(value), torch.Tensor) and not value.is_cpu
+        return not (is_on_device and get_worker_info()) and super().has_contents(value)
 
 
 class ScriptVariables:
@@ -32,7 +51,7 @@ class ScriptVariables:
 
     def __init__(self, owners: Mapping[str, Any], seeded: Callable[[], Collection[Any]]) -> None:
         self._seeded = seeded
-        self._describer = Describer()
+        self._describer = _CautiousDescriber()
         self._describer.name(owners)
         attributes = [value for owner in owners.values() for value in vars(owner).values()]
         scopes, self._cells = _find_scopes([sys.modules["__main__"], *attributes])
@@ -67,7 +86,8 @@ class ScriptVariables:
         """Undo the latest `changes`, and return whether that was possible."""
         if self._watch.irreversible(changes):
             return False
-        self._watch.undo(changes)
+        # A signal handler may have set a flag, and the repeated code sets its own flags again.
+        self._watch.undo([change for change in changes if type(change.new) is not bool])
         for name, cell in self._cells.items():
             if (value := getattr(self._closures, name, ABSENT)) is not ABSENT:
                 cell.cell_contents = value
@@ -105,9 +125,8 @@ def _find_scopes(values: Iterable[Any]) -> tuple[list[Any], dict[str, CellType]]
                 queue.append(value.cell_contents)
         elif kind is functools.partial:
             queue += [value.func, *value.args, *value.keywords.values()]
-        elif issubclass(kind, dict | list) and len(value) <= _MAX_TABLE_LENGTH:
-            members = dict.values(value) if issubclass(kind, dict) else value
-            queue += filter(callable, members)
+        elif kind in (dict, OrderedDict, list) and len(value) <= _MAX_TABLE_LENGTH:
+            queue += filter(callable, value if kind is list else value.values())
         elif _is_script_scope(value):
             scopes.append(value)
             queue += vars(value).values()

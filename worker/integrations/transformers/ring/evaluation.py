@@ -235,8 +235,6 @@ class _Evaluation:
             return original(model, inputs, *args, **kwargs)
         self._predict = lambda batch: original(model, batch, *args, **kwargs)
         number = self._number
-        if self._is_shareable and not self._is_shared(number):
-            self._variables.accept()
         if not number and self._is_shareable:
             self._load_first()
         result = self._receive(number, model) if self._is_shared(number) else None
@@ -280,6 +278,8 @@ class _Evaluation:
         common.loop.allow_long_pause()
         with preserve_rng(), common.decisions.local(), common.callbacks.deferring_logs():
             fetched, _ = self._drawn[number].read()
+            if self._is_shareable:  # A load may fill a cache, so only the first one is judged.
+                self._variables.accept()
             inputs = fetched.batch
             if is_prepared(self._loader):
                 inputs = send_to_device(inputs, trainer.args.device)
@@ -320,7 +320,7 @@ class _Evaluation:
             return None
         appends = self._common.appends
         appends.start()
-        self._variables.accept()
+        self._variables.accept()  # The load may fail before `_compute` has done that.
         result = None
         with suppress(Exception):  # All workers then raise it, at the same point of their loops.
             result = self._compute(number)
