@@ -132,7 +132,8 @@ class Processes:
         agent = self._context
         endpoint = agent.endpoint.acting_as("worker", agent.job, action.worker)
         context = WorkerContext(
-            **fields_of(RunContext, agent) | {"endpoint": endpoint},
+            # The command of the health check may contain a token, and only the agent runs it.
+            **fields_of(RunContext, agent) | {"endpoint": endpoint, "health_check": ""},
             worker=action.worker,
             incarnation=incarnation,
             attempt=action.fork_count,
