@@ -117,8 +117,10 @@ class Results:
                 assert held is not None
                 # The ranks could not compare their results at the `break`, so they do that now.
                 session.guard.roll_back_if_faulty(session.step + 1)
-                self._save(lambda _: held, resumable=True)
+                copy = held
+                self._save(lambda _: copy, resumable=True)
             else:
+                held = None  # The useless copy must not count in the check of the memory below.
                 cause = group.first(self._hold_error, str) or "it has ended with an exception"
                 group.report(
                     f"warning: the final state of training {trainings.number} was not saved, so "
