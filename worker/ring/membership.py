@@ -299,7 +299,9 @@ class Membership:
             self._changed.wait_for(
                 lambda: not self._job.is_among(self._latest.members), _REMOVAL_TIMEOUT
             )
-        self.up_to_date = self._latest.members
+        # If its removal is late, this worker must not consider itself the main process.
+        own = self._job.worker
+        self.up_to_date = tuple(sorted(self._latest.members, key=lambda each: each.worker == own))
         self.close()
         # The exit code also restarts the worker if its agent has not received the event in time.
         raise Left(reason, os.EX_TEMPFAIL if restarts else 0)
