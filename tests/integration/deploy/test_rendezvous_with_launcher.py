@@ -45,7 +45,8 @@ async def test_node_joins_through_a_forwarded_port_with_another_number(sandbox: 
     sandbox.start(
         "run", *flags, "--job=named", str(sandbox.script("empty.py", "")), variables=WITHOUT_TORCH
     )
-    greeting = await _wait_for_broker(Rendezvous("127.0.0.1", port, timeout=120), "", is_quiet=True)
+    direct = Rendezvous("127.0.0.1", port, timeout=120)
+    _, greeting = await _wait_for_broker(direct, "", None, is_quiet=True)
 
     async def forward(_reader: asyncio.StreamReader, node: asyncio.StreamWriter) -> None:
         reader, broker = await asyncio.open_connection("127.0.0.1", port)
@@ -55,4 +56,4 @@ async def test_node_joins_through_a_forwarded_port_with_another_number(sandbox: 
     async with await asyncio.start_server(forward, "127.0.0.2", forwarded):
         # The node treats this spelling of 127.0.0.2 as the name of another machine.
         gateway = Rendezvous("0x7f000002", forwarded, timeout=5)
-        assert await _wait_for_broker(gateway, "", is_quiet=True) == greeting
+        assert await _wait_for_broker(gateway, "", None, is_quiet=True) == (gateway, greeting)
