@@ -159,9 +159,9 @@ def fold_without_vote(
         (Links, "fold", fold_without_vote, "a survivor has lost its state"),
         (agreement, "missed_commit", lambda reports: [], "a survivor has lost its state"),
         (agreement.Proposal, "merge", lambda self, later: later, "wrong metrics"),
-        (audits, "is_due", lambda position: position.step == 0, "was not audited"),
+        (audits.Audit, "is_scheduled", lambda _, position: position.step == 0, "was not audited"),
         (Ledger, "flush", lambda *_: None, "has no record"),
-        (model.Saving, "save_final", lambda *_: None, "was not saved"),
+        (model.Saving, "save_final", lambda *_, **__: None, "was not saved"),
         (Links, "abort", lambda links: None, "deadlock"),
     ],
 )
