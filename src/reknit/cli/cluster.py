@@ -122,7 +122,7 @@ def service(
         program = _reduction_server(settings, server)
     else:
         endpoint = _endpoint(settings, settings.home.up)
-        asyncio.run(_check_jobs(endpoint, name))
+        asyncio.run(_check_jobs(endpoint.acting_as("service", "*"), name))
         program = service_program(name, endpoint)
     os.execve(program.argv[0], program.argv, program.environment)  # noqa: S606
 
