@@ -27,6 +27,7 @@ import zlib
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import msgspec
 import numpy as np
@@ -96,6 +97,13 @@ def file(name: str, data: bytes) -> Path:
 
 def text(data: bytes) -> str:
     return data.decode(errors="replace")
+
+
+def cloud_notices(path: str, data: bytes) -> object:
+    """Return the first notice in the response of a metadata service, without sending a request."""
+    watcher = preemption.PreemptionWatcher("", "", lambda *_, **__: None, grace=30)
+    with mock.patch.object(preemption, "_request", return_value=text(data)):
+        return watcher._poll_url(f"http://127.0.0.1{path}")[0]
 
 
 def peer(data: bytes) -> SimpleNamespace:
@@ -252,17 +260,12 @@ add(
 add("gossip", gossip, codec.pack(example(Packet)))
 add("page", routes.read_action, json.dumps(example(routes.ActionRequest)).encode())
 for url, response in {
-    "/latest/meta-data/": b'{"action": "stop", "time": "2026-01-01T00:00:00Z"}',
+    "/latest/meta-data/spot/instance-action": b'{"action": "stop", "time": "2026-01-01T00:00:00Z"}',
     "/metadata/scheduledevents": (
         b'{"Events": [{"EventType": "Preempt", "NotBefore": "19 Sep 2016 18:29:47 GMT"}]}'
     ),
 }.items():
-    add(
-        url,
-        lambda data, url=url: preemption.notice(url, text(data), "m"),
-        response,
-        raises=MALFORMED,
-    )
+    add(url, functools.partial(cloud_notices, url), response, raises=(IndexError,))
 
 # Input from disk
 
