@@ -206,7 +206,8 @@ def local_job_directory(home: Home, name: str, *, strict: bool) -> JobDirectory:
                 )
             else:
                 error.hint += (
-                    "; for a job on other machines, pass the --checkpoint-dir that it uses"
+                    "; for a job on other machines, run this command on one of its nodes, or "
+                    "pass its --checkpoint-dir"
                 )
             raise error
         return directory

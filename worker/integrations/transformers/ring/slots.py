@@ -48,7 +48,10 @@ def describe_batch(arguments: Any) -> str:
     )
     torchrun_slots = (_replaced[-1] if _replaced else slots) * _max_workers()
     if slots != torchrun_slots:
-        text += f"; --slots {torchrun_slots} gives torchrun's {torchrun_slots * size}"
+        text += (
+            f"; --slots {torchrun_slots} gives torchrun's {torchrun_slots * size} on "
+            f"{_max_workers()} workers"
+        )
     return text
 
 
