@@ -329,6 +329,7 @@ class Sandbox:
             send_signal(signal.SIGKILL, *remaining)
             time.sleep(0.02)
         for command in self.commands:
+            command.process.kill()  # `alive` omits a program that has another state directory.
             command.process.wait(TIMEOUT)
 
 

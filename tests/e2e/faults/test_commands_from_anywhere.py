@@ -102,7 +102,8 @@ def test_commands_follow_a_takeover(sandbox: Sandbox) -> None:
     on_lost_node = machines.on_node("a", "status", "--nodes", "--json")
     assert on_lost_node.wait() == 0, on_lost_node.shown
     second.until("taking over the control plane")
-    until(lambda: state_of(machines.on_node("a", "status", "--json")) == "running", "the takeover")
+    # The alert about the lost node degrades the job.
+    until(lambda: state_of(machines.on_node("a", "status", "--json")) == "degraded", "the takeover")
     until(lambda: "127.0.0.3" in peers_of_children(dashboard), "the dashboard's reconnection")
     dashboard.signal(signal.SIGTERM)
     assert dashboard.wait() == 0, dashboard.shown
