@@ -12,6 +12,9 @@ import re
 import secrets
 from typing import NamedTuple
 
+from reknit._utils.errors import UsageError
+from reknit._utils.version import MISMATCH_HINT, VERSION, describe_mismatch
+from reknit.config.hosts import join
 from reknit.job.run.failover import Contact
 
 _TIMEOUT = 3.0
@@ -56,17 +59,26 @@ def parse_greeting(text: str) -> Greeting | None:
 
 
 async def read_greeting(host: str, port: int) -> Greeting | None:
-    """Return the greeting of the broker at an address, or None if there is none."""
+    """Return the greeting of the broker at an address, or None if there is none.
+
+    Raises:
+        UsageError: If it is the broker of a job of an earlier release.
+    """
     try:
-        return await _receive(host, port)
+        line = await _receive(host, port)
+        greeting = parse_greeting(line)
     except (OSError, ValueError):
         return None
+    if greeting is None and '"server_name":"rendezvous-' in line:
+        mismatch = describe_mismatch(f"the job at {join(host, port)}", "", "this node", VERSION)
+        raise UsageError(mismatch, hint=MISMATCH_HINT)
+    return greeting
 
 
 async def contact(host: str, port: int, server_name: str) -> Contact:
     """Try to reach a particular broker."""
     try:
-        greeting = await _receive(host, port)
+        greeting = parse_greeting(await _receive(host, port))
     except (ConnectionError, ValueError):
         return "refused"
     except OSError:
@@ -74,10 +86,10 @@ async def contact(host: str, port: int, server_name: str) -> Contact:
     return "serving" if greeting and greeting.server_name == server_name else "refused"
 
 
-async def _receive(host: str, port: int) -> Greeting | None:
+async def _receive(host: str, port: int) -> str:
     async with asyncio.timeout(_TIMEOUT):
         reader, writer = await asyncio.open_connection(host, port)
         try:
-            return parse_greeting((await reader.readline()).decode())
+            return (await reader.readline()).decode()
         finally:
             writer.close()
