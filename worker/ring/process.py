@@ -56,7 +56,9 @@ _USE_RESTART_MODE = (
     "restart mode runs any torchrun script: start it without --ring; to train a Trainer of "
     "transformers in ring mode, add --attach"
 )
-_NEEDS_TORCHRUN = re.compile(r"torch[./]distributed|\b(RANK|LOCAL_RANK|WORLD_SIZE|MASTER_ADDR)\b")
+_NEEDS_TORCHRUN = re.compile(
+    r"torch[./]distributed|distributed training|\b(RANK|LOCAL_RANK|WORLD_SIZE|MASTER_ADDR)\b"
+)
 TERMINATED = 128 + signal.SIGTERM
 
 # The arguments of mallopt(3) that stop glibc from returning freed memory to the kernel, which would
@@ -188,7 +190,9 @@ def _report(error: BaseException | None, context: WorkerContext) -> int:
         problem, hint = "--ring was given, but the script never joined the ring", _USE_RESTART_MODE
         if context.attach:
             problem = "--ring --attach was given, but no Trainer of transformers has trained"
-            hint = current_session.restart_mode_hint(has_trainer=False)
+            # A script may fail while it creates its Trainer.
+            has_trainer = "transformers.trainer" in sys.modules and not is_successful_exit(error)
+            hint = current_session.restart_mode_hint(has_trainer=has_trainer)
         if is_successful_exit(error):
             error = UsageError(problem, hint=hint)
         elif isinstance(error, Exception) and _needs_torchrun(error):
