@@ -38,7 +38,7 @@ def test_ring_has_the_adapter_of_python_after_a_join_and_the_death_of_all_worker
     expected.run_with_python()
 
     training = Training(sandbox, "ring", "quantized,avx512", arguments, QUANTIZATION=quantization)
-    training.variables["FAULTS"] = "main:forward:3,main:on_step_begin:4:wait,all:on_step_begin:9"
+    training.variables["FAULTS"] = "main:forward:2,main:on_step_begin:4:wait,all:on_step_begin:9"
     job = Job(sandbox, "qlora")
     command = training.start(2, "--job=qlora", "--checkpoint-every-steps=2")
     training.wait_for_fault(command, 2)

@@ -107,7 +107,7 @@ def test_guards_hold_on_the_first_main_process_and_on_no_replacement(
     if not attach:
         source = source.replace("import torch\n", "import reknit.transformers\nimport torch\n", 1)
         source = source.replace("# ATTACH", "reknit.transformers.attach(trainer)")
-    faults = "main:on_step_end:5,main:forward:7:wait"
+    faults = "main:on_step_end:5,main:forward:6:wait"
     training = Training(sandbox, "ring", source=source, FAULTS=faults)
     command = training.start(2, attach=attach)
     until_or_exit([command], lambda: len(training.events("guards")) == 3, "the replacement")

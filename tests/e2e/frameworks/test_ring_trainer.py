@@ -106,7 +106,7 @@ def test_random_numbers_depend_on_neither_the_workers_nor_their_failures(
 
 
 def test_ring_grows_and_shrinks(sandbox: Sandbox, random_reference: Training) -> None:
-    faults = "main:forward:1:wait,main:forward:7:wait"
+    faults = "main:forward:1:wait,main:forward:6:wait"
     features = f"{RANDOM},stops at sigterm"  # The drained main process must not end the run.
     training = Training(sandbox, "ring", features, RANDOM_ARGUMENTS, FAULTS=faults)
     job = Job(sandbox, "trainer")
@@ -239,7 +239,7 @@ def test_changed_attributes_and_the_logs_of_slots_equal_those_of_plain_python(
 def test_ring_returns_to_the_state_with_a_large_value_of_the_main_process(sandbox: Sandbox) -> None:
     features = "large average,slot metrics,guarded log"
     expected = Training(sandbox, "python", features).run_with_python()
-    training = Training(sandbox, "ring", features, FAULTS="main:forward:7")
+    training = Training(sandbox, "ring", features, FAULTS="main:forward:6")
     assert "only the former main process had the latest MainAverage-0.average" in training.run(2)
     training.assert_equals(expected)
 
