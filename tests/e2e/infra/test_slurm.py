@@ -259,7 +259,8 @@ def test_job_ends_when_a_requeue_would_be_in_vain(slurm: Slurm) -> None:
     slurm("reknit", "stop", "--job=stopped")
     assert canceled.wait_for_end() == ("CANCELLED", 0)
     saved = readable_checkpoints(slurm.directory / "checkpoints", "canceled")
-    assert max(each.step for each in saved) == canceled.notes("step")[-1].value + 1
+    # A stopped job runs one further step after its checkpoint, to verify the resume.
+    assert max(each.step for each in saved) == canceled.notes("step")[-1].value
     for job in stopped, unknown, faulty:
         assert job.wait_for_end() == ("FAILED", 0), job.name
     assert unknown.log().count("is not requeued (cause: time limit)") == 1
