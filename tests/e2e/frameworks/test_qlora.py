@@ -46,7 +46,8 @@ def test_ring_has_the_adapter_of_python_after_a_join_and_the_death_of_all_worker
     training.open_gate(1)
     shown = training.wait(command)
     assert len(training.events("fault")) == 3
-    assert "reknit: warning" not in shown, shown
+    # The launcher may warn about a slow checkpoint, which the gate has delayed.
+    assert "] reknit: warning" not in shown, shown
     training.assert_equals(expected)
 
     sandbox.call("checkpoints", "export", "--job=qlora", "--to=model.safetensors")
