@@ -52,7 +52,8 @@ def test_missed_limit_is_shown_on_the_page_and_in_the_readme(
     report = json.loads((tmp_path / "failover.json").read_text())["report"]
     published.store("failover", report | {"misses": misses}, {"cores": 7}, tmp_path)
     assert ("**Missed:** the pause is too long." in published.page(tmp_path)) == bool(misses)
-    assert ("#losing-the-host" in published.readme(tmp_path)) == bool(misses)
+    (missed,) = (line for line in published.readme(tmp_path).splitlines() if "misses a" in line)
+    assert ("#losing-the-host" in missed) == bool(misses)
 
 
 @pytest.mark.parametrize(
