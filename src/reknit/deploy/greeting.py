@@ -69,7 +69,8 @@ async def read_greeting(host: str, port: int) -> Greeting | None:
         greeting = parse_greeting(line)
     except (OSError, ValueError):
         return None
-    if greeting is None and '"server_name":"rendezvous-' in line:
+    is_complete = line.endswith("\n")  # A broker may exit while it sends the line.
+    if greeting is None and is_complete and '"server_name":"rendezvous-' in line:
         mismatch = describe_mismatch(f"the job at {join(host, port)}", "", "this node", VERSION)
         raise UsageError(mismatch, hint=MISMATCH_HINT)
     return greeting
