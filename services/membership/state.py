@@ -84,6 +84,7 @@ class LogState(Struct):
     finish_event: JobFinished | None = None
     stop_request: JobStopRequested | None = None
     restarts: int = 0  # Those that count toward `--max-restarts`.
+    restarts_without_progress: int = 0  # Only these are limited without that flag.
     committed: int = 0  # The number of committed steps, including restored steps.
     worked_seconds: float = 0.0  # The training time, which determines the retry period.
     resumed_fingerprint: DatasetFingerprint = DatasetFingerprint()  # Of the resumed run's dataset.

@@ -215,7 +215,6 @@ class RestartState(LogState):
 
     last_steps: StepRange | None = None  # At the latest failure for which they are known.
     last_signature: str | None = None
-    restarts_without_progress: int = 0
     series: FailureSeries | None = None
     hang_expiries: int = 0  # Of `--stuck-after`, since the last progress.
     # 0 once the default limit has given way. That lasts, since the next evaluation takes as long.

@@ -157,6 +157,9 @@ def on_disconnect(state: MembershipState[RingState], client: Disconnected) -> li
 def _record_commit(log_state: RingState, generation: int, step: int) -> None:
     log_state.has_committed = True
     log_state.committed = max(log_state.committed, step + 1)
+    if log_state.committed > log_state.most_committed:  # A repeated step is no progress.
+        log_state.most_committed = log_state.committed
+        log_state.restarts_without_progress = 0
     if generation == log_state.generation:  # The ring works, so its failures to connect are over.
         _forget_rebuilds(log_state)
         log_state.partitioned.difference_update(names_of(log_state.members))
@@ -481,6 +484,7 @@ def _count_unexpected_exit(
     counts = any(failure.counts_as_restart for failure in _failures_of(log_state, process))
     if counts and (process in log_state.member_keys or not is_quarantined):
         log_state.restarts += 1
+        log_state.restarts_without_progress += 1
 
 
 def _failures_of(log_state: RingState, process: WorkerIncarnation) -> list[Failure]:

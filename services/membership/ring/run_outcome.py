@@ -71,7 +71,7 @@ def count_against_attempt(log_state: RingState, failure: Failure) -> None:
     else:
         series, step = attempt.series, attempt.step
     series = series.with_failure()
-    is_last = log_state.restarts + 1 == log_state.spec.max_restarts
+    is_last = log_state.limited_restarts + 1 == log_state.spec.max_restarts
     pause = series.next_pause(now, log_state.worked_seconds, is_last_restart=is_last)
     log_state.ring_attempt = RingAttempt(series, step, now, pause, key, {name: incarnation})
 
@@ -254,12 +254,14 @@ def _has_retried_enough(log_state: RingState) -> bool:
 
 def _no_restarts_left(log_state: RingState, alive: Collection[Member]) -> JobFinished | None:
     """Fail the run at its restart limit, or if all agents have stopped restarting their workers."""
-    restarts, limit = log_state.restarts, log_state.spec.max_restarts
+    restarts, limit = log_state.limited_restarts, log_state.spec.max_restarts
     nodes = log_state.nodes.values()
     endings = map(log_state.termination_of, log_state.started_processes.values())
     if restarts > limit:
+        since = " without a new step" if log_state.spec.stop_on_repeat else ""
         reason = (
-            f"restart limit exceeded: {restarts} unexpected exits, {limit} allowed (--max-restarts)"
+            f"restart limit exceeded: {restarts} unexpected exits{since}, {limit} allowed "
+            "(--max-restarts)"
         )
     elif (
         nodes

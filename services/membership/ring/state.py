@@ -209,6 +209,7 @@ class RingState(LogState):
     oldest_running_generation: int = 0  # After a planned change, the old ring finishes its step.
     start_step: int = 0
     has_committed: bool = False
+    most_committed: int = 0  # Unlike `committed`, it does not decrease in a restore.
     breaks: list[RingBroken] = []  # Those of the current generation.
     break_counts: dict[Link, int] = {}  # By sorted pair, in earlier generations.
     link_history: LinkHistory = LinkHistory()
@@ -229,6 +230,11 @@ class RingState(LogState):
             if worker.key not in self.refusals and worker.dataset.samples:
                 return worker.dataset
         return DatasetFingerprint()
+
+    @property
+    def limited_restarts(self) -> int:
+        """The number of restarts that `spec.max_restarts` limits."""
+        return self.restarts_without_progress if self.spec.stop_on_repeat else self.restarts
 
     @property
     def status(self) -> str | None:

@@ -84,8 +84,10 @@ def _out_of_memory(view: View) -> Findings:
 @rule(AlertType.RESTART_BUDGET_LOW)
 def _restart_budget(view: View) -> Findings:
     spec, world = view.status.spec, view.status.world
-    # Without --max-restarts, restart mode does not limit the total number of restarts.
-    if not spec or not world or (spec.mode == "restart" and spec.stop_on_repeat):
+    if not spec or not world:
+        return
+    # Without --max-restarts, each new step resets the count. A job of `reknit.lease` has no steps.
+    if spec.stop_on_repeat and (spec.mode == "restart" or view.status.terms):
         return
     if world.restarts and world.restarts >= BUDGET_WARNING_FRACTION * spec.max_restarts:
         yield Finding(

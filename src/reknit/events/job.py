@@ -81,7 +81,7 @@ class JobSubmitted(Event, RunOptions, frozen=True, tag="job.submitted"):
     # Whether the run uses restart mode or ring mode.
     mode: Mode = "ring"
     # Fail the run if a failure repeats without progress. It is set unless `--max-restarts` is
-    # given. In restart mode, progress then also resets the count of restarts.
+    # given. Progress then also resets the count of restarts.
     stop_on_repeat: bool = True
     # Whether the script continues its work when it is started again. Otherwise, a failure ends the
     # run. In restart mode, the script's first use of `reknit.State` makes it true later.

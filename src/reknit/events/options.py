@@ -124,8 +124,8 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
         int,
         Setting(
             "Maximum number of restarts in the whole job. Set it if the script loads its own "
-            "checkpoints. If it is not set, restart mode restarts only a script that uses "
-            "reknit.State, for as long as the script makes progress.",
+            "checkpoints. If it is not set, the default limits only the restarts without a new "
+            "step, and restart mode restarts only a script that uses reknit.State.",
             env="PET_MAX_RESTARTS",
         ),
     ] = 100

@@ -241,8 +241,14 @@ def test_worker_failed_shows_exception_until_worker_catches_up() -> None:
     assert job.alert_log("warning")[-1] == ("worker-failed", "w2-0", "cleared")
 
 
+def test_ring_has_no_restart_budget_without_an_explicit_limit() -> None:
+    job = MonitoredJob("w1-0", "w2-0")
+    job.change("w1-0", restarts=90)
+    assert [alert for alert in job.alert_log() if alert[0] == "restart-budget-low"] == []
+
+
 def test_out_of_memory_restart_budget_and_job_failed_alerts() -> None:
-    job = MonitoredJob("w1-0", "w2-0", max_restarts=3)
+    job = MonitoredJob("w1-0", "w2-0", max_restarts=3, stop_on_repeat=False)
     job.advance(5)
     job.publish(exited("w2-0", out_of_memory=True, last_step=19))
     assert ("memory-low", "w2-0", "raised") in job.alert_log("critical")

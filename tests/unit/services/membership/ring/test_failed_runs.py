@@ -216,8 +216,41 @@ def test_same_step_failing_after_progress_does_not_fail_run() -> None:
     assert cluster.end is None
 
 
+def kill_and_replace(cluster: FakeCluster, name: str, incarnation: int) -> None:
+    cluster.kill(name)
+    cluster.run(0.5)
+    cluster.register(name, incarnation)
+    cluster.run(1.0)
+
+
+def test_default_restart_limit_spares_a_ring_that_makes_progress() -> None:
+    cluster = open_ring("a-0", "b-0", max_restarts=3)
+    for incarnation in range(2, 12):
+        kill_and_replace(cluster, "b-0", incarnation)
+        cluster.committed(10 * incarnation)
+    assert cluster.end is None
+    assert cluster.world.restarts == 10
+
+
+def test_default_restart_limit_ends_a_ring_that_only_repeats_steps() -> None:
+    cluster = open_ring("a-0", max_restarts=3)
+    cluster.committed(20)
+    for incarnation in range(2, 6):
+        assert cluster.end is None
+        kill_and_replace(cluster, "a-0", incarnation)
+        generation = cluster.world.generation
+        cluster.publish(
+            CheckpointRestored(
+                run=cluster.run_id, checkpoint="c", step=10, worker="a-0", generation=generation
+            )
+        )
+        cluster.committed(20)
+    assert cluster.end is not None
+    assert "4 unexpected exits without a new step, 3 allowed" in cluster.end.reason
+
+
 def test_restart_budget_is_shared_by_all_nodes() -> None:
-    cluster = open_ring("a-0", "b-0", "c-0", max_restarts=3)
+    cluster = open_ring("a-0", "b-0", "c-0", max_restarts=3, stop_on_repeat=False)
     for number, name in enumerate(("a-0", "b-0", "c-0", "a-0"), 1):
         assert cluster.end is None
         cluster.failed(name, f"RuntimeError: {number}", 10 * number)
