@@ -161,9 +161,11 @@ class Judge:
         """Before a restore, restart if the peers have rolled back while this worker was evicted."""
         state = self._state
         missed = self._membership.latest_rollback
-        if missed is None or missed.generation < state.generation:
-            return
-        if state.trust.is_intact and state.position.step > missed.good_step:
+        if (
+            missed
+            and state.trust.is_intact
+            and missed.abandons(state.generation, state.position.step)
+        ):
             state.saving.abandon_after(missed.good_step, missed.generation)
             self._leave_after(Rollback(missed.good_step, "the other workers have rolled back"))
 

@@ -37,6 +37,7 @@ from reknit.events import (
     HistoryChanged,
     HistoryRequest,
     StepRanges,
+    WorkerRolledBack,
     WorldChanged,
 )
 from reknit.job.run.history import RecordedChange
@@ -192,13 +193,19 @@ class SavedStates:
         """Return the snapshots that take precedence over a checkpoint, best first."""
         parts = [read_header(file.descriptor) for file in self.files]
         run = self.job.context.run
+        usable = [part for part in parts if part]
         restored = None
-        if any(parts) and self.job.bus:
+        if usable and self.job.bus:
             try:
                 restored = position_in(run, self.job.latest(CheckpointRestored, _LOOKUP_TIMEOUT))
+                rollback = self.job.latest(WorkerRolledBack, _LOOKUP_TIMEOUT)
             except ControlPlaneUnreachable:
                 return []  # The run may have resumed from another state since they were taken.
-        order = restore_order(filter(None, parts), position_in(run, manifest), restored=restored)
+            if rollback:  # It has deleted the suspect snapshots only on the nodes of its members.
+                usable = [
+                    each for each in usable if not rollback.abandons(each.generation, each.step)
+                ]
+        order = restore_order(usable, position_in(run, manifest), restored=restored)
         return [(part, self.files[parts.index(part)]) for part in order]
 
     def _load_snapshot(

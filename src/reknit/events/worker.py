@@ -336,13 +336,17 @@ class WorkerDiverged(Event, frozen=True, tag="worker.diverged"):
 class WorkerRolledBack(Event, frozen=True, tag="worker.rolled_back"):
     """A worker of a ring abandons committed steps, because a wrong result may have reached them.
 
-    A worker that was evicted in the meantime then does not resume the run from these steps.
+    A worker that has missed the rollback then does not resume the run from these steps.
     """
 
     worker: str
     incarnation: int
     generation: int
     good_step: int  # The run resumes from a state with at most this many steps.
+
+    def abandons(self, generation: int, steps: int) -> bool:
+        """Return whether a state with this many steps, from that generation, is suspect."""
+        return generation <= self.generation and steps > self.good_step
 
 
 class WorkerUnreachable(Event, frozen=True, tag="worker.unreachable"):

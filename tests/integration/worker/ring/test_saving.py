@@ -30,7 +30,7 @@ from reknit.checkpoint.directory import list_manifests
 from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import AgentContext, Endpoint, WorkerContext
-from reknit.events import CheckpointFailed, CheckpointRequested
+from reknit.events import CheckpointFailed, CheckpointRequested, WorkerRolledBack
 from reknit.job.sampling.micro_batch_assignment import split
 from reknit.job.sampling.sample_order import schedule_of
 from reknit.worker.agent.snapshot_store import SnapshotStore
@@ -566,6 +566,22 @@ def test_new_worker_restores_the_latest_confirmed_snapshot(ring: Ring) -> None:
     ring.begin_step()
     assert ring.store.heartbeat_fields()["copied"] == 4
     assert ring.assert_resumes(4).memory
+
+
+@pytest.mark.parametrize(
+    ("generation", "good_step", "expected"), [(1, 2, 0), (2, 3, 3), (1, 4, 4), (0, 2, 4)]
+)
+def test_node_that_has_missed_a_rollback_restores_no_suspect_snapshot(
+    ring: Ring, generation: int, good_step: int, expected: int
+) -> None:
+    """The node had no member in the rollback, so its snapshots of steps 3 and 4 remain."""
+    ring.start("a")
+    ring.run(5)
+    worker = ring.new_worker()
+    latest = {WorkerRolledBack: WorkerRolledBack("b", 1, generation, good_step)}
+    worker.job.bus = True
+    worker.job.latest = lambda kind, _timeout: latest.get(kind)
+    assert worker.restore() == expected
 
 
 def test_slowest_node_sets_the_interval_of_all_snapshots(ring: Ring, monkeypatch) -> None:
