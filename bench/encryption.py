@@ -2,7 +2,7 @@
 
 Two ring peers on separate hosts (network namespaces) all-reduce the same gradients with and without
 encryption, in alternating rounds. Without `--mbit`, only the CPU limits the links, which is the
-worst case for encryption. The output is JSON, and `speedup` is the median ratio of the two times.
+worst case for encryption. In the JSON report, `speedup` is the median ratio of the two times.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import json
 import statistics
 from contextlib import ExitStack
 
+from benchlib import tables
 from benchlib.job import workspace
 from benchlib.reduce_peers import Group
 from harness.hosts import Hosts, enter_private_network
@@ -46,13 +47,16 @@ def main() -> None:
     parser.add_argument("--floats", type=int, default=10_000_000, help="number of gradients")
     parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--mbit", type=float, help="bandwidth of each host, in Mbit/s")
+    parser.add_argument("--json", action="store_true", help="print the result as JSON")
     args = parser.parse_args()
     enter_private_network()
 
     times = measure(args.floats, args.rounds, args.mbit)
     ratios = [a / b for a, b in zip(times["encrypted"], times["unencrypted"], strict=True)]
     result = {f"{name}_ms": round(statistics.median(each), 1) for name, each in times.items()}
-    print(json.dumps({**vars(args), **result, "speedup": round(statistics.median(ratios), 2)}))
+    report = {"floats": args.floats, "mbit": args.mbit, **result, "samples_ms": times}
+    report["speedup"] = round(statistics.median(ratios), 2)
+    print(json.dumps(report) if args.json else tables.markdown(tables.encryption(report)))
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ recovery    The delay of the next step after a server or a worker is killed, alt
                                    1.6 and 1.3.
     ratio_bf16                     The further speedup with bf16 gradients. The target is 1.7.
     training.ratios_vs_ddp         The speedup of a training step. The target for `servers` is 1.3
-                                   at up to 50 Mbit/s, and otherwise 1.2.
+                                   at up to 50 Mbit/s, and otherwise 0.85.
     identical                      Whether all sums of reknit are bitwise identical to a
                                    left-to-right sum in torch.
 

@@ -353,6 +353,14 @@ def whole_job(report: Report) -> Rows:
         yield {"reknit / torchrun": title, **ratios, "torchrun (s)": f"{peer['command_s']:.1f}"}
 
 
+def encryption(report: Report) -> Rows:
+    yield {
+        "Link": f"{report['mbit']:,.0f} Mbit/s" if report["mbit"] else "Limited by the CPU",
+        "With TLS (ms)": f"{report['encrypted_ms']:.0f}",
+        "Without TLS (ms)": f"{report['unencrypted_ms']:.0f}",
+    }
+
+
 def soak(report: Report) -> Rows:
     yield {
         "Mode": report["mode"],
@@ -388,7 +396,7 @@ def slurm(report: list[Report]) -> Rows:
     columns = {"torchrun": "torchrun", "reknit": "reknit", "spare": "reknit with a spare"}
     for result in report:
         cells = {heading: cell(result["jobs"].get(name)) for name, heading in columns.items()}
-        yield {"Fault": result["title"], **cells}
+        yield {"Fault": result["title"], **cells, "Load average": f"{result['load_5m']:.1f}"}
 
 
 def headlines(reports: dict[str, Any]) -> Rows:

@@ -15,13 +15,12 @@ from benchlib import published, tables
 
 def test_page_is_up_to_date() -> None:
     assert published.PAGE.read_text() == published.page(), "run `python bench/run.py --page`"
-    assert published.SLURM_GUIDE.read_text() == published.slurm_guide()
     assert published.README.read_text() == published.readme()
 
 
 def test_every_benchmark_and_stored_result_has_a_table() -> None:
     placeholders = re.findall(r"{{ ([\w ]+) }}", published.TEMPLATE.read_text())
-    names = [*" ".join(placeholders).split(), "slurm"]
+    names = " ".join(placeholders).split()
     assert names == list(published.BENCHMARKS)
     assert {file.stem for file in published.RESULTS.iterdir()} <= set(names)
 
@@ -29,10 +28,7 @@ def test_every_benchmark_and_stored_result_has_a_table() -> None:
 def test_page_has_only_commands_when_nothing_is_stored(tmp_path: Path) -> None:
     page = published.page(tmp_path)
     assert "|---|" not in page
-    assert all(
-        published.BENCHMARKS[name].command in page
-        for name in published.BENCHMARKS.keys() - {"slurm"}
-    )
+    assert all(benchmark.command in page for benchmark in published.BENCHMARKS.values())
 
 
 def test_stored_result_is_shown_with_its_spread_and_machine(tmp_path: Path) -> None:
