@@ -94,6 +94,5 @@ nav:
       - design/event-log.md
       - design/monitor.md
       - design/ring.md
-      - design/shards.md
       - design/security.md
       - design/integrations.md

@@ -52,7 +52,7 @@ class State:
     are reseeded for each micro-batch instead of being saved.
 
     Args:
-        snapshot_every: Steps between two snapshots. By default, snapshots take up to 1.5 % of the
+        snapshot_every: Steps between two snapshots. By default, snapshots take about 1.5 % of the
             time.
         on_resize: Called as ``on_resize(old_world_size, new_world_size)`` after resuming with a
             different world size.

@@ -71,8 +71,8 @@ CheckpointDirFlag = Annotated[
         "--checkpoint-dir",
         metavar="DIR",
         help=(
-            "The job's checkpoint directory, through which any machine can find the job. Default: "
-            "the directory that the job used on this machine."
+            "The job's checkpoint directory. If the job's control plane can move, any machine "
+            "finds the job through it. Default: the directory that the job used on this machine."
         ),
     ),
 ]
