@@ -289,7 +289,9 @@ class RunSummary:
             yield format_count(steps, "step") + total
         if self.seconds:
             yield f"{self.seconds:.1f} s"
-        if is_ring and status.membership_changes > 0:
+        # After a takeover, the event log lacks the earlier changes.
+        has_all_events = status.spec and not status.spec.continuation
+        if is_ring and has_all_events and status.membership_changes > 0:
             yield format_count(status.membership_changes, "membership change")
         if status.world and status.world.restarts:
             yield format_count(status.world.restarts, "restart")

@@ -18,6 +18,7 @@ from reknit.events import (
     Alert,
     CheckpointCommitted,
     CheckpointRestored,
+    Continuation,
     Event,
     JobFinished,
     JobSubmitted,
@@ -218,6 +219,19 @@ def test_summary_warns_when_no_step_was_trained_in_ring() -> None:
     trained = status(registered("w1"), world("w1"), end)
     printed = summary_lines(trained, "completed", end.reason)
     assert printed[0] == "completed: j (1.0 s)"
+
+
+@pytest.mark.parametrize("continuation", [None, Continuation(generation_base=2)])
+def test_summary_counts_membership_changes_only_when_the_log_has_all(
+    continuation: Continuation | None,
+) -> None:
+    found = Status("j")
+    spec = msgspec.structs.replace(submitted(), continuation=continuation)
+    change = msgspec.structs.replace(world("w1", removed=("w2",)), generation=4)
+    for event in (spec, registered("w1"), world("w1", "w2"), change):
+        found.apply(event, 0.0)
+    headline = summary_lines(found, "completed", "")[0]
+    assert ("1 membership change" in headline) == (continuation is None)
 
 
 def status(*events: Event) -> Status:
