@@ -51,22 +51,13 @@ def cases() -> list[Case]:
     return sample[:COUNT]
 
 
-def test_first_script_gives_result_of_torchrun(
-    sandbox: Sandbox, tmp_path_factory: pytest.TempPathFactory, cases: list[Case]
-) -> None:
-    """This test is part of `make test`, so it does not wait for the references of all scripts."""
-    case = cases[0]
-    references = run_references(tmp_path_factory.mktemp("torchrun"), [case])
-    assert_resumes_exactly(sandbox, case, references[case.name])
-
-
 @pytest.fixture(scope="module")
 def references(tmp_path_factory: pytest.TempPathFactory, cases: list[Case]) -> dict[str, Outcome]:
-    return run_references(tmp_path_factory.mktemp("torchrun"), cases[1:])
+    return run_references(tmp_path_factory.mktemp("torchrun"), cases)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("index", range(1, COUNT))
+@pytest.mark.parametrize("index", range(COUNT))
 def test_interrupted_script_gives_result_of_torchrun(
     sandbox: Sandbox, cases: list[Case], references: dict[str, Outcome], index: int
 ) -> None:

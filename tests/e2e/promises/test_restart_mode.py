@@ -196,6 +196,7 @@ def test_state_survives_a_flipped_bit_a_nan_a_kill_and_a_preemption(sandbox: San
     assert len(list(sandbox.directory.glob("fault-*"))) == 4, "a fault was not injected"
 
 
+@pytest.mark.slow
 def test_restart_loads_changed_package_without_state(sandbox: Sandbox) -> None:
     (sandbox.directory / "site-packages").mkdir()
     package = sandbox.script("site-packages/package.py", "VERSION = 1")
