@@ -330,7 +330,10 @@ class RunSummary:
     def advice(self, command: Callable[[Mapping[str, str]], str]) -> Iterator[Line]:
         """Suggest what to do next. `command` adds flags to the run's command."""
         status, job, finished = self.status, self.status.job, self.status.finished
-        commands = [f"`reknit dashboard --job {job}`"] if status.terms else []
+        selection = job_flags(status)
+        # If the control plane can move, only its last node has the event log for a dashboard.
+        has_dashboard = status.terms and not (status.spec and status.spec.fails_over)
+        commands = [f"`reknit dashboard {selection}`"] if has_dashboard else []
         is_final = self.outcome == "completed" and not status.unsaved_steps(self.outcome)
         saving = status.saving
         has_weights = saving.step is not None and saving.finite and not saving.is_elsewhere
@@ -339,7 +342,7 @@ class RunSummary:
             is_current = status.final_weights_step is not None
         # After `load_best_model_at_end`, the latest weights are not the script's result.
         if is_current and not (status.output and status.output.best_checkpoint):
-            commands.append(f"`reknit checkpoints export --job {job} --to model.safetensors`")
+            commands.append(f"`reknit checkpoints export {selection} --to model.safetensors`")
         if commands:
             yield f"  next: {' or '.join(commands)}", ""
 
@@ -361,7 +364,7 @@ class RunSummary:
             yield f"  a bad sample returns in each epoch; to avoid that, {remedy}", ""
         if fault.good_step:  # 0 means that no good state was saved.
             yield f"  to resume from the last good state after a correction: `{command({})}`", ""
-            listing = f"`reknit checkpoints ls --job {job}`"
+            listing = f"`reknit checkpoints ls {selection}`"
             yield f"  to go back further, add --rollback-to with a step from {listing}", ""
         case = "handles non-finite values itself"
         if fault.kind == "replicas-differ":
@@ -424,9 +427,17 @@ def describe_bad_node(node: BadNode) -> str:
     return f"node {node['node']} (host {node['host']}) {verb} at {at}: {node['evidence']}{cleared}"
 
 
+def job_flags(status: Status) -> str:
+    """Return the flags that select a job, on any machine if its nodes may all disappear."""
+    flags = ["--job", status.job]
+    if status.spec and status.spec.fails_over:
+        flags += ["--checkpoint-dir", status.spec.checkpoint_dir]
+    return shlex.join(flags)
+
+
 def goodput_line(status: Status) -> str | None:
     """Describe the goodput, unless the job has not trained."""
-    command = f"`reknit report --job {status.job}`"
+    command = f"`reknit report {job_flags(status)}`"
     if status.is_abridged:
         return f"  goodput: see {command}"
     if status.timeline.has_lost_events:

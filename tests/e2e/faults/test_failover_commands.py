@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import shlex
 import signal
 import socket
 
@@ -185,6 +187,19 @@ def test_late_node_trains_only_if_its_command_requests_it(sandbox: Sandbox) -> N
     job.step_count = 6
     assert train("a", "--resume=latest") == [4, 5]
     assert train("b") == []
+
+
+def test_commands_in_the_summary_work_on_a_machine_outside_the_job(sandbox: Sandbox) -> None:
+    job = FailoverJob(sandbox, "ring", steps=3)
+    launcher = job.start("a")
+    job.complete("a")
+
+    summary = launcher.shown.partition("completed: ")[2]
+    commands = [shlex.split(text) for text in re.findall(r"`reknit (.+?)`", summary)]
+    assert [words[0] for words in commands] == ["checkpoints", "report"], launcher.shown
+    for words in commands:
+        sandbox.call(*words)
+    assert (sandbox.directory / "model.safetensors").exists()
 
 
 def test_host_keeps_serving_nodes_that_do_not_share_its_directory(sandbox: Sandbox) -> None:
