@@ -223,8 +223,7 @@ class History:
             self.curves["loss"].add(time, step, event.loss)
         for name, value in event.metrics.items():
             is_duplicate = name == "loss" and event.loss is not None
-            is_uncounted = name == "tokens" and not value  # By default, a Trainer counts none.
-            if not is_duplicate and not is_uncounted:
+            if not is_duplicate:
                 _add_to(self.logged, name, time, step, value)
         self.verified_slots += event.compared
 

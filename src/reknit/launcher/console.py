@@ -265,7 +265,7 @@ class Console(Screen):
         names = ", ".join(sorted(peers))
         action = "saving a checkpoint and stopping"
         if len(peers) >= spec.min_nodes:
-            action = f"draining this node; training continues on {names}"
+            action = f"draining this node; training continues on {names}, unless all nodes leave"
             if hosts_broker:
                 self.warn(
                     "this node runs the broker, so no other node can join until it is started again"

@@ -18,7 +18,7 @@ import os
 import signal
 import time
 from collections.abc import Callable
-from signal import SIGHUP, SIGQUIT, SIGTERM
+from signal import SIGHUP, SIGINT, SIGQUIT, SIGTERM
 
 import psutil
 from msgspec.structs import replace
@@ -430,7 +430,7 @@ class Launcher:
         run.renew_lease()
         # An agent that is still starting has no ranks, and ignores some of the other signals.
         self._supervisor.signal(AGENT, number if run.has_agent_joined else SIGTERM)
-        key = "Ctrl-C" if stop.notice else "Ctrl-C again"
+        key = "Ctrl-C again" if number == SIGINT else "Ctrl-C"
         stop.notice = stop.notice or await self._preemption.poll()
         if stop.notice and run.has_agent_joined:  # Record the reason for the other nodes.
             run.bus.post(run.job, DrainRequested(target=run.node, reason=stop.notice))

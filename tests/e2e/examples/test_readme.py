@@ -49,5 +49,5 @@ def test_replacement_of_torchrun_trains_a_trainer_without_accumulation(sandbox: 
         sandbox, "ring", arguments={"gradient_accumulation_steps": 1}, FAULTS="main:forward:5"
     )
     command = sandbox.start("run", *flags, training.script, variables=training.variables)
-    assert "gives torchrun's" not in training.wait(command)
+    assert "like --slots" not in training.wait(command)
     training.assert_equals(expected.run_with_python())

@@ -82,7 +82,7 @@ def test_slots_act_as_the_accumulation(sandbox: Sandbox, reference: Training) ->
     training = Training(sandbox, "ring", "", {"gradient_accumulation_steps": 1}, source)
     shown = training.run(2, "--slots=4", attach=False)
     training.assert_equals(reference)
-    assert "--slots 2 gives torchrun's 4" in shown
+    assert "would use 4 samples, like --slots 2" in shown
 
 
 @pytest.mark.parametrize(

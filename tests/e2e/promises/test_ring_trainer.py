@@ -19,7 +19,7 @@ def test_trainer_has_the_weights_of_plain_python_when_its_main_process_dies_twic
     assert training.batches == reference.batches
     training.assert_no_step_was_repeated()
     assert "the global batch is 8 samples (4 slots of 2)" in shown
-    assert "--slots 12 gives torchrun's 24" in shown
+    assert "torchrun with 3 ranks would use 24 samples, like --slots 12" in shown
 
     first_starts = [row for row in training.events("on_train_begin") if row["step"] == 0]
     assert sorted(row["is_main"] for row in first_starts) == [False, False, True]

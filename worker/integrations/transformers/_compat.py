@@ -359,6 +359,11 @@ def reset_trackers(trainer: Any) -> None:
             callback._initialized = False
 
 
+def counts_tokens(trainer: Any) -> bool:
+    """Return whether a Trainer counts the tokens in its losses, as those of TRL do."""
+    return hasattr(trainer, "_total_train_tokens")
+
+
 def token_count(trainer: Any) -> int:
     """Return the number of tokens that TRL has counted in the losses so far, or else 0."""
     return int(getattr(trainer, "_total_train_tokens", 0))

@@ -97,8 +97,8 @@ class Proof:
             return f"VERIFICATION FAILED, {format_count(len(self.problems), 'problem')}"
         if self.unverified:
             return (
-                f"{self.unverified} not verified, because the oldest records were lost or the "
-                f"sample ledger is full; {format_count(self.steps, 'other step')} verified"
+                f"{self.unverified} not verified, because the sample ledger is full or has started "
+                f"again, as after a takeover; {format_count(self.steps, 'other step')} verified"
             )
         if not (self.steps or self.rollbacks):
             return "no step was committed, so there is nothing to verify"

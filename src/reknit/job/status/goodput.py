@@ -176,13 +176,10 @@ def _avoidable_costs(status: Status, costs: Costs, wall: float) -> Iterator[tupl
     kinds = {"node lost", "resize"}
     if len(status.nodes) > 1:
         kinds |= {"preemption", "stop"}
-    yield (
-        seconds("waiting_for_nodes", kinds),
-        (
-            "The job waited {} for nodes. Start a spare node, or let it train with fewer nodes "
-            "with `--nnodes MIN:MAX`."
-        ),
-    )
+    remedy = "Start a spare node"
+    if status.spec and status.spec.min_nodes > 1:
+        remedy += ", or let it train with fewer nodes with `--nnodes MIN:MAX`"
+    yield seconds("waiting_for_nodes", kinds), f"The job waited {{}} for nodes. {remedy}."
     yield (
         # A script that fails in its setup has its own advice.
         0.0 if status.failures.in_setup else seconds("waiting_for_nodes", {"failure", "hang"}),

@@ -157,11 +157,9 @@ def test_duration_of_a_run_excludes_the_time_until_the_next_run(is_killed: bool)
     assert row["ended"] - row["started"] == 4.0
 
 
-def test_curves_omit_a_second_loss_and_uncounted_tokens() -> None:
-    job = Job().start().receive(committed(0, 0, metrics={"loss": 1.0, "tokens": 0.0, "skips": 0.0}))
+def test_curves_omit_a_second_loss() -> None:
+    job = Job().start().receive(committed(0, 0, metrics={"loss": 1.0, "skips": 0.0}))
     assert list(job.history.logged) == ["skips"]
-    job.receive(committed(1, 1, metrics={"tokens": 8.0}))
-    assert list(job.history.logged) == ["skips", "tokens"]
 
 
 def test_worker_series_keeps_both_of_two_rapid_membership_changes() -> None:

@@ -49,8 +49,8 @@ def describe_batch(arguments: Any) -> str:
     torchrun_slots = (_replaced[-1] if _replaced else slots) * _max_workers()
     if slots != torchrun_slots:
         text += (
-            f"; --slots {torchrun_slots} gives torchrun's {torchrun_slots * size} on "
-            f"{_max_workers()} workers"
+            f"; torchrun with {_max_workers()} ranks would use {torchrun_slots * size} samples, "
+            f"like --slots {torchrun_slots}"
         )
     return text
 

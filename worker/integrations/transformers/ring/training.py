@@ -307,7 +307,9 @@ class _RingTraining:
             inputs = self._batches.inputs(slot, batch)
             with self._callbacks.deferring_logs():
                 loss: torch.Tensor = original(model, inputs, *args, **kwargs)
-            metrics: dict[str, Any] = {"tokens": _compat.token_count(trainer) - tokens}
+            metrics: dict[str, Any] = {}
+            if _compat.counts_tokens(trainer):
+                metrics["tokens"] = _compat.token_count(trainer) - tokens
             _compat.set_token_count(trainer, tokens)
             # For example, the mean over a micro-batch without labels is NaN, but has no gradient.
             if trainer.args.logging_nan_inf_filter and not loss.isfinite():
@@ -327,7 +329,7 @@ class _RingTraining:
             self._callbacks.decide("replay", lambda: None, trainer.control)
         self._callbacks.emit_slot_logs()
         accelerator.sync_gradients = True
-        _compat.set_token_count(trainer, tokens + round(step.metrics["tokens"] * count))
+        _compat.set_token_count(trainer, tokens + round(step.metrics.get("tokens", 0) * count))
         return torch.tensor(step.metrics.get("loss", math.nan), device=device)
 
     def _evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
