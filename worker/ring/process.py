@@ -120,7 +120,6 @@ def main(
 
     # No variable keeps the exception, whose traceback would prevent the finalization of files.
     code = _report(script_runner.run(spec.script, spec.args, module=spec.module), context)
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # `_drain` could interrupt the cleanup.
     script_runner.exit_interpreter(code)
 
 
@@ -186,6 +185,8 @@ def _report(error: BaseException | None, context: WorkerContext) -> int:
         current_session.at_script_end.pop_all()  # The next main process ends the run.
         error = restart
     current_session.at_script_end.__exit__(type(error) if error else None, error, None)
+    # `_drain` could interrupt the traceback or the cleanup.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
     if not current_session.history.has_joined and not current_session.history.must_leave:
         problem, hint = "--ring was given, but the script never joined the ring", _USE_RESTART_MODE
         if context.attach:

@@ -378,7 +378,7 @@ def _root_cause_lines(status: Status, node: str) -> Iterator[Line]:
     if not root:
         return
     # Before the training, little can follow the error that a worker of this node has printed.
-    is_in_view = node and root.node == node and not status.terms and not status.ringless
+    is_in_view = root.is_printed and root.node == node and not status.terms and not status.ringless
     if not (is_in_view and status.finished and root.description in status.finished.reason):
         yield f"root cause: {_describe_failure(root)}", "red"
         for text in root.traceback.rstrip().splitlines():

@@ -406,3 +406,30 @@ def test_breakpoint_reads_the_terminal(sandbox: Sandbox, command: bytes, code: i
         wait_for_prompt(3)  # Only a restart would show it.
         assert "'step=3'" in terminal.read()
         assert process.returncode == code, terminal.read()
+
+
+# The run ends as soon as the error is published, so the agent's SIGTERM races with its output.
+SIGTERM_BEFORE_TRACEBACK = """
+def terminate():
+    signal.raise_signal(signal.SIGTERM)
+
+def print_after_sigterm(*exception):
+    terminate()
+    sys.__excepthook__(*exception)
+
+sys.excepthook = print_after_sigterm
+error = ValueError("boom")
+error.add_note("hint: " + "correct the script")
+try:
+    with reknit.join(reknit.State(model=model, optimizer=optimizer)):
+        raise error
+finally:
+    {cleanup}
+"""
+
+
+@pytest.mark.parametrize("cleanup", ["pass", "terminate()"])
+def test_traceback_is_shown_when_sigterm_follows_the_error(sandbox: Sandbox, cleanup: str) -> None:
+    run = start(sandbox, SIGTERM_BEFORE_TRACEBACK.format(cleanup=cleanup), 1)
+    assert run.wait() == 1, run.shown
+    assert run.shown.count("hint: correct the script") == 1, run.shown

@@ -41,6 +41,7 @@ class WorkerFailure:
     step: int | None = None
     node: str | None = None  # This and `log` are known once the exit has been reported.
     log: str | None = None
+    is_printed: bool = False  # The process has written `traceback` to its own output.
 
     @property
     def process(self) -> tuple[str, int]:
@@ -183,6 +184,8 @@ class Failures:
         # An exit after an exception is the same failure, and only adds its location.
         process = (event.worker, event.incarnation)
         failure = next((failure for failure in self.all if failure.process == process), None)
+        # A signal can end a process between the publication of its exception and the traceback.
+        is_printed = failure is None or event.code == 1
         if failure is None:
             if event.expected or event.code == 0:
                 return
@@ -195,6 +198,7 @@ class Failures:
                 failure.traceback = event.stderr_tail
         failure.node = event.node
         failure.log = event.log
+        failure.is_printed = is_printed
         if failure.step is None and event.last_step >= 0:
             failure.step = event.last_step
 
