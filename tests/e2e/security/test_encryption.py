@@ -78,7 +78,7 @@ def on_host(sandbox: Sandbox, host: Host, command: str, secret: str = SECRET) ->
 
 def assert_hides_broker_traffic(captured: bytes, password: str) -> None:
     assert b"INFO {" in captured
-    for text in (SECRET, password, "CONNECT {", "PUB ", "MSG ", "train.py"):
+    for text in (SECRET, password, "CONNECT {", "PUB ", "MSG ", "job.submitted"):
         # Random bytes can contain a short word, but not with a subject after it.
         suffix = rb"[\w$]+\.\w{3}" if text.endswith(" ") else b""
         assert not re.search(re.escape(text.encode()) + suffix, captured), text
