@@ -42,6 +42,7 @@ REPORTS = [
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 10))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_month_with_spares_excludes_each_broken_node_and_no_other(seed: int) -> None:
     """There is one incident per day, which is three times the published rate."""

@@ -153,6 +153,7 @@ def test_state_gives_bitwise_identical_weights_when_a_rank_is_killed(
     )
 
 
+@pytest.mark.slow
 def test_state_resumes_from_the_replica_when_a_node_is_lost(sandbox: Sandbox) -> None:
     sandbox.script("train.py", SUMS_RANDOM_NUMBERS)
     job = Job(sandbox, "replica")
