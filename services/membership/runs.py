@@ -47,6 +47,7 @@ from reknit.events import (
     RunRequested,
     WorldChanged,
 )
+from reknit.events.job import GENERATIONS_PER_LOG
 from reknit.job.run.lifecycle import REPLACED, generation_of
 
 from .publications import publication
@@ -54,9 +55,6 @@ from .state import LogState, MembershipState
 
 # A waiting launcher repeats its request for a run, so an older request (in seconds) is abandoned.
 REQUEST_LIFETIME = 15.0
-# An old log may still be in use behind a partition, and handshakes and checkpoint IDs must differ
-# between the sides. Each log therefore has a separate range of generations.
-GENERATIONS_PER_LOG = 1_000_000
 
 
 def apply(state: MembershipState[LogState], event: Event, at: float) -> bool:

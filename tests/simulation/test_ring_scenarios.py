@@ -16,6 +16,7 @@ from reknit.events import (
     WorkerDiverged,
     WorkerFinished,
     WorkerLeaving,
+    WorkerRolledBack,
     WorldChanged,
 )
 from reknit.worker.ring.agreement import Proposal
@@ -569,14 +570,21 @@ def test_audit_of_two_workers_blames_neither(seed: int) -> None:
     assert (run.outcomes, diverged(run)) == (["Diverged", "Diverged", FINISHED], [])
 
 
+@pytest.mark.parametrize("has_lost_events", [False, True], ids=["same log", "after a takeover"])
 @pytest.mark.parametrize("size", [3, 4], ids=["without a majority", "with a majority"])
 def test_worker_that_has_missed_a_rollback_does_not_resume_its_suspect_steps(
-    seed: int, size: int
+    seed: int, size: int, has_lost_events: bool
 ) -> None:
     """It wakes up after its peers have exited, with more steps than their replacements restore."""
 
     def wake(worker: Worker) -> None:
         worker.is_lost = False
+        if has_lost_events:
+            worker.membership.latest_rollback = None
+            run.lost_rollbacks = run.events(WorkerRolledBack)
+            for event in run.lost_rollbacks:
+                if event in worker.inbox:
+                    worker.inbox.remove(event)
         run.min_nodes = size  # The replacements wait for this worker.
 
     def miss_rollback(worker: Worker) -> None:

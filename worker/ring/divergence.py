@@ -160,14 +160,13 @@ class Judge:
     def check_missed_rollback(self) -> None:
         """Before a restore, restart if the peers have rolled back while this worker was evicted."""
         state = self._state
-        missed = self._membership.latest_rollback
-        if (
-            missed
-            and state.trust.is_intact
-            and missed.abandons(state.generation, state.position.step)
-        ):
-            state.saving.abandon_after(missed.good_step, missed.generation)
-            self._leave_after(Rollback(missed.good_step, "the other workers have rolled back"))
+        if not state.trust.is_intact or not state.position.step:
+            return
+        stored = state.saving.rollbacks_before_takeover(state.generation)
+        for missed in (self._membership.latest_rollback, *stored):
+            if missed and missed.abandons(state.generation, state.position.step):
+                state.saving.abandon_after(missed.good_step, missed.generation)
+                self._leave_after(Rollback(missed.good_step, "the other workers have rolled back"))
 
     def _roll_back(self, rollback: Rollback) -> NoReturn:
         """Abandon the suspect saved states, and restart, because the script's loop cannot go back.

@@ -26,7 +26,7 @@ from reknit._utils.errors import (
     UsageError,
 )
 from reknit.checkpoint.chunks import verify
-from reknit.checkpoint.directory import append_change
+from reknit.checkpoint.directory import append_change, read_changes
 from reknit.checkpoint.lineage import RunSelection
 from reknit.checkpoint.lookup import read_latest
 from reknit.checkpoint.manifest import Manifest
@@ -40,6 +40,7 @@ from reknit.events import (
     WorkerRolledBack,
     WorldChanged,
 )
+from reknit.events.job import GENERATIONS_PER_LOG
 from reknit.job.run.history import RecordedChange
 from reknit.job.sampling.sample_order import schedule_of
 from reknit.worker.process.script_misuse import print_notice, warn_once
@@ -189,22 +190,42 @@ class SavedStates:
             lambda: call_with_retries(lambda: append_change(directory, change), root)
         )
 
+    def rollbacks_before_takeover(self, generation: int) -> list[WorkerRolledBack]:
+        """Return the stored rollbacks, if the event log of this generation has been lost."""
+        context = self.job.context
+        root = context.checkpoint_dir
+        current_log = self.job.generation // GENERATIONS_PER_LOG
+        if not root or generation // GENERATIONS_PER_LOG >= current_log:
+            return []
+        directory = storage_path(root) / context.job
+        changes = self._through_outages(
+            lambda: call_with_retries(lambda: read_changes(directory), root)
+        )
+        return [
+            WorkerRolledBack("", 0, event.generation - 1, event.request.rollback_to)
+            for event in (change.event for change in changes)
+            if event.run == context.run and event.request.rollback_to is not None
+        ]
+
     def _snapshots(self, manifest: Manifest | None) -> list[tuple[Part, SnapshotFile]]:
         """Return the snapshots that take precedence over a checkpoint, best first."""
         parts = [read_header(file.descriptor) for file in self.files]
         run = self.job.context.run
         usable = [part for part in parts if part]
+        if not usable:
+            return []
         restored = None
-        if usable and self.job.bus:
+        rollbacks = self.rollbacks_before_takeover(min(part.generation for part in usable))
+        if self.job.bus:
             try:
                 restored = position_in(run, self.job.latest(CheckpointRestored, _LOOKUP_TIMEOUT))
-                rollback = self.job.latest(WorkerRolledBack, _LOOKUP_TIMEOUT)
+                if announced := self.job.latest(WorkerRolledBack, _LOOKUP_TIMEOUT):
+                    rollbacks.append(announced)
             except ControlPlaneUnreachable:
                 return []  # The run may have resumed from another state since they were taken.
-            if rollback:  # It has deleted the suspect snapshots only on the nodes of its members.
-                usable = [
-                    each for each in usable if not rollback.abandons(each.generation, each.step)
-                ]
+        # A rollback deletes the suspect snapshots only on the nodes of its members.
+        for rollback in rollbacks:
+            usable = [each for each in usable if not rollback.abandons(each.generation, each.step)]
         order = restore_order(usable, position_in(run, manifest), restored=restored)
         return [(part, self.files[parts.index(part)]) for part in order]
 

@@ -28,6 +28,7 @@ from reknit.events import (
     CheckpointRestored,
     Event,
     Member,
+    WorkerRolledBack,
     WorldChanged,
 )
 from reknit.job.run.stopping import pending_checkpoint_timeout
@@ -360,6 +361,10 @@ class Saving:
         self._snapshots.unconfirmed = None
         for file in self._snapshots.files:
             file.invalidate()
+
+    def rollbacks_before_takeover(self, generation: int) -> list[WorkerRolledBack]:
+        """Return the stored rollbacks, if the event log of this generation has been lost."""
+        return self._sources.rollbacks_before_takeover(generation)
 
     def abandon_after(self, good_step: int, generation: int) -> None:
         """Keep all workers and later runs from restoring a state with more steps."""

@@ -15,6 +15,9 @@ from .worker import WorkerDiverged
 from .world import NodeFault, WorldChanged
 
 JOIN_TIMEOUT = 600.0  # The default of torchrun, in seconds.
+# An old log may still be in use behind a partition, and handshakes and checkpoint IDs must differ
+# between the sides. Each log therefore has a separate range of generations.
+GENERATIONS_PER_LOG = 1_000_000
 _DEFAULT_STUCK_AFTER = 120.0
 
 

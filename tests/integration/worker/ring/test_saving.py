@@ -31,6 +31,7 @@ from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import AgentContext, Endpoint, WorkerContext
 from reknit.events import CheckpointFailed, CheckpointRequested, WorkerRolledBack
+from reknit.events.job import GENERATIONS_PER_LOG
 from reknit.job.sampling.micro_batch_assignment import split
 from reknit.job.sampling.sample_order import schedule_of
 from reknit.worker.agent.snapshot_store import SnapshotStore
@@ -75,6 +76,7 @@ class Worker:
             context=context,
             worker=context.worker,
             bus=None,
+            generation=1,
             post=self.events.append,
             is_offline=False,
             event_log="",
@@ -581,6 +583,21 @@ def test_node_that_has_missed_a_rollback_restores_no_suspect_snapshot(
     latest = {WorkerRolledBack: WorkerRolledBack("b", 1, generation, good_step)}
     worker.job.bus = True
     worker.job.latest = lambda kind, _timeout: latest.get(kind)
+    assert worker.restore() == expected
+
+
+@pytest.mark.parametrize(
+    ("generation", "good_step", "expected"), [(1, 2, 0), (2, 3, 3), (1, 4, 4), (0, 2, 4)]
+)
+def test_missed_rollback_applies_after_a_takeover_has_lost_its_event(
+    ring: Ring, generation: int, good_step: int, expected: int
+) -> None:
+    ring.start("a")
+    ring.run(5)
+    on_other_node = ring.new_worker("b", memory=())
+    on_other_node.saving.abandon_after(good_step, generation)
+    worker = ring.new_worker()
+    worker.job.generation = GENERATIONS_PER_LOG + 1
     assert worker.restore() == expected
 
 

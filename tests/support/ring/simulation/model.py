@@ -13,7 +13,7 @@ import pytest
 from xxhash import xxh3_64_intdigest as digest
 
 from reknit._utils.errors import StateError
-from reknit.events import WorldChanged
+from reknit.events import WorkerRolledBack, WorldChanged
 from reknit.network.reduction.block_sum import Blocks
 from reknit.worker.ring.agreement import Commit, SaveActivity, SaveStatus
 from reknit.worker.ring.gradients.layout import Section, Shape, SlotSum, Sum
@@ -250,6 +250,9 @@ class Saving:
 
     def delete_snapshots(self) -> None:
         pass
+
+    def rollbacks_before_takeover(self, generation: int) -> list[WorkerRolledBack]:
+        return self._worker.run.lost_rollbacks
 
     def abandon_after(self, good_step: int, generation: int) -> None:
         self.discard()

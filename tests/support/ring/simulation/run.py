@@ -90,6 +90,7 @@ class Run:
         self.service = Service(self)
         self.pipes = defaultdict[tuple[int, int], Pipe](Pipe)
         self.checkpoints: dict[int, tuple[model.Array, int]] = {}
+        self.lost_rollbacks: list[WorkerRolledBack] = []  # Only the storage still has them.
         self.shares = defaultdict[int, set[str]](set)
         self.faults: dict[int, Action] = {}
         self.actions = defaultdict[tuple[str, int], list[Action]](list)

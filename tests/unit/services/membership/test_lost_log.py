@@ -19,8 +19,8 @@ from reknit.events import (
     RunRemembered,
     WorkerDiverged,
 )
+from reknit.events.job import GENERATIONS_PER_LOG
 from reknit.job.run.lifecycle import remember
-from reknit.services.membership.runs import GENERATIONS_PER_LOG
 from support.membership.fake_cluster import FakeCluster
 from support.membership.lost_log import lose_log
 from support.restart_cluster import Cluster
