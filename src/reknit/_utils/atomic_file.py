@@ -18,6 +18,7 @@ import errno
 import fcntl
 import itertools
 import os
+import threading
 from pathlib import Path
 from types import TracebackType
 
@@ -43,13 +44,20 @@ class DurableFile:
         direct: Whether whole pages bypass the page cache (`O_DIRECT`) where possible. This uses
             less CPU time and evicts no cached data, but reading the file soon afterward is slower.
         resume_at: The number of bytes to keep from an earlier attempt.
+        writer: The ID of the thread, if other threads of this process may write the same file.
     """
 
     def __init__(
-        self, path: Path, mode: int = 0o666, *, direct: bool = False, resume_at: int | None = None
+        self,
+        path: Path,
+        mode: int = 0o666,
+        *,
+        direct: bool = False,
+        resume_at: int | None = None,
+        writer: int = 0,
     ) -> None:
         self.path = path  # The final path.
-        self.temp = temporary_path(path)
+        self.temp = temporary_path(path, writer)
         self.written = 0  # Number of bytes written so far.
         self._direct = direct
         self._is_resumable = resume_at is not None
@@ -142,8 +150,8 @@ class DurableFile:
 
 
 def write_file(path: Path, data: bytes, mode: int = 0o666) -> None:
-    """Write a whole `DurableFile`."""
-    with DurableFile(path, mode) as file:
+    """Write a whole `DurableFile`. Several threads may write the same file at once."""
+    with DurableFile(path, mode, writer=threading.get_native_id()) as file:
         file.write(data)
 
 
@@ -168,9 +176,9 @@ def rename_unless_exists(draft: Path, path: Path, *, require_links: bool = False
         draft.unlink(missing_ok=True)
 
 
-def temporary_path(path: Path) -> Path:
+def temporary_path(path: Path, writer: int = 0) -> Path:
     """Return the name under which this process writes a `DurableFile`."""
-    return path.with_name(f".{path.name}.{os.getpid()}-{_TAG}{TEMP_SUFFIX}")
+    return path.with_name(f".{path.name}.{writer or os.getpid()}-{_TAG}{TEMP_SUFFIX}")
 
 
 def sync_directory(directory: Path) -> None:

@@ -138,7 +138,8 @@ class ControlPlane:
         self._url_file.write(endpoint.url)
         self.endpoint = msgspec.structs.replace(endpoint, url_file=self._url_file.path)
         if has_moved:
-            state_files.writer.submit(lambda: self.directory.save_endpoint(endpoint))
+            # A later endpoint may have been saved before the writer runs.
+            state_files.writer.submit(lambda: self.directory.save_endpoint(self.endpoint))
 
     async def start_or_join(self, *, host: str, port: int) -> None:
         """Start the job's broker, or use it if another launcher on this machine hosts it."""

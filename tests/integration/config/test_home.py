@@ -5,6 +5,7 @@ import stat
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -59,6 +60,22 @@ with DurableFile(pathlib.Path("file")) as file:
         file.write(b"ours")
         subprocess.run([sys.executable, "-c", other_node], cwd=tmp_path, check=True)
     assert (tmp_path / "file").read_bytes() == b"ours"
+
+
+def test_two_threads_of_a_launcher_can_save_the_endpoint(home: Home, monkeypatch) -> None:
+    """The second thread writes the whole file while the first one waits for the disk."""
+    directory = home.job("j")
+    directory.make()
+    first, second = Endpoint(url="nats://first:1"), Endpoint(url="nats://second:2")
+
+    def save_second(_descriptor: int) -> None:
+        monkeypatch.undo()
+        with ThreadPoolExecutor() as threads:
+            threads.submit(directory.save_endpoint, second).result()
+
+    monkeypatch.setattr(os, "fsync", save_second)
+    directory.save_endpoint(first)
+    assert directory.endpoint() == first
 
 
 def test_secret_is_created_once_under_concurrency(home: Home) -> None:
