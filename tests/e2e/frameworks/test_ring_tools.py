@@ -78,22 +78,29 @@ def tensorboard_steps(job: ToolJob) -> list[int]:
 
 
 @pytest.mark.parametrize(
-    ("method", "dataset"),
-    [("sft", "chat"), ("dpo", "preferences"), ("kto", "preferences"), ("reward", "preferences")],
+    ("method", "options"),
+    [
+        ("sft", {}),
+        ("sft", {"gradient_checkpointing": True, "packing": True, "max_length": 128}),
+        ("dpo", {}),
+        ("kto", {}),
+        ("reward", {"lora_task_type": "SEQ_CLS"}),
+    ],
+    ids=["sft", "packed sft with gradient checkpointing", "dpo", "kto", "reward"],
 )
 def test_trl_has_the_same_files_weights_and_logs_when_the_main_process_is_killed(
-    sandbox: Sandbox, inputs: Path, reference_directory: Path, method: str, dataset: str
+    sandbox: Sandbox, inputs: Path, reference_directory: Path, method: str, options: dict[str, Any]
 ) -> None:
     require("trl")
     require("tensorboard")
+    dataset = "chat" if method == "sft" else "preferences"
     settings = trl_settings(inputs) | {
         "dataset_name": str(inputs / dataset),
         "use_peft": True,
         "lora_dropout": 0.0,
         "report_to": "tensorboard",
     }
-    if method == "reward":
-        settings["lora_task_type"] = "SEQ_CLS"
+    settings |= options
     module = "-m", f"trl.scripts.{method}", "--config", CONFIG
     reference = run_reference(reference_directory, settings, ["python", *module])
 
