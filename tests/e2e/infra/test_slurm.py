@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -228,10 +229,14 @@ def test_second_submission_of_a_completed_job_fails(slurm: Slurm) -> None:
     job.wait_for_step(30)
     job.touch("hurry")
     until(slurm.outcome, "the end of the jobs", every=1.0)
-    for number, name in (duplicate, "duplicate"), (chained, "chained"):
+    for number, name, refusal in (
+        # The duplicate waits for the first job only briefly.
+        (duplicate, "duplicate", "would train nothing|is already running"),
+        (chained, "chained", "would train nothing"),
+    ):
         fields = slurm.show(number)
         assert (fields["JobState"], fields["Restarts"]) == ("FAILED", "0")
-        assert (slurm.directory / f"{name}.out").read_text().count("would train nothing") == 1
+        assert len(re.findall(refusal, (slurm.directory / f"{name}.out").read_text())) == 1
     assert len(job.notes("start")) == 2  # Once for each rank.
 
 
