@@ -76,7 +76,8 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
         weights = slot_effects.flatten(list(model.parameters()))
         return [*slot_effects.OBSERVED, weights], list(slot_effects.COMPUTED)
 
-    return train
+    yield train
+    current_session.set_current(None)  # Otherwise, no later test of this process could join a ring.
 
 
 def assert_close(found: list[list[Any]], expected: list[list[Any]]) -> None:
