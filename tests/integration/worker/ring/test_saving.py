@@ -570,35 +570,44 @@ def test_new_worker_restores_the_latest_confirmed_snapshot(ring: Ring) -> None:
     assert ring.assert_resumes(4).memory
 
 
+@pytest.mark.parametrize("is_log_lost", [False, True])
 @pytest.mark.parametrize(
     ("generation", "good_step", "expected"), [(1, 2, 0), (2, 3, 3), (1, 4, 4), (0, 2, 4)]
 )
 def test_node_that_has_missed_a_rollback_restores_no_suspect_snapshot(
-    ring: Ring, generation: int, good_step: int, expected: int
+    ring: Ring, generation: int, good_step: int, expected: int, is_log_lost: bool
 ) -> None:
     """The node had no member in the rollback, so its snapshots of steps 3 and 4 remain."""
     ring.start("a")
     ring.run(5)
     worker = ring.new_worker()
-    latest = {WorkerRolledBack: WorkerRolledBack("b", 1, generation, good_step)}
-    worker.job.bus = True
-    worker.job.latest = lambda kind, _timeout: latest.get(kind)
+    if is_log_lost:
+        ring.new_worker("b", memory=()).saving.abandon_after(good_step, generation)
+        worker.job.generation = GENERATIONS_PER_LOG + 1
+    else:
+        latest = {WorkerRolledBack: WorkerRolledBack("b", 1, generation, good_step)}
+        worker.job.bus = True
+        worker.job.latest = lambda kind, _timeout: latest.get(kind)
     assert worker.restore() == expected
 
 
 @pytest.mark.parametrize(
-    ("generation", "good_step", "expected"), [(1, 2, 0), (2, 3, 3), (1, 4, 4), (0, 2, 4)]
+    ("generation", "waits"), [(2, []), (GENERATIONS_PER_LOG + 1, ["no reply"])]
 )
-def test_missed_rollback_applies_after_a_takeover_has_lost_its_event(
-    ring: Ring, generation: int, good_step: int, expected: int
+def test_snapshot_waits_for_the_storage_only_if_its_log_is_lost(
+    ring: Ring, monkeypatch, generation: int, waits: list[str]
 ) -> None:
     ring.start("a")
     ring.run(5)
-    on_other_node = ring.new_worker("b", memory=())
-    on_other_node.saving.abandon_after(good_step, generation)
+    outage = StoreUnreachable("no reply")
+    monkeypatch.setattr(restore, "list_resumable", mock.Mock(side_effect=outage))
+    monkeypatch.setattr(restore, "read_changes", mock.Mock(side_effect=[outage, []]))
     worker = ring.new_worker()
-    worker.job.generation = GENERATIONS_PER_LOG + 1
-    assert worker.restore() == expected
+    errors = []
+    clock = SimpleNamespace(sleep=lambda _: errors.append(worker.job.store_error))
+    monkeypatch.setattr(restore, "time", clock)
+    worker.job.generation = generation
+    assert (worker.restore(), errors) == (4, waits)
 
 
 def test_slowest_node_sets_the_interval_of_all_snapshots(ring: Ring, monkeypatch) -> None:
