@@ -99,6 +99,38 @@ def test_majority_replaces_a_host_that_stays_cut_off(job, seconds, records):
     assert job.is_united()
 
 
+@pytest.mark.parametrize("fault", ["suspension", "cut"])
+@pytest.mark.parametrize(
+    ("mode", "min_nodes", "seconds", "records"),
+    [("restart", 3, 50, 1), ("restart", 3, 80, 2), ("restart", 2, 30, 2), ("ring", 3, 30, 2)],
+)
+def test_ranks_that_cannot_restart_wait_longer_for_the_host(
+    fault, mode, min_nodes, seconds, records
+):
+    job = Job(0, 3, mode=mode, min_nodes=min_nodes)
+    host = job.host
+    if fault == "cut":
+        host.side = 1
+    else:
+        host.suspended_until = job.now + seconds
+    job.advance(seconds)
+    host.side = 0
+    job.advance(20)
+    assert len(job.records) == records
+    assert job.is_united()
+
+
+@pytest.mark.parametrize(("power", "is_replaced"), [("killed", False), ("off", True)])
+def test_needed_host_that_has_exited_or_is_replaced_causes_no_wait(power, is_replaced):
+    job = Job(0, 3, mode="restart", min_nodes=3)
+    job.host.power = power
+    if is_replaced:
+        job.add_node()
+    job.advance(20)
+    assert len(job.records) == 2
+    assert job.is_united()
+
+
 def test_replacement_breaks_the_tie_with_a_host_that_is_cut_off():
     job = Job(0, 2)
     job.host.side = 1
@@ -119,7 +151,7 @@ def test_node_that_has_missed_the_end_does_not_revive_the_run(job):
 
 
 def play(seed):
-    job = Job(seed, size=2 + seed % 4)
+    job = Job(seed, size=2 + seed % 4, mode="restart", min_nodes=1 + seed % 3)
     rng = job.rng
     for _ in range(12):
         node = rng.choice([job.host, *job.alive])
@@ -141,7 +173,7 @@ def play(seed):
         job.advance(rng.choice([0.1, 1, 3, 12, 25]))
     for node in job.nodes.values():
         node.side = 0
-    job.advance(60)
+    job.advance(60 + job.spec.unresponsive_timeout)
     assert job.is_united(), seed
     count = len(job.records)
     job.advance(30)

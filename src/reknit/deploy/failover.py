@@ -32,6 +32,7 @@ from reknit.checkpoint.storage import in_background, in_thread, is_outage
 from reknit.config.child_process_env import BROKER_HOST, PREVIOUS_BROKER_HOST
 from reknit.config.hosts import join, split
 from reknit.config.sockets import free_port
+from reknit.events import JobSubmitted
 from reknit.job.run import failover
 from reknit.job.run.failover import BrokerLease, BrokerRecord, BrokerWatch, Contact, Verdict
 
@@ -60,6 +61,7 @@ class Failover:
     def __init__(
         self,
         role: RendezvousRole,
+        spec: JobSubmitted,
         plane: ControlPlane,
         notify: Notify,
         is_leaving: Callable[[], bool],
@@ -67,6 +69,7 @@ class Failover:
         self.record: BrokerRecord | None = None
         self.run = ""
         self._role = role
+        self._spec = spec
         self._plane = plane
         self._notify = notify
         self._is_leaving = is_leaving
@@ -90,7 +93,7 @@ class Failover:
         role, plane = self._role, self._plane
         if role.rendezvous and (not role.may_host or await rendezvous.is_served(role)):
             await rendezvous.select_broker(role, plane)
-        watch = BrokerWatch(self.run)
+        watch = BrokerWatch(self.run, self._spec)
         try:
             async with asyncio.timeout(None if timeout == math.inf else timeout):
                 while True:
@@ -104,7 +107,7 @@ class Failover:
                     except ControlPlaneUnreachable as error:  # Its node may have died just now.
                         self._problem = str(error)
                     await self._read_latest(plane.endpoint.store)
-                    watch = BrokerWatch(self.run)
+                    watch = BrokerWatch(self.run, self._spec)
         except TimeoutError:
             raise RendezvousTimeout(
                 f"timed out after {timeout:g} s: {self._describe_wait(watch)}",
@@ -130,7 +133,7 @@ class Failover:
                     disconnected, until_next_period(time.monotonic(), _CHECK_INTERVAL)
                 )
                 continue
-            watch = BrokerWatch(self.run)
+            watch = BrokerWatch(self.run, self._spec)
             verdict = await self._find_or_start(watch, bus)
             if verdict == "ended":
                 return "ended"

@@ -127,7 +127,9 @@ class Launcher:
         self._failover: Failover | None = None
         if launch.rendezvous and launch.rendezvous.checkpoint_dir:
             role = dataclasses.replace(launch.rendezvous, node=launch.node)
-            self._failover = Failover(role, self._plane, console.notify, lambda: self._is_leaving)
+            self._failover = Failover(
+                role, launch.spec, self._plane, console.notify, lambda: self._is_leaving
+            )
             self._failover.run = launch.rejoined_run
         self._preemption = PreemptionWatcher(
             node.preempt_file, node.preempt_url, console.notify, self._grace

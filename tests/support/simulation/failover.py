@@ -11,6 +11,7 @@ import itertools
 import math
 import random
 
+from reknit.events import JobSubmitted
 from reknit.job.run import failover, terms
 from reknit.job.run.failover import BrokerLease, BrokerRecord, BrokerWatch
 
@@ -81,7 +82,7 @@ class Node:
                 yield _POLL
 
     def _find_or_start(self):
-        job, watch = self.job, BrokerWatch(self.run)
+        job, watch = self.job, BrokerWatch(self.run, self.job.spec)
         while not self.is_connected:
             if watch.is_census_due(job.now):
                 yield from self._access_storage()
@@ -135,7 +136,8 @@ class Node:
 
 
 class Job:
-    def __init__(self, seed, size):
+    def __init__(self, seed, size, **settings):
+        self.spec = JobSubmitted(RUN, "train.py", **settings)
         self.rng = random.Random(seed)
         self.latency = self.rng.choice([0.001, 0.05, 0.3])
         self.now = 1000.0

@@ -11,6 +11,9 @@ renews a `BrokerLease` every `RENEW_SECONDS`. For example:
 
 A broker that is alive is replaced only if a *census* finds more nodes without it than with it.
 
+In restart mode, a takeover restarts the ranks. Nodes that are too few to restart therefore wait for
+an unresponsive host as long as `--unresponsive-timeout`, so that the ranks outlast a short outage.
+
 The records only select the broker. If two brokers run for a moment, the terms still protect the
 checkpoints. See docs/design/membership.md.
 """
@@ -24,6 +27,7 @@ from typing import Literal
 import msgspec
 
 from reknit._utils.formats import FIRST_FORMAT
+from reknit.events import JobSubmitted
 
 from . import terms
 from .terms import LauncherLease, Silence
@@ -61,15 +65,22 @@ class BrokerLease(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BrokerWatch:
-    """What a node without a connection has observed of the latest record and its lease."""
+    """What a node without a connection has observed of the latest record and its lease.
 
-    def __init__(self, run: str) -> None:
+    Args:
+        run: The run that the node belongs to, or an empty string if the node is new.
+        spec: The job as this node has submitted it.
+    """
+
+    def __init__(self, run: str, spec: JobSubmitted) -> None:
         self.record: BrokerRecord | None = None
         self.lease: BrokerLease | None = None  # None if it is missing or is being written.
-        self._run = run  # The run that the node belongs to, or empty if the node is new.
+        self._run = run
+        self._spec = spec
         self._silence = Silence(RENEW_SECONDS)
         self._census_due_at = 0.0
         self._counted: Mapping[str, LauncherLease | None] = {}
+        self._disconnected = 1  # The nodes without the broker, of which this node is one.
         self._majorities = 0  # Consecutive censuses in which the broker's side was the smaller one.
         self._is_deserted = False  # Whether the latest census has found no live node.
 
@@ -79,6 +90,7 @@ class BrokerWatch:
         if record != self.record:
             self._census_due_at = now + EXPIRY_IF_REFUSED
             self._counted = {}
+            self._disconnected = 1
             self._majorities = 0
             self._is_deserted = False
         self.record, self.lease = record, lease
@@ -97,6 +109,7 @@ class BrokerWatch:
         excluded = states["disconnected"]
         if not self._run:  # A new node has no lease.
             excluded += 1
+        self._disconnected = max(excluded, 1)
         # The broker's own node counts, even if it is leaving or has not entered the run yet.
         is_majority = excluded > max(states["running"], 1)
         self._majorities = self._majorities + 1 if is_majority else 0
@@ -123,9 +136,17 @@ class BrokerWatch:
             return "ended" if self._run and self._run == self.lease.finished_run else "claim"
         if contact == "serving":
             return "connect"
-        expiry = EXPIRY_IF_REFUSED if contact == "refused" else EXPIRY_IF_SILENT
+        patience = self._spec.unresponsive_timeout if self._needs_host() else 0.0
+        expiry = EXPIRY_IF_REFUSED if contact == "refused" else max(EXPIRY_IF_SILENT, patience)
         # The second census keeps a short outage of the network from costing the job a node.
-        return "claim" if self._silence.seconds >= expiry or self._majorities >= 2 else "wait"
+        censuses = max(2, patience / CENSUS_SECONDS)
+        is_lost = self._silence.seconds >= expiry or self._majorities >= censuses
+        return "claim" if is_lost else "wait"
+
+    def _needs_host(self) -> bool:
+        """Return whether a takeover would stop this node's ranks without restarting them."""
+        spec = self._spec
+        return bool(self._run) and spec.mode == "restart" and self._disconnected < spec.min_nodes
 
     def may_keep_event_log(self, server_name: str) -> bool:
         """Return whether a claimant may reuse the log of the broker with this name on its disk.

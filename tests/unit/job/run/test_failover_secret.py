@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from reknit.events import JobSubmitted
 from reknit.job.run.failover import BrokerLease, BrokerRecord, BrokerWatch
 from reknit.job.run.terms import LauncherLease
 
@@ -12,7 +13,7 @@ RECORD = BrokerRecord(number=1, address="a:1", server_name="s", node="a", secret
 
 def verdicts(lease: BrokerLease, tag: str, *, has_survivor: bool) -> list[str]:
     """Return the verdicts of a new node in each second after the broker has exited."""
-    watch, found = BrokerWatch(""), []
+    watch, found = BrokerWatch("", JobSubmitted("r", "train.py")), []
     for now in range(60):
         if watch.is_census_due(now):
             renewals = now if has_survivor else 0
