@@ -10,10 +10,8 @@ import pytest
 
 from harness.checkpoints import readable_checkpoints
 from harness.hosts import NETWORK, Hosts, NoHosts
+from harness.leases import Disconnection
 from harness.sandbox import Sandbox
-from reknit.checkpoint.commit import RunRecords
-from reknit.job.run.failover import EXPIRY_IF_SILENT
-from reknit.job.run.terms import RENEW_SECONDS
 from support.runs.failover_job import STEPS, FailoverJob
 
 DISCONNECTED = "no connection to the broker"
@@ -122,16 +120,10 @@ def test_ranks_outlast_the_suspension_of_a_host_that_they_need(
     job = FailoverJob(sandbox, "restart", network)
     job.flags += ["--nnodes=2", "--unresponsive-timeout=3600"]
     job.start_with_host(*"ab")
-    records = RunRecords.at(job.checkpoint_dir, job.name)
-    renewals = set()
-
-    def has_outlasted_the_expiry() -> bool:
-        leases = records.leases(records.latest_term()).values()
-        renewals.update(each.renewals for each in leases if each and each.state == "disconnected")
-        return (len(renewals) - 1) * RENEW_SECONDS >= 2 * EXPIRY_IF_SILENT
+    outage = Disconnection(job.checkpoint_dir, job.name)
 
     job.signal("a", signal.SIGSTOP)
-    job.wait_on("b", lambda: job.takeovers() or has_outlasted_the_expiry(), "renewals of node b")
+    job.wait_on("b", lambda: job.takeovers() or outage.exceeds_expiry(), "renewals of node b")
     assert not job.takeovers(), job.describe()
     job.signal("a", signal.SIGCONT)
 

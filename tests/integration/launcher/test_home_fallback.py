@@ -97,7 +97,9 @@ async def test_broker_recovers_when_the_fallback_is_deleted(home: Home) -> None:
     restarted = asyncio.Event()
     try:
         async with joined(plane.endpoint) as bus, Tasks() as tasks:
-            shutil.rmtree(job.home)
+            # The broker may still be deleting a temporary stream in the background.
+            shutil.rmtree(job.home, ignore_errors=True)
+            assert not job.home.exists()
             tasks.start(plane.watch(bus, restarted.set))
             await asyncio.wait_for(restarted.wait(), 60.0)
         async with joined(plane.endpoint) as bus:
