@@ -131,6 +131,27 @@ def test_needed_host_that_has_exited_or_is_replaced_causes_no_wait(power, is_rep
     assert job.is_united()
 
 
+@pytest.mark.parametrize("fault", ["suspension", "cut"])
+@pytest.mark.parametrize(
+    "timeouts",
+    [
+        {"join_timeout": 50},
+        {"resumable_join_timeout": 50},
+        {"join_timeout": 50, "unresponsive_timeout": 3600},
+    ],
+)
+def test_needed_host_is_replaced_before_the_other_nodes_give_up(fault, timeouts):
+    job = Job(0, 3, mode="restart", min_nodes=3, **timeouts)
+    if fault == "cut":
+        job.host.side = 1
+    else:
+        job.host.suspended_until = job.now + 3600
+    job.advance(20)
+    assert len(job.records) == 1
+    job.advance(25)
+    assert len(job.records) == 2
+
+
 def test_replacement_breaks_the_tie_with_a_host_that_is_cut_off():
     job = Job(0, 2)
     job.host.side = 1
@@ -173,7 +194,7 @@ def play(seed):
         job.advance(rng.choice([0.1, 1, 3, 12, 25]))
     for node in job.nodes.values():
         node.side = 0
-    job.advance(60 + job.spec.unresponsive_timeout)
+    job.advance(60 + (job.spec.unresponsive_timeout if job.spec.min_nodes > 1 else 0))
     assert job.is_united(), seed
     count = len(job.records)
     job.advance(30)

@@ -150,7 +150,8 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
         Setting(
             "Seconds for which a node may send no heartbeats, or a rank may be suspended, before "
             "the ranks restart. A job that cannot restart without the node waits for the "
-            "join_timeout of --rdzv-conf instead.",
+            "join_timeout of --rdzv-conf instead, unless the node hosts the broker. The wait for "
+            "that node is at most half of the join_timeout.",
             modes=RESTART,
             parsed_as=PositiveFloat,
         ),

@@ -12,7 +12,7 @@ renews a `BrokerLease` every `RENEW_SECONDS`. For example:
 A broker that is alive is replaced only if a *census* finds more nodes without it than with it.
 
 In restart mode, a takeover restarts the ranks. Nodes that are too few to restart therefore wait for
-an unresponsive host as long as `--unresponsive-timeout`, so that the ranks outlast a short outage.
+an unresponsive host up to `--unresponsive-timeout`, so that the ranks outlast a short outage.
 
 The records only select the broker. If two brokers run for a moment, the terms still protect the
 checkpoints. See docs/design/membership.md.
@@ -20,6 +20,7 @@ checkpoints. See docs/design/membership.md.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Mapping
 from typing import Literal
@@ -30,6 +31,7 @@ from reknit._utils.formats import FIRST_FORMAT
 from reknit.events import JobSubmitted
 
 from . import terms
+from .retries import as_resumable
 from .terms import LauncherLease, Silence
 
 RENEW_SECONDS = 1.0  # Google Cloud Storage permits one write per second to an object.
@@ -136,17 +138,21 @@ class BrokerWatch:
             return "ended" if self._run and self._run == self.lease.finished_run else "claim"
         if contact == "serving":
             return "connect"
-        patience = self._spec.unresponsive_timeout if self._needs_host() else 0.0
+        patience = self._patience()
         expiry = EXPIRY_IF_REFUSED if contact == "refused" else max(EXPIRY_IF_SILENT, patience)
         # The second census keeps a short outage of the network from costing the job a node.
         censuses = max(2, patience / CENSUS_SECONDS)
         is_lost = self._silence.seconds >= expiry or self._majorities >= censuses
         return "claim" if is_lost else "wait"
 
-    def _needs_host(self) -> bool:
-        """Return whether a takeover would stop this node's ranks without restarting them."""
+    def _patience(self) -> float:
+        """Return the seconds to wait for a host without which the ranks could not restart."""
         spec = self._spec
-        return bool(self._run) and spec.mode == "restart" and self._disconnected < spec.min_nodes
+        if not self._run or spec.mode != "restart" or self._disconnected >= spec.min_nodes:
+            return 0.0
+        # A launcher gives up after `join_timeout` without a broker, so the takeover comes first.
+        join_timeout = as_resumable(spec).join_timeout or math.inf
+        return min(spec.unresponsive_timeout, join_timeout / 2)
 
     def may_keep_event_log(self, server_name: str) -> bool:
         """Return whether a claimant may reuse the log of the broker with this name on its disk.
