@@ -131,24 +131,19 @@ def test_needed_host_that_has_exited_or_is_replaced_causes_no_wait(power, is_rep
     assert job.is_united()
 
 
-@pytest.mark.parametrize("fault", ["suspension", "cut"])
-@pytest.mark.parametrize(
-    "timeouts",
-    [
-        {"join_timeout": 50},
-        {"resumable_join_timeout": 50},
-        {"join_timeout": 50, "unresponsive_timeout": 3600},
-    ],
-)
-def test_needed_host_is_replaced_before_the_other_nodes_give_up(fault, timeouts):
-    job = Job(0, 3, mode="restart", min_nodes=3, **timeouts)
+@pytest.mark.parametrize(("fault", "size"), [("suspension", 2), ("cut", 3)])
+@pytest.mark.parametrize("timeout", ["join_timeout", "resumable_join_timeout"])
+@pytest.mark.parametrize("latency", [0.05, 4.0])
+def test_needed_host_is_replaced_before_the_other_nodes_give_up(fault, size, timeout, latency):
+    job = Job(0, size, mode="restart", min_nodes=size, unresponsive_timeout=3600, **{timeout: 180})
+    job.latency = latency
     if fault == "cut":
         job.host.side = 1
     else:
         job.host.suspended_until = job.now + 3600
-    job.advance(20)
+    job.advance(85)
     assert len(job.records) == 1
-    job.advance(25)
+    job.advance(85)
     assert len(job.records) == 2
 
 
@@ -194,7 +189,9 @@ def play(seed):
         job.advance(rng.choice([0.1, 1, 3, 12, 25]))
     for node in job.nodes.values():
         node.side = 0
-    job.advance(60 + (job.spec.unresponsive_timeout if job.spec.min_nodes > 1 else 0))
+    job.advance(60)
+    if job.spec.min_nodes > 1:  # The remaining nodes may be too few, and wait for the host.
+        job.advance(job.spec.unresponsive_timeout)
     assert job.is_united(), seed
     count = len(job.records)
     job.advance(30)

@@ -78,7 +78,8 @@ class NodeOptions(RunOptions, frozen=True, kw_only=True):
         float,
         Setting(
             "Seconds that the other ranks have to exit after a failure before they are killed, at "
-            "most --grace. A rank that is blocked in a collective is killed without this wait.",
+            "most --grace. A rank that is blocked in a collective is killed without this wait. "
+            "Raise it if your signal handler needs longer to save.",
             modes=RESTART,
         ),
     ] = 5.0

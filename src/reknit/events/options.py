@@ -150,8 +150,8 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
         Setting(
             "Seconds for which a node may send no heartbeats, or a rank may be suspended, before "
             "the ranks restart. A job that cannot restart without the node waits for the "
-            "join_timeout of --rdzv-conf instead, unless the node hosts the broker. The wait for "
-            "that node is at most half of the join_timeout.",
+            "join_timeout of --rdzv-conf instead. If that node hosts the broker, the takeover is "
+            "delayed by this time or half of the join_timeout, whichever is shorter.",
             modes=RESTART,
             parsed_as=PositiveFloat,
         ),

@@ -11,7 +11,7 @@ renews a `BrokerLease` every `RENEW_SECONDS`. For example:
 
 A broker that is alive is replaced only if a *census* finds more nodes without it than with it.
 
-In restart mode, a takeover restarts the ranks. Nodes that are too few to restart therefore wait for
+In restart mode, a takeover stops the ranks. Nodes that are too few to restart therefore wait for
 an unresponsive host up to `--unresponsive-timeout`, so that the ranks outlast a short outage.
 
 The records only select the broker. If two brokers run for a moment, the terms still protect the
@@ -80,9 +80,11 @@ class BrokerWatch:
         self._run = run
         self._spec = spec
         self._silence = Silence(RENEW_SECONDS)
+        self._first_read_at = 0.0  # The first reading of `record`.
+        self._waited = 0.0
         self._census_due_at = 0.0
         self._counted: Mapping[str, LauncherLease | None] = {}
-        self._disconnected = 1  # The nodes without the broker, of which this node is one.
+        self._disconnected_nodes = 1  # This node is one of them.
         self._majorities = 0  # Consecutive censuses in which the broker's side was the smaller one.
         self._is_deserted = False  # Whether the latest census has found no live node.
 
@@ -90,11 +92,13 @@ class BrokerWatch:
         """Apply one successful reading."""
         self._silence.observe(now, has_changed=(record, lease) != (self.record, self.lease))
         if record != self.record:
+            self._first_read_at = now
             self._census_due_at = now + EXPIRY_IF_REFUSED
             self._counted = {}
-            self._disconnected = 1
+            self._disconnected_nodes = 1
             self._majorities = 0
             self._is_deserted = False
+        self._waited = now - self._first_read_at
         self.record, self.lease = record, lease
 
     def is_census_due(self, now: float) -> bool:
@@ -111,7 +115,7 @@ class BrokerWatch:
         excluded = states["disconnected"]
         if not self._run:  # A new node has no lease.
             excluded += 1
-        self._disconnected = max(excluded, 1)
+        self._disconnected_nodes = max(excluded, 1)
         # The broker's own node counts, even if it is leaving or has not entered the run yet.
         is_majority = excluded > max(states["running"], 1)
         self._majorities = self._majorities + 1 if is_majority else 0
@@ -138,19 +142,19 @@ class BrokerWatch:
             return "ended" if self._run and self._run == self.lease.finished_run else "claim"
         if contact == "serving":
             return "connect"
-        patience = self._patience()
-        expiry = EXPIRY_IF_REFUSED if contact == "refused" else max(EXPIRY_IF_SILENT, patience)
+        if contact == "refused" and self._silence.seconds >= EXPIRY_IF_REFUSED:
+            return "claim"
         # The second census keeps a short outage of the network from costing the job a node.
-        censuses = max(2, patience / CENSUS_SECONDS)
-        is_lost = self._silence.seconds >= expiry or self._majorities >= censuses
-        return "claim" if is_lost else "wait"
+        is_lost = self._silence.seconds >= EXPIRY_IF_SILENT or self._majorities >= 2
+        return "claim" if is_lost and self._waited >= self._min_wait_for_host() else "wait"
 
-    def _patience(self) -> float:
+    def _min_wait_for_host(self) -> float:
         """Return the seconds to wait for a host without which the ranks could not restart."""
         spec = self._spec
-        if not self._run or spec.mode != "restart" or self._disconnected >= spec.min_nodes:
+        if not self._run or spec.mode != "restart" or self._disconnected_nodes >= spec.min_nodes:
             return 0.0
-        # A launcher gives up after `join_timeout` without a broker, so the takeover comes first.
+        # The takeover must precede the end of the join timeout, at which the launcher gives up.
+        # That timeout can become shorter once the script is known to resume.
         join_timeout = as_resumable(spec).join_timeout or math.inf
         return min(spec.unresponsive_timeout, join_timeout / 2)
 
