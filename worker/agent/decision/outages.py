@@ -31,13 +31,13 @@ class OutageReporter:
             self._lost_at = None
             if self._is_reported:
                 self._is_reported = False
-                return f"the broker is back after {seconds:.0f} s"
+                return f"connected to a broker again after {seconds:.0f} s"
         elif seconds >= REPORT_AFTER and not self._is_reported:
             self._is_reported = True
             return (
-                "no connection to the broker: training and checkpoints continue, but after the "
-                "loss of a node (or, in restart mode, of a rank) this node waits until the broker "
-                "is back or another node has taken it over"
+                "no connection to the broker: training and checkpoints continue unless a node (or, "
+                "in restart mode, a rank) is lost or suspended. In that case, this node waits "
+                "until the broker is back or a node has taken it over"
             )
         return None
 

@@ -85,7 +85,7 @@ def test_agent_replaces_worker_during_broker_outage(broker: Broker, tmp_path: Pa
         assert alive(second.pid)
         node.wait_for_output("no connection to the broker: training and checkpoints continue")
         broker.start()
-        node.wait_for_output("the broker is back after")
+        node.wait_for_output("connected to a broker again after")
         exited = node.event(WorkerExited)
         assert (exited.worker, exited.code) == (first.worker, -9)
         assert node.started(3).worker == first.worker
