@@ -4,7 +4,7 @@ from __future__ import annotations
 
 # The installed metadata may describe other code, such as an earlier state of an editable install.
 # A test compares this value with pyproject.toml.
-VERSION = "0.7.0"
+VERSION = "0.8.0.dev0"
 MISMATCH_HINT = "use one version for all nodes and services; stop a job before you upgrade it"
 
 
