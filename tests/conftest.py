@@ -92,11 +92,15 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
         _require_gpus(*mark.args, **mark.kwargs)
 
 
-def _require_gpus(count: int = 2) -> None:
+def _require_gpus(count: int = 2, *, shared: bool = True) -> None:
     import torch
 
-    if torch.cuda.device_count() < count:
-        pytest.skip(f"needs {count} GPUs, found {torch.cuda.device_count()}")
+    found = torch.cuda.device_count()
+    if found == 1 and shared:
+        # See harness/script_modules/shared_gpu.py. NCCL's sockets must stay on this machine.
+        os.environ.update(SHARED_GPU="1", NCCL_SOCKET_IFNAME="lo", NCCL_IB_DISABLE="1")
+    elif found < count:
+        pytest.skip(f"needs {count} GPUs, found {found}")
 
 
 @pytest.hookimpl(wrapper=True)

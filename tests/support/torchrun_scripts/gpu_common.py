@@ -23,6 +23,7 @@ import sys
 import time
 from pathlib import Path
 
+import shared_gpu  # This import can change LOCAL_RANK.
 import torch
 import torch.distributed as dist
 from torch import nn
