@@ -73,14 +73,16 @@ test-all: setup  ## Run all tests, including the slow ones, except those of test
 # Only the files with GPU tests are collected, because importing all tests takes long.
 GPU_TESTS ?= $(sort $(shell grep -rlF --include='test_*.py' pytest.mark.gpu tests))
 GPU_REPORT := build/gpu-report.txt
-test-gpu: setup  ## Run the tests marked gpu on this machine's GPUs, and write a report
-	@$(BIN)/python -c 'import sys, torch; sys.exit(torch.cuda.device_count() < 2)' || \
-		{ echo "These tests need two GPUs and a CUDA build of torch. Without GPUs, run make test-cuda." >&2; exit 1; }
-	@mkdir -p build
-	@{ $(BIN)/reknit --version; $(BIN)/python -m torch.utils.collect_env; } > $(GPU_REPORT)
-	@echo "Running the tests. $(GPU_REPORT) shows their progress."
-	@$(BIN)/pytest -m gpu -v $(GPU_TESTS) >> $(GPU_REPORT) 2>&1; \
-		code=$$?; cat $(GPU_REPORT); echo "Attach $(GPU_REPORT) to an issue."; exit $$code
+# With GPU_PYTHON, nothing is installed, and the tests use the torch and the reknit of that interpreter.
+GPU_PYTHON ?= $(BIN)/python
+test-gpu: $(if $(filter file,$(origin GPU_PYTHON)),setup)  ## Run the tests marked gpu on this machine's GPUs, of which one is enough
+	@$(GPU_PYTHON) -c 'import sys, torch; sys.exit(not torch.cuda.is_available())' || \
+		{ echo "These tests need a GPU and a CUDA build of torch. Without a GPU, run make test-cuda." >&2; exit 1; }
+	@mkdir -p $(dir $(GPU_REPORT))
+	@{ $(GPU_PYTHON) -P -m reknit.cli --version; $(GPU_PYTHON) -m torch.utils.collect_env; } > $(GPU_REPORT)
+	@echo "$(GPU_REPORT) receives each result at once. Attach it to an issue if a test fails."
+	$(GPU_PYTHON) -P -m pytest -m 'gpu and not emulated' --report=$(abspath $(GPU_REPORT)) \
+		-n auto --maxprocesses 10 --dist loadgroup $(GPU_TESTS)
 
 # TensorFlow gets a separate environment, because it restricts the versions of packages that reknit also uses.
 TENSORFLOW := build/tensorflow

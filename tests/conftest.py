@@ -82,6 +82,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--no-skips", action="store_true", help="fail a test instead of skipping it")
+    parser.addoption("--report", type=Path, help="append each result to this file at once")
     parser.addoption("--workers-per-cpu", type=int, default=1, help="the factor for `-n auto`")
 
 
@@ -115,6 +116,10 @@ def pytest_runtest_makereport(
     if isinstance(report.longrepr, tuple) and item.config.getoption("--no-skips"):
         _file, _line, reason = report.longrepr
         report.outcome, report.longrepr = "failed", reason
+    if (path := item.config.getoption("--report")) and (report.when == "call" or not report.passed):
+        result = f"{report.outcome} in {report.duration:.0f} s: {report.nodeid}"
+        with path.open("a") as file:
+            file.write(f"{result}\n{report.capstdout}{report.longreprtext}".rstrip() + "\n")
     return report
 
 

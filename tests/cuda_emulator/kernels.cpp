@@ -7,9 +7,11 @@
 #include <ATen/ops/empty_like.h>
 #include <ATen/ops/empty_strided.h>
 #include <ATen/ops/from_blob.h>
+#include <ATen/ops/randn.h>
 #include <c10/cuda/CUDAGuard.h>
 #include <torch/library.h>
 
+#include <random>
 #include <set>
 #include <thread>
 
@@ -39,6 +41,8 @@ const Names REAL = {"empty",
 const Names COMPOSITES = {"copy_", "convolution", "convolution_backward"};
 // These accept indices on the CPU.
 const Names CPU_INDICES = {"index", "_index_put_impl_"};
+// These sum in an order that depends on the algorithm, or on the timing of atomic additions.
+const Names NOISY = {"mm", "addmm", "bmm", "baddbmm", "convolution", "convolution_backward", "embedding_dense_backward"};
 
 template <class F>
 IValue map_tensors(const IValue& value, F&& f) {
@@ -105,6 +109,23 @@ uint64_t draw_seed(const IValue& argument, c10::Device device) {
   return (generator.current_seed() * 0x9E3779B97F4A7C15 + generator.get_offset()) * 0xBF58476D1CE4E5B9 >> 32;
 }
 
+// Returns the seed of a launch's rounding errors, or 0 for the CPU's result.
+uint64_t noise_seed(const std::string& name) {
+  auto number = [](const char* variable) { return getenv(variable) ? atol(getenv(variable)) : 0; };
+  if (!NOISY.count(name)) return 0;
+  if (number("CUDA_EMULATOR_NOISE") && !at::globalContext().deterministicAlgorithms()) return std::random_device()();
+  return number("CUDA_EMULATOR_ALGORITHM");
+}
+
+// Moves 32-bit numbers by a few units in the last place, and 3% of the 16-bit numbers by one unit.
+void add_noise(const Tensor& t, uint64_t seed) {
+  if (!t.is_floating_point()) return;
+  double deviation = t.itemsize() == 8 ? 0x1p-51 : t.itemsize() == 4 ? 0x1p-22 : 0.15 * 0x1p-10;
+  if (t.scalar_type() == at::kBFloat16) deviation = 0.15 * 0x1p-7;
+  Tensor noise = at::randn(t.sizes(), at::detail::createCPUGenerator(seed), at::kDouble);
+  t.copy_(noise.mul_(deviation).add_(1).mul_(t));
+}
+
 void kernel(const c10::OperatorHandle& op, Stack* stack) {
   auto& schema = op.schema();
   std::string name = name_of(op);
@@ -161,13 +182,15 @@ void kernel(const c10::OperatorHandle& op, Stack* stack) {
     return at::empty_strided(t.sizes(), t.strides(), t.options().device(device));
   });
 
+  uint64_t noise = noise_seed(name);
   C10_CUDA_CHECK(emu::launch(
-      stream, [op, seed, in = map_stack(arguments, on_host), out = tensors_of(map_stack(results, on_host))] {
+      stream, [op, seed, noise, in = map_stack(arguments, on_host), out = tensors_of(map_stack(results, on_host))] {
         c10::InferenceMode no_autograd;
         try {
           auto values = tensors_of(run_on_cpu(op, in, seed));
           for (size_t i = 0; i < out.size(); i++)
             if (out[i].data_ptr() != values[i].data_ptr()) out[i].copy_(values[i]);
+          for (size_t i = 0; noise && i < out.size(); i++) add_noise(out[i], noise + i);
         } catch (const std::exception& error) {
           fprintf(stderr, "CUDA EMULATOR: %s failed on the device: %.300s\n", name_of(op).c_str(), error.what());
           emu_fail(cudaErrorAssert);

@@ -3,7 +3,7 @@ reknit's lines.
 
 The tests in `tests/e2e/gpu` use the fixture `gpu_jobs`::
 
-    @pytest.mark.gpu  # `gpu(4)` needs four GPUs instead of two.
+    @pytest.mark.gpu  # `gpu(4)` needs four GPUs instead of two, or a single one for all ranks.
     def test_resume(gpu_jobs: GpuJobs) -> None:
         job = gpu_jobs.run("fsdp2 kill=15 every=4", flags="--max-restarts 1")
         assert results(job) == results(gpu_jobs.reference("fsdp2")), job.shown
@@ -100,7 +100,7 @@ class GpuJobs(Job):
         return job
 
     def start_nodes(self, options: str) -> list[Command]:
-        """Start a job on the nodes n0 and n1. Each has a GPU of its own and a health check."""
+        """Start a job on the nodes n0 and n1. Each has a GPU and a health check."""
         (port,) = free_ports(1)
         secret = secrets.token_hex(32)
         gpus = os.environ.get("CUDA_VISIBLE_DEVICES", "0,1,2,3,4,5,6,7").split(",")
@@ -121,7 +121,7 @@ class GpuJobs(Job):
                 f"--master-port={port}",
             ]
             node_variables = {
-                "CUDA_VISIBLE_DEVICES": gpus[index],
+                "CUDA_VISIBLE_DEVICES": gpus[0 if "SHARED_GPU" in os.environ else index],
                 "REKNIT_HOME": str(self.sandbox.home / node),
                 "REKNIT_SECRET": secret,
             }

@@ -21,7 +21,7 @@ import sys
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Literal
+from typing import Any, Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -169,11 +169,13 @@ class ResumeTest(msgspec.Struct, frozen=True):
     # Whether that step follows the first epoch.
     is_later_epoch: bool
     # The digests by step: first the original ones, then those of each replay.
-    traces: list[dict[int, tuple[int, ...]]] = []
+    traces: list[dict[int, tuple[Any, ...]]] = []
     # The digests of some samples in that replay's process, if its batches have differed.
     samples: dict[str, int] = {}
     # Whether the steps are repeated to confirm a difference, instead of for a planned test.
     confirms: bool = False
+    # How much the next replay perturbs its weights, to show how far rounding can move a step.
+    perturbation: int = 0
 
 
 class ResumeTestProgress(_Tagged, frozen=True):

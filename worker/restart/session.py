@@ -35,7 +35,8 @@ from reknit.worker.state.tensors.tensor_bytes import checksums
 from . import resizing
 from .accumulation import declared_batch
 from .checks.guard import LossWatcher, NumericalGuard
-from .checks.resume_check import ResumeCheck, StepRecorder
+from .checks.recorder import StepRecorder
+from .checks.resume_check import ResumeCheck
 from .history_requests import HistoryRequests
 from .resizing import BatchWatcher
 from .schedule import Measurements, ResizeWindow, SavePlan, Schedule
@@ -65,7 +66,7 @@ class Session:
     For each training, the loops call:
 
     1. ``resuming.start_training``, and :meth:`restored` once they have loaded its result.
-    2. :meth:`iteration_starts` and :meth:`step_completed` around each step.
+    2. :meth:`iteration_starts`, :meth:`step_starts` and :meth:`step_completed` around each step.
     3. ``Results.loop_ended``, or ``Results.hold_final_state`` if the loop exits early.
     4. :meth:`end_training`.
 
@@ -207,6 +208,13 @@ class Session:
         self.steps.counter.store_first_accumulation(is_first)
         if not self.agent.has_stopped or self.agent.is_postponed:
             self.recorder.record_batch(step + 1, item)
+
+    def step_starts(self) -> None:
+        """Prepare the checks of a body that may change the weights, after any restore."""
+        self.guard.step_starts()
+        self.resume_check.step_starts()
+        if not self.agent.has_stopped or self.agent.is_postponed:
+            self.recorder.step_starts(self.step + 1)
 
     def step_completed(
         self, locate: Locate, *, irregular: bool, resumable: bool, is_later_epoch: bool
@@ -379,6 +387,7 @@ class Session:
         if plan.snapshot and measured.accumulating and not self.guard.has_finite_gradients():
             plan = self.schedule.plan_for_non_finite_gradients(plan, measured)
         self.recorder.interval = self.schedule.digest_interval(measured)
+        self.recorder.update_interval = int(measured.update_interval)
         self.recorder.has_accelerator = measured.has_accelerator
 
         if plan.snapshot or plan.starts_test:
@@ -573,6 +582,7 @@ class Session:
         """Release the items, so that the script can free their memory."""
         self.set_items(Items({}))
         self.guard.end_training()
+        self.recorder.end_training()
 
     def _on_error(self, error: BaseException) -> None:
         # Skipping the step's samples cannot help if memory runs out after the optimizer step,

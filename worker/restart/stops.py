@@ -18,7 +18,7 @@ from reknit.worker.process import agent_channel
 from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints
 from reknit.worker.state.group import Group
 
-from .checks.resume_check import StepRecorder
+from .checks.recorder import StepRecorder
 from .schedule import Measurements, SavePlan, Schedule
 from .snapshots.replicated import ReplicatedSnapshots
 from .stopping import AgentLink

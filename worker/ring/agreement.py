@@ -19,6 +19,7 @@ from reknit._utils.errors import ReknitError, UsageError
 from reknit.events import Member, Range
 from reknit.job.sampling.micro_batch_assignment import covers, split
 from reknit.job.sampling.stream_position import LaneNote
+from reknit.worker.state.tensors.rounding import MARGIN
 
 Owners = tuple[Range, ...]
 """The nonempty ranges of a step's slots, in ring order."""
@@ -73,6 +74,7 @@ class Position(msgspec.Struct):
     contested_slot: int | None = None  # All owners repeat this slot, to find the faulty worker.
     has_passed_audit: bool = False  # A handshake has accepted the differences in this step.
     is_deterministic: bool = True  # If the script is not, audits are meaningless.
+    margin: float = MARGIN  # For rounding. An audit raises it if the model is more sensitive.
 
     @property
     def is_at_end(self) -> bool:
@@ -92,6 +94,7 @@ class Position(msgspec.Struct):
             audited = {owner.worker for owner in self.owners}.difference(unproven)
             if any(owner.worker not in audited for owner in owners):
                 self.audits_since = self.step
+                self.margin = MARGIN
         self.owners = owners
         self.has_passed_audit = False
 
@@ -366,6 +369,7 @@ class Attempt(NamedTuple):
     gradient: int | None
     error: str | None = None  # What the script has caught instead of producing a gradient.
     is_finite: bool = True
+    projection: bytes = b""  # Of a finite gradient, if the kernels are nondeterministic.
 
 
 class Rollback(NamedTuple):
@@ -414,6 +418,7 @@ class Report(msgspec.Struct, kw_only=True, omit_defaults=True):
     flipped: str = ""  # The frozen parameters whose changes resemble a flipped bit.
     trust: Trust = msgspec.field(default_factory=Trust)
     is_exact: bool = True  # It expects the gradients of all workers to be bitwise identical.
+    numerics: int = 0  # A digest of its hardware and its numerical settings.
     sample_order: int = 0
     attempts: list[Attempt] = []
 

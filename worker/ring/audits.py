@@ -2,23 +2,29 @@
 
 In an audited step, each owner also computes one slot of another owner. If the two attempts differ,
 the slot is *contested*: all owners repeat it, and `judge` determines the cause. The step is not
-committed before that. Nothing here uses I/O or a clock.
+committed before that. With nondeterministic kernels, attempts differ only if rounding cannot
+explain the distance between their projections. Nothing here uses I/O or a clock.
 """
 
 from __future__ import annotations
 
 import collections
 import enum
+import statistics
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
 import xxhash
+
+from reknit.worker.state.tensors import rounding
 
 from .agreement import Attempt, Position, Report
 
 AUDIT_INTERVAL = 150  # This adds less than 1% of computation, even with one slot per worker.
 _SPARSE_DISTANCES = (0, 16)  # From a start or a join.
 _REPETITIONS = 3  # Of a contested slot. Two random results can be equal by chance.
+# With nondeterministic kernels, rounding can tip a result either way, as at the kink of a ReLU.
+_INEXACT_REPETITIONS = 6
 _MAX_SAMPLES_SHOWN = 8
 
 _ORDER_HINT = (
@@ -35,7 +41,7 @@ _GRADIENT_HINT = (
 )
 _KERNELS_HINT = (
     "This is expected with nondeterministic kernels or different hardware. Training continues, "
-    "but faulty gradients cannot be detected. For bitwise reproducible results, call "
+    "but small errors in a gradient cannot be detected. For bitwise reproducible results, call "
     "torch.use_deterministic_algorithms(True) and set torch.backends.cudnn.benchmark = False "
     "before the training loop, and do not use --numerics relaxed"
 )
@@ -53,13 +59,19 @@ class Audit:
         required: How often this worker must compute each slot.
         compared: The number of slots that two workers compute.
         is_sparse: Whether few audits follow a start or a join. See `is_scheduled`.
+        is_exact: Whether healthy workers compute bitwise identical gradients.
+        numerics: A digest of this worker's hardware and numerical settings.
     """
 
-    def __init__(self, *, is_sparse: bool = False) -> None:
+    def __init__(
+        self, *, is_sparse: bool = False, is_exact: bool = True, numerics: int = 0
+    ) -> None:
         self.attempts: list[Attempt] = []
         self.required: dict[int, int] = {}
         self.compared = 0
         self.is_sparse = is_sparse
+        self.is_exact = is_exact
+        self.numerics = numerics
         # The errors that all workers have caught, and which the data therefore causes.
         self.accepted_errors: set[str | None] = {None}
 
@@ -78,7 +90,16 @@ class Audit:
                 ranges = [position.slots_of(owner, used) for owner in (worker, peer)]
                 self.required = collections.Counter(slots[turn % len(slots)] for slots in ranges)
         if position.contested_slot is not None and position.slots_of(worker, used):
-            self.required[position.contested_slot] = _REPETITIONS
+            self.required[position.contested_slot] = _repetitions(is_exact=self.is_exact)
+
+    def perturbation(self, slot: int) -> int:
+        """Return the amount by which a redundant attempt must perturb the weights, or 0.
+
+        A process may always select the same kernels, and other ones than its peers. Only attempts
+        that round differently on purpose then show how large a healthy difference can be.
+        """
+        earlier = sum(attempt.slot == slot for attempt in self.attempts)
+        return 0 if self.is_exact else max(0, earlier - 1)
 
     def missing_slots(self) -> list[int]:
         """Return a slot for each attempt that this worker still has to make."""
@@ -141,6 +162,11 @@ class Verdict(NamedTuple):
     faulty: Collection[str] = ()
     contested_slot: int | None = None
     unverified_steps: int = 0
+    margin: float = rounding.MARGIN  # For the following audits.
+
+
+def _repetitions(*, is_exact: bool) -> int:
+    return _REPETITIONS if is_exact else _INEXACT_REPETITIONS
 
 
 def judge(owners: Sequence[Report], samples: Callable[[int], Sequence[int]]) -> Verdict:
@@ -162,29 +188,78 @@ def judge(owners: Sequence[Report], samples: Callable[[int], Sequence[int]]) -> 
         )
         return Verdict(Cause.DATA, reason, faulty)
 
-    verdict = Verdict(Cause.NO_DIFFERENCE)
-    is_exact = all(owner.is_exact for owner in owners)
+    verdict = Verdict(Cause.NO_DIFFERENCE, margin=owners[0].position.margin)
     by_slot: dict[int, dict[str, list[Attempt]]] = collections.defaultdict(dict)
     for owner in owners:
         for attempt in owner.attempts:
             by_slot[attempt.slot].setdefault(owner.worker, []).append(attempt)
 
     for slot, by_worker in sorted(by_slot.items()):
-        if not is_exact:
+        is_repeated = all(
+            len(by_worker.get(owner.worker, ())) >= _repetitions(is_exact=owner.is_exact)
+            for owner in owners
+        )
+        if not all(owner.is_exact for owner in owners):
             if len({each.gradient for own in by_worker.values() for each in own}) > 1:
                 reason = f"the same weights and data gave different gradients in {describe(slot)}"
-                verdict = Verdict(Cause.KERNELS, f"{reason}. {_KERNELS_HINT}")
-            # The value of a gradient is then no evidence against a worker, but its absence is.
-            for own in by_worker.values():
-                own[:] = [each._replace(gradient=each.gradient and 1) for each in own]
+                verdict = verdict._replace(cause=Cause.KERNELS, reason=f"{reason}. {_KERNELS_HINT}")
+            margin = _allow_for_rounding(by_worker, owners, verdict.margin, is_repeated=is_repeated)
+            verdict = verdict._replace(margin=margin)
 
         attempts = [each for own in by_worker.values() for each in own]
         has_untested_error = len(by_worker) < len(owners) and any(each.error for each in attempts)
         if has_untested_error or len({(each.batch, each.gradient) for each in attempts}) > 1:
-            if any(len(by_worker.get(owner.worker, ())) < _REPETITIONS for owner in owners):
+            if not is_repeated:
                 return Verdict(Cause.CONTESTED, contested_slot=slot)
             return _diagnose(by_worker, owners, describe(slot))
     return verdict
+
+
+def _allow_for_rounding(
+    attempts: Mapping[str, list[Attempt]],
+    owners: Sequence[Report],
+    margin: float,
+    *,
+    is_repeated: bool,
+) -> float:
+    """Give equal digests to the gradients that differ only by rounding, and return the margin."""
+    computed = {name: [each for each in own if each.gradient] for name, own in attempts.items()}
+    projections = {name: [each.projection for each in own] for name, own in computed.items() if own}
+    everyone = [projection for own in projections.values() for projection in own]
+    # Without a comparison, the value of a gradient is no evidence, but its absence is. Other
+    # hardware also draws other random numbers.
+    labels = dict.fromkeys(everyone, 1)
+    if everyone and all(everyone) and len({owner.numerics for owner in owners}) == 1:
+        size = rounding.size(everyone)
+        if is_repeated:
+            spread = statistics.median_high(map(rounding.spread, projections.values()))
+            margin = max(margin, rounding.SPREAD_FACTOR * spread / size) if size else margin
+            labels = _label_by_worker(list(projections.values()), margin * size, size)
+        elif rounding.spread(everyone) > margin * size:
+            labels = {projection: number for number, projection in enumerate(everyone, 1)}
+    for own in attempts.values():
+        own[:] = [each._replace(gradient=each.gradient and labels[each.projection]) for each in own]
+    return margin
+
+
+def _label_by_worker(
+    workers: Sequence[Sequence[bytes]], tolerance: float, size: float
+) -> dict[bytes, int]:
+    """Number the projections. Workers differ only if none of their attempts are close."""
+    labels: dict[bytes, int] = {}
+    for own in workers:
+        close = (
+            label
+            for other, label in labels.items()
+            if any(rounding.distance(projection, other) <= tolerance for projection in own)
+        )
+        label = next(close, len(labels) + 1)
+        for projection in own:
+            # Rounding may tip a single attempt, but not by more than the gradient itself.
+            typical = statistics.median_low(rounding.distance(projection, other) for other in own)
+            is_outlier = typical > max(tolerance, size)
+            labels.setdefault(projection, -len(labels) - 1 if is_outlier else label)
+    return labels
 
 
 def _diagnose(

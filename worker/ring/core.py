@@ -46,7 +46,6 @@ class RingCore:
     """One worker's part in the protocol.
 
     Attributes:
-        is_exact: Whether healthy workers compute bitwise identical gradients.
         claims_main: Whether this worker was the main process in its script's setup.
         notes, audit: The outputs of this step's slots, and the digests of its audited slots. The
             caller's `Compute` function adds to both, and to `gradients`.
@@ -58,7 +57,6 @@ class RingCore:
     transport: Transport
     gradients: StepGradients
     audit: Audit
-    is_exact: bool
     claims_main: bool = False
 
     def __post_init__(self) -> None:
@@ -414,7 +412,8 @@ class RingCore:
             initial_digest=state.initial_digest,
             flipped=", ".join(state.replica.flipped),
             trust=state.trust,
-            is_exact=self.is_exact,
+            is_exact=self.audit.is_exact,
+            numerics=self.audit.numerics,
             attempts=self.audit.attempts,
             results=state.results,
             **details,

@@ -93,8 +93,8 @@ class Judge:
         job = self._job
         owners = [report for report in reports if report.has_computed]
         samples = functools.partial(self._state.batches.samples, position.step)
-        cause, reason, faulty, contested_slot, unverified_steps = audits.judge(owners, samples)
-        position.contested_slot = contested_slot
+        cause, reason, faulty, contested, unverified_steps, margin = audits.judge(owners, samples)
+        position.contested_slot = contested
         correct = [owner.worker for owner in owners if owner.worker not in faulty]
 
         if cause is Cause.NO_MAJORITY:
@@ -123,6 +123,7 @@ class Judge:
             return True
 
         position.has_passed_audit = True
+        position.margin = margin
         position.is_deterministic &= cause is not Cause.NONDETERMINISTIC
         audit.accepted_errors.update(attempt.error for attempt in audit.attempts)
         is_repeated = cause is Cause.KERNELS and self._has_reported_kernels

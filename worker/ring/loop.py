@@ -14,6 +14,7 @@ yields their micro-batches, and writes the mean gradient to ``.grad``.
 from __future__ import annotations
 
 import collections
+import contextlib
 import functools
 import inspect
 import os
@@ -34,6 +35,7 @@ from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import Interrupted, Left
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.state.checks.levels import worst_level
+from reknit.worker.state.checks.projections import perturb
 from reknit.worker.state.tensors import content_digest
 
 from .agreement import Attempt, Commit, ordered_means
@@ -50,7 +52,7 @@ from .job import Job
 from .ledger import Ledger
 from .local_state import LocalState
 from .membership import Membership
-from .numerics import describe_run, has_deterministic_kernels
+from .numerics import describe_run, has_deterministic_kernels, numerics_digest
 from .preparation import prepare_join
 from .replica import Replica
 from .saving import Saving
@@ -132,7 +134,8 @@ class StepLoop:
         )
         self._replica = Replica(tracked, self._gradients, self._downloads, self._notify)
         self._ledger = Ledger(job, schedule.slots)
-        is_deterministic = has_deterministic_kernels(p for _, p in tracked.parameters())
+        parameters = [parameter for _, parameter in tracked.parameters()]
+        is_exact = has_deterministic_kernels(parameters) and context.numerics == "strict"
         self._membership = Membership(
             job,
             lambda world: RingLinks(context, self._listener, world, job.incarnation),
@@ -152,8 +155,11 @@ class StepLoop:
             state,
             transport,
             self._gradients,
-            Audit(is_sparse=has_sparse_audits),
-            is_exact=is_deterministic and context.numerics == "strict",
+            Audit(
+                is_sparse=has_sparse_audits,
+                is_exact=is_exact,
+                numerics=0 if is_exact else numerics_digest(parameters),
+            ),
             claims_main=claims_main,
         )
         batches.expected_slots = lambda step: self.core.position.slots_of(
@@ -417,7 +423,8 @@ class StepLoop:
         if self._job.context.chaos:
             self._faults.before_slot(index)
         if recorder.size:  # Collation may have dropped all samples.
-            yield batch
+            with self._perturbing(core.audit.perturbation(slot) if is_redundant else 0):
+                yield batch
         self._check_thread()
         self.checks.after_slot()
         if not self._end_slot(step, recorder):
@@ -432,7 +439,10 @@ class StepLoop:
         if batch_digest is not None:
             digest = gradients.slot_digest(recorder.scale) if gradients.has_gradients() else None
             is_finite = not worst_level(parameter.grad for parameter in gradients.parameters)
-            core.audit.attempts.append(Attempt(slot, batch_digest, digest, error, is_finite))
+            attempt = Attempt(slot, batch_digest, digest, error, is_finite)
+            if not core.audit.is_exact and self._job.context.numerics == "strict":
+                attempt = attempt._replace(projection=gradients.slot_projection(recorder.scale))
+            core.audit.attempts.append(attempt)
 
         if is_redundant:
             gradients.drop_gradients()
@@ -441,6 +451,16 @@ class StepLoop:
             if slot in core.reassigned:
                 self._job.add_span("recompute a slot", started, step=index, slot=slot)
         self.failure_context = None, ()
+
+    @contextlib.contextmanager
+    def _perturbing(self, amount: int) -> Iterator[None]:
+        """Let the script compute with weights that round differently, unless ``amount`` is 0."""
+        parameters = list(self._gradients.parameters) if amount else []
+        perturb(parameters, amount)
+        try:
+            yield
+        finally:
+            perturb(parameters, -amount)
 
     def _fetch(self, step: Step, slot: int) -> tuple[Any, SlotRecorder]:
         """Reset the gradients and buffers, seed the generators, and load a micro-batch."""

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import torch
+import xxhash
 from torch.backends import cuda, cudnn, mkldnn, opt_einsum
 
 from reknit.checkpoint.codec import dtype_name
@@ -125,6 +126,13 @@ def numeric_contract(parameters: Iterable[torch.Tensor] = ()) -> dict[str, str]:
     if "cuda" in device_types:
         settings |= _cuda_settings()
     return {name: str(value) for name, value in settings.items()}
+
+
+def numerics_digest(parameters: Iterable[torch.Tensor]) -> int:
+    """Return a digest of `numeric_contract`, except for the CPU next to an accelerator."""
+    contract = numeric_contract(parameters)
+    del contract["cpu_capability"]
+    return xxhash.xxh3_64_intdigest(repr(contract).encode())
 
 
 def _memory_format(tensors: list[torch.Tensor]) -> str:

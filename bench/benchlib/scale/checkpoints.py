@@ -45,7 +45,7 @@ from reknit.worker.state.snapshots.parts import StepDigests
 RANKS = 512
 MORE_RANKS = 2048
 _ROUNDS = 5
-_DIGESTS = StepDigests(*[2**63] * len(StepDigests._fields))._replace(has_nan=0)
+_DIGESTS = StepDigests(*[2**63] * 7)
 
 
 @dataclasses.dataclass(frozen=True)

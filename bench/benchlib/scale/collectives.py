@@ -118,7 +118,7 @@ def _snapshot_files(node: int, size: int) -> dict[str, SnapshotFile]:
             for step in range(_RECORDED_STEPS if index < _RANKS_PER_NODE else 0):
                 journal.record(
                     part.step + step,
-                    StepDigests(*(values.getrandbits(64) for _ in StepDigests._fields)),
+                    StepDigests(*(values.getrandbits(64) for _ in range(8))),
                 )
             files[protocol.file_name(1, rank, number)] = file
     return files

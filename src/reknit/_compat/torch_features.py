@@ -386,6 +386,11 @@ RNG_TRACKER = Feature(
     "rank 0",
     _probe_rng_tracker,
 )
+Feature(
+    "saving the dropout state of cuDNN's recurrent layers",
+    "after a resume, nn.LSTM, nn.GRU and nn.RNN draw other dropout masks",
+    lambda: resolve_name("torch._C:_functions.CudnnRnnBackward0._saved_dropout_state"),
+)
 RING_MODE = Feature("ring mode", "reknit.join() raises an error", _probe_ring_mode)
 NCCL_TRANSPORT = Feature(
     "the NCCL transport of ring mode",

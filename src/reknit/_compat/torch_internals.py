@@ -403,6 +403,28 @@ def reserved_memory(device_module: Any, index: int) -> int | None:
         return None
 
 
+# --- Random numbers ---
+
+
+def cudnn_dropout_state(device: torch.device) -> torch.Tensor | None:
+    """Return the memory of cuDNN's generator for recurrent layers, or None if torch hides it.
+
+    This seeds that generator if its seeding is pending, but does not advance it, because cuDNN
+    applies dropout only between two layers.
+    """
+    torch = sys.modules["torch"]
+    with (
+        torch.inference_mode(False),
+        torch.enable_grad(),
+        torch.autocast(device.type, enabled=False),
+    ):
+        # An initialization of the weights would draw random numbers.
+        layer = torch.nn.RNN(1, 1, device="meta", dtype=torch.float32).to_empty(device=device)
+        layer.dropout = 0.5
+        output, _ = layer(torch.zeros(1, 1, 1, device=device, dtype=torch.float32))
+    return getattr(output.grad_fn, "_saved_dropout_state", None)
+
+
 # --- Process groups ---
 
 # The backends whose waits the flight recorder shows. `FakeProcessGroup` never waits.

@@ -24,7 +24,7 @@ FSDP2 = {
 }
 
 
-@pytest.mark.gpu
+@pytest.mark.gpu(shared=False)
 def test_trl_with_fsdp2_has_the_same_weights_after_two_kills_and_a_stop(
     sandbox: Sandbox, tmp_path_factory: pytest.TempPathFactory
 ) -> None:

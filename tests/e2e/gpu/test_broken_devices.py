@@ -12,7 +12,7 @@ from support.gpu_jobs import JOB, LOOP, GpuJobs, results
 from support.launcher_comparison import start
 from support.restart_jobs import wait_for_worker_process
 
-pytestmark = [pytest.mark.gpu(3), pytest.mark.emulated]
+pytestmark = [pytest.mark.gpu(3, shared=False), pytest.mark.emulated]
 DRIVER = f"{sysconfig.get_path('purelib')}/cuda_emulator"
 
 

@@ -96,7 +96,7 @@ def test_lightning_resumes_exactly(gpu_jobs: GpuJobs) -> None:
     assert_exact_resume(gpu_jobs, "gpu_lightning", ranks=2, kill=10, preload="lightning")
 
 
-@pytest.mark.gpu
+@pytest.mark.gpu(shared=False)
 def test_deepspeed_resumes_exactly(gpu_jobs: GpuJobs) -> None:
     require("deepspeed")
     sandbox = gpu_jobs.sandbox
@@ -135,3 +135,12 @@ def test_job_that_grows_and_shrinks_differs_only_by_rounding(gpu_jobs: GpuJobs) 
     assert "the world size changed from 2 to 3" in grown.shown
     assert "the world size changed from 3 to 2" in shrunk.shown
     torch.testing.assert_close(results(shrunk), {0: expected, 1: expected}, rtol=0, atol=1e-9)
+
+
+@pytest.mark.gpu
+@pytest.mark.parametrize("options", ["layer=LSTM", "layer=GRU reseed"])
+def test_dropout_in_recurrent_layers_resumes_exactly(gpu_jobs: GpuJobs, options: str) -> None:
+    arguments = {"script": "gpu_recurrent", "ranks": 1}
+    job = gpu_jobs.run(f"{options} victim=0 kill=5,11,14", flags="--max-restarts 3", **arguments)
+    assert job.shown.count("resume verified: bitwise") == 3, job.shown
+    assert results(job) == results(gpu_jobs.reference(options, **arguments)), job.shown

@@ -55,7 +55,7 @@ def test_job_resumes_within_the_memory_that_it_needs_under_torchrun(
     )
 
 
-@pytest.mark.gpu(3)
+@pytest.mark.gpu(3, shared=False)
 def test_tensors_return_to_their_devices_from_the_checkpoint_of_a_saver(gpu_jobs: GpuJobs) -> None:
     """The rank uses the CPU and GPUs 1 and 2.
 

@@ -24,6 +24,10 @@ SAMPLE = (("fsdp", "nccl_timeout"), ("tensor", "cuda_error"), ("pipeline", "out_
 COUNT = int(os.environ.get("SCRIPT_COUNT", len(SAMPLE)))
 
 
+def has_gpus_for(case: Case) -> bool:
+    return "SHARED_GPU" in os.environ or case.ranks <= torch.cuda.device_count()
+
+
 @pytest.fixture(scope="module")
 def cases() -> list[Case]:
     """Return the sample, followed by cases that alternate between faults of the GPU and other
@@ -52,7 +56,7 @@ def references(
         for item in request.session.items
         if item.path == request.path
     ]
-    runnable = [case for case in selected if case.ranks <= torch.cuda.device_count()]
+    runnable = [case for case in selected if has_gpus_for(case)]
     return run_references(tmp_path_factory.mktemp("torchrun"), runnable)
 
 
@@ -62,7 +66,7 @@ def test_interrupted_script_gives_result_of_torchrun(
 ) -> None:
     case = cases[index]
     print(case.name)
-    if case.ranks > torch.cuda.device_count():
+    if not has_gpus_for(case):
         pytest.skip(f"needs {case.ranks} GPUs")
     if case.interruption == "nccl_timeout" and "cuda_emulator" not in sys.modules:
         pytest.skip("needs the CUDA emulator to disconnect NCCL")

@@ -19,7 +19,7 @@ def test_stock_ddp_resumes_exactly_from_standbys_when_a_rank_is_killed(sandbox: 
 
     From three ranks on, the order of DDP's sums affects the result.
     """
-    ranks = min(GPUS, 3)
+    ranks = 2 if GPUS == 2 else 3
     variables = {"DEVICE": "cuda", "CUBLAS_WORKSPACE_CONFIG": ":4096:8"}
     expected = run(sandbox, torchrun(ranks), "state_on_device", "", WITHOUT_STATE="1", **variables)
     actual = start(sandbox, reknit_run(ranks), "state_on_device", "", KILL_AT="11", **variables)

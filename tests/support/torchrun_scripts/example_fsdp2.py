@@ -1,5 +1,6 @@
 """Runs examples/fsdp2.py with fault injection, and reports its backend and its device type."""
 import runpy
+import shared_gpu
 import torch.distributed as dist
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.optim.optimizer import register_optimizer_step_post_hook

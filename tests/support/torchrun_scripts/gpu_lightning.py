@@ -34,10 +34,13 @@ class Module(L.LightningModule):
         result(self)
         report("RESULT", dict(metrics=metrics, scaler=self.trainer.precision_plugin.state_dict()))
 
+LAYOUT = {"devices": int(os.environ["WORLD_SIZE"])}
+if "SHARED_GPU" in os.environ:
+    LAYOUT = {"devices": 1, "num_nodes": LAYOUT["devices"]}
 L.seed_everything(0)
 data = TensorDataset(torch.randn(48, 8), torch.arange(48) % 4)
 trainer = L.Trainer(
-    accelerator="gpu", devices=int(os.environ["WORLD_SIZE"]), strategy="ddp", precision="16-mixed", max_epochs=2,
+    accelerator="gpu", **LAYOUT, strategy="ddp", precision="16-mixed", max_epochs=2,
     callbacks=[ModelCheckpoint("out", monitor="validation"), EarlyStopping("validation")],
     logger=False, enable_progress_bar=False, enable_model_summary=False,
 )

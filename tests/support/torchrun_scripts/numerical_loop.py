@@ -21,7 +21,8 @@ from numerical_common import RANK, corrupt, fires, option, result
 is_replay = os.path.exists("fault-flip-0")
 device = "cuda" if option("cuda") else "cpu"
 if option("cuda"):
-    torch.cuda.set_device(RANK)
+    import shared_gpu
+    torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
 dist.init_process_group("nccl" if option("cuda") else "gloo")
 torch.manual_seed(0)
 data = torch.randn(80 * dist.get_world_size(), 8)

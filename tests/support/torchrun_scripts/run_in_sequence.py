@@ -7,6 +7,7 @@ because a second group would read the first one's addresses from the launcher's 
 import atexit, contextlib, json, os, runpy, sys
 from pathlib import Path
 from unittest import mock
+import shared_gpu  # The environment is restored after each script.
 import torch.distributed as dist
 
 def init_once(*args, init=dist.init_process_group, **kwargs):

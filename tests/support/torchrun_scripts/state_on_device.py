@@ -10,6 +10,7 @@ from pathlib import Path
 
 preloaded = "yaml" in sys.modules, "torch" in sys.modules and sys.modules["torch"].cuda.is_initialized()
 sys.stdout.write("START %s preloaded=%s cuda=%s\n" % (os.environ["TORCHELASTIC_RESTART_COUNT"], *preloaded))
+import shared_gpu
 import torch
 import torch.distributed as dist
 import yaml

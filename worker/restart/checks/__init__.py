@@ -5,8 +5,8 @@
 * ``restore_check``: ``check_restored`` reads the restored items back, and ``ScriptChanges`` reports
   edits of the script.
 * ``edits``: stops a training whose hyperparameters were edited.
-* ``resume_check``: ``StepRecorder`` records some steps, and ``ResumeCheck`` compares them with
-  their repetition. ``step_digests`` computes the digests, and ``verdict`` judges them.
+* ``resume_check``: ``ResumeCheck`` compares the steps that ``recorder`` has recorded with their
+  repetition. ``step_digests`` computes the digests, and ``verdict`` judges them.
 
 The *digests* of a step are hashes of its batch, learning rates, random generators and weights. A
 *trace* has one rank's digests by step. A *replay* is an attempt that repeats steps on purpose,

@@ -1,4 +1,4 @@
-"""Records steps, and compares them with their repetition after a restart or in a resume test.
+"""Compares recorded steps with their repetition after a restart or in a resume test.
 
 If the ranks fail in step 105 and resume from a snapshot of step 100, they repeat steps 101 to 104.
 Each of these steps should reproduce its digests. See "Verifying a resume" in docs/design/state.md.
@@ -11,16 +11,14 @@ import json
 import platform
 import socket
 import sys
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import torch
 from msgspec.structs import replace
 
-from reknit._utils import log
 from reknit._utils.errors import CONTINUE_HINT, StateError
 from reknit.config.child_process_env import RunContext
 from reknit.events import ResumeChecked
@@ -36,15 +34,12 @@ from reknit.worker.process.agent_channel import (
     send,
 )
 from reknit.worker.process.script_misuse import advise
-from reknit.worker.restart.snapshots.replicated import ReplicatedSnapshots
-from reknit.worker.restart.steps import Steps
-from reknit.worker.state.checkpoints.step_record import CheckpointRecord
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.snapshots.parts import StepDigests, Trace
 from reknit.worker.state.snapshots.saved import SavedState
 
-from .step_digests import of_step, of_value
+from .step_digests import has_deterministic_kernels, of_value, perturb_weights
 from .verdict import (
     BATCH_FIELDS,
     STATE_ADVICE,
@@ -56,14 +51,12 @@ from .verdict import (
     judge,
 )
 
-_log = log.get("state")
-
 # The steps that a resume test repeats. Code that runs every ten steps runs at least twice in them.
 _TESTED_STEPS = 24
 # The equal replays after which a difference stops the job. With only two of them, an unseeded coin
 # flip would stop a healthy job in one of four resumes. With five, it does so in one of 32.
 _CONFIRMING_REPLAYS = 5
-_MAX_CONFIRMED_STEPS = 200  # The traces of all replays must fit into one message to the agent.
+_MAX_CONFIRMED_STEPS = 64  # The traces of all replays must fit into one message to the agent.
 _PREFIXES = {
     "verified": "resume verified",
     "differs": "warning: resume differs",
@@ -82,6 +75,7 @@ class ResumeCheck:
     all. The agents keep the traces and the plan of the tests between the attempts.
 
     A difference after a real restart stops the job, so it is confirmed by further replays too.
+    A replay with perturbed weights only adds its digests, and never continues the training.
 
     Other components can report a finding on any rank at any time. One that follows the verdict
     replaces it if it is more serious.
@@ -123,7 +117,7 @@ class ResumeCheck:
 
         self._last_step: int | None = None  # The end of the open comparison or test, if any.
         self._earlier: list[Trace] = []  # The original steps, and then any earlier replay.
-        self._current: dict[int, tuple[int, ...]] = {}  # The steps of this replay or test.
+        self._current: dict[int, tuple[Any, ...]] = {}  # The steps of this replay or test.
         self._comparison = Comparison()
         self._unpublished = Severity.NONE  # The most serious report since the latest verdict.
         self._published: list[Finding] = []
@@ -134,6 +128,7 @@ class ResumeCheck:
         self._restarted_for: ResumeTest | None = None
         self._confirmation: ResumeTest | None = None  # The difference that this attempt repeats.
         self._can_confirm = True
+        self._has_perturbed = False
 
     def start(self, saved: SavedState | None, original: Trace) -> None:
         """Open the comparison with the steps that followed ``saved``. This is collective."""
@@ -173,6 +168,17 @@ class ResumeCheck:
         """Return whether :meth:`add_digests` must receive a step."""
         return self.test is not None or any(step in trace for trace in self._earlier)
 
+    def step_starts(self) -> None:
+        """Perturb the restored weights, if that is the purpose of this replay."""
+        if (replay := self._perturbed_replay) and not self._has_perturbed:
+            self._has_perturbed = True
+            perturb_weights(self.items, replay.perturbation)
+
+    @property
+    def _perturbed_replay(self) -> ResumeTest | None:
+        replayed = self._confirmation or self.test
+        return replayed if replayed and replayed.perturbation else None
+
     def add_digests(self, step: int, digests: StepDigests) -> None:
         """Compare the step that has just ended with its earlier executions."""
         executions = [trace[step] for trace in self._earlier if step in trace]
@@ -180,7 +186,7 @@ class ResumeCheck:
             self._current[step] = digests
         if executions:
             executions.append(digests)
-            self._comparison.add(step, *executions)
+            self._comparison.add(step, *executions, is_test=self.test is not None)
 
     def compare_next_batch(self, batch: object) -> None:
         """Compare the first batch after the resume with the one that followed a planned stop."""
@@ -262,7 +268,7 @@ class ResumeCheck:
 
     def training_stops(self) -> None:
         """Conclude an open comparison, but not a test, which would restart. This is collective."""
-        if self._last_step is not None and self.test is None:
+        if self._last_step is not None and (self.test is None or self._perturbed_replay):
             self.conclude()
 
     def conclude(self) -> None:
@@ -275,7 +281,19 @@ class ResumeCheck:
         """
         self._compare_samples()
         comparisons = self._group.all_gather(self._local(), Comparison)
+        findings = self._judge(comparisons)
         test, earlier = self.test, self._earlier
+        # Equal replays do not rule out rounding, because each new process may select the same
+        # kernels, and other ones than the original. The following replays therefore round
+        # differently on purpose, except for the last one, which may have to continue the training.
+        suspects_rounding = findings[0].outcome == "differs" and self._may_round(comparisons)
+        is_perturbed = suspects_rounding and len(earlier) + 1 < _CONFIRMING_REPLAYS
+        perturbation = len(earlier) if is_perturbed else 0
+        if replay := self._perturbed_replay:
+            self._restart(
+                replace(replay, traces=[*replay.traces, self._current], perturbation=perturbation),
+                "restarting the ranks, because this replay has only tested the effect of rounding",
+            )
         self.test = self._confirmation = self._last_step = None
         self._earlier = []
 
@@ -283,22 +301,22 @@ class ResumeCheck:
         if test and self._group.is_true_on_all(self._unpublished <= Severity.CAVEAT):
             if not self._current:
                 return  # The loop has ended at the test's snapshot. The next one starts it again.
-            differs = any(comparison.differing for comparison in comparisons)
-            needed_replays = 2 if differs else 1
+            needed_replays = 2 if any(comparison.differing for comparison in comparisons) else 1
+            if suspects_rounding:
+                needed_replays = _CONFIRMING_REPLAYS
             if len(test.traces) < needed_replays:
                 self._restart(
-                    replace(test, traces=[*test.traces, self._current]),
+                    replace(test, traces=[*test.traces, self._current], perturbation=perturbation),
                     f"resume test: restarting the ranks to repeat the steps after step {test.step}",
                 )
             self._store_plan(self._plan.after_test(test.step))
 
-        findings = self._judge(comparisons)
         # Unlike a reported difference, one in the digests may also occur without a restart.
         is_unconfirmed = Severity.GENERATOR <= findings[0].severity <= Severity.INPUT
         is_unconfirmed &= not any(comparison.has_other_samples for comparison in comparisons)
         can_replay = self._can_confirm and not test and 0 < len(earlier) < _CONFIRMING_REPLAYS
         if is_unconfirmed and self.stops_job and can_replay:
-            self._confirm(earlier)
+            self._confirm(earlier, perturbation)
         compared = max(comparison.compared for comparison in comparisons)
         self._publish(findings, compared, sends=self._group.rank == 0)
         if error := self._error():
@@ -334,12 +352,22 @@ class ResumeCheck:
                 self.note_change(Condition(name))
         return self._comparison
 
+    @property
+    def _is_strict_test(self) -> bool:
+        """Whether the second replay of a test decides if the kernels are deterministic."""
+        return self._restarted_for is not None and not torch.backends.cudnn.benchmark
+
+    def _may_round(self, comparisons: Sequence[Comparison]) -> bool:
+        """Return whether the projections decide about the weights, instead of their digests."""
+        return any(
+            comparison.deviations and ("weights" in comparison.unstable or not self._is_strict_test)
+            for comparison in comparisons
+        )
+
     def _judge(self, comparisons: Sequence[Comparison]) -> list[Finding]:
-        # A test need not allow for nondeterministic kernels, as its second replay detects them.
-        is_strict = self._restarted_for is not None or _has_deterministic_kernels(self.items)
         return judge(
             comparisons,
-            deterministic_kernels=is_strict,
+            deterministic_kernels=self._is_strict_test or has_deterministic_kernels(self.items),
             resized=self._is_resized,
             advice=advise(STATE_ADVICE),
         )
@@ -378,16 +406,17 @@ class ResumeCheck:
 
     # The confirmation of a difference. All ranks make the same calls.
 
-    def _confirm(self, earlier: list[Trace]) -> NoReturn:
+    def _confirm(self, earlier: list[Trace], perturbation: int) -> NoReturn:
         """Restart the ranks to replay the differing steps again."""
         is_same_start = self.saved_step == self._resumed_step
         # Lost state depends on where a replay starts, so all replays must start at the same step.
         steps = [step for step in self._current if is_same_start or step > self.saved_step]
         del steps[:-_MAX_CONFIRMED_STEPS]  # A replay ends soon after its first difference.
         executions = [*earlier, self._current] if is_same_start else earlier[:1]
-        traces = [{step: trace[step] for step in steps} for trace in executions]
+        traces = [{step: trace[step] for step in steps if step in trace} for trace in executions]
+        replay = ResumeTest(self.saved_step, self._is_later_epoch, traces, confirms=True)
         self._restart(
-            ResumeTest(self.saved_step, self._is_later_epoch, traces, confirms=True),
+            replace(replay, perturbation=perturbation if is_same_start else 0),
             f"the steps after step {self.saved_step} differ from those before the restart; "
             "restarting the ranks to check whether they differ each time",
         )
@@ -471,118 +500,7 @@ class ResumeCheck:
             receive(self._agent)
 
 
-class StepRecorder:
-    """Stores the digests of a sample of the steps with the latest snapshot and checkpoint.
-
-    Hashing the weights is expensive, so with a snapshot after step 100 and an interval of 20, only
-    steps 101, 121, 141 and so on are recorded, plus any step that ``check`` needs. Every resume
-    that repeats a step repeats the first of them.
-
-    The caller sets the attributes. They decide on a collective, so they must agree on all ranks.
-
-    Attributes:
-        interval: The number of steps from one recorded step to the next.
-        snapshot_step: The step of the state that was last saved or resumed.
-        has_accelerator: Whether any rank has an accelerator.
-        record: The record of the latest checkpoint, if it should receive digests.
-    """
-
-    def __init__(self, check: ResumeCheck, memory: ReplicatedSnapshots, steps: Steps) -> None:
-        self._check = check
-        self._memory = memory
-        self._steps = steps
-        self.interval = 1
-        self.snapshot_step = 0
-        self.has_accelerator = False
-        self.record: CheckpointRecord | None = None
-
-        self._batch_digest = 0
-        self._batch_seconds = self._digest_seconds = 0.0
-        # Recording waits for all queued kernels, so the device has no work until the next step
-        # starts. That time overlaps the time for hashing, and can exceed it.
-        self._idle_since: float | None = None
-        self._idle_seconds = 0.0
-
-    @property
-    def seconds(self) -> float:
-        """The training time that the latest recorded step has cost."""
-        return max(self._digest_seconds, self._idle_seconds)
-
-    def record_batch(self, step: int, batch: object) -> None:
-        """Hash the batch of a step that is about to start, if the step will be recorded."""
-        # The time for a snapshot counts toward a separate budget.
-        if self._idle_since is not None and step - 1 != self.snapshot_step:
-            self._idle_seconds = time.monotonic() - self._idle_since
-        self._idle_since = None
-
-        if self._is_due(step) or self._check.needs_digests(step):
-            self._steps.wait()  # Earlier steps must not count as the cost of reading the batch.
-            started = time.monotonic()
-            self._batch_digest = of_value(batch)
-            self._batch_seconds = time.monotonic() - started
-
-    def record_step(self, step: int) -> StepDigests | None:
-        """Record the step that has just ended, if it is due or compared.
-
-        Returns:
-            On all ranks or on none: digests for :meth:`store_confirmed`, which the caller must call
-            after a collective has confirmed that all ranks have completed the step.
-        """
-        is_due = self._is_due(step)
-        if not is_due and not self._check.needs_digests(step):
-            return None
-
-        self._steps.wait()
-        started = time.monotonic()
-        if self._steps.device is not None:
-            self._idle_since = started
-            _log.debug("step recorded", step=step)
-        digests = of_step(self._check.items, self._batch_digest)
-        self._digest_seconds = time.monotonic() - started + self._batch_seconds
-        # A step that fetches no batch must not depend on which earlier steps were recorded.
-        self._batch_digest = 0
-        self._batch_seconds = 0.0
-        self._check.add_digests(step, digests)
-
-        # An accelerator runs collectives asynchronously, so the result of one that has failed on
-        # another rank can reach this rank through a second process group. Unconfirmed digests could
-        # then describe corrupt weights. On CPUs, the other rank raises first.
-        if not self.has_accelerator:
-            self._memory.journal.record(step, digests)
-            if self.record is None or self.record.is_complete:
-                return None
-        return digests if is_due else None
-
-    def store_confirmed(self, step: int, digests: StepDigests) -> None:
-        """Store the digests of a step that all ranks have completed. This is collective."""
-        if self.has_accelerator:
-            self._memory.journal.record(step, digests)
-        if self.record and not self.record.is_complete:
-            self.record.add(step, digests)
-
-    def record_next_batch(self, saved_step: int, digest: int) -> None:
-        """Store the digest of the batch after a planned stop. This is collective."""
-        self._store_after_stop(saved_step, StepDigests(digest))
-
-    def record_step_after_stop(self, step: int, group: Group) -> None:
-        """Store the digests of the step that has followed a planned stop. This is collective."""
-        digests = of_step(self._check.items, self._batch_digest)
-        self._steps.check_collectives()
-        group.barrier()  # The step is valid only if all ranks have completed it.
-        self._store_after_stop(step, digests)
-        group.barrier()
-
-    def _store_after_stop(self, step: int, digests: StepDigests) -> None:
-        if self._memory.fits:  # Otherwise, the journal belongs to an earlier snapshot.
-            self._memory.journal.record(step, digests)
-        if self.record:
-            self.record.add_and_wait(step, digests)
-
-    def _is_due(self, step: int) -> bool:
-        return (step - self.snapshot_step - 1) % self.interval == 0
-
-
-def _decode(traces: Sequence[dict[int, tuple[int, ...]]]) -> list[Trace]:
+def _decode(traces: Sequence[dict[int, tuple[Any, ...]]]) -> list[Trace]:
     return [{step: StepDigests(*digests) for step, digests in trace.items()} for trace in traces]
 
 
@@ -606,12 +524,3 @@ def _hardware(device: torch.device | None) -> str:
         get_name = getattr(torch.get_device_module(device), "get_device_name", None)
         model = get_name(device) if get_name else device.type
     return f"{platform.machine()} {torch.backends.cpu.get_cpu_capability()} {model}"
-
-
-def _has_deterministic_kernels(items: Items) -> bool:
-    return items.device() is None or (
-        torch.are_deterministic_algorithms_enabled()
-        and not torch.is_deterministic_algorithms_warn_only_enabled()
-        # cuDNN then selects kernels by timing them, so a new process may use others.
-        and not torch.backends.cudnn.benchmark
-    )

@@ -16,14 +16,61 @@ import torch
 import xxhash
 
 from reknit.checkpoint.codec import has_plain_data
+from reknit.worker.state.checks import projections
 from reknit.worker.state.checks.levels import Level, worst_level
 from reknit.worker.state.items import random_state
+from reknit.worker.state.items._compat import is_partitioned, local_weights
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.snapshots.parts import StepDigests
-from reknit.worker.state.tensors.dtensors import local
+from reknit.worker.state.tensors.dtensors import is_dtensor, local
 from reknit.worker.state.tensors.tensor_bytes import checksums
 
 _MAX_NESTING = 8  # Deeper containers are ignored, which also ends reference cycles.
+
+
+def has_deterministic_kernels(items: Items) -> bool:
+    """Return whether a healthy resume on the same hardware reproduces the digests."""
+    return items.device() is None or (
+        torch.are_deterministic_algorithms_enabled()
+        and not torch.is_deterministic_algorithms_warn_only_enabled()
+        # cuDNN then selects kernels by timing them, so a new process may use others.
+        and not torch.backends.cudnn.benchmark
+    )
+
+
+class StepStart:
+    """The projection of the weights before a step, from which that of its update follows."""
+
+    def __init__(self, items: Items) -> None:
+        self._parameters = _stored_parameters(items)
+        self._before = self._project_weights()
+
+    def complete(self, digests: StepDigests) -> StepDigests:
+        """Add the projection of the step that has just ended to its digests."""
+        sums = self._project_weights() - self._before
+        has_update = bool(sums.any())
+        if not has_update:
+            sums = projections.project((one.grad for one in self._parameters), sampled=True)
+        return digests._replace(has_update=int(has_update), projection=projections.encode(sums))
+
+    def _project_weights(self) -> projections.Sums:
+        return projections.project(map(_local_part, self._parameters), sampled=True)
+
+
+def perturb_weights(items: Items, amount: int) -> None:
+    """Make the next steps round differently. The state must not be saved afterward."""
+    trained = (parameter for parameter in _stored_parameters(items) if parameter.requires_grad)
+    projections.perturb(map(_local_part, trained), amount)
+
+
+def _stored_parameters(items: Items) -> list[torch.Tensor]:
+    # After an evaluation, FSDP2 may leave gathered copies, which the next step frees.
+    parameters = items.parameters()
+    return list(filter(is_dtensor, parameters)) or parameters
+
+
+def _local_part(parameter: torch.Tensor) -> torch.Tensor:
+    return local_weights(parameter) if is_partitioned(parameter) else parameter
 
 
 def of_step(items: Items, batch_digest: int) -> StepDigests:

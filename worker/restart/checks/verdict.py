@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import collections
 import enum
+import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -11,6 +13,7 @@ import msgspec
 from reknit._utils.formatting import format_count
 from reknit.events import ResumeVerdict
 from reknit.worker.state.snapshots.parts import StepDigests
+from reknit.worker.state.tensors import rounding
 
 
 class Severity(enum.IntEnum):
@@ -38,6 +41,7 @@ class Condition(enum.StrEnum):
     HARDWARE = "hardware"
     TORCH = "torch version"
     THREADS = "thread count"
+    DROPOUT_MASKS = "dropout masks of cuDNN"
 
 
 # The batch after a planned stop, and the compared fields of `StepDigests`. Causes precede effects.
@@ -75,6 +79,15 @@ _CAUSES = {
     ),
 }
 _UNPROVEN = "This comparison cannot show whether the saved state is complete."
+_RANDOM = (
+    "Likely cause: nondeterministic kernels (see torch.use_deterministic_algorithms), or random "
+    f"numbers from a source that is neither seeded nor declared. {_UNPROVEN}"
+)
+_MARGIN = f"the margin of {rounding.MARGIN:.0%} for rounding"
+_SMALL_EFFECTS = (
+    "To also find lost state with a smaller or later effect, call "
+    "torch.use_deterministic_algorithms(True)."
+)
 
 
 class Finding(NamedTuple):
@@ -84,6 +97,31 @@ class Finding(NamedTuple):
     outcome: ResumeVerdict
     summary: str  # A short clause for the console.
     explanation: str = ""  # Further sentences for `reknit report`.
+
+
+class Deviation(NamedTuple):
+    """How far the replays of a step are from its record, in the units of their projections."""
+
+    size: float
+    distance: float  # From the record to the closest replay.
+    spread: float  # Among the replays.
+
+    @property
+    def exceeds_margin(self) -> bool:
+        """Whether the step needs further replays."""
+        return self.distance > rounding.MARGIN * self.size
+
+    @property
+    def shows_lost_state(self) -> bool:
+        """Whether the replays are also much closer to each other than to the record."""
+        return self.exceeds_margin and self.distance > rounding.SPREAD_FACTOR * self.spread
+
+    @property
+    def percent(self) -> str:
+        """The formatted relative distance."""
+        if self.distance <= self.size / 1000:
+            return "less than 0.1%"
+        return f"{self.distance / (self.size or self.distance):.1%}"
 
 
 class Comparison(msgspec.Struct, array_like=True):
@@ -102,13 +140,32 @@ class Comparison(msgspec.Struct, array_like=True):
     is_data_order_checked: bool = False
     is_next_batch_checked: bool = False
     reported: list[Finding] = []  # The findings of other components.
+    deviations: dict[int, Deviation] = {}  # By step.
+    # Whether an update has differed. Later steps start from other weights, so differences grow.
+    has_drifted: bool = False
 
     def add(
-        self, step: int, original: StepDigests, replay: StepDigests, *further: StepDigests
+        self,
+        step: int,
+        original: StepDigests,
+        replay: StepDigests,
+        *further: StepDigests,
+        is_test: bool = False,
     ) -> None:
         """Compare the executions of the next step. Further replays identify nondeterminism."""
         self.compared += 1
         self.last_step = step
+        projections = [execution.projection for execution in (original, replay, *further)]
+        # A test has further replays anyway, which show how far the differences grow.
+        if all(projections) and (is_test or not self.has_drifted):
+            recorded, *replayed = projections
+            self.deviations[step] = Deviation(
+                rounding.size(projections),
+                min(rounding.distance(recorded, projection) for projection in replayed),
+                rounding.spread(replayed),
+            )
+        self.has_drifted |= bool(original.has_update) and replay.weights != original.weights
+
         for field in _FIELDS.keys() & StepDigests._fields:
             digest = getattr(replay, field)
             if digest != getattr(original, field):
@@ -131,7 +188,7 @@ def judge(
     Args:
         comparisons: The comparison of each rank, in rank order.
         deterministic_kernels: Whether different weights prove a wrong resume, unless two replays
-            also differ.
+            also differ. Otherwise, the deviations decide.
         resized: Whether the world size has changed since the state was saved.
         advice: What the user can do about a difference.
     """
@@ -167,22 +224,20 @@ def _judge_differences(
         summary = f"step {first_step} produced NaN only before the restart"
         return [Finding(Severity.CHANGE, "inconclusive", summary)]
 
-    # The fields that may differ even after a correct resume.
     unstable = {field for comparison in comparisons for field in comparison.unstable}
     changed = {condition for comparison in comparisons for condition in comparison.changed}
-    explained = set(unstable)
-    if any(comparison.has_other_samples for comparison in comparisons):
+    # The fields that may differ even after a correct resume.
+    explained = unstable | _affected_fields(changed)
+    if not changed and any(comparison.has_other_samples for comparison in comparisons):
         explained -= BATCH_FIELDS  # Without a restart, the samples would have stayed the same.
-    if changed - {Condition.HARDWARE, Condition.TORCH, Condition.THREADS}:
-        explained.update(_FIELDS)
-    elif changed:
-        # Transforms of a batch compute with floats, and a GPU's generator advances by an amount
-        # that depends on the model of the GPU.
-        explained |= {"next_batch", "batch", "torch_generators", "weights"}
-    elif not deterministic_kernels:
+    if not deterministic_kernels:
         explained.add("weights")
 
     findings = []
+    is_rounded = "weights" in explained and not changed and unstable.isdisjoint(BATCH_FIELDS)
+    if is_rounded and (finding := _judge_deviations(comparisons, advice)):
+        findings.append(finding)
+        differences = [entry for entry in differences if entry[-1] != "weights"]
     for step, _, rank, field in differences:
         severity, subject = _FIELDS[field]
         summary = f"in step {step}, {subject} of rank {rank} is not the same as before the restart"
@@ -192,11 +247,7 @@ def _judge_differences(
                 "because of an unseeded split or augmentation, or state in the dataset"
             )
         if field not in explained:
-            explanation = (
-                f"Likely cause: {_CAUSES.get(field, _UNDECLARED)}. If you have changed a library, "
-                f"a configuration or the data, a difference is expected. Otherwise, {advice}."
-            )
-            findings.append(Finding(severity, "differs", summary, explanation))
+            findings.append(Finding(severity, "differs", summary, _explain(field, advice)))
         elif changed:
             names = " and the ".join(condition for condition in Condition if condition in changed)
             summary += f", which the change of the {names} can explain"
@@ -204,14 +255,53 @@ def _judge_differences(
         else:
             if unstable:
                 summary += ", but two replays also differ"
-            explanation = (
-                "Likely cause: nondeterministic kernels (see torch.use_deterministic_algorithms), "
-                f"or random numbers from a source that is neither seeded nor declared. {_UNPROVEN}"
-            )
-            findings.append(
-                Finding(Severity.NONDETERMINISM, "nondeterministic", summary, explanation)
-            )
+            findings.append(Finding(Severity.NONDETERMINISM, "nondeterministic", summary, _RANDOM))
     return findings
+
+
+def _affected_fields(changed: set[Condition]) -> set[str]:
+    if changed - {Condition.HARDWARE, Condition.TORCH, Condition.THREADS, Condition.DROPOUT_MASKS}:
+        return set(_FIELDS)
+    # Transforms of a batch compute with floats, and a GPU's generator advances by an amount that
+    # depends on the model of the GPU.
+    return {"next_batch", "batch", "torch_generators", "weights"} if changed else set()
+
+
+def _judge_deviations(comparisons: Sequence[Comparison], advice: str) -> Finding | None:
+    """Judge the weights by their projections, or return None if no step has any."""
+    by_step = collections.defaultdict(list)
+    for comparison in comparisons:
+        for step, deviation in comparison.deviations.items():
+            by_step[step].append(deviation)
+    # The ranks may hold shards, so their results count as the parts of one vector.
+    deviations = {
+        step: Deviation(*(math.hypot(*values) for values in zip(*parts, strict=True)))
+        for step, parts in sorted(by_step.items())
+    }
+    if not deviations:
+        return None
+
+    def describe(step: int) -> str:
+        percent = deviations[step].percent
+        return f"the result of step {step} differs by {percent} from that before the restart"
+
+    for step, deviation in deviations.items():
+        if deviation.shows_lost_state:
+            summary = f"{describe(step)}, which exceeds {_MARGIN}"
+            return Finding(Severity.WEIGHTS, "differs", summary, _explain("weights", advice))
+    for step, deviation in deviations.items():
+        if deviation.exceeds_margin:
+            summary = f"{describe(step)}, but the replays also differ from each other"
+            return Finding(Severity.NONDETERMINISM, "nondeterministic", summary, _RANDOM)
+    summary = f"{describe(max(deviations))}, which is within {_MARGIN}"
+    return Finding(Severity.NONE, "verified", summary, _SMALL_EFFECTS)
+
+
+def _explain(field: str, advice: str) -> str:
+    return (
+        f"Likely cause: {_CAUSES.get(field, _UNDECLARED)}. If you have changed a library, a "
+        f"configuration or the data, a difference is expected. Otherwise, {advice}."
+    )
 
 
 def _describe_checks(comparisons: Sequence[Comparison], *, resized: bool) -> Finding:

@@ -36,7 +36,7 @@ from reknit.worker.state.checks.settings import (
     read_settings,
     undeclared_scheduler,
 )
-from reknit.worker.state.items import random_state
+from reknit.worker.state.items import random_state, recurrent_dropout
 from reknit.worker.state.items.items import Items, Options
 from reknit.worker.state.items.modules import ddp_models
 from reknit.worker.state.loaders import (
@@ -453,7 +453,7 @@ class Loops:
         self._results.set_unfinished(True)
         self._started_step = self.session.step + 1
         if not self.resume:
-            self.session.guard.step_starts()
+            self.session.step_starts()
 
     def complete_step(self, *, irregular: bool, resumable: bool) -> None:
         """Count a step, and save the state if that is due. See ``Session.step_completed``."""
@@ -554,7 +554,12 @@ class Loops:
         session, context, stack = self.session, self.context, self._stack
         innermost = stack[-1]
         frames = [loop.frame for loop in stack]
-        position = LoopPosition(frames, random_state.capture(context.device), has_rng_tracker())
+        position = LoopPosition(
+            frames,
+            random_state.capture(context.device),
+            has_rng_tracker(),
+            recurrent_dropout.capture(context.items.modules().values()),
+        )
         if collective:  # DDP's pending rebuild changes the order in which it adds gradients.
             session.bucket_orders.rebuild_buckets()
         active = [loop.loader_iterator for loop in stack if not loop.frame.ended]

@@ -18,7 +18,7 @@ from reknit.checkpoint.description import LOOP_STATE_KEY
 from reknit.worker.restart.checks.restore_check import check_restored
 from reknit.worker.restart.checks.verdict import Condition
 from reknit.worker.restart.resizing import require_size, resize_schedulers
-from reknit.worker.state.items import _compat, random_state
+from reknit.worker.state.items import _compat, random_state, recurrent_dropout
 from reknit.worker.state.items.capture import capture, describe_unsaved
 from reknit.worker.state.items.items import Options, has_state_dict, walk
 from reknit.worker.state.items.optimizers import empty_undeclared_optimizers, undeclared_parameters
@@ -60,6 +60,7 @@ class LoopPosition(msgspec.Struct):
     frames: list[Frame]
     random: RandomState
     has_rng_tracker: bool  # Whether DTensor has already synchronized the generators of the ranks.
+    recurrent_dropout: bytes | None = None
 
 
 class LoopValues(TypedDict):
@@ -360,6 +361,7 @@ class LoopResume:
             self._report_losses(not_iterated)
         self._restorer.restore_generators(names)  # Reading an item back may have drawn from them.
         self._restore_random(self._position.random)
+        self._restore_recurrent_dropout()
         session.optimizer_steps.restored(
             items, inside_accumulation=saved.header.inside_accumulation
         )
@@ -430,6 +432,14 @@ class LoopResume:
 
     def _restore_random(self, state: RandomState) -> None:
         random_state.restore(self._for_this_rank(state), self._context.device)
+
+    def _restore_recurrent_dropout(self) -> None:
+        device = recurrent_dropout.find_device(self._items.modules().values())
+        if device is None or self.saved.rank_is_new:
+            return
+        if not recurrent_dropout.restore(self._position.recurrent_dropout, device):
+            self._session.resume_check.note_change(Condition.DROPOUT_MASKS)
+            self._session.resume_check.note_caveat("cuDNN's recurrent layers draw other masks")
 
     def _for_this_rank(self, state: RandomState) -> RandomState:
         if not self.saved.rank_is_new:

@@ -34,6 +34,7 @@ from reknit.events import GradientDtype
 from reknit.network.reduction.block_sum import Blocks
 from reknit.worker.process.accelerator import HOST, Downloads, common_device, hash_bytes
 from reknit.worker.ring.tracked import Tracked
+from reknit.worker.state.checks import projections
 from reknit.worker.state.tensors.tensor_bytes import row_sums
 
 from .accumulation import GradientSum, squared_norm
@@ -300,6 +301,10 @@ class StepGradients:
 
         missing = torch.tensor([p.grad is None for p in self.parameters], device=HOST)
         return hash_bytes(itertools.chain([missing], map(summarize, self._scaled_gradients(scale))))
+
+    def slot_projection(self, scale: float) -> bytes:
+        """Return the projection of the scaled gradients. This waits for the device."""
+        return projections.encode(scale * projections.project(self._slot_gradients()))
 
     # The sums
 

@@ -47,7 +47,15 @@ def restore(state: RandomState, device: torch.device | None) -> None:
         np.random.mtrand.set_bit_generator(getattr(np.random, kind)())
     np.random.set_state(numpy)
     torch.set_rng_state(from_bytes(state.cpu))
-    if state.accelerator and device:
+    if not state.accelerator or not device:
+        return
+    if device.type == "cuda":
+        # Setting the generator itself would make torch seed cuDNN's dropout again, with a further
+        # draw. An alias shares only the seed and the offset. See `recurrent_dropout`.
+        torch.cuda.init()
+        alias = torch.cuda.default_generators[device.index].graphsafe_get_state()
+        alias.set_state(from_bytes(state.accelerator))
+    else:
         torch.get_device_module(device).set_rng_state(from_bytes(state.accelerator), device)
 
 

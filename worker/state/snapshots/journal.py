@@ -5,11 +5,14 @@ from __future__ import annotations
 import mmap
 import struct
 
+from reknit.worker.state.tensors.rounding import PROJECTION
+
 from .parts import StepDigests
 from .protocol import DATA_OFFSET, SEAL
 
 _PROGRESS = struct.Struct("<QQ")  # The last completed step, and the end of the journal's records.
-_RECORD = struct.Struct(f"<{1 + len(StepDigests._fields)}Q")  # A step and its digests.
+# A step, its digests, and its projection with that one's length.
+_RECORD = struct.Struct(f"<{len(StepDigests._fields)}Q{1 + PROJECTION.size}p")
 _RECORDS_OFFSET = SEAL.size + _PROGRESS.size
 
 

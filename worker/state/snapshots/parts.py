@@ -112,7 +112,10 @@ class StepDigests(NamedTuple):
     python_generator: int = 0
     declared_generators: int = 0
     weights: int = 0  # The parameters and their gradients.
-    has_nan: int = 0  # 1 if they contain NaN. Records consist only of integers.
+    has_nan: int = 0  # 1 if they contain NaN.
+    has_update: int = 0  # 1 if `projection` describes a change of the weights.
+    # With nondeterministic kernels: that of the step's update, or without one, of its gradients.
+    projection: bytes = b""
 
 
 Trace = Mapping[int, StepDigests]

@@ -114,8 +114,7 @@ class Worker:
             LocalState(self.job, self.membership, *stand_ins, self._ledger),
             self._transport,
             cast(Any, self._gradients),
-            Audit(),
-            run.is_exact,
+            Audit(is_exact=run.is_exact),
         )
         self.core = self._create_core()
         run.scheduler.spawn(self._main, run.rng.uniform(0.1, 1))

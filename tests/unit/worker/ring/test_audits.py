@@ -10,6 +10,7 @@ import pytest
 from reknit.job.sampling.micro_batch_assignment import split
 from reknit.worker.ring.agreement import Attempt, Position, Report, Trust
 from reknit.worker.ring.audits import AUDIT_INTERVAL, Audit, Cause, Verdict, judge
+from reknit.worker.state.tensors.rounding import MARGIN, PROJECTION, SUMS
 
 
 def verdict_of(text: str, *, is_exact: bool = True, samples: Sequence[int] = (1, 2)) -> Verdict:
@@ -28,7 +29,8 @@ def verdict_of(text: str, *, is_exact: bool = True, samples: Sequence[int] = (1,
             is_exact=is_exact,
             attempts=[
                 Attempt(2, ord(each[0]), int(each[1]) or None, "OOM" if "-" in each else None)
-                for each in own.split()
+                # Inexact kernels need twice as many repetitions.
+                for each in own.split() * (1 if is_exact else 2)
             ],
         )
         for worker, own in zip("abc", text.split("|"), strict=False)
@@ -96,6 +98,58 @@ def test_verdict_names_the_cause_and_the_faulty(attempts: str, cause: Cause, fau
 def test_inexact_kernels_excuse_only_the_values(attempts: str, cause: Cause, faulty: str) -> None:
     verdict = verdict_of(attempts, is_exact=False)
     assert (verdict.cause, "".join(verdict.faulty)) == (cause, faulty)
+
+
+def rounded_verdict(*workers: Sequence[float], numerics: Sequence[int] = (0, 0, 0)) -> Verdict:
+    """Judge gradients of the given lengths, which point in one direction."""
+    reports = [
+        Report(
+            worker=worker,
+            activity="step",
+            position=Position(total=9, step=7),
+            is_exact=False,
+            numerics=digest,
+            attempts=[
+                Attempt(2, 1, hash(length), projection=PROJECTION.pack(*[length] * SUMS))
+                for length in lengths
+            ],
+        )
+        for worker, lengths, digest in zip("abc", workers, numerics, strict=False)
+    ]
+    return judge(reports, lambda slot: [])
+
+
+CLOSE = [1.0, 1.001, 1.002] * 2
+OFF = [1.1, 1.101, 1.102] * 2
+
+
+@pytest.mark.parametrize(
+    ("workers", "cause", "faulty"),
+    [
+        pytest.param([[1.0], [1.04]], Cause.KERNELS, "", id="within_margin"),
+        pytest.param([[1.0], [1.1]], Cause.CONTESTED, "", id="beyond_margin"),
+        pytest.param([CLOSE, OFF, CLOSE], Cause.GRADIENT, "b", id="wrong"),
+        pytest.param([CLOSE, OFF], Cause.NO_MAJORITY, "", id="wrong_of_two"),
+        pytest.param([CLOSE, [2, 3, 4, 5, 6, 7], CLOSE], Cause.GRADIENT, "b", id="erratic"),
+        pytest.param([CLOSE, [1e9, *CLOSE[1:]], CLOSE], Cause.GRADIENT, "b", id="once_grossly"),
+        pytest.param([CLOSE, [1.3, *CLOSE[1:]], CLOSE], Cause.KERNELS, "", id="once_tipped"),
+        pytest.param([[*CLOSE[1:], 0.9], OFF], Cause.KERNELS, "", id="sensitive"),
+    ],
+)
+def test_inexact_kernels_excuse_only_rounding(workers: list, cause: Cause, faulty: str) -> None:
+    verdict = rounded_verdict(*workers)
+    assert (verdict.cause, "".join(verdict.faulty)) == (cause, faulty)
+
+
+def test_gradients_of_different_hardware_are_not_compared() -> None:
+    assert rounded_verdict([1.0], [2.0], numerics=[1, 2]).cause is Cause.KERNELS
+
+
+def test_sensitive_model_raises_the_margin_until_the_next_join() -> None:
+    position = Position(total=9, margin=rounded_verdict([*CLOSE[1:], 0.9], OFF).margin)
+    assert position.margin > 0.25
+    position.assign(split(2, ["a"]))
+    assert position.margin == MARGIN
 
 
 def test_verdict_counts_the_steps_that_were_not_verified() -> None:

@@ -14,8 +14,9 @@ from reknit.worker.restart.checks.verdict import (
     judge,
 )
 from reknit.worker.state.snapshots.parts import StepDigests, Trace
+from reknit.worker.state.tensors.rounding import PROJECTION, SUMS
 
-SAME = StepDigests(*[0] * len(StepDigests._fields))
+SAME = StepDigests(0)
 
 
 def trace(**changes: int) -> dict[int, StepDigests]:
@@ -80,12 +81,64 @@ def test_most_serious_difference_precedes_earlier_ones() -> None:
         assert subject in finding.summary
 
 
-@pytest.mark.parametrize("field", sorted(set(StepDigests._fields) - {"has_nan"}))
+@pytest.mark.parametrize("field", StepDigests._fields[: StepDigests._fields.index("has_nan")])
 def test_only_different_weights_are_excused_by_nondeterministic_kernels(field: str) -> None:
     comparison = compare(trace(), trace(**{field: 1}))
     assert verdict([comparison]).outcome == "differs"
     expected = "nondeterministic" if field == "weights" else "differs"
     assert verdict([comparison], deterministic_kernels=False).outcome == expected
+
+
+def rounded(*lengths: float, has_update: bool = True) -> dict[int, StepDigests]:
+    """Return a trace whose steps have results of these lengths, in one direction."""
+    return {
+        step: SAME._replace(
+            weights=hash(lengths[:step]),
+            has_update=has_update,
+            projection=PROJECTION.pack(*[length] * SUMS),
+        )
+        for step, length in enumerate(lengths, 1)
+    }
+
+
+@pytest.mark.parametrize(
+    ("replays", "expected"),
+    [
+        ([1.04], "verified"),
+        ([1.06], "differs"),
+        ([0.0], "differs"),
+        ([1.1, 1.11, 1.12], "differs"),
+        ([1.1, 1.11, 1.14], "nondeterministic"),
+        ([1.5, 1.01], "verified"),
+    ],
+)
+def test_margin_and_spread_decide_with_nondeterministic_kernels(
+    replays: list[float], expected: str
+) -> None:
+    comparison = compare(rounded(1.0), *map(rounded, replays))
+    assert verdict([comparison], deterministic_kernels=False).outcome == expected
+
+
+@pytest.mark.parametrize(
+    ("first", "has_update", "expected"),
+    [(1.001, True, "verified"), (1.001, False, "differs"), (1.0, True, "differs")],
+)
+def test_steps_are_judged_until_an_update_has_differed(
+    first: float, has_update: bool, expected: str
+) -> None:
+    traces = rounded(1.0, 1.0, has_update=has_update), rounded(first, 2.0, has_update=has_update)
+    assert verdict([compare(*traces)], deterministic_kernels=False).outcome == expected
+
+
+def test_shard_with_a_negligible_update_does_not_stop_the_job() -> None:
+    comparisons = [compare(rounded(1.0), rounded(1.001)), compare(rounded(0.001), rounded(0.002))]
+    assert verdict(comparisons, deterministic_kernels=False).outcome == "verified"
+
+
+@pytest.mark.parametrize("condition", [Condition.HARDWARE, Condition.DROPOUT_MASKS])
+def test_changed_condition_explains_any_deviation(condition: Condition) -> None:
+    comparison = replace(compare(rounded(1.0), rounded(2.0)), changed={condition})
+    assert verdict([comparison], deterministic_kernels=False).outcome == "inconclusive"
 
 
 def test_verdict_names_the_earliest_cause() -> None:
