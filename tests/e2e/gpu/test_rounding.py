@@ -11,6 +11,7 @@ import re
 import pytest
 
 from harness.events import job_events
+from support.framework_jobs import preloading
 from support.gpu_jobs import JOB, GpuJobs, results
 
 pytestmark = pytest.mark.gpu
@@ -65,6 +66,26 @@ def test_healthy_resumes_continue(gpu_jobs: GpuJobs, options: str, ranks: int) -
     print(*re.findall(".*resume (?:verified|is).*", job.shown), sep="\n")
     assert len(found) == KILLS, job.shown
     assert set(found) <= {"verified", "nondeterministic"}, job.shown
+
+
+@pytest.mark.parametrize(
+    ("script", "module", "steps"),
+    [
+        ("gpu_transformers", "transformers.trainer", [3, 5, 7]),
+        ("gpu_lightning", "lightning", [3, 5, 9, 11]),
+        ("gpu_accelerate", "accelerate", [7, 11, 15, 19]),
+    ],
+    ids=["transformers", "lightning", "accelerate"],
+)
+def test_healthy_frameworks_continue(
+    gpu_jobs: GpuJobs, script: str, module: str, steps: list[int]
+) -> None:
+    kills = ",".join(map(str, steps[-KILLS:]))
+    variables = NOISE | preloading(module)
+    job = gpu_jobs.run(f"kill={kills}", script=script, flags="--max-restarts 4", **variables)
+    print(*re.findall(".*resume (?:verified|is).*", job.shown), sep="\n")
+    assert "verified" in verdicts(gpu_jobs), job.shown
+    assert "a weight or a gradient" not in job.shown  # This means that a projection is missing.
 
 
 def test_rounding_within_the_margin_needs_no_replay(gpu_jobs: GpuJobs) -> None:
