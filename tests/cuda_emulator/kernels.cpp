@@ -155,6 +155,7 @@ void kernel(const c10::OperatorHandle& op, Stack* stack) {
   c10::impl::ExcludeDispatchKeyGuard plain(c10::autograd_dispatch_keyset_with_ADInplaceOrView |
                                            c10::autocast_dispatch_keyset);
   auto stream = c10::cuda::getCurrentCUDAStream();
+  emu::load(c10::toString(op.operator_name()));
   auto generator = schema.argumentIndexWithName("generator");
   uint64_t seed = generator ? draw_seed(arguments[*generator], device) : 0;
 

@@ -14,6 +14,7 @@
 #include <map>
 #include <set>
 #include <string>
+#include <thread>
 #include <utility>
 #include <vector>
 
@@ -21,11 +22,14 @@
 
 struct ncclComm {
   uint64_t id;
-  int rank, size, splits = 0;
-  std::vector<int> sockets;
+  int rank, size, device, splits = 0;
+  std::vector<int> sockets, setup_sockets;  // Kernels use the first, and the host uses the second.
   std::atomic<long> issued, finished;  // The operations of a communicator run in order, even on different streams.
   std::atomic<bool> aborted;
-  std::atomic<ncclResult_t> error;
+  std::atomic<ncclResult_t> error;  // It is ncclInProgress while `job` runs.
+  bool blocking = true;
+  std::thread job;
+  std::set<std::pair<int, bool>> connected;  // The peers and directions that a send or receive has used.
 };
 
 namespace {
@@ -37,6 +41,7 @@ struct Transfer {
 struct Operation {
   std::vector<Transfer> sends, receives;
   std::function<void(std::vector<const char*>&)> combine;  // If it is set, it consumes the received data.
+  bool is_p2p = false;
 };
 struct Batch {
   cudaStream_t stream;
@@ -45,6 +50,41 @@ struct Batch {
 std::atomic<bool> disconnected;
 thread_local int depth;
 thread_local std::map<ncclComm*, Batch> batches;
+std::atomic<const char*> last_error = "";
+std::atomic<int> calls, aborts;  // The threads that are inside a call or a group, and inside ncclCommAbort.
+
+// NCCL's guide to fault tolerance forbids these uses. torch's watchdog relies on them, so they are allowed by default.
+void forbid(bool happens, const char* what) {
+  if (!happens || !emu::setting("CUDA_EMULATOR_STRICT_ABORT", 0)) return;
+  fprintf(stderr, "CUDA EMULATOR: %s\n", what);
+  abort();
+}
+
+void enter() {
+  calls++;
+  forbid(aborts, "an NCCL call started during ncclCommAbort");
+}
+
+// Marks the duration of a call.
+struct Call {
+  Call(ncclComm* comm = nullptr) {
+    enter();
+    forbid(comm && comm->aborted, "a communicator was used after ncclCommAbort");
+  }
+  ~Call() { calls--; }
+};
+
+// Runs the slow part of a call, which a nonblocking communicator does in the background.
+ncclResult_t perform(ncclComm* comm, std::function<ncclResult_t()> work) {
+  if (comm->blocking) return work();
+  if (comm->job.joinable()) comm->job.join();
+  comm->error = ncclInProgress;
+  comm->job = std::thread([=] {
+    ncclResult_t expected = ncclInProgress;
+    comm->error.compare_exchange_strong(expected, work());
+  });
+  return ncclInProgress;
+}
 
 bool hang(ncclComm* comm) {
   while (!comm->aborted) usleep(20000);
@@ -52,14 +92,13 @@ bool hang(ncclComm* comm) {
 }
 
 // Sends out[peer] and fills in[peer] for all peers. It returns false after an abort.
-bool exchange(ncclComm* comm, std::vector<std::string>& out, std::vector<std::string>& in) {
-  if (disconnected) return hang(comm);
+bool exchange(ncclComm* comm, std::vector<int>& sockets, std::vector<std::string>& out, std::vector<std::string>& in) {
   std::vector<size_t> sent(comm->size), received(comm->size);
   in[comm->rank] = out[comm->rank];
   while (!comm->aborted) {
     std::vector<pollfd> waiting;
     for (int peer = 0; peer < comm->size; peer++) {
-      int fd = comm->sockets[peer];
+      int fd = sockets[peer];
       for (short event : {POLLOUT, POLLIN}) {
         auto& data = (event == POLLOUT ? out : in)[peer];
         auto& done = (event == POLLOUT ? sent : received)[peer];
@@ -87,7 +126,8 @@ bool run(ncclComm* comm, const std::vector<Operation>& operations) {
     for (auto& one : operation.sends) out[one.peer].append((char*)&one.size, 8).append(one.data, one.size);
     for (auto& one : operation.receives) in[one.peer].append(8 + one.size, 0);
   }
-  if (!exchange(comm, out, in)) return false;
+  if (disconnected) return hang(comm);
+  if (!exchange(comm, comm->sockets, out, in)) return false;
   for (auto& operation : operations) {
     std::vector<const char*> parts;
     for (auto& one : operation.receives) {
@@ -112,7 +152,23 @@ std::function<void()> in_order(ncclComm* comm, std::vector<Operation> operations
   };
 }
 
+// The first send to a peer, or receive from it, waits on the host until that peer has made the matching call.
+bool connect_peers(ncclComm* comm, const std::vector<Operation>& operations) {
+  std::vector<std::string> out(comm->size), in(comm->size);
+  for (auto& operation : operations)
+    for (bool sends : {true, false})
+      for (auto& one : sends ? operation.sends : operation.receives)
+        if (operation.is_p2p && comm->connected.emplace(one.peer, sends).second)
+          in[one.peer] = out[one.peer] += "c";
+  return exchange(comm, comm->setup_sockets, out, in);
+}
+
 ncclResult_t submit(ncclComm* comm, cudaStream_t stream, Operation operation) {
+  Call call(comm);
+  if (comm->error == ncclInProgress) {
+    last_error = "Attempt to use communicator before the previous operation returned ncclSuccess";
+    return ncclInvalidArgument;
+  }
   ncclGroupStart();
   batches[comm].stream = stream;
   batches[comm].operations.push_back(std::move(operation));
@@ -183,47 +239,66 @@ Operation reduction(ncclComm* comm, const void* from, size_t step, void* to, siz
   return operation;
 }
 
-ncclResult_t connect_all(ncclComm_t* result, uint64_t id, int rank, int size) {
-  if (cudaFree(nullptr)) return ncclUnhandledCudaError;
-  auto comm = *result = new ncclComm{id, rank, size, 0, std::vector<int>(size, -1)};
+// Connects to every peer. It returns false after an abort.
+bool connect_all(ncclComm* comm, std::vector<int>& sockets, const char* purpose) {
   auto open = [] { return socket(AF_UNIX, SOCK_STREAM | SOCK_CLOEXEC, 0); };
   auto attach = [&](auto call, int fd, int to) {
     sockaddr_un address{AF_UNIX};
-    sprintf(address.sun_path + 1, "nccl-%lx-%d", id, to);
+    sprintf(address.sun_path + 1, "nccl-%lx-%s-%d", comm->id, purpose, to);
     return call(fd, (sockaddr*)&address, sizeof address);
   };
-  int listener = open();
-  attach(bind, listener, rank);
-  listen(listener, size);
-  for (int peer = 0; peer < rank; peer++) {
-    for (comm->sockets[peer] = open(); attach(connect, comm->sockets[peer], peer);) usleep(5000);
-    send(comm->sockets[peer], &rank, sizeof rank, MSG_NOSIGNAL);
+  sockets.assign(comm->size, -1);
+  pollfd listener{open(), POLLIN};
+  attach(bind, listener.fd, comm->rank);
+  listen(listener.fd, comm->size);
+  for (int peer = 0; peer < comm->rank; peer++) {
+    for (sockets[peer] = open(); attach(connect, sockets[peer], peer) && !comm->aborted;) usleep(5000);
+    send(sockets[peer], &comm->rank, sizeof comm->rank, MSG_NOSIGNAL);
   }
-  for (int missing = size - rank - 1, peer; missing;) {
-    int fd = accept4(listener, nullptr, nullptr, SOCK_CLOEXEC);
+  for (int missing = comm->size - comm->rank - 1, peer; missing && !comm->aborted;) {
+    int fd = poll(&listener, 1, 20) > 0 ? accept4(listener.fd, nullptr, nullptr, SOCK_CLOEXEC) : -1;
     if (fd >= 0 && TEMP_FAILURE_RETRY(recv(fd, &peer, sizeof peer, MSG_WAITALL)) > 0) {
-      comm->sockets[peer] = fd;
+      sockets[peer] = fd;
       missing--;
     }
   }
-  close(listener);
-  auto gpus = gather_on_host(comm, emu::physical_device());
-  if (std::set(gpus.begin(), gpus.end()).size() == gpus.size()) return ncclSuccess;
-  fputs("CUDA EMULATOR: two ranks of a communicator use the same GPU\n", stderr);
-  return ncclInvalidUsage;
+  close(listener.fd);
+  return !comm->aborted;
+}
+
+ncclResult_t create(ncclComm_t* result, uint64_t id, int rank, int size, bool blocking) {
+  Call call;
+  int device;
+  if (cudaFree(nullptr) || cudaGetDevice(&device)) return ncclUnhandledCudaError;
+  auto comm = *result = new ncclComm{.id = id, .rank = rank, .size = size, .device = device, .blocking = blocking};
+  std::array<size_t, 2> gpu{std::hash<std::string>()(getenv("NCCL_HOSTID") ?: ""), size_t(emu::physical_device())};
+  return perform(comm, [=] {
+    if (!connect_all(comm, comm->sockets, "data") || !connect_all(comm, comm->setup_sockets, "setup"))
+      return ncclInternalError;
+    auto gpus = gather_on_host(comm, gpu);
+    if (comm->aborted) return ncclInternalError;
+    if (std::set(gpus.begin(), gpus.end()).size() == gpus.size()) return ncclSuccess;
+    fputs("CUDA EMULATOR: two ranks of a communicator use the same GPU\n", stderr);
+    last_error =
+        "Multiple Ranks are using the same GPU/Partition. Set NCCL_MULTI_RANK_GPU_ENABLE=1 to enable this "
+        "configuration.";
+    return ncclInvalidUsage;
+  });
 }
 }  // namespace
 
 extern "C" void emu_disconnect() { disconnected = true; }
 
 ncclResult_t ncclGetUniqueId(ncclUniqueId* id) {
+  Call call;
   return getrandom(id, sizeof *id, 0) > 0 ? ncclSuccess : ncclSystemError;
 }
 ncclResult_t ncclCommInitRank(ncclComm_t* comm, int size, ncclUniqueId id, int rank) {
-  return connect_all(comm, *(uint64_t*)&id, rank, size);
+  return create(comm, *(uint64_t*)&id, rank, size, true);
 }
-ncclResult_t ncclCommInitRankConfig(ncclComm_t* comm, int size, ncclUniqueId id, int rank, ncclConfig_t*) {
-  return ncclCommInitRank(comm, size, id, rank);
+ncclResult_t ncclCommInitRankConfig(ncclComm_t* comm, int size, ncclUniqueId id, int rank, ncclConfig_t* config) {
+  if (config && config->magic != 0xcafebeef) return ncclInvalidArgument;
+  return create(comm, *(uint64_t*)&id, rank, size, !config || config->blocking);
 }
 ncclResult_t ncclCommSplit(ncclComm_t parent, int color, int key, ncclComm_t* comm, ncclConfig_t*) {
   std::array mine{color, key, parent->rank};
@@ -235,14 +310,21 @@ ncclResult_t ncclCommSplit(ncclComm_t parent, int color, int key, ncclComm_t* co
   }
   uint64_t id = (parent->id * 1000003 + ++parent->splits) * 1000003 + color;
   *comm = nullptr;
-  return color == NCCL_SPLIT_NOCOLOR ? ncclSuccess : connect_all(comm, id, rank, size);
+  return color == NCCL_SPLIT_NOCOLOR ? ncclSuccess : create(comm, id, rank, size, true);
 }
 // Aborted operations leave their outputs unchanged, and the work behind them on the stream then runs.
 ncclResult_t ncclCommAbort(ncclComm_t comm) {
   if (!comm) return ncclSuccess;
+  aborts++;
+  forbid(comm->blocking, "ncclCommAbort needs a nonblocking communicator");
+  forbid(calls, "ncclCommAbort started during another NCCL call");
+  forbid(comm->aborted, "a communicator was aborted twice");
   comm->aborted = true;
-  for (int fd : comm->sockets) shutdown(fd, SHUT_RDWR);
+  if (comm->job.joinable()) comm->job.join();
+  for (auto& sockets : {comm->sockets, comm->setup_sockets})
+    for (int fd : sockets) shutdown(fd, SHUT_RDWR);
   usleep(1000 * emu::setting("CUDA_EMULATOR_ABORT_MS", 500));
+  aborts--;
   return ncclSuccess;
 }
 ncclResult_t ncclCommFinalize(ncclComm_t comm) {
@@ -254,6 +336,7 @@ ncclResult_t ncclCommDestroy(ncclComm_t comm) {
   return ncclCommAbort(comm);
 }
 ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t* error) {
+  Call call(comm);
   *error = comm->error;
   return ncclSuccess;
 }
@@ -270,17 +353,23 @@ ncclResult_t ncclCommRegister(ncclComm_t, void* data, size_t, void** handle) {
   return ncclSuccess;
 }
 ncclResult_t ncclCommDeregister(ncclComm_t, void*) { return ncclSuccess; }
-const char* ncclGetLastError(ncclComm_t) { return ""; }
+const char* ncclGetLastError(ncclComm_t) { return last_error; }
 
 ncclResult_t ncclGroupStart() {
-  depth++;
+  if (!depth++) enter();
   return ncclSuccess;
 }
 ncclResult_t ncclGroupEnd() {
   if (--depth) return ncclSuccess;
+  ncclResult_t result = ncclSuccess;
   for (auto& [comm, batch] : std::exchange(batches, {}))
-    if (emu::launch(batch.stream, in_order(comm, batch.operations))) return ncclUnhandledCudaError;
-  return ncclSuccess;
+    result = perform(comm, [comm, batch] {
+      if (!connect_peers(comm, batch.operations)) return ncclInternalError;
+      if (!comm->blocking) cudaSetDevice(comm->device);
+      return emu::launch(batch.stream, in_order(comm, batch.operations)) ? ncclUnhandledCudaError : ncclSuccess;
+    }) ?: result;
+  calls--;
+  return result;
 }
 
 #define BUFFERS const void *from, void *to, size_t count, ncclDataType_t type
@@ -311,8 +400,8 @@ ncclResult_t ncclBcast(void* data, size_t count, ncclDataType_t type, int root, 
   return ncclBroadcast(data, data, count, type, root, comm, stream);
 }
 ncclResult_t ncclSend(const void* from, size_t count, ncclDataType_t type, int peer, WHERE) {
-  return submit(comm, stream, {.sends = {{peer, emu::host(from), BYTES}}});
+  return submit(comm, stream, {.sends = {{peer, emu::host(from), BYTES}}, .is_p2p = true});
 }
 ncclResult_t ncclRecv(void* to, size_t count, ncclDataType_t type, int peer, WHERE) {
-  return submit(comm, stream, {.receives = {{peer, emu::host(to), BYTES}}});
+  return submit(comm, stream, {.receives = {{peer, emu::host(to), BYTES}}, .is_p2p = true});
 }

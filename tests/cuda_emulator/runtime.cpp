@@ -13,6 +13,7 @@
 #include <future>
 #include <map>
 #include <optional>
+#include <set>
 #include <sstream>
 #include <thread>
 #include <utility>
@@ -204,6 +205,15 @@ int unsupported() { return cudaErrorNotSupported; }
 long emu::setting(const char* name, long otherwise) { return getenv(name) ? atol(getenv(name)) : otherwise; }
 int emu::physical_device() { return visible[current]; }
 char* emu::host(const void* p) { return (char*)p + (arena && p >= arena && p < arena + ARENA ? ARENA : 0); }
+void emu::load(const std::string& kernel) {
+  static bool is_lazy = setting("CUDA_EMULATOR_LAZY_LOADING", 0);
+  static auto& loaded = *new std::set<std::pair<int, std::string>>;
+  if (!is_lazy) return;
+  Lock lock(mutex);
+  bool is_new = loaded.emplace(current, kernel).second;
+  lock.unlock();
+  if (is_new) drain(current);
+}
 cudaError_t emu::launch(cudaStream_t stream, std::function<void()> work) {
   TRY(resolve(stream));
   emu_counters.launches++;
