@@ -46,6 +46,9 @@ from reknit.events import (
     WorldChanged,
 )
 
+GPU_VARIABLES = ("SHARED_GPU", "NCCL_SOCKET_IFNAME", "NCCL_IB_DISABLE")
+"""The variables that `tests/conftest.py` sets before a test whose workers share a GPU."""
+
 
 class Gate:
     """Lets a test block a training script at chosen points.
@@ -101,6 +104,8 @@ class WorkerGroup:
         self.gradient_dtype: Literal["fp32", "bf16"] = "fp32"
         self.verifies = False
         self.numerics: Literal["strict", "relaxed"] = "strict"
+        # Workers inherit the environment with which the forkserver has started.
+        self.env = {name: os.environ[name] for name in GPU_VARIABLES if name in os.environ}
         self._incarnations: dict[str, int] = {}
         self._context = multiprocessing.get_context("forkserver")
         self.bus = BusThread(endpoint, "test")
@@ -185,7 +190,7 @@ class WorkerGroup:
             process = self._context.Process(
                 target=_run_worker,
                 args=(
-                    to_env(context),
+                    self.env | {WORKER: to_env(context)},
                     str(self.directory),
                     self.script,
                     at,
@@ -338,7 +343,11 @@ class WorkerGroup:
 
 
 def _run_worker(
-    context: str, directory: str, script: str, at: tuple[int, int] | None, options: dict[str, Any]
+    env: dict[str, str],
+    directory: str,
+    script: str,
+    at: tuple[int, int] | None,
+    options: dict[str, Any],
 ) -> None:
     """Run the script in a worker process, and write its result or traceback to a file."""
     import torch
@@ -350,8 +359,8 @@ def _run_worker(
     # Match real workers, whose scripts can fork DataLoader processes.
     multiprocessing.set_start_method(None, force=True)
     multiprocessing.current_process()._config["daemon"] = False  # type: ignore[attr-defined]
-    os.environ[WORKER] = context
-    fields = json.loads(context)
+    os.environ.update(env)
+    fields = json.loads(env[WORKER])
     name, incarnation = fields["worker"], fields["incarnation"]
     path = Path(directory)
     module, _, function = script.partition(":")

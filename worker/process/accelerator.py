@@ -111,7 +111,7 @@ def check_process_groups(device: torch.device | None) -> None:
     """
     try:
         for name, backend in torch_internals.accelerator_backends():
-            check_backend(backend, device, f"process group {name}")
+            _check_backend(backend, device, f"process group {name}")
     except (AttributeError, TypeError) as error:
         feature = COLLECTIVE_ERRORS
         warn_once(
@@ -119,7 +119,7 @@ def check_process_groups(device: torch.device | None) -> None:
         )
 
 
-def check_backend(backend: Any, device: torch.device | None, name: str) -> None:
+def _check_backend(backend: Any, device: torch.device | None, name: str) -> None:
     """Raise ``DistBackendError`` if a collective of one backend has failed.
 
     This does not wait for the device.

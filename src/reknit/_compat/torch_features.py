@@ -138,12 +138,11 @@ def _probe_rng_tracker() -> None:
     _expect("the RNG tracker of DTensor", "run_state_sync" in inspect.signature(tracker).parameters)
 
 
-def _probe_nccl(*names: str) -> None:
+def _probe_nccl_library() -> None:
     import torch.distributed as dist
 
-    if dist.is_nccl_available():
-        for name in names:
-            resolve_name(f"torch.distributed:ProcessGroupNCCL.{name}")
+    if dist.is_nccl_available():  # A build that links NCCL statically may hide its functions.
+        internals.nccl_function("ncclCommInitRankConfig")
 
 
 # These probes create process groups, draw random numbers or import large modules, so they need a
@@ -188,7 +187,9 @@ def _probe_collective_errors() -> None:
         backends = dict(internals.accelerator_backends())
         errors = list(map(internals.backend_error, backends.values()))
         _expect("the errors of two process groups", errors, [None, None])
-    _probe_nccl("get_error", "_comm_ptr")
+    if dist.is_nccl_available():
+        for name in ("get_error", "_comm_ptr"):
+            resolve_name(f"torch.distributed:ProcessGroupNCCL.{name}")
 
 
 def _probe_rejecting_collectives() -> None:
@@ -395,7 +396,7 @@ RING_MODE = Feature("ring mode", "reknit.join() raises an error", _probe_ring_mo
 NCCL_TRANSPORT = Feature(
     "the NCCL transport of ring mode",
     "--transport nccl is an error",
-    lambda: _probe_nccl("_start_coalescing", "_end_coalescing", "Options._timeout"),
+    _probe_nccl_library,
 )
 Feature(
     "removing wrapper prefixes from weight names",

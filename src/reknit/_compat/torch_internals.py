@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import dataclasses
 import datetime
 import functools
@@ -572,43 +573,16 @@ def numa_query(mode: str, gpu: int) -> functools.partial[set[int]]:
 # --- Backends ---
 
 
-def batch_send_recv(
-    backend: Any,
-    to_send: Sequence[torch.Tensor],
-    destination: int,
-    to_receive: Sequence[torch.Tensor],
-    source: int,
-) -> Callable[[], None]:
-    """Start sends and receives, and return a function that makes the stream wait for them.
-
-    This does what ``torch.distributed.batch_isend_irecv`` does, for a backend that is not
-    registered as a group.
-    """
-    backend._start_coalescing()
-    for tensor in to_send:
-        backend.send([tensor], destination, 0)
-    for tensor in to_receive:
-        backend.recv([tensor], source, 0)
-    # With TORCH_NCCL_BLOCKING_WAIT, `Work.wait` would also block the host.
-    wait: Callable[[], None] = backend._end_coalescing().block_current_stream
-    return wait
-
-
-def set_backend_timeout(options: Any, timeout: datetime.timedelta) -> None:
-    """Set the timeout in the options of a backend, as ``init_process_group`` does."""
-    options._timeout = timeout
-
-
-def create_nccl_backend(
-    store: Any, rank: int, size: int, device: torch.device, timeout: datetime.timedelta
-) -> Any:
-    """Create a backend that is independent of the script's process groups."""
-    backend_class = sys.modules["torch.distributed"].ProcessGroupNCCL
-    options = backend_class.Options()
-    set_backend_timeout(options, timeout)
-    # Since torch 2.16, this class is nccl2, which by default derives its device from the rank.
-    binding = {"device_id": device} if backend_class.__name__ == "ProcessGroupNCCL2" else {}
-    return backend_class(store, rank, size, options, **binding)
+@functools.cache
+def nccl_function(name: str, result_type: Any = ctypes.c_int) -> Any:
+    """Return a function of the NCCL library that torch has loaded, or raise `AttributeError`."""
+    # This is the order in which the dynamic linker resolves torch's own calls.
+    library = ctypes.CDLL(None)
+    if not hasattr(library, name):
+        library = ctypes.CDLL(sys.modules["torch"]._C.__file__)  # This includes its dependencies.
+    function = library[name]
+    function.restype = result_type
+    return function
 
 
 def accelerator_backends() -> Iterator[tuple[str, Any]]:

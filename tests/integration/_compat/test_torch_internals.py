@@ -4,6 +4,7 @@ expects.
 
 from __future__ import annotations
 
+import ctypes
 import datetime
 import importlib.util
 import sys
@@ -192,28 +193,12 @@ def test_excepthook_is_recognized_inside_the_wrapper_of_torch(
     assert torch_internals.has_stock_excepthook() == is_stock
 
 
-def test_backend_functions() -> None:
-    """Only NCCL implements coalescing, so without a GPU this can only check that the methods
-    exist.
-    """
-    backend = torch._C._distributed_c10d.Backend
-    assert all(
-        hasattr(backend, name) for name in ("_start_coalescing", "_end_coalescing", "send", "recv")
-    )
-    assert hasattr(dist.Work, "block_current_stream")
-    options = dist.ProcessGroupGloo._Options()
-    torch_internals.set_backend_timeout(options, datetime.timedelta(seconds=7))
-    assert (
-        dist.ProcessGroupGloo(
-            dist.HashStore(), 0, 1, _with_loopback(options)
-        ).options._timeout.seconds
-        == 7
-    )
-
-
-def _with_loopback(options: object) -> object:
-    options._devices = [dist.ProcessGroupGloo.create_device(hostname="127.0.0.1")]
-    return options
+@pytest.mark.gpu(1)
+def test_nccl_function_is_from_the_library_of_torch() -> None:
+    version = ctypes.c_int()
+    assert torch_internals.nccl_function("ncclGetVersion")(ctypes.byref(version)) == 0
+    major, minor, *_ = torch.cuda.nccl.version()
+    assert version.value // 100 == major * 100 + minor
 
 
 def test_wrapper_prefixes_are_those_of_torch() -> None:

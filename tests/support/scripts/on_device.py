@@ -45,8 +45,12 @@ def weights_hash(model: nn.Module) -> str:
     return sha([{name: value.cpu() for name, value in model.state_dict().items()}])
 
 
-def train(ring: Any, gate: Any, *, device: str, block_size: int, **_: Any) -> dict[str, str]:
+def train(
+    ring: Any, gate: Any, *, device: str, block_size: int, may_share_gpu: bool = True, **_: Any
+) -> dict[str, str]:
     """Train, and return a hash of the weights after each step."""
+    if may_share_gpu:  # The module changes the environment, so only workers import it.
+        importlib.import_module("harness.script_modules.shared_gpu")
     target = select_device(device, ring.id)
     data, model, optimizer = build(target)
     declare(ring, model=model, optimizer=optimizer)

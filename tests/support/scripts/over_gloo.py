@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import torch
-from torch.distributed import Store
-
 from reknit.worker.ring.transports.group import GROUPS, GlooGroup
 from support import cases
 
@@ -18,9 +15,9 @@ def train(ring: Any, gate: Any, **options: Any) -> Any:
     group_sizes = []
 
     class RecordedGroup(GlooGroup):
-        def __init__(self, store: Store, rank: int, size: int, device: torch.device) -> None:
+        def __init__(self, rank: int, size: int) -> None:
             group_sizes.append(size)
-            super().__init__(store, rank, size, device)
+            super().__init__(rank, size)
 
     GROUPS["gloo"] = RecordedGroup
     return cases.train(ring, gate, **options) | {"groups": group_sizes}

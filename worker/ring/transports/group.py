@@ -1,8 +1,9 @@
 """Adds the gradients on their device, over a process group such as NCCL.
 
-A process group reports neither a failed worker nor a new generation. Its blocking calls therefore
-run on helper threads, while the training thread watches the ring's links. If these break, the group
-and the thread are abandoned. The groups are not registered with ``torch.distributed``, so they
+A process group reports neither a failed worker nor a new generation, and any CUDA call can block
+behind a transfer that waits for a dead peer. The group's creation and each sum therefore run on a
+helper thread, while the training thread only watches the ring's links. If these break, it aborts
+the group and abandons the thread. The groups are not registered with ``torch.distributed``, so they
 cannot interfere with each other or with the script's own groups.
 """
 
@@ -28,19 +29,18 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed import Store  # type: ignore[attr-defined]  # It is public, but not in `__all__`.
 
-from reknit._compat import torch_features, torch_internals
-from reknit._utils.background_writer import resolve
+from reknit._compat import torch_features
 from reknit._utils.errors import ReknitError, UnsupportedInRingMode, UsageError
 from reknit.config.hosts import split
 from reknit.network.links.ring_links import LinkBroken, RingLinks
 from reknit.network.reduction.block_sum import Target
 from reknit.worker.process import accelerator
-from reknit.worker.process.accelerator import check_backend
 from reknit.worker.process.gloo_interface import gloo_interface
 from reknit.worker.ring.gradients.layout import SECTION_DTYPES, Section, Sum
 from reknit.worker.state.tensors.tensor_bytes import row_sums
 
 from . import tcp
+from .nccl import NcclGroup, NcclUsageError
 
 T = TypeVar("T")
 BUCKET_BYTES = 32 << 20  # The size of one transfer, which is close to DDP's default.
@@ -48,48 +48,12 @@ EXCHANGE_TIMEOUT = 60.0  # Seconds for the transfer of one bucket. A whole sum h
 # Seconds to wait after a failure of the group for its cause: a closed link or a new generation.
 DIAGNOSIS_TIMEOUT = 1.0
 MAX_FAILURES = 3  # The run fails after this many consecutive failures without such a cause.
-_CLOSE_TIMEOUT = 2.0
+_CLOSE_TIMEOUT = 5.0
 _POLL_INTERVAL = 0.02  # Seconds between checks whether the ring has broken.
-# The membership service decides which workers have failed, but torch's watchdog would terminate the
-# process when a peer dies. Variables that the user has set take precedence.
-_NCCL_ENVIRONMENT = {
-    "TORCH_NCCL_BLOCKING_WAIT": "1",
-    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
-    "TORCH_NCCL_ENABLE_MONITORING": "0",
-    "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
-}
 
 
 class ProcessGroupUnusable(ReknitError):
     """Raised when the process group fails repeatedly although the ring's TCP links work."""
-
-
-class NcclGroup:
-    """A process group with one GPU for each worker. All of its calls may block."""
-
-    device_type = "cuda"
-
-    def __init__(self, store: Store, rank: int, size: int, device: torch.device) -> None:
-        for name, value in _NCCL_ENVIRONMENT.items():
-            os.environ.setdefault(name, value)
-        timeout = timedelta(seconds=EXCHANGE_TIMEOUT)
-        self._backend = torch_internals.create_nccl_backend(store, rank, size, device, timeout)
-        self._device = device
-        with torch.accelerator.device_index(device.index):
-            self._backend.eager_connect_single_device(device)
-
-    def exchange(self, out: list[Tensor], to: int, into: list[Tensor], source: int) -> None:
-        """Send to one rank and receive from another, on the current stream."""
-        wait = torch_internals.batch_send_recv(self._backend, out, to, into, source)
-        wait()
-
-    def abort(self) -> None:
-        """Cancel all pending operations and release the group's resources."""
-        self._backend.abort()
-
-    def check(self) -> None:
-        """Raise an error if torch's watchdog, which the user can enable, has aborted a transfer."""
-        check_backend(self._backend, self._device, "the ring's process group")
 
 
 class GlooGroup:
@@ -97,9 +61,15 @@ class GlooGroup:
 
     device_type = "cpu"
 
-    def __init__(self, store: Store, rank: int, size: int, _device: torch.device) -> None:
+    def __init__(self, rank: int, size: int) -> None:
+        self._rank = rank
+        self._size = size
+
+    def connect(self, store: Store) -> None:
+        """Wait until all ranks have joined the group."""
         backend_class: Any = dist.ProcessGroupGloo
-        self._backend = backend_class(store, rank, size, timedelta(seconds=EXCHANGE_TIMEOUT))
+        timeout = timedelta(seconds=EXCHANGE_TIMEOUT)
+        self._backend = backend_class(store, self._rank, self._size, timeout)
 
     def exchange(self, out: list[Tensor], to: int, into: list[Tensor], source: int) -> None:
         """Send to one rank and receive from another."""
@@ -108,11 +78,11 @@ class GlooGroup:
         for work in receiving + sending:
             work.wait()
 
+    def synchronize(self) -> None:
+        """Do nothing, because `exchange` waits for its transfers."""
+
     def abort(self) -> None:
         """Do nothing, because gloo cannot cancel operations. They fail or time out."""
-
-    def check(self) -> None:
-        """Do nothing, because `exchange` raises gloo's errors."""
 
 
 GROUPS: dict[str, type[NcclGroup | GlooGroup]] = {"nccl": NcclGroup, "gloo": GlooGroup}
@@ -135,6 +105,11 @@ def check_machine(name: str) -> None:
         raise UsageError(f"transport nccl needs CUDA, but {reason}", hint=hint)
     if not (dist.is_available() and dist.is_nccl_available()):
         raise UsageError("transport nccl: this build of torch has no NCCL", hint=hint)
+    if os.environ.get("NCCL_COMM_BLOCKING") == "1":
+        raise UsageError(
+            "transport nccl cannot survive a failed worker with NCCL_COMM_BLOCKING=1",
+            hint="unset NCCL_COMM_BLOCKING, or use --transport tcp",
+        )
     torch_features.NCCL_TRANSPORT.require()
 
 
@@ -195,7 +170,7 @@ class GroupTransport:
             )
         self._device = devices.pop()
         self._links: RingLinks | None = None  # The ring that the group and the stream belong to.
-        self._group: Future[NcclGroup | GlooGroup] | None = None  # A single worker needs none.
+        self._group: NcclGroup | GlooGroup | None = None  # A single worker needs none.
         self._aborts: list[Future[None]] = []
         self._unexplained_failures = 0
         _keep_garbage_in_forked_children()
@@ -223,16 +198,19 @@ class GroupTransport:
             if self._unexplained_failures < MAX_FAILURES:
                 # The failed peer is unknown, but the error must name a side.
                 raise LinkBroken("previous", f"process group: {reason}") from error
-            if "Duplicate GPU detected" in str(error):  # NCCL has no error code for this cause.
+            if isinstance(error, NcclUsageError):  # The message depends on NCCL's version.
                 raise ProcessGroupUnusable(
-                    "transport nccl needs one GPU for each worker, but two workers share a GPU",
-                    hint="run at most one worker for each visible GPU, or use --transport tcp",
+                    f"failed to use the ring's process group: {reason}",
+                    hint=(
+                        "transport nccl needs one GPU for each worker; run at most one worker for "
+                        "each visible GPU, check the NCCL_* variables, or use --transport tcp"
+                    ),
                 ) from error
             raise ProcessGroupUnusable(
                 f"the process group failed {MAX_FAILURES} times in a row although the ring is "
                 f"connected: {reason}",
                 hint=(
-                    "check for a firewall between the nodes; torch.distributed opens additional "
+                    "check for a firewall between the nodes; a process group opens additional "
                     "ports, which --transport tcp does not need"
                 ),
             ) from error
@@ -255,60 +233,66 @@ class GroupTransport:
         if links.size == 1:
             return
         store = _RendezvousStore()
-        self._group = _start(self._group_class, store, links.rank, links.size, self._device)
+        self._group = self._group_class(links.rank, links.size)
+        connected = _start(self._stream, self._group.connect, store)
         try:
-            _wait(links, EXCHANGE_TIMEOUT, store.own, self._group)
+            _wait(links, EXCHANGE_TIMEOUT, store.own, connected)
             if store.own.done():
                 gathered = links.all_gather(dict[str, bytes], store.own.result())
                 store.gathered.set_result(dict(collections.ChainMap(*gathered)))
         finally:
             store.gathered.cancel()  # After a failure, this ends the creation.
-        _wait(links, EXCHANGE_TIMEOUT, self._group)
+        _wait(links, EXCHANGE_TIMEOUT, connected)
+        connected.result()
 
     def _abort_group(self) -> None:
-        """Abort the group in the background, because that and its creation can be slow."""
-        if (group := self._group) is not None:
+        """Abort the group in the background, so that the recovery proceeds meanwhile."""
+        if self._group is not None:
             self._aborts = [abort for abort in self._aborts if not abort.done()]
-            self._aborts.append(_start(lambda: group.result().abort()))
+            self._aborts.append(_start(self._stream, self._group.abort))
         self._links = self._group = None
 
     def _sum(self, links: RingLinks, work: Sum) -> bytes:
-        stream = self._stream
-        group = self._group.result() if self._group else None
         # The script uses and frees the total, so it is allocated for the script's stream.
         pipeline = Pipeline(work, links.rank, self._device)
         work.total.on_device = pipeline.total
+        if self._device != accelerator.HOST:
+            # The kernels that compute the gradients may still be running.
+            self._stream.wait_stream(torch.accelerator.current_stream(self._device))
+        if self._group is None:
+            with _current_stream(self._stream):
+                checksum, _, _ = _run(pipeline, None, links)
+            return checksum
 
-        def call(function: Callable[..., T], *args: object) -> T:
-            if group is None:
-                return function(*args)
-            future = _start(_current_stream(stream)(function), *args)
-            _wait(links, EXCHANGE_TIMEOUT, future)
-            return future.result()
-
+        summed = _start(self._stream, _run, pipeline, self._group, links)
         try:
-            if self._device != accelerator.HOST:
-                # The kernels that compute the gradients may still be running.
-                stream.wait_stream(torch.accelerator.current_stream(self._device))
-            with _current_stream(stream):
-                following, previous = (links.rank + 1) % links.size, (links.rank - 1) % links.size
-                for out, into in pipeline.run():
-                    assert group is not None
-                    call(group.exchange, out, following, into, previous)
-                checksum, sent, received = call(pipeline.download_checksums)
-        except BaseException:
-            # Kernels may be queued behind a failed transfer. They run once the group is aborted,
-            # and still write to the buffers, which must not be reused until then.
-            if pipeline.total.is_cuda:
-                pipeline.total.record_stream(stream)
-                pipeline.open_block.record_stream(stream)
-            raise
-        if group is not None:
-            group.check()
-            links.send(sent)
-            links.flush()
-            tcp.verify_partial_sums(links, work, received)
+            _wait(links, EXCHANGE_TIMEOUT, summed, progress=lambda: pipeline.tick)
+            checksum, sent, received = summed.result()
+        finally:
+            del summed  # Its error refers to this frame, and that cycle would keep the buffers.
+        links.send(sent)
+        links.flush()
+        tcp.verify_partial_sums(links, work, received)
         return checksum
+
+
+def _run(pipeline: Pipeline, group: NcclGroup | GlooGroup | None, links: RingLinks) -> list[bytes]:
+    """Run a sum on the current stream, and return its checksums."""
+    following, previous = (links.rank + 1) % links.size, (links.rank - 1) % links.size
+    try:
+        for out, into in pipeline.run():
+            assert group is not None
+            group.exchange(out, following, into, previous)
+        if group is not None:
+            group.synchronize()
+        return pipeline.download_checksums()
+    except BaseException:
+        # Kernels may be queued behind a failed transfer. They run once the group is aborted, and
+        # still write to the buffers, which must not be reused until then.
+        if pipeline.total.is_cuda:
+            for buffer in (pipeline.total, pipeline.open_block):
+                buffer.record_stream(torch.cuda.current_stream())
+        raise
 
 
 class Pipeline:
@@ -338,6 +322,7 @@ class Pipeline:
         self.total = torch.empty(work.shape.gradient_bytes, dtype=torch.uint8, device=device)
         is_divided = self._receives_open_block or self._sends_open_block
         self.open_block = self.total.new_empty(len(self.total) if is_divided else 0)
+        self.tick = 0
         self._sent: list[Tensor] = []
         self._received: list[Tensor] = []
 
@@ -345,6 +330,7 @@ class Pipeline:
         """Enqueue the additions, and yield the tensors to send and to receive in between."""
         previous = (self._position - 1) % self._size
         for tick in range(len(self._buckets) + self._last + self._size - 1):
+            self.tick = tick
             number = tick - self._position
             if self._position <= self._last and 0 <= number < len(self._buckets):
                 self._add(self._buckets[number])
@@ -356,7 +342,6 @@ class Pipeline:
     def download_checksums(self) -> list[bytes]:
         """Wait for the checksums of the total, of the partial sums sent, and of those received."""
         downloads = accelerator.Downloads()
-        # The first checksum on a device already waits for the stream, and thus for the peers.
         copies = [
             downloads.start(torch.stack(sums)) if sums else None
             for sums in ([row_sums(self.total)], self._sent, self._received)
@@ -408,20 +393,37 @@ def _checksums(sums: Sequence[Tensor | None]) -> list[Tensor]:
     return [part.view(torch.int32).sum(dtype=torch.int32) for part in sums if part is not None]
 
 
-def _start(function: Callable[..., T], *args: object) -> Future[T]:
+def _start(stream: torch.Stream, function: Callable[..., T], *args: object) -> Future[T]:
     """Call a function on a thread that, unlike that of an executor, can be abandoned."""
     future: Future[T] = Future()
-    work = functools.partial(function, *args)
-    threading.Thread(target=resolve, args=(future, work), name="ring-group", daemon=True).start()
+
+    def run() -> None:
+        try:
+            with _current_stream(stream):
+                result = function(*args)
+        except BaseException as error:  # noqa: BLE001 - The training thread raises it.
+            # The traceback refers to the future, and that cycle would keep a sum's buffers.
+            future.set_exception(error.with_traceback(None))
+        else:
+            future.set_result(result)
+
+    threading.Thread(target=run, name="ring-group", daemon=True).start()
     return future
 
 
-def _wait(links: RingLinks, seconds: float, *futures: Future[Any]) -> None:
-    """Wait for any of the futures, or raise `LinkBroken` or `TimeoutError`."""
-    deadline = time.monotonic() + seconds
+def _wait(
+    links: RingLinks,
+    seconds: float,
+    *futures: Future[Any],
+    progress: Callable[[], int] = lambda: 0,
+) -> None:
+    """Wait for any of the futures, or raise `LinkBroken`, or `TimeoutError` without progress."""
+    reached, reached_at = progress(), time.monotonic()
     while not concurrent.futures.wait(futures, _POLL_INTERVAL, "FIRST_COMPLETED").done:
         links.check()
-        if time.monotonic() > deadline:
+        if progress() != reached:
+            reached, reached_at = progress(), time.monotonic()
+        elif time.monotonic() - reached_at > seconds:
             raise TimeoutError(f"timed out after {seconds:g} s")
 
 

@@ -52,8 +52,8 @@ def test_block_size_changes_the_rounding() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("workers", "block_size"), [(1, 3), (2, 1), (2, 4), (5, 4)])
 def test_weights_match_plain_loop(group: WorkerGroup, workers: int, block_size: int) -> None:
-    if group.transport == "nccl":
-        workers = min(workers, GPUS)  # NCCL needs one GPU per worker.
+    if group.transport == "nccl" and GPUS > 1:
+        workers = min(workers, GPUS)  # Only on a single GPU do the tests let NCCL share it.
     names = [f"w{number}" for number in range(workers)]
     group.start(*names, block_size=block_size)
     group.world(*names)

@@ -16,10 +16,10 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader
 from reknit.worker.ring.transports.group import GlooGroup, GroupTransport
 
-cpu = torch.device("cpu")
 GroupTransport("gloo", [torch.zeros(1)])
 gc.disable()
-cycle = [GlooGroup(dist.HashStore(), 0, 1, cpu)]
+cycle = [GlooGroup(0, 1)]
+cycle[0].connect(dist.HashStore())
 cycle.append(cycle)
 del cycle
 options = {"num_workers": 1, "multiprocessing_context": "fork", "timeout": 60}

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import queue
 import threading
+import weakref
 from collections.abc import Iterator
 from concurrent.futures import Future
 from typing import Any
@@ -13,7 +15,7 @@ import pytest
 import torch
 from torch.distributed import Store
 
-from harness.waiting import TIMEOUT
+from harness.waiting import TIMEOUT, until
 from reknit.network.links.ring_links import LinkBroken
 from reknit.worker.ring.gradients.layout import Section, Shape, Sum
 from reknit.worker.ring.transports import group
@@ -92,7 +94,7 @@ def test_group_becomes_unusable_after_repeated_failures_with_healthy_links(
     def fail(*_: Any) -> None:
         raise RuntimeError("no response\nC++ stack trace")
 
-    monkeypatch.setattr(GlooGroup, "__init__", fail)
+    monkeypatch.setattr(GlooGroup, "connect", fail)
     ring = Ring(stack)
     with monkeypatch.context() as patch:
         patch.setattr(group, "DIAGNOSIS_TIMEOUT", TIMEOUT)
@@ -110,21 +112,6 @@ def test_group_becomes_unusable_after_repeated_failures_with_healthy_links(
         assert "firewall" in error.hint
 
 
-def test_shared_gpu_is_named_as_the_cause(stack, monkeypatch):
-    def fail(*_):
-        raise RuntimeError(
-            "NCCL error: invalid usage\nLast error:\n"
-            "Duplicate GPU detected : rank 0 and rank 1 both on CUDA device 1000"
-        )
-
-    monkeypatch.setattr(GlooGroup, "__init__", fail)
-    monkeypatch.setattr(group, "MAX_FAILURES", 1)
-    monkeypatch.setattr(group, "DIAGNOSIS_TIMEOUT", 0.01)
-    for error in Ring(stack).errors():
-        assert "two workers share a GPU" in str(error)
-        assert "firewall" not in error.hint
-
-
 def test_stalled_exchange_times_out(
     stack: contextlib.ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -139,7 +126,7 @@ def test_stalled_exchange_times_out(
         assert "timed out after 0.1 s" in str(error)
 
 
-@pytest.mark.parametrize("method", ["__init__", "exchange"])
+@pytest.mark.parametrize("method", ["connect", "exchange"])
 def test_blocked_group_is_abandoned_and_aborted_when_the_ring_breaks(
     stack: contextlib.ExitStack, method: str
 ) -> None:
@@ -156,10 +143,43 @@ def test_blocked_group_is_abandoned_and_aborted_when_the_ring_breaks(
         patch.setattr(GlooGroup, method, block)
         patch.setattr(GlooGroup, "abort", lambda self: aborted.put(self))  # noqa: PLW0108
         assert [error.reason for error in ring.errors()] == ["aborted", "closed by the peer"]
+        assert aborted.get(timeout=TIMEOUT) is not aborted.get(timeout=TIMEOUT)
         over.set()
-        assert aborted.get(timeout=60) is not aborted.get(timeout=60)
     ring.connect()
     assert not any(ring.errors())
+
+
+@pytest.mark.parametrize("is_abandoned", [False, True])
+def test_failed_sum_frees_its_buffers_without_the_garbage_collector(
+    stack: contextlib.ExitStack, monkeypatch: pytest.MonkeyPatch, is_abandoned: bool
+) -> None:
+    """The buffers are as large as the gradients, and the next sum allocates new ones."""
+    ring = Ring(stack)
+    blocked = threading.Barrier(2, ring.links[0].abort)
+    over = threading.Event()
+    totals = []
+
+    def fail(_self: GlooGroup, out: Any, _to: int, into: Any, _source: int) -> None:
+        totals.append(weakref.ref((out + into)[0].untyped_storage()))
+        if is_abandoned:
+            blocked.wait()
+            over.wait()
+        raise RuntimeError("no response")
+
+    def run(links: Any) -> None:
+        works, _ = random_sum(SHAPE, [1, 1], 1)
+        with contextlib.suppress(LinkBroken):
+            ring.transports[links.rank].ordered_sum(links, works[links.rank])
+
+    monkeypatch.setattr(GlooGroup, "exchange", fail)
+    if gc.isenabled():
+        stack.callback(gc.enable)
+    gc.disable()
+    for outcome in ring.run(run):
+        outcome.result()
+    over.set()
+    assert len(totals) == 2
+    until(lambda: all(total() is None for total in totals), "the buffers are freed")
 
 
 def test_other_ranks_read_the_key_of_rank_zero(
@@ -167,10 +187,10 @@ def test_other_ranks_read_the_key_of_rank_zero(
 ) -> None:
     """This is how NCCL uses the store."""
 
-    def create(_self: GlooGroup, store: Store, rank: int, *_: Any) -> None:
-        if rank == 0:
+    def create(self: GlooGroup, store: Store) -> None:
+        if self._rank == 0:
             store.set("0", "an id")
         raise RuntimeError(store.get("0").decode())
 
-    monkeypatch.setattr(GlooGroup, "__init__", create)
+    monkeypatch.setattr(GlooGroup, "connect", create)
     assert {error.reason for error in Ring(stack, "abc").errors()} == {"process group: an id"}

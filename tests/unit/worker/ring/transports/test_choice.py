@@ -54,6 +54,14 @@ def test_nccl_requires_parameters_on_one_gpu(
         GroupTransport("nccl", tensors)
 
 
+def test_nccl_is_rejected_when_its_calls_would_block(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(dist, "is_nccl_available", lambda: True)
+    monkeypatch.setenv("NCCL_COMM_BLOCKING", "1")
+    with pytest.raises(UsageError, match="NCCL_COMM_BLOCKING=1"):
+        GroupTransport("nccl", CPU_TENSORS)
+
+
 def test_nccl_is_rejected_when_torch_lacks_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(dist, "is_nccl_available", lambda: False)
