@@ -132,6 +132,9 @@ class FlightRecorder:
             # format.
             flight_recorder.pending_collectives()
             self._has_worked = bool(counters)
+        if any(group.is_frozen for group in counters):
+            count = torch_internals.collective_count()
+            counters.append(Counters(enqueued=count, started=-1, completed=count, is_nccl=True))
         return counters
 
     def _read_or_disable(self, function: Callable[[], T]) -> T | None:
@@ -214,6 +217,8 @@ class StallTracker:
             self._activity = activity
             self._active_at = now
             self._pending = None
+        elif self._pending and any(group.is_frozen for group in counters):
+            self._pending = None  # No counter would show that the collective has completed.
         call = torch_internals.distributed_call(frames)
         if active or call != self._call:
             self._call = call

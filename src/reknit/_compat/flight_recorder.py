@@ -26,8 +26,16 @@ class Counters(NamedTuple):
 
     enqueued: int
     started: int  # Only NCCL records this, and only with TORCH_NCCL_ENABLE_TIMING=1.
-    completed: int  # With TORCH_NCCL_BLOCKING_WAIT, there is no watchdog that records this.
+    completed: int
     is_nccl: bool
+
+    @property
+    def is_frozen(self) -> bool:
+        """Whether the group lacks NCCL's watchdog, as with ``TORCH_NCCL_BLOCKING_WAIT``.
+
+        torch then updates no counter, and retires no entry.
+        """
+        return self.is_nccl and self.enqueued < 0
 
     @property
     def is_busy(self) -> bool:
@@ -130,12 +138,15 @@ def pending_collectives() -> list[PendingCollective]:
             for entry in entries
             if entry["state"] == "completed" and not entry["is_p2p"]
         }
+        latest = {entry["pg_id"]: entry for entry in entries}
         for entry in entries:
             # All entries are parsed, so that a changed format is noticed before there is a hang.
             collective = _parse_entry(entry)
             group = groups.get(str(entry["pg_id"]))
             if entry["retired"] or entry["state"] == "completed":
                 continue
+            if group and group.is_frozen and entry is not latest[entry["pg_id"]]:
+                continue  # Its state comes from a CUDA event that a later collective has reused.
             if collective.is_p2p:
                 # torch never retires the sends and recvs of a batch, so they count only if NCCL's
                 # counters confirm that their group is still busy.

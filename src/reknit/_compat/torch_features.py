@@ -256,6 +256,7 @@ def _check_recorded_all_reduce() -> None:
         time.sleep(0.01)  # gloo updates the entry after it has completed the work.
     _expect("the flight recorder after a collective", flight_recorder.pending_collectives(), [])
     internals.process_group_settings()
+    _expect("the count of collectives", internals.collective_count() > 0)
 
 
 def _probe_unreduced_gradients() -> None:

@@ -514,6 +514,20 @@ def process_group_settings() -> list[GroupSettings]:
     return settings
 
 
+def collective_count() -> int:
+    """Return how many collectives this rank has started in its current process groups."""
+    backends = {
+        _backend(group, device)
+        for group in _ranks_by_group()
+        for device in getattr(group, "_device_types", ())
+    }
+    return sum(
+        backend._get_sequence_number_for_group()
+        for backend in backends
+        if type(backend).__name__ in ("ProcessGroupGloo", "ProcessGroupNCCL")
+    )
+
+
 def default_group_timeout() -> datetime.timedelta | None:
     """Return the timeout of ``init_process_group``, or None if torch does not expose it."""
     world = sys.modules["torch.distributed"].group.WORLD
