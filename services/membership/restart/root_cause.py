@@ -41,9 +41,11 @@ _UNOBSERVED_WAIT = Stall(seconds=0.0, collective="an unknown operation", open_en
 _ABORT_PREFIX = re.compile(
     r"what\(\): +|terminated with exception: |CUDA error during (?:start|end) event query: "
 )
+# Triton's launcher and torch's calls of the driver report the same errors as the CUDA runtime.
+_OTHER_CUDA_PREFIX = re.compile(r"Triton Error \[CUDA\]: |CUDA driver error: ")
 # A line that torch, NCCL or NVML has written. A script's own message may quote the same words.
 _DRIVER_MESSAGE = re.compile(
-    r"^(?:(?:RuntimeError|torch\.\S+|\S*NVMLError\w*): )?"
+    r"^(?:(?:RuntimeError|torch\.\S+|\S*NVMLError\w*): )*"
     r"((?:CUDA error|HIP error|Cuda failure|Unexpected error from cuda|Error \d|GPU ).*)",
     re.MULTILINE,
 )
@@ -116,7 +118,8 @@ def detect_hang(
 
 def signature_of(exit_: WorkerExited) -> str | None:
     """Return the signature of a rank's final error. An exit status alone gives ``None``."""
-    for line in _DRIVER_MESSAGE.findall(_final_error(exit_)):
+    text = _OTHER_CUDA_PREFIX.sub("CUDA error: ", _final_error(exit_))
+    for line in _DRIVER_MESSAGE.findall(text):
         for message in DEVICE_ERRORS:
             if re.search(rf"\b{message}", line):
                 return message

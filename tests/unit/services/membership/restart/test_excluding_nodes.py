@@ -38,6 +38,12 @@ from support.simulation.faulty_job import (
 BUSY = raised("RuntimeError: CUDA error: CUDA-capable device(s) is/are busy or unavailable")
 LOST_GPU = raised("pynvml.NVMLError_GpuIsLost: GPU is lost")
 NCCL_ECC = aborted("NCCL error\nLast error:\nCuda failure 'uncorrectable ECC error encountered'")
+TRITON_ECC = raised("RuntimeError: Triton Error [CUDA]: uncorrectable ECC error encountered")
+INDUCTOR_ECC = raised(
+    "torch._inductor.exc.InductorError: "
+    "RuntimeError: Triton Error [CUDA]: uncorrectable ECC error encountered"
+)
+DRIVER_ECC = raised("RuntimeError: CUDA driver error: uncorrectable ECC error encountered")
 TYPO = raised("NameError: name 'modle' is not defined")
 SCRIPT_ERRORS = {
     "typo": TYPO,
@@ -82,7 +88,9 @@ def with_checks(nodes: str, spares: str = "", **spec: Any) -> FaultyJob:
 # --- The remedies ---
 
 
-@pytest.mark.parametrize("error", [ECC, NVLINK_ABORT, NCCL_ECC, LOST_GPU])
+@pytest.mark.parametrize(
+    "error", [ECC, NVLINK_ABORT, NCCL_ECC, LOST_GPU, TRITON_ECC, INDUCTOR_ECC, DRIVER_ECC]
+)
 def test_spare_replaces_a_node_after_one_device_error_for_a_day(error: Symptom) -> None:
     job = training("ab", "c")
     job.restart(a=error)
@@ -178,6 +186,8 @@ def test_repeated_failure_starts_a_trial_instead_of_ending_the_job(can_exclude: 
         ("ab", ECC, "ab"),
         ("ab", BUSY, "ab"),
         ("a", BUSY, "a"),
+        ("a", raised("RuntimeError: CUDA driver error: unknown error"), "a"),
+        ("a", raised("RuntimeError: Triton Error [CUDA]: unspecified launch failure"), "a"),
         ("ab", SEGFAULT, ""),
         ("a", TYPO, ""),
     ],
