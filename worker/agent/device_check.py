@@ -92,10 +92,8 @@ def _gpu_fault(gpus: Sequence[str], *, has_answered: bool = False) -> str | None
             pynvml.nvmlDeviceGetMemoryInfo(handle)  # NVML may have cached the previous answers.
             answered.append(gpu)
             print(ANSWER_LINE, flush=True)  # noqa: T201
-            query = [pynvml.NVML_FI_DEV_GET_GPU_RECOVERY_ACTION]
-            (action,) = pynvml.nvmlDeviceGetFieldValues(handle, query)
-            if action.nvmlReturn == pynvml.NVML_SUCCESS and action.value.uiVal in _FATAL_ACTIONS:
-                return f"{name}: the driver requests a reset or a reboot"
+            if fault := _reported_fault(handle):
+                return f"{name}: {fault}"
         except pynvml.NVMLError as error:
             if error.value in (pynvml.NVML_ERROR_GPU_IS_LOST, pynvml.NVML_ERROR_RESET_REQUIRED):
                 return f"{name}: {error}"
@@ -103,6 +101,20 @@ def _gpu_fault(gpus: Sequence[str], *, has_answered: bool = False) -> str | None
                 unknown = f"{name}: {error}"
     # A GPU that has fallen off the bus gives this error, but so does NVML in some containers.
     return unknown if answered or has_answered else None
+
+
+def _reported_fault(handle: object) -> str | None:
+    import pynvml  # noqa: PLC0415
+
+    # Drivers before 565 have no recovery action.
+    with suppress(pynvml.NVMLError_NotSupported, pynvml.NVMLError_InvalidArgument):
+        query = [pynvml.NVML_FI_DEV_GET_GPU_RECOVERY_ACTION]
+        (action,) = pynvml.nvmlDeviceGetFieldValues(handle, query)
+        if action.nvmlReturn == pynvml.NVML_SUCCESS and action.value.uiVal in _FATAL_ACTIONS:
+            return "the driver requests a reset or a reboot"
+    # A remapping that is only pending leaves the GPU usable, because its page is no longer used.
+    _correctable, _uncorrectable, _is_pending, has_failed = pynvml.nvmlDeviceGetRemappedRows(handle)
+    return "the driver has failed to remap a faulty row of memory" if has_failed else None
 
 
 def _port_fault(ports: Iterable[str]) -> str | None:

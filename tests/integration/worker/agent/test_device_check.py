@@ -79,6 +79,7 @@ def test_unknown_error_fails_only_if_nvml_is_known_to_work(
     monkeypatch.setattr(pynvml, "nvmlDeviceGetUUID", str)
     monkeypatch.setattr(pynvml, "nvmlDeviceGetMemoryInfo", str)
     monkeypatch.setattr(pynvml, "nvmlDeviceGetFieldValues", lambda *_: [unsupported])
+    monkeypatch.setattr(pynvml, "nvmlDeviceGetRemappedRows", lambda _: (0, 0, 0, 0))
     assert device_check._gpu_fault(gpus, has_answered=has_answered) == fault
 
 
@@ -96,6 +97,7 @@ def request_action(monkeypatch, action, models=("A100", "A100")):
     monkeypatch.setattr(pynvml, "nvmlDeviceGetUUID", str)
     monkeypatch.setattr(pynvml, "nvmlDeviceGetMemoryInfo", str)
     monkeypatch.setattr(pynvml, "nvmlDeviceGetFieldValues", fields)
+    monkeypatch.setattr(pynvml, "nvmlDeviceGetRemappedRows", lambda _: (0, 0, 0, 0))
 
 
 @pytest.mark.parametrize("name", [name for name in vars(pynvml) if "_GPU_RECOVERY_ACTION_" in name])
@@ -103,6 +105,37 @@ def test_only_immediate_reset_or_reboot_fails(monkeypatch, name):
     request_action(monkeypatch, getattr(pynvml, name))
     is_fatal = name.endswith(("RESET", "REBOOT")) and "DRAIN" not in name
     assert bool(device_check._gpu_fault(["0"])) == is_fatal
+
+
+@pytest.mark.parametrize("rejects_query", [False, True])
+@pytest.mark.parametrize(
+    ("rows", "fails"),
+    [((3, 1, 0, 0), False), ((0, 1, 1, 0), False), ((0, 9, 0, 1), True), (None, False)],
+    ids=["remapped", "pending", "failed", "unsupported"],
+)
+def test_failed_row_remapping_fails_with_a_driver_that_has_no_recovery_action(
+    monkeypatch, rejects_query, rows, fails
+):
+    def fields(*_):
+        if rejects_query:
+            raise pynvml.NVMLError(pynvml.NVML_ERROR_INVALID_ARGUMENT)
+        return [SimpleNamespace(nvmlReturn=pynvml.NVML_ERROR_NOT_SUPPORTED)]
+
+    def remapped_rows(_handle):
+        if rows is None:
+            raise pynvml.NVMLError(pynvml.NVML_ERROR_NOT_SUPPORTED)
+        return rows
+
+    request_action(monkeypatch, 0)
+    monkeypatch.setattr(pynvml, "nvmlDeviceGetFieldValues", fields)
+    monkeypatch.setattr(pynvml, "nvmlDeviceGetRemappedRows", remapped_rows)
+    assert bool(device_check._gpu_fault(["0"])) == fails
+
+
+@pytest.mark.gpu(1)
+def test_healthy_gpu_answers_and_passes(capsys):
+    assert device_check._gpu_fault(["0"]) is None
+    assert device_check.ANSWER_LINE in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
