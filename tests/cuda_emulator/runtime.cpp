@@ -129,7 +129,9 @@ cudaError_t driver() {
     Lock lock(mutex);
     if (!owner) {
       const char* list = getenv("CUDA_VISIBLE_DEVICES");
-      std::istringstream text(list ? list : "0,1,2,3,4,5,6,7");
+      std::string indexes = list ? list : "0,1,2,3,4,5,6,7";
+      if (indexes.starts_with("MIG-")) indexes = indexes.substr(4, 1);  // A process sees only the first instance.
+      std::istringstream text(indexes);
       for (int index; text >> index && index >= 0 && index < installed(); text.ignore()) visible.push_back(index);
       next_address = arena =
           (char*)mmap(nullptr, 2 * ARENA, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
@@ -489,6 +491,7 @@ int nvmlDeviceGetFieldValues(size_t handle, int, unsigned* field) {
   field[7] = std::ifstream("nvml-action-" + std::to_string(handle)) >> field[8] ? 0 : not_supported;
   return 0;
 }
+int nvmlDeviceGetRemappedRows() { return NVML_NOT_SUPPORTED; }
 int nvmlDeviceGetCount_v2(int* count) {
   *count = installed();
   return 0;

@@ -54,12 +54,15 @@ def _hide_other_gpus(lease: int, torch: ModuleType) -> None:
         backend, variables = torch.cuda, ["HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES"]
     else:
         backend, variables = torch.cuda, ["CUDA_VISIBLE_DEVICES"]
-    count = backend.device_count()  # This call queries a management library, such as NVML.
-    if count < 2 or backend.is_initialized():
+    visible = next(filter(None, map(os.environ.get, variables)), "")
+    if visible.startswith("MIG-"):
+        # To count MIG instances, torch initializes the driver, which then keeps the first one.
+        gpus = visible.replace(",", " ").split()
+    else:
+        count = backend.device_count()  # This call queries a management library, such as NVML.
+        gpus = visible.split(",")[:count] if visible else [str(index) for index in range(count)]
+    if len(gpus) < 2 or backend.is_initialized():
         return
-    gpus = [str(index) for index in range(count)]
-    if visible := next(filter(None, map(os.environ.get, variables)), None):
-        gpus = visible.split(",")[:count]
     os.environ.update(dict.fromkeys(variables, gpus[lease % len(gpus)].strip()))
 
 
