@@ -24,7 +24,7 @@ struct ncclComm {
   uint64_t id;
   int rank, size, device, splits = 0;
   std::vector<int> sockets, setup_sockets;  // Kernels use the first, and the host uses the second.
-  std::atomic<long> issued, finished;  // The operations of a communicator run in order, even on different streams.
+  std::atomic<long> issued, finished;       // The operations of a communicator run in order, even on different streams.
   std::atomic<bool> aborted;
   std::atomic<ncclResult_t> error;  // It is ncclInProgress while `job` runs.
   bool blocking = true;
@@ -158,8 +158,7 @@ bool connect_peers(ncclComm* comm, const std::vector<Operation>& operations) {
   for (auto& operation : operations)
     for (bool sends : {true, false})
       for (auto& one : sends ? operation.sends : operation.receives)
-        if (operation.is_p2p && comm->connected.emplace(one.peer, sends).second)
-          in[one.peer] = out[one.peer] += "c";
+        if (operation.is_p2p && comm->connected.emplace(one.peer, sends).second) in[one.peer] = out[one.peer] += "c";
   return exchange(comm, comm->setup_sockets, out, in);
 }
 
@@ -363,11 +362,14 @@ ncclResult_t ncclGroupEnd() {
   if (--depth) return ncclSuccess;
   ncclResult_t result = ncclSuccess;
   for (auto& [comm, batch] : std::exchange(batches, {}))
-    result = perform(comm, [comm, batch] {
-      if (!connect_peers(comm, batch.operations)) return ncclInternalError;
-      if (!comm->blocking) cudaSetDevice(comm->device);
-      return emu::launch(batch.stream, in_order(comm, batch.operations)) ? ncclUnhandledCudaError : ncclSuccess;
-    }) ?: result;
+    result = perform(comm,
+                     [comm, batch] {
+                       if (!connect_peers(comm, batch.operations)) return ncclInternalError;
+                       if (!comm->blocking) cudaSetDevice(comm->device);
+                       return emu::launch(batch.stream, in_order(comm, batch.operations)) ? ncclUnhandledCudaError
+                                                                                          : ncclSuccess;
+                     })
+                 ?: result;
   calls--;
   return result;
 }
