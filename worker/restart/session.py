@@ -203,7 +203,7 @@ class Session:
     def iteration_starts(self, item: object) -> None:
         """Record the item that a loop is about to yield."""
         step = self.step
-        self.optimizer_steps.observe(self.items, step)
+        self.optimizer_steps.start_iteration(self.items, step)
         is_first = self.optimizer_steps.is_first_accumulation(self.items, step)
         self.steps.counter.store_first_accumulation(is_first)
         if not self.agent.has_stopped or self.agent.is_postponed:
@@ -319,7 +319,7 @@ class Session:
 
         accumulating = has_unreduced_gradients
         if not accumulating:
-            self.optimizer_steps.observe(self.items, step)
+            self.optimizer_steps.observe_weights(self.items, step)
             accumulating = self.optimizer_steps.is_accumulating(self.items, step)
         update_interval = self.optimizer_steps.longest_interval
         may_resize = False

@@ -65,6 +65,7 @@ class Tracked:
     def refresh(self) -> None:
         """Include the objects that the script has assigned to its ``State`` in the meantime."""
         self.items.start_training()
+        self.items.start_loop(0)
         for name in self.items.declared:
             if not name.isidentifier():
                 raise StateError(

@@ -75,6 +75,7 @@ class StoredTensor(msgspec.Struct, frozen=True, array_like=True):
     device_checksum: bool = False  # Whether the checksum has the algorithm for accelerators.
     device_offset: int = 0  # The index of the device, relative to that of `Items.device()`.
     in_base: bool = False  # Whether the tensor belongs to the frozen base.
+    is_pinned: bool = False  # Whether it was in pinned host memory.
 
 
 class ShardGrid(msgspec.Struct, frozen=True, array_like=True):
@@ -121,6 +122,9 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     tolerated: dict[str, int] = {}
     # Whether all other tensors of modules and optimizers are finite, on all ranks.
     is_finite: bool = True
+    # For each nested loop, the attributes and entries of the items whose tensors the training has
+    # replaced since the start of that loop. Versions before 0.8.0 did not record them.
+    replaced: tuple[tuple[str, ...], ...] | None = None
 
     @property
     def has_shards(self) -> bool:

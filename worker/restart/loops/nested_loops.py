@@ -358,6 +358,7 @@ class Loops:
         ordinal = self._next_ordinal()
         enclosing = self._stack[-1] if depth else None
         order = DataOrder(context, iterable, enclosing.order if enclosing else None, ordinal)
+        context.items.start_loop(depth)
         if resume:
             resume.prepare_loop(order, depth)
         else:

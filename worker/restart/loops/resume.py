@@ -337,7 +337,7 @@ class LoopResume:
         if self.saved.resized or self.values["position"] is None or is_replayed:
             names = names.difference(iterated)
         # The script may still add objects or parameter groups before it reaches the inner loop.
-        self._restorer.restore(names, ignore_errors=True)
+        self._restorer.restore(names, depth=depth, ignore_errors=True)
         self._return_to(self._loops[depth]["iteration_start"])
 
     def restore_all(self, loops: Sequence[OpenLoop]) -> None:
@@ -353,7 +353,7 @@ class LoopResume:
         self._context.workers.restart_watched_loaders()
         if not session.bucket_orders.restore(self.values["buckets"], early=False):
             session.resume_check.note_caveat("DDP may round the gradients differently")
-        self._restorer.restore(names, is_true_on_all=group.is_true_on_all)
+        self._restorer.restore(names, depth=len(loops) - 1, is_true_on_all=group.is_true_on_all)
         check_restored(
             items, saved, not_iterated - items.expand(self.options.skip_restore_check), group
         )

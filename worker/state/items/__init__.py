@@ -8,6 +8,7 @@ An *engine* is a DeepSpeed engine.
 
 * ``items.Items`` holds the items, and ``items.OptimizerSteps`` follows their accumulation.
 * ``capture.capture`` serializes them, and ``restore.Restorer`` loads them.
+* ``places`` keeps the script's tensors at their addresses during a restore.
 * ``random_state`` and ``modules.BucketOrders`` save the state that a script does not declare.
 * ``held_modules.HeldModules`` is the item for a Trainer's additional modules.
 * ``quantized`` handles the layers of bitsandbytes.

@@ -98,6 +98,7 @@ def capture(items: Items, values: Mapping[str, Any], *, gradients: bool = True) 
         optimizers=optimizers.describe(dict(zip(items.values, items, strict=True))),
         ddp_modules=tuple(name for name in modules if is_parallel(modules[name])),
         configurations={name: config_files(modules[name]) for name in modules},
+        replaced=items.loop_starts.replaced(items.places()),
     )
     return CapturedState(description, collector.tensors, optimizer_tensors, indices)
 
@@ -196,7 +197,7 @@ class _Collector:
                         f"{'.'.join(map(str, keys))} is a parameter in a plain container, where "
                         "its gradient would not be saved"
                     )
-                if gradients and is_original:
+                if gradients:
                     extras["grad"] = part.grad
         return [*fields, encode(extras)] if extras else fields
 
@@ -219,6 +220,8 @@ class _Collector:
             return index
 
         fields: dict[str, Any] = {"device_offset": device_offset(shard.device, self.accelerator)}
+        if shard.is_cpu and shard.is_pinned():
+            fields["is_pinned"] = True
         if tensor in self._contained:
             fields["declared_index"] = self._contained[tensor]
         if is_sharded:

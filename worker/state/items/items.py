@@ -8,7 +8,8 @@ import itertools
 import random
 import sys
 import weakref
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -23,11 +24,13 @@ from reknit._utils.errors import OWN_RESUME_HINT, StateError, UsageError
 from reknit._utils.imports import class_if_imported
 from reknit.checkpoint.codec import has_plain_data
 from reknit.worker.state.group import report
-from reknit.worker.state.tensors.dtensors import is_dtensor
+from reknit.worker.state.tensors.dtensors import is_dtensor, local
+from reknit.worker.state.tensors.tensor_bytes import on_device
 
 from . import frameworks, optimizers, quantized
 from .frameworks import EngineState, is_accelerator, unwrap_optimizer
 from .held_modules import HeldModules
+from .places import LoopStarts, Places, find_places
 
 # This allows three repetitions of a tenfold cross-validation, but not a checkpoint for each of
 # hundreds of epochs.
@@ -43,6 +46,9 @@ _SCALAR_TYPES = (bool, int, float, str)
 _MAX_DEPTH = 3
 _MAX_OBJECTS = 2000
 _MAX_CONTAINER_LENGTH = 16
+# An update without `optimizer.step()` is recognized by the first bytes of a few parameters.
+_SAMPLED_PARAMETERS = 7
+_SAMPLED_BYTES = 4096
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -173,17 +179,19 @@ class Items:
 
     A restore keeps the script's references valid. It refills the tensors that were passed to
     ``State``, and the containers and arrays that the items had when the training started, wherever
-    they were in the saved state. Everything else in a plain value becomes a new object.
+    they were in the saved state. ``places.py`` describes which other tensors it keeps.
 
     Attributes:
         declared: The attributes of the ``State``, in which a collection is one value.
         originals: The plain values that were passed to ``State``.
         containers: The containers and arrays at the start of the training, by their keys then.
+        loop_starts: The memory of the tensors at the start of each loop.
     """
 
     def __init__(self, declared: dict[str, Any]) -> None:
         self.declared = declared
         self.containers: dict[str, Any] = {}
+        self.loop_starts = LoopStarts()
         self.is_frozen = False  # Whether ring mode trains, so that objects cannot be assigned.
         self._required = set(declared)
         self._can_inspect_fsdp = True
@@ -254,6 +262,14 @@ class Items:
                 if keys and (is_array or isinstance(part, MUTABLE_CONTAINERS)):
                     paths[id(part)] = repr(keys), part
             self.containers = dict(paths.values())
+
+    def start_loop(self, depth: int) -> None:
+        """Record the tensors with which a loop starts inside ``depth`` others."""
+        self.loop_starts.record(self.places(), depth)
+
+    def places(self) -> Places:
+        """Return the attributes, entries and gradients of the items that hold a tensor."""
+        return find_places(dict(zip(self.values, self, strict=True)), self.replace)
 
     def prepare_capture(self) -> None:
         """Free the containers that the script has dropped, and reject a changed collection."""
@@ -506,6 +522,7 @@ class _StepHook:
     was_called = False  # Whether the optimizer has stepped since the latest `observe`.
     last_stepped_in: int | None = None
     after_optimizer_step: object = None
+    weights: Sequence[torch.Tensor] = ()  # A sample from the start of the iteration.
 
     def __init__(self, optimizer: Optimizer) -> None:
         # torch.compile may run the hook itself eagerly, and would still compile the functions that
@@ -526,6 +543,9 @@ class OptimizerSteps:
     A script may clear its gradients only in the next step, so an existing ``.grad`` does not prove
     an accumulation. After an optimizer step, a gradient counts as applied until its storage or its
     version counter changes. The queries reflect the latest :meth:`observe`.
+
+    A CUDA graph or a functional optimizer updates the weights without calling ``step()``. While
+    that call is overdue, :meth:`observe_weights` therefore compares a sample of the weights.
 
     Attributes:
         update_step: The step in which any optimizer last stepped, or else the initial step.
@@ -565,12 +585,33 @@ class OptimizerSteps:
                 hook.after_iteration = _gradient_version(optimizer)
                 self._has_observed_step = True
 
+    def start_iteration(self, items: Items, step: int) -> None:
+        """Call :meth:`observe`, and sample the weights of the optimizers that are overdue."""
+        self.observe(items, step)
+        for optimizer, hook in self._hooked(items):
+            last = hook.last_stepped_in
+            is_overdue = last is None or step - last >= self.longest_interval
+            hook.weights = _sample_weights(optimizer) if is_overdue else ()
+
+    def observe_weights(self, items: Items, step: int) -> None:
+        """Like :meth:`observe`, but also find other updates. This may wait for the device."""
+        self.observe(items, step)
+        if not self.is_accumulating(items, step):
+            return
+        for optimizer, hook in self._hooked(items):
+            if hook.weights and _are_updated(hook.weights, _sample_weights(optimizer)):
+                hook.after_iteration = _gradient_version(optimizer)
+                self.update_step = step
+                self._has_observed_step = True
+            hook.weights = ()
+
     def restored(self, items: Items, *, inside_accumulation: bool) -> None:
         """Record whether the gradients that a resume has just restored are still to be applied."""
         self.search_again()
         for optimizer, hook in self._hooked(items):
             hook.was_called = False
             hook.last_stepped_in = None
+            hook.weights = ()
             hook.after_iteration = None if inside_accumulation else _gradient_version(optimizer)
 
     def is_first_accumulation(self, items: Items, step: int) -> bool:
@@ -642,6 +683,25 @@ def _children(value: Any) -> Iterable[Any]:
     if not hasattr(kind, "state_dict") or kind.__module__.startswith("reknit."):
         return ()
     return list(getattr(value, "__dict__", {}).values())
+
+
+def _sample_weights(optimizer: Optimizer) -> list[torch.Tensor]:
+    """Copy some bytes of the trained weights, without waiting for their device."""
+    trained = [weight for weight in optimizers.parameters_of(optimizer) if weight.requires_grad]
+    shards = map(local, trained[:: len(trained) // _SAMPLED_PARAMETERS + 1])
+    with suppress(torch.OutOfMemoryError):
+        return [
+            on_device(shard, 0, min(shard.nbytes, _SAMPLED_BYTES)).clone()
+            for shard in shards
+            if has_plain_data(shard) and shard.numel() and shard.untyped_storage().nbytes()
+        ]
+    return []
+
+
+def _are_updated(before: Sequence[torch.Tensor], after: Sequence[torch.Tensor]) -> bool:
+    """Return whether most samples differ. A forward pass may change one, as with ``max_norm``."""
+    pairs = zip(before, after, strict=False)
+    return 2 * sum(not torch.equal(old.cpu(), new.cpu()) for old, new in pairs) > len(before)
 
 
 def _gradients(optimizer: Optimizer) -> Iterator[torch.Tensor]:

@@ -97,14 +97,15 @@ def bucket_views(module: nn.Module) -> dict[torch.Tensor, torch.Tensor]:
 def load_buffers(
     module: nn.Module,
     extras: dict[str, Any],
-    read: Callable[[Any, bool], torch.Tensor],
+    read: Callable[[Any], torch.Tensor],
+    memory_for: Callable[[Any, torch.Tensor | None], torch.Tensor],
     *,
     transient: bool,
 ) -> dict[Any, Any]:
     """Restore the buffers with their saved ties, and return them by their entries in ``extras``.
 
     This precedes ``load_state_dict()``, which rejects a buffer whose shape has changed.
-    ``read(entry, is_new)`` returns a saved buffer, on its saved device if the module lacks it.
+    ``read(entry)`` returns a saved buffer, which is copied into ``memory_for(entry, live_buffer)``.
     The non-persistent buffers are restored only with ``transient``.
     """
     layers = dict(module.named_modules())
@@ -119,16 +120,14 @@ def load_buffers(
             continue
         if entry not in restored:
             live: Any = torch_internals.own_buffers(layers[prefix]).get(name)
-            is_new = live is None or live.is_meta
-            saved = read(entry, is_new)
-            if is_new:
-                restored[entry] = saved
-            elif live in overwritten or not (is_writable(live) and has_same_form(live, saved)):
-                restored[entry] = saved.to(live.device)
-            else:
-                overwritten.add(live)
-                live.detach().copy_(saved)
-                restored[entry] = live
+            saved = read(entry)
+            is_usable = live is not None and not live.is_meta
+            target = memory_for(entry, live if is_usable else None)
+            if target in overwritten:
+                target = torch.empty_like(target, pin_memory=target.is_pinned())
+            overwritten.add(target)
+            target.detach().copy_(saved)
+            restored[entry] = target
         set_buffer(layers[prefix], name, restored[entry], persistent=path not in non_persistent)
     return restored
 

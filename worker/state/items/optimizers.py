@@ -129,6 +129,10 @@ def load(optimizer: Optimizer, state_dict: Any, *, moved: Collection[torch.Tenso
     if type(optimizer).load_state_dict is Optimizer.load_state_dict:
         for parameter, saved, key in entries:
             tensor = saved[key]
+            if not isinstance(tensor, torch.Tensor):  # A container, as for Shampoo's factors.
+                if parameter not in moved:
+                    withheld[parameter, key] = tensor
+                continue
             is_converted = tensor.is_cpu or tensor.dtype != parameter.dtype
             if is_converted and tensor.numel() > 1 and not (parameter.is_cpu or parameter in moved):
                 withheld[parameter, key] = tensor
@@ -142,22 +146,28 @@ def load(optimizer: Optimizer, state_dict: Any, *, moved: Collection[torch.Tenso
         if (parameter, key) in withheld:
             state[key] = saved[key] = withheld.pop((parameter, key))
         tensor, loaded = saved[key], state.get(key)
-        if not isinstance(loaded, torch.Tensor):
+        if not isinstance(loaded, torch.Tensor) or not isinstance(tensor, torch.Tensor):
             continue
         device = tensor.device if tensor.is_cpu and parameter not in moved else loaded.device
         if loaded.dtype != tensor.dtype or loaded.device != device:
             loaded = tensor.to(device)
-        has_other_strides = loaded.shape == parameter.shape and not parameter.is_contiguous()
+        has_other_strides = (
+            loaded.shape == parameter.shape
+            and not parameter.is_contiguous()
+            and loaded.stride() != parameter.stride()
+        )
         if has_other_strides and has_plain_data(local(loaded)):  # A copy would dequantize others.
             # A fused optimizer pairs elements by their position in memory.
-            loaded = torch.empty_like(parameter, dtype=loaded.dtype, device=device).copy_(loaded)
+            loaded = torch.empty_like(
+                parameter, dtype=loaded.dtype, device=device, pin_memory=local(loaded).is_pinned()
+            ).copy_(loaded)
         state[key] = saved[key] = loaded  # Free the saved tensor before the next is converted.
 
 
 def _saved_tensors(
     optimizer: Optimizer, state_dict: Any
 ) -> Iterator[tuple[torch.Tensor, dict[str, Any], str]]:
-    """Yield each parameter with its saved state and the key of each tensor in that state."""
+    """Yield each parameter with its saved state and the key of each tensor or container in it."""
     if not isinstance(state_dict, Mapping) or not {"state", "param_groups"} <= state_dict.keys():
         return  # The optimizer has a custom format.
     indices = [index for group in state_dict["param_groups"] for index in group["params"]]
@@ -166,7 +176,7 @@ def _saved_tensors(
         saved = state_dict["state"].get(index)
         if isinstance(saved, dict):
             for key in saved:
-                if isinstance(saved[key], torch.Tensor):
+                if isinstance(saved[key], torch.Tensor | list | tuple | dict):
                     yield parameter, saved, key
 
 

@@ -1,8 +1,8 @@
 """Loads the items from a snapshot or a checkpoint.
 
-A job may fill its accelerator and the host's memory, so a restore avoids holding a tensor twice
-where that is safe. It frees the tensors that it replaces first, and reads weights directly into
-the live tensors, which are then called *targets*.
+The script keeps its tensors, as ``places.py`` describes. A job may fill its accelerator and the
+host's memory, so a restore also avoids holding a tensor twice where that is safe. It frees the
+tensors that it replaces first, and reads directly into the live ones, which are called *targets*.
 
 A resume restores the items once for each nested loop::
 
@@ -59,10 +59,10 @@ from .frameworks import EngineState, unwrap_optimizer
 from .held_modules import HeldModules
 from .items import MUTABLE_CONTAINERS, Items, accessors, is_data_source, members
 from .parameter_groups import ParameterGroups
+from .places import KeptTensors, storage_of
 
-# Loading an object allocates a second copy of its tensors. If these copies need more device memory
-# than this in total, the spare tensors are freed first and must be read again. The limit is above
-# 0, so that a gradient scaler or a metric does not cause a second read of the optimizer.
+# An object normally loads from a second copy of its tensors. After an earlier restore has filled
+# the device, it receives its own tensors instead if that copy would be larger than this.
 _MAX_EXTRA_DEVICE_BYTES = 2**20
 _MAX_LISTED_KEYS = 5
 
@@ -111,6 +111,7 @@ class Restorer:
         self,
         names: Collection[str],
         *,
+        depth: int = 0,
         ignore_errors: bool = False,
         is_true_on_all: Callable[[bool], bool] | None = None,
     ) -> None:
@@ -118,14 +119,17 @@ class Restorer:
 
         Args:
             names: The items. All ranks load them in sorted order, since they may run collectives.
+            depth: The number of loops around the one that is starting.
             ignore_errors: Whether to skip the items that cannot be loaded yet, for example because
                 the script adds a parameter group before it reaches its inner loop.
             is_true_on_all: A collective, or ``bool`` in a single process. Only the final restore
                 receives it, and calls it once.
         """
+        items = self._items
         reader = self._reader = _Reader(
-            self._items, self._saved, self._reader.checksums, records=not is_true_on_all
+            items, self._saved, self._reader.checksums, records=not is_true_on_all
         )
+        reader.kept = self._kept_tensors(depth)
         each = functools.partial(_for_each, ignore_errors=ignore_errors)
         objects = self._of_kind(names, "object", "unstarted loader")
         groups = [
@@ -134,7 +138,7 @@ class Restorer:
         objects = [name for name in objects if name not in groups]
         with_tensors = [name for name in objects if _indices_by_path(self._encoded[name].state)]
 
-        freed = each(objects, self._free_optimizer)
+        each(objects, self._free_optimizer)
         loaded = each(self._of_kind(names, "module"), self._load_module)
         # One load hook may reset a weight, and a second one may cache its norm, which only another
         # load corrects. Hooks may run collectives, so either all ranks load again, or none does.
@@ -142,7 +146,6 @@ class Restorer:
         if is_true_on_all and not is_true_on_all(not has_changed):
             each(loaded, lambda name: self._reload_module(name, loaded[name]))
         each(groups, self._load_object)
-        self._limit_spares([name for name in with_tensors if not freed.get(name)])
 
         # `set_optimizer_state_dict` initializes a new optimizer only if no gradients exist. An
         # object with tensors needs that, whereas an unused optimizer must stay empty.
@@ -152,6 +155,7 @@ class Restorer:
         each([name for name in objects if name not in with_tensors], self._load_object)
         # Generators are last, because loading any other item may draw from them.
         each(self._of_kind(names, "generator"), self._load_object)
+        reader.kept.put_back(items.places(), self._declared_tensors())
 
         self._restored.update(names)
         self._reader = _Reader(self._items, self._saved, reader.checksums)  # Free unused tensors.
@@ -184,6 +188,21 @@ class Restorer:
         item = unwrap_optimizer(self._items.stand_in(item))
         return with_saved_names(item, self._encoded[name]) if self._saved.resized else item
 
+    def _kept_tensors(self, depth: int) -> KeptTensors:
+        places = self._items.places()
+        by_loop = self._saved.description.replaced
+        if by_loop is None:  # Version 0.7.0 did not record which tensors are safe to overwrite.
+            by_loop = (tuple(places),)
+        replaced = by_loop[min(depth, len(by_loop) - 1)] if by_loop else ()
+        weights = [*self._items.parameters(), *self._reader.contained.values()]
+        views: set[torch.Tensor] = set()
+        for module in self._items.modules().values():
+            weights += module.buffers()
+            views.update(modules.bucket_views(module).values())
+        # The saved state decides whether a gradient returns to its bucket.
+        replaced += tuple(path for path in places if places[path].tensor in views)
+        return KeptTensors(places, replaced, filter(shard_identity, weights))
+
     def _is_checked(self, name: str) -> bool:
         return name not in self._items.expand(self._unchecked)
 
@@ -210,30 +229,14 @@ class Restorer:
             return {}
         return self._reader.match(self._encoded[name].state, self._live_tensors(read))
 
-    def _free_optimizer(self, name: str) -> bool:
+    def _free_optimizer(self, name: str) -> None:
         item = self._object(name)
-        if can_free := optimizers.can_free_state(item):
-            self._reader.spares |= self._loaded_earlier(name, accessors(item).read)
+        if optimizers.can_free_state(item):
+            live = self._live_tensors(accessors(item).read)
+            # torch copies the options of the groups, so only the state can be loaded in place.
+            state = {path: live[path] for path in live if ".param_groups." not in path}
+            self._reader.add_spares(self._reader.match(self._encoded[name].state, state))
             optimizers.local_optimizer(item).state.clear()
-        return can_free
-
-    def _limit_spares(self, copied: Collection[str]) -> None:
-        """Keep the spare tensors that share no memory, unless the ``copied`` objects need space."""
-        reader = self._reader
-        needed = {
-            index for name in copied for index in reader.on_accelerator(self._encoded[name].state)
-        }
-        if sum(reader.stored[index].size for index in needed) > _MAX_EXTRA_DEVICE_BYTES:
-            reader.spares.clear()
-        if reader.spares:
-            users = collections.Counter(
-                [*map(_storage, reader.spares.values()), *self._declared_storages()]
-            )
-            reader.spares = {
-                index: spare
-                for index, spare in reader.spares.items()
-                if users[_storage(spare)] == 1
-            }
 
     def _load_module(self, name: str) -> _LoadedModule:
         """Load everything except gradients, and remove the live gradients if any were saved."""
@@ -247,7 +250,7 @@ class Restorer:
         if "grad" in extras:
             reader.bucket_views |= modules.bucket_views(module)
             for key, parameter in module.named_parameters():
-                if name in self._restored and parameter.grad is not None:
+                if parameter.grad is not None:
                     reader.add_spare(extras["grad"].get(key), parameter.grad)
                 parameter.grad = None
 
@@ -256,9 +259,8 @@ class Restorer:
             buffers = modules.load_buffers(
                 module,
                 extras,
-                lambda index, is_new: (
-                    read(index).to(reader.device(index)) if is_new else read(index)
-                ),
+                read,
+                reader.buffer_for,
                 transient=not self._saved.resized,  # They may depend on the world size.
             )
             # As in torch.distributed.checkpoint, the module receives its own tensors, so that its
@@ -266,12 +268,9 @@ class Restorer:
             weights = decode(state, read) if targets else reader.copy_of_weights(state)
         reader.record(targets)
         _load_weights(module, weights)
-        # A hook may overwrite a weight, and expect that the saved values are copied afterward.
-        changed = targets.keys() - reader.intact(targets)
-        for index in changed:
-            self._saved.read_into(reader.stored[index], targets[index])
+        has_changed = reader.repair(targets)
         modules.load_flags(module, extras)
-        return _LoadedModule(module, extras, buffers, in_place, bool(changed))
+        return _LoadedModule(module, extras, buffers, in_place, has_changed)
 
     def _module_targets(self, module: nn.Module, state: Any) -> _ByIndex:
         """Return the parameters, buffers and scales that the load would overwrite anyway."""
@@ -321,8 +320,11 @@ class Restorer:
                 parameter.grad = reader.fill(index, view, earlier=view)
             elif not is_dtensor(parameter) and not parameter.is_contiguous():
                 # Autograd expects a gradient to have the strides of its parameter.
-                target = torch.empty_like(parameter, dtype=parse_dtype(reader.stored[index].dtype))
-                parameter.grad = reader.fill(index, target, reader.spares.pop(index, None))
+                target = spare = reader.spares.pop(index, None)
+                if target is None or target not in reader.kept:
+                    dtype = parse_dtype(reader.stored[index].dtype)
+                    target = torch.empty_like(parameter, dtype=dtype)
+                parameter.grad = reader.fill(index, target, spare)
             else:
                 parameter.grad = reader.read(index, loaded.buffers.get(index), parameter.device)
 
@@ -332,6 +334,8 @@ class Restorer:
         kind, state, encoded_extras = self._encoded[name]
         extras = _with_indices(encoded_extras) or {}
         original: Any = items.originals.get(name) if kind == "declared value" else None
+        if original is None:
+            original = self._kept_parameter(name)
         origins = extras.get("origins", {})
         containers = self._containers.setdefault(name, {})
         containers |= {
@@ -340,17 +344,15 @@ class Restorer:
             if origin in items.containers
         }
 
-        earlier = {}
+        if _indices_by_path(state):
+            reader.add_spares(reader.match(state, self._live_tensors(lambda: items.values[name])))
         if reader.on_accelerator(state):  # Free the old tensors before the new ones are allocated.
             items.replace(name, original)
             for container in (original, *containers.values()):
                 if isinstance(container, MUTABLE_CONTAINERS):
                     container.clear()
-        elif _indices_by_path(state):
-            earlier = self._loaded_earlier(name, lambda: items.values[name])
-        with reader.copying_from(earlier):
-            target = original if isinstance(original, torch.Tensor) else None
-            saved = decode(state, functools.cache(lambda index: reader.read(index, target)))
+        target = original if isinstance(original, torch.Tensor) else None
+        saved = decode(state, functools.cache(lambda index: reader.read(index, target)))
         value = _update_in_place(original, _refill(saved, (name,), containers))
         items.replace(name, value)
         # Workers in ring mode must save equal origins, even if their initial values differed.
@@ -359,12 +361,22 @@ class Restorer:
         }
 
         if "grad" in extras and value is original:
+            if value.grad is not None:
+                reader.add_spare(extras["grad"], value.grad)
             value.grad = None  # This frees the old gradient before the saved one is allocated.
             if extras["grad"] is not None:
                 value.grad = reader.read(extras["grad"])
 
+    def _kept_parameter(self, name: str) -> torch.Tensor | None:
+        """Return a parameter that the script has assigned to its ``State`` before the loop."""
+        item = self._items.values.get(name)
+        if isinstance(item, torch.Tensor) and item.requires_grad and shard_identity(item):
+            return item if item in self._reader.kept else None
+        return None
+
     def _load_object(self, name: str) -> None:
         item = self._object(name)
+        reader = self._reader
         kind = self._encoded[name].kind
         if kind == "unstarted loader":
             _compat.set_pending_state(item, self.decode_item(name))
@@ -373,16 +385,18 @@ class Restorer:
         # `state_dict()` may have side effects on a data source or on an unchecked item.
         can_read = kind == "object" and self._is_checked(name) and not is_data_source(item)
         has_tensors = not isinstance(item, HeldModules) and not optimizers.can_free_state(item)
-        with self._reader.copying_from(
-            self._loaded_earlier(name, read) if can_read and has_tensors else {}
-        ):
-            state = self._decode_object(name, item)
+        earlier = self._loaded_earlier(name, read) if can_read and has_tensors else {}
+        own = {} if isinstance(item, EngineState) else reader.too_large_to_copy(earlier)
+        with reader.copying_from(earlier):
+            state = self._decode_object(name, item, own)
+        reader.record(own)
         if isinstance(item, torch.optim.Optimizer) and not optimizers.is_zero_redundancy(item):
             optimizers.load(item, state, moved=self._moved_parameters(item))
         else:
             load(state)
+        reader.repair(own)
 
-    def _decode_object(self, name: str, item: Any) -> Any:
+    def _decode_object(self, name: str, item: Any, own: _ByIndex) -> Any:
         """Return the argument for a ``load_state_dict()`` that may copy or keep the tensors."""
         reader = self._reader
         state = self._encoded[name].state
@@ -394,9 +408,8 @@ class Restorer:
             new = {indices[path] for path in indices.keys() - live if path.startswith(".modules.")}
             return decode(state, reader.weight_reader(reader.match(state, live), new))
 
-        # An object gets new tensors, because its current ones may share memory with anything in
-        # the script. Only sharded parameters and optimizer state, whose owners are known, are
-        # overwritten and passed back, as torch's `set_state_dict` expects.
+        # Sharded parameters and optimizer state, whose owners are known, are overwritten and
+        # passed back, as torch's `set_state_dict` expects.
         sharded = {index for index in indices.values() if reader.stored[index].sharded_like}
         large = sharded | reader.on_accelerator(state)
         indices = {path: index for path, index in indices.items() if index in large}
@@ -414,12 +427,13 @@ class Restorer:
             if index in parameters or path.startswith(prefixes)
         }
         targets = self._claim_targets(item, owned) if sharded.intersection(owned.values()) else {}
+        targets |= own
 
         # An `except` block would keep the failed attempt's tensors alive through the traceback.
         with suppress(torch.OutOfMemoryError):
             return reader.decode(state, targets)
-        if reader.spares:
-            reader.spares.clear()
+        if reader.spares:  # Those that are not kept can be read again.
+            reader.spares = {key: one for key, one in reader.spares.items() if one in reader.kept}
             with suppress(torch.OutOfMemoryError):
                 return reader.decode(state, targets)
         report(
@@ -427,7 +441,7 @@ class Restorer:
             "its current tensors; if they share memory with another object, create them with "
             "clone()"
         )
-        return reader.decode(state, self._claim_targets(item, indices))
+        return reader.decode(state, self._claim_targets(item, indices) | own)
 
     def _claim_targets(self, item: Any, indices: Mapping[str, int]) -> _ByIndex:
         """Return an object's tensors that can be overwritten without changing another item.
@@ -441,7 +455,7 @@ class Restorer:
             return {}
         weights = self._weight_indices()
         saved_weights = set(weights.values())
-        storages = self._declared_storages()
+        storages = set(map(storage_of, self._declared_tensors()))
         targets = {}
         for path, index in indices.items():
             tensor = live.get(path)
@@ -452,7 +466,7 @@ class Restorer:
                 is_safe = weights.get(key) == index
             else:  # Undeclared memory belongs to the first saved tensor that claims it.
                 is_safe = (
-                    _storage(tensor) not in storages
+                    storage_of(tensor) not in storages
                     and reader.claims.setdefault(key, index) == index
                 )
             if is_safe:
@@ -483,8 +497,8 @@ class Restorer:
                         indices[key] = index
         return indices
 
-    def _declared_storages(self) -> set[torch.UntypedStorage]:
-        return {_storage(tensor) for tensor in self._items.tensors() if shard_identity(tensor)}
+    def _declared_tensors(self) -> list[torch.Tensor]:
+        return list(filter(shard_identity, self._items.tensors()))
 
 
 class _Reader:
@@ -494,7 +508,8 @@ class _Reader:
         checksums: The checksums of this rank's shards of the tensors that have been loaded. With
             ``records``, each read adds to them.
         contained: The tensors that were passed to ``State`` in containers, which are targets.
-        spares: Optimizer state and gradients that were taken from their owners, and can be reused.
+        kept: The tensors that the items had before this restore, and must still have after it.
+        spares: The live tensors that can be reused, because they are kept or may be intact.
         bucket_views: The removed gradients that are views of DDP's buckets, by parameter.
         claims: The saved index for which an object's tensor is the target, by its identity.
     """
@@ -510,6 +525,7 @@ class _Reader:
         self.checksums = known
         self.stored = saved.description.tensors
         self.accelerator = items.device()
+        self.kept = KeptTensors({}, (), ())
         self.spares: _ByIndex = {}
         self.bucket_views: dict[torch.Tensor, torch.Tensor] = {}
         self.claims: dict[Any, int] = {}
@@ -529,9 +545,29 @@ class _Reader:
         finally:
             earlier.clear()
 
+    def add_spares(self, tensors: _ByIndex) -> None:
+        for index, tensor in tensors.items():
+            self.add_spare(index, tensor)
+
     def add_spare(self, index: int | None, tensor: torch.Tensor) -> None:
-        if index is not None and self.has_layout(tensor, index):
+        if index is None or not self.has_layout(tensor, index) or self.kept.is_shared(tensor):
+            return
+        if tensor in self.kept or index in self.checksums:  # Any other would only occupy memory.
             self.spares[index] = tensor
+
+    def too_large_to_copy(self, live: _ByIndex) -> _ByIndex:
+        """Return the tensors of an object that can be its targets, if a copy of them is large."""
+        usable = {
+            index: tensor
+            for index, tensor in live.items()
+            if self.stored[index].device != "cpu"
+            and self.can_hold(tensor, index, self.device(index))
+            and not self.kept.is_shared(tensor)
+        }
+        if sum(self.stored[index].size for index in usable) <= _MAX_EXTRA_DEVICE_BYTES:
+            return {}
+        intact = self.intact(usable)
+        return {index: one for index, one in usable.items() if index in intact or one in self.kept}
 
     def decode(self, encoded: Any, targets: _ByIndex) -> Any:
         new = {
@@ -550,8 +586,8 @@ class _Reader:
                 index, targets.get(index), None if index in kept else HOST, reuses=False
             )
 
-        users = collections.Counter(map(_storage, targets.values()))
-        separate = [index for index in targets if users[_storage(targets[index])] == 1]
+        users = collections.Counter(map(storage_of, targets.values()))
+        separate = [index for index in targets if users[storage_of(targets[index])] == 1]
         return self._read_ahead({index: targets[index] for index in self._unread(separate)}, read)
 
     def _unread(self, indices: Iterable[int]) -> list[int]:
@@ -586,15 +622,19 @@ class _Reader:
         if target is not None:
             if self.has_layout(target, index):
                 return self.fill(index, target, earlier=target)
-            _update_in_place(target, self.fill(index, self._allocate(index, HOST), None))
+            _update_in_place(target, self.read_copy(index))
             return target
         device = device or self.device(index)
         spare = self.spares.pop(index, None)
+        # The script may refer to a tensor that is not kept, so that is never overwritten.
         if reuses and spare is not None and self.can_hold(spare, index, device):
+            if spare in self.kept:
+                return self.fill(index, spare, earlier=spare)
             if self.intact({index: spare}):
                 return spare
-            spare = None  # The script may refer to it, so it is freed instead of overwritten.
-        return self.fill(index, self._allocate(index, device), self._earlier.pop(index, spare))
+            spare = None  # Free it before its replacement is allocated.
+        target = self._allocate(index, device, may_pin=reuses)
+        return self.fill(index, target, self._earlier.pop(index, spare))
 
     def fill(self, index: int, target: torch.Tensor, earlier: torch.Tensor | None) -> torch.Tensor:
         """Give ``target`` the values of ``earlier`` if that is intact, or else read them."""
@@ -605,6 +645,36 @@ class _Reader:
         elif earlier is not target:
             local(target).detach().copy_(local(earlier).detach())
         return target
+
+    def read_copy(self, index: int) -> torch.Tensor:
+        """Return a saved tensor in temporary memory on the host."""
+        return self.fill(index, self._allocate(index, HOST, may_pin=False), None)
+
+    def buffer_for(self, index: int, live: torch.Tensor | None) -> torch.Tensor:
+        """Return the ``live`` buffer if it can hold a saved one, or else other memory for that."""
+        device = self.device(index)
+        if live is not None:
+            if live.device.type == device.type or self._have_weights_moved:
+                device = live.device
+            if self.can_hold(live, index, device):
+                return live
+        return self.contained[index] if index in self.contained else self._allocate(index, device)
+
+    @functools.cached_property
+    def _have_weights_moved(self) -> bool:
+        saved = [self.stored[index].device for index in self._saved.description.parameters]
+        live = [parameter.device.type for parameter in self._items.parameters()]
+        return saved != live or self.accelerator is None
+
+    def repair(self, targets: _ByIndex) -> bool:
+        """Fill the targets again that a load has changed, and return whether there were any.
+
+        A load or its hook may overwrite a tensor, and expect to copy the saved values afterward.
+        """
+        changed = targets.keys() - self.intact(targets)
+        for index in changed:
+            self._saved.read_into(self.stored[index], targets[index])
+        return bool(changed)
 
     def record(self, tensors: _ByIndex) -> None:
         """Record the checksums of loaded tensors, without hashing if the saved ones apply."""
@@ -654,7 +724,11 @@ class _Reader:
     def can_hold(self, tensor: torch.Tensor, index: int, device: torch.device) -> bool:
         """Return whether a tensor can take the place of a newly allocated one."""
         shard = local(tensor)
-        return self.has_layout(tensor, index) and shard.is_contiguous() and shard.device == device
+        has_memory = shard.device == device and (not self.needs_pinning(index) or shard.is_pinned())
+        return has_memory and self.has_layout(tensor, index)
+
+    def needs_pinning(self, index: int) -> bool:
+        return self.stored[index].is_pinned and torch.accelerator.is_available()
 
     def device(self, index: int) -> torch.device:
         return resolve_device(self.stored[index], self.accelerator)
@@ -663,11 +737,15 @@ class _Reader:
         indices = tensor_indices([encoded])
         return {index for index in indices if self.stored[index].device != "cpu"}
 
-    def _allocate(self, index: int, device: torch.device) -> torch.Tensor:
+    def _allocate(self, index: int, device: torch.device, *, may_pin: bool = True) -> torch.Tensor:
+        """Allocate a tensor. torch never frees pinned memory, so temporary copies avoid it."""
         stored = self.stored[index]
+        pin = may_pin and device.type == "cpu" and self.needs_pinning(index)
         if stored.sharded_like:
-            return torch.empty_like(placeholder(stored, self._template(stored)), device=device)
-        return torch.empty(stored.shape, dtype=parse_dtype(stored.dtype), device=device)
+            shard = placeholder(stored, self._template(stored))
+            return torch.empty_like(shard, device=device, pin_memory=pin)
+        dtype = parse_dtype(stored.dtype)
+        return torch.empty(stored.shape, dtype=dtype, device=device, pin_memory=pin)
 
     def _template(self, stored: StoredTensor) -> Any:
         """Return the live DTensor whose sharding a saved shard adopts, if any."""
@@ -732,10 +810,6 @@ def _extra_state(encoded: Any) -> set[int]:
         for path, index in _indices_by_path(encoded).items()
         if "._extra_state" in path or path.startswith(".extras.")
     }
-
-
-def _storage(tensor: torch.Tensor) -> torch.UntypedStorage:
-    return local(tensor).untyped_storage()
 
 
 def with_saved_names(item: Any, encoded: Sequence[Any]) -> Any:

@@ -7,7 +7,6 @@ import random
 import subprocess
 import sys
 import weakref
-from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
@@ -43,9 +42,10 @@ class InMemory:
 
     max_copies = 1
 
-    def __init__(self, values: dict[str, Any]) -> None:
+    def __init__(self, values: dict[str, Any] | Items) -> None:
+        items = values if isinstance(values, Items) else Items(values)
         header = Part(step=1, rank=0, world_size=1)
-        contents = agree_on_part(capture(Items(values), values), b"", header, Group())
+        contents = agree_on_part(capture(items, items.values), b"", header, Group())
         self.data = np.zeros(contents.part.size, np.uint8)
         self.parts = [contents.write(self.data, set()).part]
 
@@ -53,9 +53,11 @@ class InMemory:
         target[:] = self.data[offset : offset + len(target)]
 
 
-def transfer(source: dict[str, Any], target: dict[str, Any], *, world_size: int = 1) -> None:
+def transfer(
+    source: dict[str, Any] | Items, target: dict[str, Any], *, world_size: int = 1
+) -> None:
     saved, items = SavedState(InMemory(source), 0, world_size), Items(target)
-    names: Collection[str] = source.keys()
+    names = saved.description.items.keys()
     Restorer(items, saved).restore(names, is_true_on_all=bool)
     check_restored(items, saved, names, Group())
 
@@ -233,11 +235,11 @@ def test_sharded_average_does_not_overwrite_the_model_that_it_started_from(
 ) -> None:
     source, target, reference = (fully_shard(nn.BatchNorm1d(2)) for _ in range(3))
     origin = target if is_declared else reference
-    average = Holder({key: value + 5 for key, value in source.state_dict().items()})
-    transfer(
-        {"model": source, "ema": average},
-        {"model": target, "ema": Holder(dict(origin.state_dict()))},
-    )
+    average = Holder(dict(source.state_dict()))
+    items = Items({"model": source, "ema": average})
+    items.start_loop(0)
+    average.state = {key: value + 5 for key, value in average.state.items()}
+    transfer(items, {"model": target, "ema": Holder(dict(origin.state_dict()))})
     assert origin.weight.to_local().tolist() == origin.running_var.tolist() == [1, 1]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import itertools
 import pickle
 import weakref
 from collections.abc import Callable
@@ -33,9 +34,9 @@ def boundaries(body: Callable[[int], object], *declared: object) -> list[int]:
     tracker = OptimizerSteps()
     found = []
     for step in ALL:
-        tracker.observe(items, step - 1)
+        tracker.start_iteration(items, step - 1)
         body(step)
-        tracker.observe(items, step)
+        tracker.observe_weights(items, step)
         if not tracker.is_accumulating(items, step):
             found.append(step)
     return found
@@ -62,6 +63,29 @@ def test_accumulation_ends_with_optimizer_step(clears_first: bool, set_to_none: 
     model, optimizer = create()
     body = accumulating(model, optimizer, clears_first=clears_first, set_to_none=set_to_none)
     assert boundaries(body, optimizer) == [3, 6]
+
+
+@pytest.mark.parametrize("eager_updates", [0, 1])
+def test_accumulation_ends_with_an_update_that_bypasses_step(eager_updates: int) -> None:
+    """Like a CUDA graph, the update changes no version counter."""
+    model, optimizer = create()
+    updates = itertools.count()
+
+    def update() -> None:
+        if next(updates) < eager_updates:
+            optimizer.step()
+            return
+        for weight in model.parameters():
+            weight.data.sub_(weight.grad)
+
+    body = accumulating(model, optimizer, update=update)
+    assert boundaries(body, optimizer) == [3, 6]
+
+
+def test_forward_pass_that_changes_a_weight_does_not_end_accumulation() -> None:
+    model, optimizer = create()
+    model.register_forward_pre_hook(lambda *_: model.bias.data.mul_(0.9).new_ones(2))
+    assert boundaries(accumulating(model, optimizer), optimizer) == [3, 6]
 
 
 def test_evaluation_neither_starts_nor_ends_accumulation() -> None:
