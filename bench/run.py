@@ -1,8 +1,8 @@
 """Runs the published benchmarks (`make bench`), and prints their tables.
 
-The disturbances, the soak test and Slurm only run if `--only` names them. `--store` writes each
-result to bench/results, even if it misses a target, and updates the documentation. Store results
-only on an idle machine. The exit status is 1 if a benchmark fails or misses a target.
+The GPU, the disturbances, the soak test and Slurm only run if `--only` names them. `--store` writes
+each result to bench/results, even if it misses a target, and updates the documentation. Store
+results only on an idle machine. The exit status is 1 if a benchmark fails or misses a target.
 
 `--compare COMMIT` instead measures the headline ratios of this checkout and of another commit in
 alternation. Each side runs its own benchmark scripts, with the same dependencies. The exit status

@@ -33,15 +33,14 @@ import signal
 import statistics
 import sys
 import time
-from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Any
 
 from huggingface_hub import snapshot_download
 
 from benchlib import machine
 from benchlib.job import SCRIPTS
+from benchlib.job_memory import memory_files, memory_of
 from benchlib.lost_time import Failure, steps_of
 from benchlib.script_restarts import MarkedJob, training
 from harness.processes import AGENT_PROCESS, send_signal
@@ -97,7 +96,6 @@ _NORMAL_STEPS = {
 }
 _MEMORY_STEPS = 2
 _KILL_DELAY = 0.2  # The seconds from the end of a step to the kill.
-_STANDBY_OOM_SCORE = 1000
 
 
 def measure_job(workload: Workload, system: str) -> Report:
@@ -135,10 +133,10 @@ def measure_job(workload: Workload, system: str) -> Report:
 
         # Reading the memory of a process takes CPU time, so it precedes the measured steps.
         wait_for_step(first - _MEMORY_STEPS)
-        samples = [_memory(job.sandbox.alive())]
+        samples = [memory_of(job.sandbox.alive())]
         while _latest_step(job) < first:
             job.check_running()
-            samples.append(_memory(job.sandbox.alive()))
+            samples.append(memory_of(job.sandbox.alive()))
             time.sleep(0.1)
         memory = max(samples, key=lambda sample: sample["memory_mb"])
 
@@ -174,18 +172,10 @@ def _latest_step(job: MarkedJob) -> int:
     return max(row["step"] for row in job.marks("step"))
 
 
-def _memory_files(pid: int, prefix: str = "") -> Iterator[Path]:
-    """Yield a process's descriptors of anonymous files whose names have a prefix."""
-    for descriptor in Path(f"/proc/{pid}/fd").iterdir():
-        with contextlib.suppress(OSError):  # The process has closed the descriptor.
-            if str(descriptor.readlink()).startswith(f"/memfd:{prefix}"):
-                yield descriptor
-
-
 def _snapshots(agent: int) -> list[int]:
     """Return the steps of the snapshots that an agent holds, in ascending order."""
     steps = set()
-    for descriptor in _memory_files(agent, "reknit-snapshot"):
+    for descriptor in memory_files(agent, "reknit-snapshot"):
         with contextlib.suppress(OSError), descriptor.open("rb") as file:
             if header := read_header(file.fileno()):
                 steps.add(header.step)
@@ -201,25 +191,6 @@ def _middle_of_interval(job: MarkedJob, agent: int) -> float | None:
         return None
     middle = times[-1] + (times[-1] - times[-2]) / 2
     return middle if middle > time.time() else None
-
-
-def _memory(pids: Iterable[int]) -> dict[str, int]:
-    """Return the memory of a job without its standbys, and the memory of the standbys."""
-    total = shared = standbys = 0
-    files: dict[int, int] = {}
-    for pid in pids:
-        process = Path(f"/proc/{pid}")
-        with contextlib.suppress(OSError, KeyError):  # The process has exited.
-            lines = (process / "smaps_rollup").read_text().splitlines()[1:]
-            sizes = {name: 1024 * int(size) for name, size, _ in map(str.split, lines)}
-            total += sizes["Pss:"]
-            shared += sizes["Pss_Shmem:"]
-            if int((process / "oom_score_adj").read_text()) == _STANDBY_OOM_SCORE:
-                standbys += sizes["Private_Clean:"] + sizes["Private_Dirty:"]
-            for status in map(Path.stat, _memory_files(pid)):
-                files[status.st_ino] = 512 * status.st_blocks
-    total += max(0, sum(files.values()) - shared)  # PSS omits snapshots that no process has mapped.
-    return {"memory_mb": round((total - standbys) / 1e6), "standbys_mb": round(standbys / 1e6)}
 
 
 def summarize(workload: str, runs: dict[str, list[Report]]) -> Report:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import platform
 import re
+import subprocess
 import time
 from dataclasses import dataclass
 from importlib.metadata import version
@@ -20,7 +22,7 @@ QUIET = 0.1
 
 
 def describe() -> dict[str, Any]:
-    """Return the machine's CPU, memory, software versions and current load."""
+    """Return the machine's CPU, GPU, memory, software versions and current load."""
     return {
         "cpu": _cpu_model(),
         "cores": cores(),
@@ -29,7 +31,15 @@ def describe() -> dict[str, Any]:
         "python": platform.python_version(),
         "torch": version("torch"),
         "load_1m": load(),
-    }
+    } | _gpu()
+
+
+def _gpu() -> dict[str, str]:
+    command = ["nvidia-smi", "--id=0", "--query-gpu=name,driver_version", "--format=csv,noheader"]
+    with contextlib.suppress(OSError, ValueError, subprocess.SubprocessError):
+        name, driver = subprocess.check_output(command, text=True, timeout=20).strip().split(", ")
+        return {"gpu": name, "driver": driver}
+    return {}
 
 
 def _cpu_model() -> str:

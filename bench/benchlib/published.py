@@ -46,6 +46,7 @@ class Benchmark:
 
 
 BENCHMARKS = {
+    "gpu": Benchmark("gpu.py", tables.gpu, is_long=True),
     "restart": Benchmark(
         "recovery.py --systems reknit-restart,torchrun,ft_launcher --parts plain", tables.restart
     ),
@@ -194,10 +195,13 @@ def _table(names: list[str], directory: Path, machines: list[str]) -> str:
 
 def _describe(machine: dict[str, Any]) -> str:
     formats = {
+        "gpu": "{}",
+        "driver": "driver {}",
         "cpu": "{}",
         "cores": "{} cores",
         "memory_gib": "{:.0f} GiB",
         "python": "Python {}",
         "torch": "torch {}",
+        "transformers": "transformers {}",
     }
     return ", ".join(text.format(machine[key]) for key, text in formats.items() if key in machine)

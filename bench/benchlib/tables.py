@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from benchlib import gpu_cases
 from benchlib.disturbances import results
 from benchlib.disturbances.cases import CASES
 
@@ -80,6 +81,26 @@ def _name(key: str, version: str | None = None) -> str:
 
 def _yes_or_no(value: bool) -> str:
     return "yes" if value else "**no**"
+
+
+def gpu(report: Report) -> Rows:
+    if report["is_rehearsal"]:
+        raise ValueError("the times of a tiny model or of the emulator must not be published")
+    cases = report["cases"]
+    for name, result in cases.items():
+        title = gpu_cases.CASES[name].title
+        row = {"Job": f"{title} ({result['problem']})" if "problem" in result else title}
+        if "step_s" in result:
+            ratio = gpu_cases.step_ratio(name, cases)
+            row["Step (s)"] = f"{result['step_s']:.2f}" + (f" ({ratio:.2f} times)" if ratio else "")
+            row["Device (GB)"] = f"{result['device_mb'] / 1000:.1f}"
+            row["Host (GB)"] = f"{result['memory_mb'] / 1000:.1f}"
+        if "save_delay_s" in result:
+            row["Delay of a save (s)"] = f"{result['save_delay_s']:.2f}"
+        if "kill" in result:
+            cost = "{lost_s:.1f} = {setup_s:.1f} + {repeated_s:.1f} + {rest_s:.1f}"
+            row["Kill (s) = setup + repeated steps + rest"] = cost.format(**result["kill"])
+        yield row
 
 
 def restart(report: Report) -> Rows:
