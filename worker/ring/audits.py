@@ -99,7 +99,7 @@ class Audit:
         that round differently on purpose then show how large a healthy difference can be.
         """
         earlier = sum(attempt.slot == slot for attempt in self.attempts)
-        return 0 if self.is_exact else max(0, earlier - 1)
+        return max(0, earlier - 1)
 
     def missing_slots(self) -> list[int]:
         """Return a slot for each attempt that this worker still has to make."""

@@ -135,7 +135,9 @@ class StepLoop:
         self._replica = Replica(tracked, self._gradients, self._downloads, self._notify)
         self._ledger = Ledger(job, schedule.slots)
         parameters = [parameter for _, parameter in tracked.parameters()]
-        is_exact = has_deterministic_kernels(parameters) and context.numerics == "strict"
+        is_strict = context.numerics == "strict"
+        is_exact = is_strict and has_deterministic_kernels(parameters)
+        self._compares_projections = is_strict and not is_exact
         self._membership = Membership(
             job,
             lambda world: RingLinks(context, self._listener, world, job.incarnation),
@@ -158,7 +160,7 @@ class StepLoop:
             Audit(
                 is_sparse=has_sparse_audits,
                 is_exact=is_exact,
-                numerics=0 if is_exact else numerics_digest(parameters),
+                numerics=numerics_digest(parameters) if self._compares_projections else 0,
             ),
             claims_main=claims_main,
         )
@@ -423,7 +425,8 @@ class StepLoop:
         if self._job.context.chaos:
             self._faults.before_slot(index)
         if recorder.size:  # Collation may have dropped all samples.
-            with self._perturbing(core.audit.perturbation(slot) if is_redundant else 0):
+            may_perturb = is_redundant and self._compares_projections
+            with self._perturbing(core.audit.perturbation(slot) if may_perturb else 0):
                 yield batch
         self._check_thread()
         self.checks.after_slot()
@@ -440,7 +443,7 @@ class StepLoop:
             digest = gradients.slot_digest(recorder.scale) if gradients.has_gradients() else None
             is_finite = not worst_level(parameter.grad for parameter in gradients.parameters)
             attempt = Attempt(slot, batch_digest, digest, error, is_finite)
-            if not core.audit.is_exact and self._job.context.numerics == "strict":
+            if self._compares_projections:
                 attempt = attempt._replace(projection=gradients.slot_projection(recorder.scale))
             core.audit.attempts.append(attempt)
 

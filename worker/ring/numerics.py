@@ -18,6 +18,7 @@ from reknit.config.child_process_env import WorkerContext
 from reknit.events import DatasetFingerprint, RunConfiguration
 from reknit.worker.process import script_snapshot
 from reknit.worker.process.preloading import recorder
+from reknit.worker.state.checks import projections
 
 from .data.batches import CPU_BUDGET, RESTART_CPU_BUDGET, Batches
 from .gradients.buffers import preserve_buffers_and_rng
@@ -74,10 +75,7 @@ def describe_run(
 
 def has_deterministic_kernels(parameters: Iterable[torch.Tensor]) -> bool:
     """Return whether all processes on the same hardware compute the same gradients."""
-    if all(parameter.is_cpu for parameter in parameters):
-        return True
-    # If cuDNN selects its kernels by timing them, each process can select different ones.
-    return _deterministic_mode() is True and not cudnn.benchmark
+    return projections.has_deterministic_kernels(on_cpu=all(one.is_cpu for one in parameters))
 
 
 def _deterministic_mode() -> bool | str:

@@ -8,11 +8,12 @@ from reknit._utils import log
 from reknit.worker.restart.snapshots.replicated import ReplicatedSnapshots
 from reknit.worker.restart.steps import Steps
 from reknit.worker.state.checkpoints.step_record import CheckpointRecord
+from reknit.worker.state.checks.projections import has_deterministic_kernels
 from reknit.worker.state.group import Group
 from reknit.worker.state.snapshots.parts import StepDigests
 
 from .resume_check import ResumeCheck
-from .step_digests import StepStart, has_deterministic_kernels, of_step, of_value
+from .step_digests import StepStart, of_step, of_value
 
 _log = log.get("state")
 
@@ -64,7 +65,7 @@ class StepRecorder:
             self._idle_seconds = time.monotonic() - self._idle_since
         self._idle_since = None
 
-        if self._is_due(step) or self._check.needs_digests(step):
+        if self._is_recorded(step):
             self._steps.wait()  # Earlier steps must not count as the cost of reading the batch.
             started = time.monotonic()
             self._batch_digest = of_value(batch)
@@ -74,8 +75,7 @@ class StepRecorder:
         """Project the weights, if the step will be recorded and its kernels may round randomly."""
         self._start = None
         items = self._check.items
-        is_recorded = self._is_due(step) or self._check.needs_digests(step)
-        if is_recorded and not has_deterministic_kernels(items):
+        if self._is_recorded(step) and not has_deterministic_kernels(on_cpu=items.device() is None):
             self._steps.wait()
             started = time.monotonic()
             self._start = StepStart(items)
@@ -88,8 +88,7 @@ class StepRecorder:
             On all ranks or on none: digests for :meth:`store_confirmed`, which the caller must call
             after a collective has confirmed that all ranks have completed the step.
         """
-        is_due = self._is_due(step)
-        if not is_due and not self._check.needs_digests(step):
+        if not self._is_recorded(step):
             return None
 
         self._steps.wait()
@@ -112,7 +111,7 @@ class StepRecorder:
             self._memory.journal.record(step, digests)
             if self.record is None or self.record.is_complete:
                 return None
-        return digests if is_due else None
+        return digests if self._is_due(step) else None
 
     def store_confirmed(self, step: int, digests: StepDigests) -> None:
         """Store the digests of a step that all ranks have completed. This is collective."""
@@ -147,6 +146,9 @@ class StepRecorder:
             self._memory.journal.record(step, digests)
         if self.record:
             self.record.add_and_wait(step, digests)
+
+    def _is_recorded(self, step: int) -> bool:
+        return self._is_due(step) or self._check.needs_digests(step)
 
     def _is_due(self, step: int) -> bool:
         elapsed = step - self.snapshot_step

@@ -34,12 +34,13 @@ from reknit.worker.process.agent_channel import (
     send,
 )
 from reknit.worker.process.script_misuse import advise
+from reknit.worker.state.checks.projections import has_deterministic_kernels
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.snapshots.parts import StepDigests, Trace
 from reknit.worker.state.snapshots.saved import SavedState
 
-from .step_digests import has_deterministic_kernels, of_value, perturb_weights
+from .step_digests import of_value, perturb_weights
 from .verdict import (
     BATCH_FIELDS,
     STATE_ADVICE,
@@ -286,7 +287,8 @@ class ResumeCheck:
         # Equal replays do not rule out rounding, because each new process may select the same
         # kernels, and other ones than the original. The following replays therefore round
         # differently on purpose, except for the last one, which may have to continue the training.
-        suspects_rounding = findings[0].outcome == "differs" and self._may_round(comparisons)
+        may_round = any(comparison.deviations for comparison in comparisons)
+        suspects_rounding = may_round and findings[0].outcome == "differs"
         is_perturbed = suspects_rounding and len(earlier) + 1 < _CONFIRMING_REPLAYS
         perturbation = len(earlier) if is_perturbed else 0
         if replay := self._perturbed_replay:
@@ -352,22 +354,10 @@ class ResumeCheck:
                 self.note_change(Condition(name))
         return self._comparison
 
-    @property
-    def _is_strict_test(self) -> bool:
-        """Whether the second replay of a test decides if the kernels are deterministic."""
-        return self._restarted_for is not None and not torch.backends.cudnn.benchmark
-
-    def _may_round(self, comparisons: Sequence[Comparison]) -> bool:
-        """Return whether the projections decide about the weights, instead of their digests."""
-        return any(
-            comparison.deviations and ("weights" in comparison.unstable or not self._is_strict_test)
-            for comparison in comparisons
-        )
-
     def _judge(self, comparisons: Sequence[Comparison]) -> list[Finding]:
         return judge(
             comparisons,
-            deterministic_kernels=self._is_strict_test or has_deterministic_kernels(self.items),
+            deterministic_kernels=has_deterministic_kernels(on_cpu=self.items.device() is None),
             resized=self._is_resized,
             advice=advise(STATE_ADVICE),
         )

@@ -28,16 +28,6 @@ from reknit.worker.state.tensors.tensor_bytes import checksums
 _MAX_NESTING = 8  # Deeper containers are ignored, which also ends reference cycles.
 
 
-def has_deterministic_kernels(items: Items) -> bool:
-    """Return whether a healthy resume on the same hardware reproduces the digests."""
-    return items.device() is None or (
-        torch.are_deterministic_algorithms_enabled()
-        and not torch.is_deterministic_algorithms_warn_only_enabled()
-        # cuDNN then selects kernels by timing them, so a new process may use others.
-        and not torch.backends.cudnn.benchmark
-    )
-
-
 class StepStart:
     """The projection of the weights before a step, from which that of its update follows."""
 

@@ -31,6 +31,16 @@ _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 _PERTURBED_ULPS = 32
 
 
+def has_deterministic_kernels(*, on_cpu: bool) -> bool:
+    """Return whether all processes on the same hardware compute the same bits."""
+    return on_cpu or (
+        torch.are_deterministic_algorithms_enabled()
+        and not torch.is_deterministic_algorithms_warn_only_enabled()
+        # cuDNN then selects kernels by timing them, so each process may use others.
+        and not torch.backends.cudnn.benchmark
+    )
+
+
 def project(tensors: Iterable[Tensor | None], *, sampled: bool = False) -> Sums:
     """Return fixed random sums of this rank's part of the tensors. This waits for the device.
 
