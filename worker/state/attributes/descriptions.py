@@ -454,7 +454,8 @@ class Describer:
             live[...] = saved
         else:
             if not (has_form and is_writable(live)):
-                return saved.to("cpu" if description[2] else _accelerator(), copy=True)
+                new = saved.to("cpu" if description[2] else _accelerator(), copy=True)
+                return new.pin_memory() if new.is_cpu and saved.is_pinned() else new
             live.detach().copy_(saved)
         return live
 

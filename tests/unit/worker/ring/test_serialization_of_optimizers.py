@@ -44,6 +44,21 @@ OPTIMIZERS: dict[str, Callable[[nn.Module], torch.optim.Optimizer]] = {
 }
 
 
+def test_receiver_keeps_the_tensors_of_its_optimizer() -> None:
+    def tensors(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+        moments = (tensor for state in optimizer.state.values() for tensor in state.values())
+        return [optimizer.param_groups[0]["lr"], *moments]
+
+    donor, receiver = small(1), small(2)
+    theirs, ours = (OPTIMIZERS["adam-tensor-lr"](model) for model in (donor, receiver))
+    train(donor, theirs, 5)
+    train(receiver, ours, 3)
+    before = tensors(ours)
+    send(Tracked(model=donor, optimizer=theirs), Tracked(model=receiver, optimizer=ours))
+    assert list(map(id, tensors(ours))) == list(map(id, before))
+    torch.testing.assert_close(before, tensors(theirs), rtol=0, atol=0)
+
+
 @pytest.mark.parametrize(("steps", "receiver_steps"), [(0, 3), (1, 0), (10, 3)])
 @pytest.mark.parametrize("name", OPTIMIZERS)
 @pytest.mark.slow
