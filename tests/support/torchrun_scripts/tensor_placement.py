@@ -24,7 +24,17 @@ class Holder:
         self.tensors = saved["tensors"]
 
 
-model = nn.Conv2d(2, 2, 2).to("cuda", memory_format=torch.channels_last)
+class Model(nn.Conv2d):
+    extra = None
+
+    def get_extra_state(self):
+        return self.extra
+
+    def set_extra_state(self, extra):
+        self.extra = extra
+
+
+model = Model(2, 2, 2).to("cuda", memory_format=torch.channels_last)
 for name in ("gpu", "pinned"):
     model.register_buffer(f"moved_{name}", torch.ones(3))
 model.register_buffer("moved_cpu", torch.ones(3, device="cuda"), persistent=False)
@@ -41,7 +51,7 @@ for epoch in state.loop(range(2)):
     for step in state.loop(range(4 * epoch, 4 * epoch + 4)):
         fault(step)
         if step == 0:
-            state.value, holder.tensors = everywhere(), everywhere()
+            state.value, holder.tensors, model.extra = everywhere(), everywhere(), everywhere()
             optimizer.state[model.weight] = everywhere() | {"like_weight": model.weight.detach().cpu().pin_memory()}
             optimizer.state[model.bias] = {"nested": list(everywhere().values())}
             for name, tensor in everywhere().items():
@@ -51,6 +61,7 @@ for epoch in state.loop(range(2)):
         groups = {
             "value": state.value,
             "object": holder.tensors,
+            "extra": model.extra,
             "optimizer": optimizer.state[model.weight],
             "nested": dict(enumerate(optimizer.state[model.bias]["nested"])),
             "buffer": dict(model.named_buffers()),

@@ -11,11 +11,11 @@ from torch import nn
 
 from reknit._compat.torch_internals import hook_ids, own_buffers, own_parameters
 from reknit.checkpoint.codec import has_plain_data
-from reknit.worker.state.items.modules import has_same_form, is_writable
+from reknit.worker.state.items.modules import MODULE_ATTRIBUTES, has_same_form, is_writable
 from reknit.worker.state.tensors.dtensors import is_dtensor
 
 from .functions import Name, look_up
-from .owners import MODULE_ATTRIBUTES, WRAPPERS
+from .owners import WRAPPERS
 
 
 def is_module(value: Any) -> TypeGuard[nn.Module]:

@@ -23,6 +23,7 @@ from reknit._compat.torch_internals import CHILDREN, DYNAMO_MODULE, own_modules
 from reknit.worker.state.items._bitsandbytes_compat import REPACKING_FLAG
 from reknit.worker.state.items.held_modules import is_from_script
 from reknit.worker.state.items.items import has_state_dict
+from reknit.worker.state.items.modules import MODULE_ATTRIBUTES
 
 _MAX_DEPTH = 6  # Below a root or a module.
 _MAX_OBJECTS = 5000  # For each root, without its modules.
@@ -43,7 +44,6 @@ _FRAMEWORKS = frozenset(
         "transformers",
     )
 )
-MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 # These wrappers keep their own bookkeeping, which must not be restored.
 WRAPPERS = ("torch.nn.parallel.", f"{DYNAMO_MODULE}.", "deepspeed.")
 _NAMESPACES = (types.SimpleNamespace, argparse.Namespace)

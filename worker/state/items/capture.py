@@ -98,7 +98,7 @@ def capture(items: Items, values: Mapping[str, Any], *, gradients: bool = True) 
         optimizers=optimizers.describe(dict(zip(items.values, items, strict=True))),
         ddp_modules=tuple(name for name in modules if is_parallel(modules[name])),
         configurations={name: config_files(modules[name]) for name in modules},
-        replaced=items.loop_starts.replaced(items.places()),
+        replaced=items.loop_starts.replaced(items.places),
     )
     return CapturedState(description, collector.tensors, optimizer_tensors, indices)
 
@@ -179,8 +179,8 @@ class _Collector:
             # Its `state_dict()` would create an iterator, which draws a seed and fixes the order.
             return ["unstarted loader", encode(_compat.pending_state(item))]
         if needs_object(item):
-            # Only an object receives new tensors. Weights and plain values are restored in place
-            # and identified by their memory, which a wrapper subclass does not have.
+            # Only an object can load a wrapper subclass that is built from its inner tensors.
+            # Weights and plain values are identified by their memory, which a wrapper lacks.
             state = Encoder(self._add, flatten=True).encode(accessors(item).read(), name)
             return ["generator" if is_rng(item) else "object", state]
 

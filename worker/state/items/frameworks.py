@@ -103,13 +103,6 @@ def reject_part_of_engine(name: str, item: object) -> None:
         )
 
 
-def _buffer_for(saved: torch.Tensor, live: torch.Tensor | None) -> torch.Tensor:
-    if live is None:
-        return saved
-    can_hold = modules.is_writable(live) and modules.has_same_form(live, saved)
-    return live if can_hold else saved.to(live.device)
-
-
 class EngineState:
     """This rank's share of an engine. An unsupported one is rejected when it is saved or loaded.
 
@@ -179,9 +172,7 @@ class EngineState:
         if is_partitioned:  # All-gather the parameters that DeepSpeed keeps unpartitioned.
             engine.optimizer.checkpoint_event_epilogue()
 
-        modules.load_buffers(
-            engine.module, state["extras"], lambda saved: saved, _buffer_for, transient=True
-        )
+        modules.load_buffers(engine.module, state["extras"], lambda saved, _: saved, transient=True)
         engine.module.load_state_dict(state["module"], strict=False)  # It omits the parameters.
         modules.load_flags(engine.module, state["extras"])
         if state["scheduler"] is not None:

@@ -22,6 +22,7 @@ from reknit._compat.torch_features import BUCKET_ORDER
 from reknit.checkpoint.codec import has_plain_data
 from reknit.worker.state.tensors.dtensors import is_dtensor
 
+MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 _config_cache: weakref.WeakKeyDictionary[nn.Module, dict[str, str]] = weakref.WeakKeyDictionary()
 
 
@@ -97,15 +98,16 @@ def bucket_views(module: nn.Module) -> dict[torch.Tensor, torch.Tensor]:
 def load_buffers(
     module: nn.Module,
     extras: dict[str, Any],
-    read: Callable[[Any], torch.Tensor],
-    memory_for: Callable[[Any, torch.Tensor | None], torch.Tensor],
+    read: Callable[[Any, bool], torch.Tensor],
     *,
     transient: bool,
+    is_misplaced: Callable[[Any, torch.Tensor], bool] = lambda _entry, _live: False,
 ) -> dict[Any, Any]:
     """Restore the buffers with their saved ties, and return them by their entries in ``extras``.
 
     This precedes ``load_state_dict()``, which rejects a buffer whose shape has changed.
-    ``read(entry)`` returns a saved buffer, which is copied into ``memory_for(entry, live_buffer)``.
+    ``read(entry, is_new)`` returns a saved buffer, on its saved device if the module lacks it,
+    or if ``is_misplaced(entry, live)`` says that the module has it in another kind of memory.
     The non-persistent buffers are restored only with ``transient``.
     """
     layers = dict(module.named_modules())
@@ -120,14 +122,16 @@ def load_buffers(
             continue
         if entry not in restored:
             live: Any = torch_internals.own_buffers(layers[prefix]).get(name)
-            saved = read(entry)
-            is_usable = live is not None and not live.is_meta
-            target = memory_for(entry, live if is_usable else None)
-            if target in overwritten:
-                target = torch.empty_like(target, pin_memory=target.is_pinned())
-            overwritten.add(target)
-            target.detach().copy_(saved)
-            restored[entry] = target
+            is_new = live is None or live.is_meta or is_misplaced(entry, live)
+            saved = read(entry, is_new)
+            if is_new:
+                restored[entry] = saved
+            elif live in overwritten or not (is_writable(live) and has_same_form(live, saved)):
+                restored[entry] = saved.to(live.device)
+            else:
+                overwritten.add(live)
+                live.detach().copy_(saved)
+                restored[entry] = live
         set_buffer(layers[prefix], name, restored[entry], persistent=path not in non_persistent)
     return restored
 

@@ -36,7 +36,7 @@ from reknit.worker.state.tensors.tensor_bytes import checksums
 
 from .frameworks import unwrap_optimizer
 from .held_modules import is_from_script
-from .modules import has_same_form, is_writable
+from .modules import MODULE_ATTRIBUTES, has_same_form, is_writable
 from .optimizers import parameters_of
 
 # These limits bound the cost of each snapshot and loop if an object refers to a lot of data.
@@ -44,7 +44,6 @@ _MAX_CONTAINER_LENGTH = 2000
 _MAX_DEPTH = 8  # Submodules do not count.
 _SCALAR_TYPES = frozenset({type(None), bool, int, float, str, bytes})
 _CONTAINERS = (dict, list, tuple, collections.deque)
-_MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 
 _Setter = Callable[[Any], object]
 
@@ -114,7 +113,7 @@ def _members(value: Any, put: _Setter) -> Iterator[tuple[object, Any, _Setter]]:
     elif issubclass(kind, nn.Module):
         for name, member in (*value.named_children(), *value.named_parameters(recurse=False)):
             yield name, member, partial(setattr, value, name)
-        yield from _entries(vars(value), omitted=_MODULE_ATTRIBUTES)
+        yield from _entries(vars(value), omitted=MODULE_ATTRIBUTES)
     elif issubclass(kind, Optimizer) and isinstance(state := vars(value).get("state"), dict):
         yield from _entries(vars(value), omitted={"state"})
         for index, parameter in enumerate(parameters_of(value)):
@@ -157,13 +156,20 @@ class LoopStarts:
         """Record the start of a loop that is inside ``depth`` others."""
         self._addresses[depth:] = [{path: _address(places[path].tensor) for path in places}]
 
-    def replaced(self, places: Places) -> tuple[tuple[str, ...], ...]:
+    def replaced(self, find: Callable[[], Places]) -> tuple[tuple[str, ...], ...]:
         """Return the paths that have other memory than at the start of each loop."""
+        places = find() if any(self._addresses) else {}  # A large model takes long to search.
         current = {path: _address(place.tensor) for path, place in places.items()}
         return tuple(
             tuple(path for path in start if path in current and current[path] != start[path])
             for start in self._addresses
         )
+
+    def accept(self, places: Places, replaced: Iterable[Collection[str]]) -> None:
+        """Forget the replacements since an earlier result of :meth:`replaced`."""
+        for start, earlier in zip(self._addresses, replaced, strict=True):
+            for path in (start.keys() & places.keys()).difference(earlier):
+                start[path] = _address(places[path].tensor)
 
 
 def _address(tensor: torch.Tensor) -> object:

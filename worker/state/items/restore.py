@@ -26,6 +26,7 @@ import numpy as np
 import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
 
 from reknit._utils.errors import StateError
 from reknit._utils.formatting import format_names
@@ -130,6 +131,7 @@ class Restorer:
             items, self._saved, self._reader.checksums, records=not is_true_on_all
         )
         reader.kept = self._kept_tensors(depth)
+        replaced_earlier = items.loop_starts.replaced(items.places)
         each = functools.partial(_for_each, ignore_errors=ignore_errors)
         objects = self._of_kind(names, "object", "unstarted loader")
         groups = [
@@ -156,6 +158,8 @@ class Restorer:
         # Generators are last, because loading any other item may draw from them.
         each(self._of_kind(names, "generator"), self._load_object)
         reader.kept.put_back(items.places(), self._declared_tensors())
+        if self._saved.description.replaced is None:  # The training may not have replaced these.
+            items.loop_starts.accept(items.places(), replaced_earlier)
 
         self._restored.update(names)
         self._reader = _Reader(self._items, self._saved, reader.checksums)  # Free unused tensors.
@@ -191,8 +195,15 @@ class Restorer:
     def _kept_tensors(self, depth: int) -> KeptTensors:
         places = self._items.places()
         by_loop = self._saved.description.replaced
-        if by_loop is None:  # Version 0.7.0 did not record which tensors are safe to overwrite.
-            by_loop = (tuple(places),)
+        if by_loop is None:
+            # Version 0.7.0 did not record them. Optimizers and autograd rarely use foreign memory.
+            values = self._items.values
+            own = tuple(f"{name}." for name in values if isinstance(values[name], Optimizer))
+            by_loop = (
+                tuple(
+                    path for path in places if not (path.startswith(own) or path.endswith(".grad"))
+                ),
+            )
         replaced = by_loop[min(depth, len(by_loop) - 1)] if by_loop else ()
         weights = [*self._items.parameters(), *self._reader.contained.values()]
         views: set[torch.Tensor] = set()
@@ -235,7 +246,7 @@ class Restorer:
             live = self._live_tensors(accessors(item).read)
             # torch copies the options of the groups, so only the state can be loaded in place.
             state = {path: live[path] for path in live if ".param_groups." not in path}
-            self._reader.add_spares(self._reader.match(self._encoded[name].state, state))
+            self._reader.add_spares(self._encoded[name].state, state)
             optimizers.local_optimizer(item).state.clear()
 
     def _load_module(self, name: str) -> _LoadedModule:
@@ -259,9 +270,9 @@ class Restorer:
             buffers = modules.load_buffers(
                 module,
                 extras,
-                read,
-                reader.buffer_for,
+                lambda index, is_new: reader.as_buffer(index, read(index), is_new),
                 transient=not self._saved.resized,  # They may depend on the world size.
+                is_misplaced=reader.is_misplaced,
             )
             # As in torch.distributed.checkpoint, the module receives its own tensors, so that its
             # hooks still run.
@@ -345,7 +356,7 @@ class Restorer:
         }
 
         if _indices_by_path(state):
-            reader.add_spares(reader.match(state, self._live_tensors(lambda: items.values[name])))
+            reader.add_spares(state, self._live_tensors(lambda: items.values[name]))
         if reader.on_accelerator(state):  # Free the old tensors before the new ones are allocated.
             items.replace(name, original)
             for container in (original, *containers.values()):
@@ -369,9 +380,9 @@ class Restorer:
 
     def _kept_parameter(self, name: str) -> torch.Tensor | None:
         """Return a parameter that the script has assigned to its ``State`` before the loop."""
-        item = self._items.values.get(name)
-        if isinstance(item, torch.Tensor) and item.requires_grad and shard_identity(item):
-            return item if item in self._reader.kept else None
+        match self._encoded[name].state, self._items.values.get(name):
+            case ["T", _], torch.Tensor(requires_grad=True) as item if shard_identity(item):
+                return item if item in self._reader.kept else None
         return None
 
     def _load_object(self, name: str) -> None:
@@ -390,7 +401,7 @@ class Restorer:
         with reader.copying_from(earlier):
             state = self._decode_object(name, item, own)
         reader.record(own)
-        if isinstance(item, torch.optim.Optimizer) and not optimizers.is_zero_redundancy(item):
+        if isinstance(item, Optimizer) and not optimizers.is_zero_redundancy(item):
             optimizers.load(item, state, moved=self._moved_parameters(item))
         else:
             load(state)
@@ -444,11 +455,7 @@ class Restorer:
         return reader.decode(state, self._claim_targets(item, indices) | own)
 
     def _claim_targets(self, item: Any, indices: Mapping[str, int]) -> _ByIndex:
-        """Return an object's tensors that can be overwritten without changing another item.
-
-        For example, an average that starts as ``model.weight.detach()`` differs from the weight in
-        the saved state, but shares its memory again in the restarted script.
-        """
+        """Return an object's tensors that can be overwritten without changing another item."""
         reader = self._reader
         live = self._live_tensors(accessors(item).read)
         if not live:
@@ -473,7 +480,7 @@ class Restorer:
                 targets[index] = tensor
         return targets
 
-    def _moved_parameters(self, optimizer: torch.optim.Optimizer) -> set[torch.Tensor]:
+    def _moved_parameters(self, optimizer: Optimizer) -> set[torch.Tensor]:
         """Return the parameters that were saved on the CPU, but are no longer there."""
         stored = self._reader.stored
         candidates = {weight for weight in optimizers.parameters_of(optimizer) if not weight.is_cpu}
@@ -502,7 +509,9 @@ class Restorer:
 
 
 class _Reader:
-    """Reads the saved tensors for one restore, unless a tensor of an earlier one is intact.
+    """Reads the saved tensors for one restore, into the live ones where that is safe.
+
+    A tensor of an earlier restore is not read again if it is intact.
 
     Attributes:
         checksums: The checksums of this rank's shards of the tensors that have been loaded. With
@@ -545,8 +554,8 @@ class _Reader:
         finally:
             earlier.clear()
 
-    def add_spares(self, tensors: _ByIndex) -> None:
-        for index, tensor in tensors.items():
+    def add_spares(self, encoded: Any, live: Mapping[str, torch.Tensor]) -> None:
+        for index, tensor in self.match(encoded, live).items():
             self.add_spare(index, tensor)
 
     def add_spare(self, index: int | None, tensor: torch.Tensor) -> None:
@@ -622,8 +631,10 @@ class _Reader:
         if target is not None:
             if self.has_layout(target, index):
                 return self.fill(index, target, earlier=target)
-            _update_in_place(target, self.read_copy(index))
+            copy = self._allocate(index, HOST, may_pin=False)
+            _update_in_place(target, self.fill(index, copy, None))
             return target
+        is_temporary = device is not None and not reuses
         device = device or self.device(index)
         spare = self.spares.pop(index, None)
         # The script may refer to a tensor that is not kept, so that is never overwritten.
@@ -633,7 +644,7 @@ class _Reader:
             if self.intact({index: spare}):
                 return spare
             spare = None  # Free it before its replacement is allocated.
-        target = self._allocate(index, device, may_pin=reuses)
+        target = self._allocate(index, device, may_pin=not is_temporary)
         return self.fill(index, target, self._earlier.pop(index, spare))
 
     def fill(self, index: int, target: torch.Tensor, earlier: torch.Tensor | None) -> torch.Tensor:
@@ -646,19 +657,16 @@ class _Reader:
             local(target).detach().copy_(local(earlier).detach())
         return target
 
-    def read_copy(self, index: int) -> torch.Tensor:
-        """Return a saved tensor in temporary memory on the host."""
-        return self.fill(index, self._allocate(index, HOST, may_pin=False), None)
+    def as_buffer(self, index: int, values: torch.Tensor, is_new: bool) -> torch.Tensor:
+        """Pin a buffer's values if it was pinned, and move those of a new one to its device."""
+        values = values.to(self.device(index)) if is_new else values
+        return values.pin_memory() if values.is_cpu and self.needs_pinning(index) else values
 
-    def buffer_for(self, index: int, live: torch.Tensor | None) -> torch.Tensor:
-        """Return the ``live`` buffer if it can hold a saved one, or else other memory for that."""
-        device = self.device(index)
-        if live is not None:
-            if live.device.type == device.type or self._have_weights_moved:
-                device = live.device
-            if self.can_hold(live, index, device):
-                return live
-        return self.contained[index] if index in self.contained else self._allocate(index, device)
+    def is_misplaced(self, index: int, buffer: torch.Tensor) -> bool:
+        """Return whether the training had moved a buffer to another kind of memory."""
+        if buffer.device.type != self.stored[index].device:
+            return not self._have_weights_moved
+        return self.needs_pinning(index) and not buffer.is_pinned()
 
     @functools.cached_property
     def _have_weights_moved(self) -> bool:

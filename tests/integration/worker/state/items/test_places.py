@@ -142,15 +142,38 @@ def replace_tensors(items: Items) -> None:
     items.replace("value", torch.tensor(2.0))
 
 
-@pytest.mark.parametrize("fields", [{}, {"replaced": None}], ids=["current", "0.7.0"])
-def test_restore_spares_a_tensor_that_the_training_has_replaced(fields: dict[str, Any]) -> None:
+def test_restore_spares_a_tensor_that_the_training_has_replaced() -> None:
     (source, _), (target, constant) = with_constant(), with_constant()
     replace_tensors(source)
     for _ in range(2):  # The resumed process must pass that knowledge on.
-        restore(source, target, **fields)
+        restore(source, target)
         assert constant.tolist() == [1] * 6
         assert target.values["average"].mean == target.values["value"] == 2
         source, (target, constant) = target, with_constant()
+
+
+def test_state_of_version_0_7_keeps_only_the_optimizer_and_the_gradients() -> None:
+    (source, _), (target, constant) = with_constant(), with_constant()
+    replace_tensors(source)
+    restore(source, target, replaced=None)
+    assert constant.tolist() == [2, 2, 2, 1, 1, 1]
+    assert capture(target, target.values).description.replaced == ((),)
+
+
+@pytest.mark.parametrize("value", [None, [torch.ones(2)]])
+def test_parameter_that_the_training_has_dropped_stays_unchanged(value: object) -> None:
+    def create() -> Items:
+        items = Items({})
+        items.assign("scale", nn.Parameter(torch.zeros(2)), in_loop=False)
+        items.start_loop(0)
+        return items
+
+    source, target = create(), create()
+    parameter = target.values["scale"]
+    source.assign("scale", value, in_loop=True)
+    restore(source, target)
+    torch.testing.assert_close(target.values["scale"], value)
+    assert not parameter.any()
 
 
 def test_inner_loop_keeps_a_tensor_that_its_epoch_has_created() -> None:
