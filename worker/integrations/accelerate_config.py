@@ -12,6 +12,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import yaml
 from accelerate import utils
 from accelerate.commands import launch
 
@@ -23,6 +24,7 @@ _RENDEZVOUS_VARIABLES = ("MASTER_ADDR", "MASTER_PORT")
 
 def read(path: str) -> dict[str, Any]:
     """Return the variables and the job size that ``accelerate launch`` would use."""
+    _check_fields(path)
     args, config = _compat.launch_arguments(launch, path)
     if args.tpu or config.compute_environment != utils.ComputeEnvironment.LOCAL_MACHINE:
         raise UsageError("reknit cannot start jobs on TPUs or on SageMaker")
@@ -40,6 +42,22 @@ def read(path: str) -> dict[str, Any]:
         if os.environ.get(name) != value and name not in _RENDEZVOUS_VARIABLES
     }
     return {"environment": environment, "machines": machines, "processes_per_machine": processes}
+
+
+def _check_fields(path: str) -> None:
+    """Name the mistakes that Accelerate ignores, or for which its errors have no cause."""
+    text = Path(path).read_text(encoding="utf-8")
+    try:
+        fields = json.loads(text) if path.endswith(".json") else yaml.safe_load(text)
+    except yaml.YAMLError as error:
+        raise UsageError(" ".join(str(error).split())) from None  # The launcher shows one line.
+    if not isinstance(fields, dict):
+        raise UsageError("the file is empty, or has no `key: value` lines")
+    if fields.get("distributed_type") is None:
+        raise UsageError("distributed_type must have a value, such as MULTI_GPU, FSDP or 'NO'")
+    for name in ("num_machines", "num_processes"):
+        if not isinstance(fields.get(name, 1), int):
+            raise UsageError(f"{name} must be an integer without quotes")
 
 
 def _environment(args: Any) -> dict[str, str]:

@@ -196,7 +196,7 @@ class _Starts:
 
         before_launcher = self._cpu_seconds()
         launcher = self._start(
-            "reknit.cli", "run", *flags, spec.script, env={"REKNIT_SECRET": "0123456789abcdef"}
+            "reknit.cli", "run", *flags, spec.script, env={"REKNIT_SECRET": "5f0c7d1e9a3b48c6"}
         )
         agent = (await wait_for(ev.AgentJoined)).pid
         starts = {"a joining launcher": self._cpu_seconds(launcher) - before_launcher}

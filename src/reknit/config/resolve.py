@@ -1,12 +1,13 @@
 """Resolves each setting from a flag, a variable, a config file or its default, in that order.
 
-The config file is `reknit.toml`, or the table `[tool.reknit]` of `pyproject.toml`, in the working
-directory. Only the top-level command reads this file. Its child processes receive their settings
-through the environment.
+The config files are `reknit.toml`, and then the table `[tool.reknit]` of `pyproject.toml`, in the
+working directory. Only the top-level command reads them. Its child processes receive their
+settings through the environment.
 """
 
 from __future__ import annotations
 
+import difflib
 import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -17,8 +18,9 @@ import msgspec
 from reknit._utils.errors import MALFORMED, UsageError
 from reknit._utils.formatting import closest_match, did_you_mean, quote_briefly
 
+from .limits import MAX_FILE_BYTES
 from .settings import GROUPS, SETTINGS, Settings, env_names, flag_of, get_help_text, masked
-from .text_files import read_text
+from .text_files import decode_text, read_bytes, read_text
 from .value_types import InvalidValueError, convert, split_list
 
 G = TypeVar("G", bound=msgspec.Struct)
@@ -28,7 +30,9 @@ _Given = dict[str, tuple[Any, str]]
 FILE = "reknit.toml"
 PYPROJECT = "pyproject.toml"
 # Text with null characters is probably UTF-16, which would hide the table.
-_MAY_CONFIGURE_REKNIT = re.compile(r"tool\W+reknit|\0")
+_MAY_CONFIGURE_REKNIT = re.compile(rb"(tool\W+|\[)reknit|\0", re.IGNORECASE)
+# From this similarity to a setting's variable on, an unknown variable counts as a typing error.
+_MISSPELLING_SIMILARITY = 0.8
 # Kubernetes defines variables such as `NAME_PORT=tcp://10.0.0.1:80` for each Service, whose name
 # may start with "reknit".
 _SERVICE_LINK = re.compile(r"\w+_(PORT=(tcp|udp|sctp)://|PORT_\d+_|SERVICE_(HOST|PORT))")
@@ -153,6 +157,21 @@ def unknown_env(env: Mapping[str, str]) -> list[tuple[str, str]]:
     ]
 
 
+def check_spelling(env: Mapping[str, str]) -> None:
+    """Raise `UsageError` for a variable that almost names a setting, which would keep its default.
+
+    Other unknown variables may belong to the user's own scripts.
+    """
+    for variable, suggestion in unknown_env(env):
+        names = (name.removeprefix("REKNIT_") for name in (variable, suggestion))
+        is_similar = difflib.SequenceMatcher(None, *names).ratio() >= _MISSPELLING_SIMILARITY
+        if is_similar and suggestion not in INTERNAL_ENV and env[variable].strip():
+            raise UsageError(
+                f"the environment variable {variable} is not a setting",
+                hint=f"did you mean {suggestion}? Otherwise, unset or rename it",
+            )
+
+
 def parse_setting(name: str, value: Any, source: str) -> Any:
     """Convert a value to the type of its setting, or raise `InvalidSettingError`."""
     try:
@@ -185,19 +204,30 @@ def _given_in_environment(env: Mapping[str, str], names: Iterable[str] = SETTING
 
 
 def _given_in_directory(directory: Path) -> _Given:
+    given = _given_in_pyproject(directory / PYPROJECT)
     file = directory / FILE
-    if file.is_file():
-        return _given_in_table(file, "", _parse_toml(file, read_text(file, "the settings file")))
-    file = directory / PYPROJECT
+    if file.is_symlink() or file.is_file():  # Reading a dangling link fails with its cause.
+        given |= _given_in_table(file, "", _parse_toml(file, read_text(file, "the settings file")))
+    return given
+
+
+def _given_in_pyproject(file: Path) -> _Given:
     if not file.is_file():
         return {}
-    text = read_text(file, "the settings file")
+    data = read_bytes(file, "the settings file")
+    # Other tools accept files that reknit does not, for example with the syntax of TOML 1.1.
     try:
-        table = _parse_toml(file, text).get("tool", {}).get("reknit", {})
+        document = _parse_toml(file, decode_text(data, f"the settings file {file}"))
     except UsageError:
-        if _MAY_CONFIGURE_REKNIT.search(text):
+        if _MAY_CONFIGURE_REKNIT.search(data) or len(data) > MAX_FILE_BYTES:
             raise
-        return {}  # Other tools accept syntax that this Python does not, such as TOML 1.1.
+        return {}
+
+    tools = document.get("tool", {})
+    for title in (*document, *(f"tool.{name}" for name in tools)):
+        if title != "tool.reknit" and title.lower().removeprefix("tool.") == "reknit":
+            raise UsageError(f"{file}: [{title}] is not read", hint="write [tool.reknit]")
+    table = tools.get("reknit", {})
     if not isinstance(table, dict):
         raise UsageError(f"{file}: tool.reknit is not a table", hint="write [tool.reknit]")
     return _given_in_table(file, "[tool.reknit] ", table)

@@ -11,13 +11,17 @@ from .limits import MAX_FILE_BYTES
 
 def read_text(file: Path, description: str, hint: str = "") -> str:
     """Return the text of a file, as `decode_text` does. `hint` applies if it cannot be opened."""
-    subject = f"{description} {file}"
+    return decode_text(read_bytes(file, description, hint), f"{description} {file}")
+
+
+def read_bytes(file: Path, description: str, hint: str = "") -> bytes:
+    """Return the bytes of a file, up to the first one beyond the limit of `decode_text`."""
     try:
         with file.open("rb") as stream:
-            data = stream.read(MAX_FILE_BYTES + 1)
+            return stream.read(MAX_FILE_BYTES + 1)
     except OSError as error:
-        raise UsageError(f"failed to read {subject}: {error.strerror}", hint=hint) from error
-    return decode_text(data, subject)
+        message = f"failed to read {description} {file}: {error.strerror}"
+        raise UsageError(message, hint=hint) from error
 
 
 def decode_text(data: bytes, subject: str) -> str:

@@ -9,7 +9,7 @@ import uuid
 from reknit._utils import output
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError
 from reknit.config.home import Home
-from reknit.config.resolve import restrict_to_mode
+from reknit.config.resolve import check_spelling, restrict_to_mode
 from reknit.config.settings import Settings
 from reknit.config.sockets import check_socket_directory
 from reknit.config.torchrun_flags import interpret
@@ -29,6 +29,7 @@ from .storage_checks import describe_volatility, usable_home
 
 def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int:
     """Run this node's part of a job, and return the exit code of `reknit run`."""
+    check_spelling(os.environ)
     settings, warnings = restrict_to_mode(settings)
     home = usable_home(settings.home)
     if home.is_fallback:

@@ -212,10 +212,7 @@ def _read_accelerate_config(path: Path) -> AccelerateConfig:
                 hint=f"check that `accelerate launch --config_file {path}` works in this Python "
                 "environment",
             )
-        try:
-            return msgspec.json.decode(result.read(), type=AccelerateConfig)
-        except msgspec.MsgspecError:
-            raise UsageError(f"{path}: num_machines and num_processes must be integers") from None
+        return msgspec.json.decode(result.read(), type=AccelerateConfig)
 
 
 def count_workers(nproc: int | str) -> int:

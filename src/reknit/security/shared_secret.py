@@ -14,6 +14,7 @@ import functools
 import hmac
 import os
 import re
+import string
 from datetime import UTC, datetime
 from typing import NamedTuple
 
@@ -27,11 +28,17 @@ TLS_PASSWORD_PREFIX = "reknit-tls-"  # noqa: S105
 
 _MIN_LENGTH = 16
 _MIN_DISTINCT_CHARACTERS = 6
-_PLACEHOLDER = re.compile(
-    r"your.?(\w+.)?secret|(change|replace).?(me|this)|placeholder|password"
-    r"|openssl rand|^<.*>$|^\$\{?\w*SECRET",  # A command or variable that was not expanded.
-    re.IGNORECASE,
+# A secret with one of these words is a placeholder, unless enough other characters accompany it.
+_PLACEHOLDER_WORDS = re.compile(
+    r"your.?(\w+.)?secret|(change|replace).?(me|this)|placeholder|password", re.IGNORECASE
 )
+_MIN_LENGTH_BESIDE_PLACEHOLDER = 32
+_PUBLIC_TEXT = re.compile(
+    r"^#[ \t].*|.*: (command )?not found$"  # A comment, or the error of a missing command.
+    r"|.*openssl rand.*|^<.*>$|^\$\{?\w*SECRET.*",  # A command or variable that was not expanded.
+    re.IGNORECASE | re.MULTILINE,
+)
+_SEQUENCES = "1234567890", "0123456789abcdef", string.ascii_lowercase, "qwertyuiopasdfghjklzxcvbnm"
 
 
 class Certificate(NamedTuple):
@@ -46,12 +53,16 @@ class Certificate(NamedTuple):
 
 def check_strength(secret: str) -> None:
     """Raise `UsageError` for a guessable secret. A certificate lets anyone test guesses offline."""
-    if _PLACEHOLDER.search(secret):
+    secret = _PUBLIC_TEXT.sub("", secret).strip()
+    remainder, placeholders = _PLACEHOLDER_WORDS.subn("", secret)
+    if not secret or (placeholders and len(remainder) < _MIN_LENGTH_BESIDE_PLACEHOLDER):
         problem = "is a placeholder"
     elif len(secret) < _MIN_LENGTH:
         problem = f"has fewer than {_MIN_LENGTH} characters"
     elif len(set(secret)) < _MIN_DISTINCT_CHARACTERS:
         problem = "only repeats a few characters"
+    elif any(secret.lower() in sequence * len(secret) for sequence in _SEQUENCES):
+        problem = "is a sequence of digits, letters or keys"
     else:
         return
     raise UsageError(

@@ -111,7 +111,9 @@ def test_default_file_is_ignored_with_a_notice(sandbox: Sandbox) -> None:
         ("num_machines: 2", "--nnodes is not set"),
         ("", "does not set num_processes"),
         ("typo: 1", "unknown keys"),
-        ("num_processes: 2.0", "must be integers"),
+        ("num_processes: 2.0", "num_processes must be an integer"),
+        ("distributed_type:", "distributed_type must have a value"),
+        ("fsdp_config:\n\tfsdp_version: 2", "found character '\\t'"),
         ("num_processes: 100000", "nproc_per_node must be an integer from 1 to 1024"),
     ],
 )

@@ -139,7 +139,7 @@ def test_replacement_node_resumes_without_a_shared_disk(sandbox: Sandbox, refere
         machines[name].directory.mkdir()
         launcher = [*REKNIT, "run", "--nnodes=2", "--rdzv-backend=c10d", endpoint, "--job=trainer"]
         variables |= {
-            "REKNIT_SECRET": "0123456789abcdef",
+            "REKNIT_SECRET": "5f0c7d1e9a3b48c6",
             "FEATURES": "",
             "ATTACH": "3",
             **PRELOADED,

@@ -189,9 +189,26 @@ def test_weak_secret_is_refused_only_on_the_network(tmp_path: Path) -> None:
         "a",
         "0" * 64,
         "abc" * 20,
+        "1234567890123456",
+        "ABCDEFGHIJKLMNOPQ",
+        "# Paste the secret below this line.",
+        "bash: openssl: command not found",
     ],
 )
 def test_weak_secret_is_refused(secret: str) -> None:
     with pytest.raises(UsageError) as raised:
         check_strength(secret)
     assert "openssl rand -hex 32" in raised.value.hint
+
+
+@pytest.mark.parametrize(
+    "secret",
+    [
+        "password-9f2c41d07be35a68c1f04d92e7b3a5c6",
+        "exchange-melon-tundra-oboe-gravel-sixty-walnut",
+        "# Do not share this password.\n9f2c41d07be35a68",
+        "#9f2c41d07be35a68",
+    ],
+)
+def test_strong_secret_is_accepted(secret: str, tmp_path: Path) -> None:
+    assert job_secret(secret, Home(tmp_path).job("j"), None, "10.0.0.1")

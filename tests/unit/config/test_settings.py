@@ -8,7 +8,13 @@ import pytest
 
 from reknit._utils.errors import UsageError
 from reknit.config import settings
-from reknit.config.resolve import InvalidSettingError, from_environment, resolve, unknown_env
+from reknit.config.resolve import (
+    InvalidSettingError,
+    check_spelling,
+    from_environment,
+    resolve,
+    unknown_env,
+)
 from reknit.config.value_types import NodeSpan
 
 
@@ -21,7 +27,7 @@ from reknit.config.value_types import NodeSpan
         (None, {"REKNIT_SLOTS": ""}, "slots = 5", "slots = 4", 5, "reknit.toml"),
         (None, {}, "slots = 5", "slots = 4", 5, "reknit.toml"),
         (None, {}, None, "slots = 4", 4, "pyproject.toml"),
-        (None, {}, "keep = 1", "slots = 4", 0, "default"),
+        (None, {}, "keep = 1", "slots = 4", 4, "pyproject.toml"),
         (None, {}, None, None, 0, "default"),
     ],
 )
@@ -201,6 +207,20 @@ def test_child_process_receives_the_exported_settings_of_the_file(tmp_path: Path
     )
     assert from_environment(settings.MonitorSettings, found.exported()) == found.monitor
     assert "REKNIT_SECRET" not in found.exported()
+
+
+@pytest.mark.parametrize("variable", ["REKNIT_CHECKPOINTS_DIR", "REKNIT_SLOT", "REKNIT_SECRETS"])
+def test_misspelled_variable_is_refused(variable: str) -> None:
+    with pytest.raises(UsageError, match=variable):
+        check_spelling({variable: "1"})
+
+
+def test_variables_of_other_programs_are_accepted() -> None:
+    """The recipes in infra/ define some of these."""
+    names = "SCRIPT", "SHARED_SECRET", "NATS_PASSWORD", "BROKER_HOST", "WEB_PORT", "UP_FLAGS"
+    env = {f"REKNIT_{name}": "1" for name in names}
+    assert len(unknown_env(env)) == len(names)
+    check_spelling(env | {"REKNIT_SLOT": ""})
 
 
 def test_unknown_variables_are_detected() -> None:

@@ -155,10 +155,29 @@ def test_settings_file_is_read_as_utf8_or_refused(tmp_path, name):
         resolve({}, {}, tmp_path)
 
 
-@pytest.mark.parametrize("text", ["[[tool.reknit]]\nkeep = 7", "[tool]\nreknit.keep = 7\n[broken"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "[[tool.reknit]]\nkeep = 7",
+        "[tool]\nreknit.keep = 7\n[broken",
+        "[reknit]\nkeep = 7",
+        "[tool.Reknit]\nkeep = 7",
+    ],
+)
 def test_misspelled_table_in_pyproject_is_not_ignored(tmp_path, text):
     (tmp_path / "pyproject.toml").write_text(text)
     with pytest.raises(UsageError, match=r"pyproject\.toml"):
+        resolve({}, {}, tmp_path)
+
+
+def test_pyproject_of_other_tools_may_have_another_encoding(tmp_path):
+    (tmp_path / "pyproject.toml").write_text('[project]\nname = "André"', encoding="latin-1")
+    assert resolve({}, {}, tmp_path).sources["keep"] == "default"
+
+
+def test_dangling_link_to_settings_is_refused(tmp_path):
+    (tmp_path / "reknit.toml").symlink_to("not-mounted/reknit.toml")
+    with pytest.raises(UsageError, match="No such file"):
         resolve({}, {}, tmp_path)
 
 
