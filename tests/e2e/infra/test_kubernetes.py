@@ -42,7 +42,7 @@ def kube(sandbox: Sandbox) -> Iterator[Kubernetes]:
         passwords = ("--from-literal=password=p1", "--from-literal=system-password=p2")
         made.kubectl("create", "secret", "generic", "reknit-nats", *passwords)
         made.kubectl(
-            "create", "secret", "generic", "digits-secret", "--from-literal=secret=0123456789abcdef"
+            "create", "secret", "generic", "digits-secret", "--from-literal=secret=5f0c7d1e9a3b48c6"
         )
         yield made
 

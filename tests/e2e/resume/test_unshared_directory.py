@@ -31,7 +31,7 @@ class Nodes:
 
     def start(self, node: str, *flags: str) -> Command:
         sandbox = self._sandbox
-        env = {"REKNIT_HOME": f"{sandbox.home}-{node}", "REKNIT_SECRET": "0123456789abcdef" * 4}
+        env = {"REKNIT_HOME": f"{sandbox.home}-{node}", "REKNIT_SECRET": "5f0c7d1e9a3b48c6" * 4}
         rendezvous = (
             "--rdzv-backend=c10d",
             f"--rdzv-endpoint=127.0.0.1:{self._port}",
