@@ -31,6 +31,7 @@ def verdicts(jobs: GpuJobs) -> list[str]:
     [
         ("lost=loss", "0"),
         ("lost=decay", "1"),
+        ("lost=loss loose", "1"),
         ("lost=noise bf16", "1"),
         ("lost=average accumulate=2", "1"),
     ],

@@ -5,6 +5,7 @@
     bf16, fp16    Compute under autocast, in fp16 with a gradient scaler.
     half          Keep the weights in bf16.
     conv          Use convolutions and batch normalization, with `cudnn.benchmark`.
+    loose         Declare only the weights, as plain tensors.
     adam, fsdp2, accumulate=N, steps=N
     algorithms    On the emulator, a process that follows a fault rounds in another, but fixed way.
     sensitive     Amplify rounding errors far beyond the margin, as a deep network in bf16 can.
@@ -98,6 +99,8 @@ scaler = torch.amp.GradScaler(enabled=bool(option("fp16")) and not option("ring"
 features = torch.randn(STEPS * 48, 32)
 data = torch.utils.data.TensorDataset(features, (features @ torch.randn(32, 4)).sin())
 state = reknit.State(model=model, average=average, optimizer=optimizer, scaler=scaler)
+if option("loose"):
+    state = reknit.State(weights=list(model.parameters()))
 steps_seen = 0
 
 if option("ring"):

@@ -57,7 +57,7 @@ _TESTED_STEPS = 24
 # The equal replays after which a difference stops the job. With only two of them, an unseeded coin
 # flip would stop a healthy job in one of four resumes. With five, it does so in one of 32.
 _CONFIRMING_REPLAYS = 5
-_MAX_CONFIRMED_STEPS = 64  # The traces of all replays must fit into one message to the agent.
+_MAX_CONFIRMED_STEPS = 32  # The traces of all replays must fit into one message to the agent.
 _PREFIXES = {
     "verified": "resume verified",
     "differs": "warning: resume differs",
@@ -287,7 +287,7 @@ class ResumeCheck:
         # Equal replays do not rule out rounding, because each new process may select the same
         # kernels, and other ones than the original. The following replays therefore round
         # differently on purpose, except for the last one, which may have to continue the training.
-        may_round = any(comparison.deviations for comparison in comparisons)
+        may_round = any(comparison.may_round for comparison in comparisons)
         suspects_rounding = may_round and findings[0].outcome == "differs"
         is_perturbed = suspects_rounding and len(earlier) + 1 < _CONFIRMING_REPLAYS
         perturbation = len(earlier) if is_perturbed else 0

@@ -20,7 +20,8 @@ from reknit.worker.state.checks import projections
 from reknit.worker.state.checks.levels import Level, worst_level
 from reknit.worker.state.items import random_state
 from reknit.worker.state.items._compat import is_partitioned, local_weights
-from reknit.worker.state.items.items import Items
+from reknit.worker.state.items.items import Items, nested_tensors
+from reknit.worker.state.items.optimizers import parameters_of
 from reknit.worker.state.snapshots.parts import StepDigests
 from reknit.worker.state.tensors.dtensors import is_dtensor, local
 from reknit.worker.state.tensors.tensor_bytes import checksums
@@ -29,22 +30,39 @@ _MAX_NESTING = 8  # Deeper containers are ignored, which also ends reference cyc
 
 
 class StepStart:
-    """The projection of the weights before a step, from which that of its update follows."""
+    """The projections of the state before a step, from which those of its changes follow."""
 
     def __init__(self, items: Items) -> None:
+        self._items = items
         self._parameters = _stored_parameters(items)
-        self._before = self._project_weights()
+        self._weights = self._project_weights()
+        self._momentum = self._project_momentum()
 
     def complete(self, digests: StepDigests) -> StepDigests:
-        """Add the projection of the step that has just ended to its digests."""
-        sums = self._project_weights() - self._before
+        """Add the projections of the step that has just ended to its digests."""
+        sums = self._project_weights() - self._weights
         has_update = bool(sums.any())
         if not has_update:
             sums = projections.project((one.grad for one in self._parameters), sampled=True)
-        return digests._replace(has_update=int(has_update), projection=projections.encode(sums))
+        return digests._replace(
+            has_update=int(has_update),
+            projection=projections.encode(sums),
+            momentum=projections.encode(self._project_momentum() - self._momentum),
+        )
 
     def _project_weights(self) -> projections.Sums:
         return projections.project(map(_local_part, self._parameters), sampled=True)
+
+    def _project_momentum(self) -> projections.Sums:
+        """Project the first of each parameter's statistics, such as Adam's ``exp_avg``."""
+        tensors = []
+        for optimizer in _optimizers(self._items):
+            for parameter in parameters_of(optimizer):
+                state = getattr(optimizer, "state", {}).get(parameter)
+                found = dict(nested_tensors(state, ""))
+                names = [name for name in found if found[name].shape == parameter.shape]
+                tensors.append(found[min(names)] if names else None)
+        return projections.project(tensors, sampled=True)
 
 
 def perturb_weights(items: Items, amount: int) -> None:
@@ -56,7 +74,22 @@ def perturb_weights(items: Items, amount: int) -> None:
 def _stored_parameters(items: Items) -> list[torch.Tensor]:
     # After an evaluation, FSDP2 may leave gathered copies, which the next step frees.
     parameters = items.parameters()
-    return list(filter(is_dtensor, parameters)) or parameters
+    return (list(filter(is_dtensor, parameters)) or parameters) + _loose_weights(items)
+
+
+def _loose_weights(items: Items) -> list[torch.Tensor]:
+    """Return the declared tensors that a script trains without a module or an optimizer."""
+    parameters = set(map(id, items.parameters()))
+    tensors = dict(nested_tensors(items.plain_values(), ""))
+    return [
+        tensor
+        for _, tensor in sorted(tensors.items())
+        if tensor.requires_grad and tensor.is_leaf and id(tensor) not in parameters
+    ]
+
+
+def _optimizers(items: Items) -> list[torch.optim.Optimizer]:
+    return [item for item in items.values.values() if isinstance(item, torch.optim.Optimizer)]
 
 
 def _local_part(parameter: torch.Tensor) -> torch.Tensor:
@@ -69,12 +102,7 @@ def of_step(items: Items, batch_digest: int) -> StepDigests:
     # A step that only accumulates gradients leaves the parameters unchanged, whatever it computes.
     for parameter in items.parameters():
         weights += parameter, parameter.grad
-    learning_rates = [
-        group.get("lr")
-        for item in items.values.values()
-        if isinstance(item, torch.optim.Optimizer)
-        for group in item.param_groups
-    ]
+    learning_rates = [group.get("lr") for item in _optimizers(items) for group in item.param_groups]
     generators = random_state.capture(items.device())
     return StepDigests(
         batch=batch_digest,
@@ -85,6 +113,7 @@ def of_step(items: Items, batch_digest: int) -> StepDigests:
         declared_generators=of_value(items.generator_states()),
         weights=of_value(weights),
         has_nan=int(worst_level(weights) is Level.NAN),
+        loose_weights=of_value([(weight, weight.grad) for weight in _loose_weights(items)]),
     )
 
 

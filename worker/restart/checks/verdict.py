@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import collections
 import enum
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -85,8 +84,8 @@ _RANDOM = (
 )
 _MARGIN = f"the margin of {rounding.MARGIN:.0%} for rounding"
 _SMALL_EFFECTS = (
-    "To also find lost state with a smaller or later effect, call "
-    "torch.use_deterministic_algorithms(True)."
+    "To find lost state with a later effect, use --test-resume. To find a smaller effect, also "
+    "call torch.use_deterministic_algorithms(True)."
 )
 
 
@@ -102,9 +101,25 @@ class Finding(NamedTuple):
 class Deviation(NamedTuple):
     """How far the replays of a step are from its record, in the units of their projections."""
 
-    size: float
-    distance: float  # From the record to the closest replay.
-    spread: float  # Among the replays.
+    size: float = 0.0
+    distance: float = 0.0  # From the record to the closest replay.
+    spread: float = 0.0  # Among the replays.
+
+    @classmethod
+    def of(cls, recorded: bytes, *replayed: bytes) -> Deviation:
+        """Compare projections. The result is zero if one of them is missing."""
+        if not all([recorded, *replayed]):
+            return cls()
+        return cls(
+            rounding.size([recorded, *replayed]),
+            min(rounding.distance(recorded, projection) for projection in replayed),
+            rounding.spread(replayed),
+        )
+
+    @classmethod
+    def combine(cls, parts: Iterable[Deviation]) -> Deviation:
+        """Treat the results of the ranks, which may hold shards, as the parts of one vector."""
+        return cls(*(math.hypot(*values) for values in zip(*parts, strict=True)))
 
     @property
     def exceeds_margin(self) -> bool:
@@ -112,7 +127,7 @@ class Deviation(NamedTuple):
         return self.distance > rounding.MARGIN * self.size
 
     @property
-    def shows_lost_state(self) -> bool:
+    def is_systematic(self) -> bool:
         """Whether the replays are also much closer to each other than to the record."""
         return self.exceeds_margin and self.distance > rounding.SPREAD_FACTOR * self.spread
 
@@ -140,7 +155,7 @@ class Comparison(msgspec.Struct, array_like=True):
     is_data_order_checked: bool = False
     is_next_batch_checked: bool = False
     reported: list[Finding] = []  # The findings of other components.
-    deviations: dict[int, Deviation] = {}  # By step.
+    deviations: dict[int, tuple[Deviation, Deviation]] = {}  # Of each step's result and momentum.
     # Whether an update has differed. Later steps start from other weights, so differences grow.
     has_drifted: bool = False
 
@@ -155,17 +170,19 @@ class Comparison(msgspec.Struct, array_like=True):
         """Compare the executions of the next step. Further replays identify nondeterminism."""
         self.compared += 1
         self.last_step = step
-        projections = [execution.projection for execution in (original, replay, *further)]
+        executions = original, replay, *further
+        projections = [execution.projection for execution in executions]
         # A test has further replays anyway, which show how far the differences grow.
         if all(projections) and (is_test or not self.has_drifted):
-            recorded, *replayed = projections
-            self.deviations[step] = Deviation(
-                rounding.size(projections),
-                min(rounding.distance(recorded, projection) for projection in replayed),
-                rounding.spread(replayed),
-            )
-        self.has_drifted |= bool(original.has_update) and replay.weights != original.weights
+            momentum = Deviation.of(*(execution.momentum for execution in executions))
+            self.deviations[step] = Deviation.of(*projections), momentum
 
+        if original.loose_weights:  # The records of 0.7.0 and earlier lack this digest.
+            original, replay, *others = (
+                one._replace(weights=one.weights ^ one.loose_weights) for one in executions
+            )
+            further = tuple(others)
+        self.has_drifted |= bool(original.has_update) and replay.weights != original.weights
         for field in _FIELDS.keys() & StepDigests._fields:
             digest = getattr(replay, field)
             if digest != getattr(original, field):
@@ -174,6 +191,14 @@ class Comparison(msgspec.Struct, array_like=True):
                 self.unstable.add(field)
         if original.has_nan and not replay.has_nan:
             self.faulty_steps.add(step)
+
+    @property
+    def may_round(self) -> bool:
+        """Whether a step differs, and no identical momentum shows that its gradients are equal."""
+        return any(
+            result.distance and (momentum.distance or not momentum.size)
+            for result, momentum in self.deviations.values()
+        )
 
 
 def judge(
@@ -269,15 +294,11 @@ def _affected_fields(changed: set[Condition]) -> set[str]:
 
 def _judge_deviations(comparisons: Sequence[Comparison], advice: str) -> Finding | None:
     """Judge the weights by their projections, or return None if no step has any."""
-    by_step = collections.defaultdict(list)
-    for comparison in comparisons:
-        for step, deviation in comparison.deviations.items():
-            by_step[step].append(deviation)
-    # The ranks may hold shards, so their results count as the parts of one vector.
-    deviations = {
-        step: Deviation(*(math.hypot(*values) for values in zip(*parts, strict=True)))
-        for step, parts in sorted(by_step.items())
-    }
+    deviations = {}
+    momenta = {}
+    for step in sorted({step for comparison in comparisons for step in comparison.deviations}):
+        by_rank = [one.deviations[step] for one in comparisons if step in one.deviations]
+        deviations[step], momenta[step] = map(Deviation.combine, zip(*by_rank, strict=True))
     if not deviations:
         return None
 
@@ -286,12 +307,13 @@ def _judge_deviations(comparisons: Sequence[Comparison], advice: str) -> Finding
         return f"the result of step {step} differs by {percent} from that before the restart"
 
     for step, deviation in deviations.items():
-        if deviation.shows_lost_state:
+        # Adam amplifies the rounding of small gradients in its update, but not in its momentum.
+        if deviation.exceeds_margin and (deviation.is_systematic or momenta[step].is_systematic):
             summary = f"{describe(step)}, which exceeds {_MARGIN}"
             return Finding(Severity.WEIGHTS, "differs", summary, _explain("weights", advice))
     for step, deviation in deviations.items():
         if deviation.exceeds_margin:
-            summary = f"{describe(step)}, but the replays also differ from each other"
+            summary = f"{describe(step)}, but rounding or randomness has a similar effect"
             return Finding(Severity.NONDETERMINISM, "nondeterministic", summary, _RANDOM)
     summary = f"{describe(max(deviations))}, which is within {_MARGIN}"
     return Finding(Severity.NONE, "verified", summary, _SMALL_EFFECTS)

@@ -11,8 +11,9 @@ from .parts import StepDigests
 from .protocol import DATA_OFFSET, SEAL
 
 _PROGRESS = struct.Struct("<QQ")  # The last completed step, and the end of the journal's records.
-# A step, its digests, and its projection with that one's length.
-_RECORD = struct.Struct(f"<{len(StepDigests._fields)}Q{1 + PROJECTION.size}p")
+_PROJECTION = f"{1 + PROJECTION.size}p"  # It starts with its length.
+# A step, and its digests, of which the last two are projections.
+_RECORD = struct.Struct(f"<Q{len(StepDigests._fields) - 2}Q{2 * _PROJECTION}")
 _RECORDS_OFFSET = SEAL.size + _PROGRESS.size
 
 

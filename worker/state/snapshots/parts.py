@@ -113,9 +113,11 @@ class StepDigests(NamedTuple):
     declared_generators: int = 0
     weights: int = 0  # The parameters and their gradients.
     has_nan: int = 0  # 1 if they contain NaN.
+    loose_weights: int = 0  # The declared tensors that need a gradient, but are no parameters.
     has_update: int = 0  # 1 if `projection` describes a change of the weights.
     # With nondeterministic kernels: that of the step's update, or without one, of its gradients.
     projection: bytes = b""
+    momentum: bytes = b""  # Likewise, of the change of the optimizers' momentum.
 
 
 Trace = Mapping[int, StepDigests]

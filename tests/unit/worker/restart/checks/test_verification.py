@@ -130,6 +130,23 @@ def test_steps_are_judged_until_an_update_has_differed(
     assert verdict([compare(*traces)], deterministic_kernels=False).outcome == expected
 
 
+@pytest.mark.parametrize(("last", "expected"), [(1.201, "differs"), (1.3, "nondeterministic")])
+def test_momentum_decides_when_the_update_is_noisy(last: float, expected: str) -> None:
+    traces = [
+        {1: rounded(update)[1]._replace(momentum=rounded(momentum)[1].projection)}
+        for update, momentum in [(1.0, 1.0), (1.1, 1.2), (1.2, last)]
+    ]
+    assert verdict([compare(*traces)], deterministic_kernels=False).outcome == expected
+
+
+@pytest.mark.parametrize(
+    ("recorded", "expected"), [(0, "verified"), (7, "verified"), (8, "differs")]
+)
+def test_loose_weights_are_compared_if_they_were_recorded(recorded: int, expected: str) -> None:
+    comparison = compare(trace(loose_weights=recorded), trace(loose_weights=7))
+    assert verdict([comparison]).outcome == expected
+
+
 def test_shard_with_a_negligible_update_does_not_stop_the_job() -> None:
     comparisons = [compare(rounded(1.0), rounded(1.001)), compare(rounded(0.001), rounded(0.002))]
     assert verdict(comparisons, deterministic_kernels=False).outcome == "verified"
