@@ -25,6 +25,8 @@ from .levels import readable_shard
 Sums = npt.NDArray[np.float64]
 
 _PIECE = SUMS * 4096  # The elements that one kernel adds. They need 2 MB on the device.
+# Each tensor starts at another element of the total, so that equal tensors cannot cancel out.
+_OFFSETS = SUMS * 64
 _INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
 # This changes a 32-bit number by about 2**-18, so one weight in 2,000 gets another value in bf16.
 # Much more would hide lost state behind the kinks of ReLU.
@@ -59,8 +61,8 @@ def project(tensors: Iterable[Tensor | None], *, sampled: bool = False) -> Sums:
         for sign, piece in zip(signs, _pieces(values), strict=True):
             if piece.device not in totals:
                 totals[piece.device] = _new_total(piece.device)
-            total = totals[piece.device]
-            total[: len(piece)].add_(piece.to(total.device), alpha=sign * math.sqrt(stride))
+            target = totals[piece.device].narrow(0, index % _OFFSETS, len(piece))
+            target.add_(piece.to(target.device), alpha=sign * math.sqrt(stride))
 
     sums = np.zeros(SUMS)
     with np.errstate(invalid="ignore"):  # Infinities of both signs may meet.
@@ -124,9 +126,9 @@ def _new_total(device: torch.device) -> Tensor:
     # Other accelerators may lack 64-bit floats.
     dtype = torch.float64 if device.type in ("cpu", "cuda") else torch.float32
     try:
-        return torch.zeros(_PIECE, dtype=dtype, device=device)
+        return torch.zeros(_PIECE + _OFFSETS, dtype=dtype, device=device)
     except torch.OutOfMemoryError:  # A job that fills its device must not fail.
-        return torch.zeros(_PIECE, dtype=torch.float64, device=HOST)
+        return torch.zeros(_PIECE + _OFFSETS, dtype=torch.float64, device=HOST)
 
 
 def _signs(key: int, count: int) -> Sums:
@@ -137,4 +139,4 @@ def _signs(key: int, count: int) -> Sums:
 
 @functools.cache
 def _element_signs() -> Sums:
-    return _signs(-1, _PIECE)
+    return _signs(-1, _PIECE + _OFFSETS)
