@@ -232,7 +232,7 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
         Setting(
             "How to treat a worker whose numerical settings or gradients differ from those of the "
             "other workers. `strict` rejects the worker, but allows different hardware and "
-            "gradients on GPUs without deterministic algorithms. `relaxed` admits it, so the run "
+            "rounding on GPUs without deterministic algorithms. `relaxed` admits it, so the run "
             "is not bitwise reproducible. The weights must still be identical.",
             modes=RING,
             metavar="strict|relaxed",

@@ -5,7 +5,7 @@
     bf16, fp16    Compute under autocast, in fp16 with a gradient scaler.
     half          Keep the weights in bf16.
     conv          Use convolutions and batch normalization, with `cudnn.benchmark`.
-    loose         Declare only the weights, as plain tensors.
+    loose         Declare only the weights, as plain tensors, and update them by hand.
     adam, fsdp2, accumulate=N, steps=N
     algorithms    On the emulator, a process that follows a fault rounds in another, but fixed way.
     sensitive     Amplify rounding errors far beyond the margin, as a deep network in bf16 can.
@@ -77,8 +77,12 @@ def update():
             if has_lost("noise"):
                 weight.grad.add_(weight.flip(0) * length)
             averaged.sub_(weight.grad * (1.15 if has_lost("average") else 1) * optimizer.defaults["lr"])
-    scaler.step(optimizer)
-    scaler.update()
+    if option("loose"):
+        for weight in weights:
+            weight.sub_(0.05 * weight.grad)
+    else:
+        scaler.step(optimizer)
+        scaler.update()
     optimizer.zero_grad()
 
 
@@ -100,7 +104,7 @@ features = torch.randn(STEPS * 48, 32)
 data = torch.utils.data.TensorDataset(features, (features @ torch.randn(32, 4)).sin())
 state = reknit.State(model=model, average=average, optimizer=optimizer, scaler=scaler)
 if option("loose"):
-    state = reknit.State(weights=list(model.parameters()))
+    state = reknit.State(**{f"weight_{index}": weight for index, weight in enumerate(model.parameters())})
 steps_seen = 0
 
 if option("ring"):
