@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import yaml
+import yaml  # type: ignore[import-untyped]  # Accelerate depends on it.
 from accelerate import utils
 from accelerate.commands import launch
 

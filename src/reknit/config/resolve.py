@@ -163,8 +163,8 @@ def check_spelling(env: Mapping[str, str]) -> None:
     Other unknown variables may belong to the user's own scripts.
     """
     for variable, suggestion in unknown_env(env):
-        names = (name.removeprefix("REKNIT_") for name in (variable, suggestion))
-        is_similar = difflib.SequenceMatcher(None, *names).ratio() >= _MISSPELLING_SIMILARITY
+        given, valid = (name.removeprefix("REKNIT_") for name in (variable, suggestion))
+        is_similar = difflib.SequenceMatcher(None, given, valid).ratio() >= _MISSPELLING_SIMILARITY
         if is_similar and suggestion not in INTERNAL_ENV and env[variable].strip():
             raise UsageError(
                 f"the environment variable {variable} is not a setting",

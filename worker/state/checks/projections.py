@@ -67,7 +67,7 @@ def project(tensors: Iterable[Tensor | None], *, sampled: bool = False) -> Sums:
     sums = np.zeros(SUMS)
     with np.errstate(invalid="ignore"):  # Infinities of both signs may meet.
         for total in totals.values():
-            sums += (total.cpu().numpy() * _element_signs()).reshape(-1, SUMS).sum(0)
+            sums += _fold(total).numpy()
     return sums
 
 
@@ -131,6 +131,14 @@ def _new_total(device: torch.device) -> Tensor:
         return torch.zeros(_PIECE + _OFFSETS, dtype=torch.float64, device=HOST)
 
 
+def _fold(total: Tensor) -> Tensor:
+    """Reduce a total to its sums, so that only these are downloaded."""
+    try:
+        return (total * _element_signs().to(total.device)).view(-1, SUMS).sum(0).cpu()
+    except torch.OutOfMemoryError:
+        return _fold(total.cpu())
+
+
 def _signs(key: int, count: int) -> Sums:
     """Return pseudorandom signs that are the same in every process and release."""
     random_bytes = hashlib.shake_128(str(key).encode()).digest(count)
@@ -138,5 +146,5 @@ def _signs(key: int, count: int) -> Sums:
 
 
 @functools.cache
-def _element_signs() -> Sums:
-    return _signs(-1, _PIECE + _OFFSETS)
+def _element_signs() -> Tensor:
+    return torch.from_numpy(_signs(-1, _PIECE + _OFFSETS).astype(np.int8))
