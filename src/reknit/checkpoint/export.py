@@ -9,7 +9,7 @@ import os
 import shutil
 import tempfile
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, get_args
 
@@ -18,12 +18,12 @@ from safetensors.torch import save_file
 
 from reknit._compat import torch_internals
 from reknit._utils.atomic_file import make_directory, sync_directory, sync_path
-from reknit._utils.errors import StateError, UsageError, parsing
+from reknit._utils.errors import CheckpointError, StateError, UsageError, parsing
 from reknit._utils.formatting import format_names
 
 from .codec import decode, parse_dtype, tensor_indices
 from .description import Description
-from .lookup import RankRequired, find, latest_job
+from .lookup import JobLocation, RankRequired, find, latest_job
 from .manifest import Manifest
 from .reader import CheckpointReader
 
@@ -71,7 +71,7 @@ def load(path: str | os.PathLike[str] = "latest", *, rank: int | None = None) ->
     The data is verified against its hashes. This function does not need a running job or a GPU.
 
     Args:
-        path: A checkpoint directory, or a job directory, from which the latest valid checkpoint is
+        path: A checkpoint directory, or a job directory, from which the latest checkpoint is
             loaded. The default, `"latest"`, selects the job that last ran on this machine.
         rank: The rank whose state is loaded. It is required if the ranks train different models,
             such as their own experts. By default, buffers and plain values are those of rank 0,
@@ -82,16 +82,15 @@ def load(path: str | os.PathLike[str] = "latest", *, rank: int | None = None) ->
 
     Raises:
         UsageError: If no checkpoint is found, or `rank` is required or does not exist.
-        CheckpointError: If the checkpoint is damaged. The message names the file.
+        CheckpointError: If the checkpoint is damaged. The message names the file. If the latest
+            checkpoint is unusable, the hint names an earlier one.
 
     Example::
 
         state = reknit.load("latest")
         model.load_state_dict(state["model"])  # The model is not wrapped in DDP.
     """
-    loaded, skipped = find(os.fspath(path), lambda found: read(found, ALL, rank), latest_job)
-    for reason in skipped:
-        warnings.warn(f"a newer checkpoint was skipped: {reason}", stacklevel=2)
+    loaded = read_selected(os.fspath(path), ALL, rank, latest_job)
     for reason in loaded.left_out:
         warnings.warn(f"skipped an object that cannot be loaded: {reason}", stacklevel=2)
     return loaded.state
@@ -104,6 +103,21 @@ class LoadedCheckpoint(NamedTuple):
     description: Description
     state: dict[str, Any]  # As `load` returns it.
     left_out: list[str]  # Each item that could not be loaded, with the reason.
+
+
+def read_selected(
+    reference: str, what: str, rank: int | None, job: Callable[[], JobLocation]
+) -> LoadedCheckpoint:
+    """Read the checkpoint that a user has selected, and never an earlier one in its place."""
+    loaded, skipped = find(reference, lambda found: read(found, what, rank), job)
+    if skipped:
+        usable = loaded.manifest
+        raise CheckpointError(
+            f"failed to read the latest checkpoint: {format_names(skipped, 3)}",
+            hint=f"to use step {usable.step} instead, select the job's checkpoint "
+            f"{usable.directory}",
+        )
+    return loaded
 
 
 @parsing("the index of the checkpoint")
@@ -245,6 +259,15 @@ def export(loaded: LoadedCheckpoint, destination: Path, form: Form, what: str = 
             if name != what and "." not in name and not name.startswith("reknit_")
         ]
 
+    # The manifest ignores masks, but may refer to other items, such as an optimizer.
+    if not manifest.finite and (what == ALL or _has_non_finite(contents.values())):
+        raise CheckpointError(
+            f"the weights of checkpoint {manifest.checkpoint} (step {manifest.step}) contain NaN "
+            "or Inf",
+            hint="export an earlier checkpoint from `reknit checkpoints ls`; to inspect this one, "
+            "pass its directory to reknit.load",
+        )
+
     with _atomic_output(destination) as temp:
         if form == "dcp":
             _write_dcp(temp, contents if what == ALL else {MODEL: contents})
@@ -264,6 +287,12 @@ def export(loaded: LoadedCheckpoint, destination: Path, form: Form, what: str = 
         tuple(left_out),
         _find_better_checkpoint(description),
     )
+
+
+def _has_non_finite(values: Iterable[Any]) -> bool:
+    tensors = (value for value in values if isinstance(value, torch.Tensor))
+    # Some types, such as float8, have no `isfinite`.
+    return any(not each.float().isfinite().all() for each in tensors if each.is_floating_point())
 
 
 def _find_better_checkpoint(description: Description) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -91,11 +90,6 @@ async def _locate_via_broker(settings: Settings, *, strict: bool) -> tuple[str, 
             if isinstance(received.event, JobSubmitted):
                 return reader.job, received.event.checkpoint_dir
         return reader.job, reader.directory.checkpoint_dir()
-
-
-def _warn_of_skipped(reasons: Iterable[str]) -> None:
-    for reason in reasons:
-        output.warn(f"skipped a newer checkpoint: {reason}")
 
 
 @storage_command
@@ -264,7 +258,8 @@ def verify(
     Exits with code 1 if a file is damaged, or if `latest` had to skip a newer checkpoint.
     """
     manifest, skipped = find(checkpoint, verify_files, lambda: _locate(settings))
-    _warn_of_skipped(skipped)
+    for reason in skipped:
+        output.warn(f"skipped a newer checkpoint: {reason}")
     if as_json:
         output.document(_manifest_fields(manifest))
     else:
@@ -321,12 +316,7 @@ def export(
     to = Path(parse_path(str(to)))
     output_format = formats.infer_format(to, form, what)
     formats.check_destination(to, output_format)
-    state, skipped = find(
-        checkpoint,
-        lambda path: formats.read(path, what, rank),
-        lambda: _locate(settings, strict=True),
-    )
-    _warn_of_skipped(skipped)
+    state = formats.read_selected(checkpoint, what, rank, lambda: _locate(settings, strict=True))
     written = formats.export(state, to, output_format, what)
     if as_json:
         output.document(written)
@@ -341,8 +331,6 @@ def export(
             "these weights are not the Trainer's best model, which load_best_model_at_end selects; "
             f"that model is in {written.best_checkpoint}"
         )
-    if not written.finite:
-        output.warn("the exported weights contain NaN or Inf; try an earlier checkpoint")
     if written.left_out:
         output.note(f"not exported: {format_names(written.left_out, 10)}")
     if written.form == "hf":

@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed.checkpoint as dcp
+from msgspec.structs import replace
 from safetensors.torch import load_file
 from torch import nn
 from torch.optim.swa_utils import AveragedModel
@@ -266,7 +267,7 @@ def test_values_unsupported_by_weights_only_are_omitted_and_listed(tmp_path: Pat
     assert {one.partition(":")[0] for one in written.left_out} == set(VALUES) - set(state)
 
 
-def test_corrupt_checkpoint_is_skipped_or_reported(tmp_path: Path) -> None:
+def test_corrupt_checkpoint_is_not_replaced_by_an_earlier_one(tmp_path: Path) -> None:
     net, optimizer = trained()
     tracked = Tracked(model=net, optimizer=optimizer)
     save(tmp_path, 1, tracked=tracked)
@@ -278,8 +279,21 @@ def test_corrupt_checkpoint_is_skipped_or_reported(tmp_path: Path) -> None:
     with pytest.raises(CheckpointError, match=r"chunk-00000.* is damaged"):
         reknit.load(path)
     for directory in (tmp_path, tmp_path / "job"):
-        with pytest.warns(UserWarning, match=r"newer checkpoint was skipped: .*damaged"):
-            assert reknit.load(directory)["reknit"]["step"] == 1
+        with pytest.raises(CheckpointError, match=r"latest checkpoint: .*damaged") as error:
+            reknit.load(directory)
+        assert reknit.load(path.parent / error.value.hint.split()[-1])["reknit"]["step"] == 1
+
+
+def test_weights_with_nan_are_not_exported(tmp_path: Path) -> None:
+    net, optimizer = trained()
+    path = save(tmp_path, 1, tracked=Tracked(model=net, optimizer=optimizer))
+    loaded = read(path, "model")
+    loaded = loaded._replace(manifest=replace(loaded.manifest, finite=False))
+    export(loaded, tmp_path / "finite.pt", "pt")  # Only another item is not finite.
+    loaded.state["model"]["norm.bias"][0] = torch.nan
+    with pytest.raises(CheckpointError, match="contain NaN or Inf"):
+        export(loaded, tmp_path / "nan.pt", "pt")
+    assert not (tmp_path / "nan.pt").exists()
 
 
 def test_renamed_job_directory_can_be_loaded(tmp_path: Path) -> None:
