@@ -10,6 +10,7 @@ from os.path import realpath
 from typing import Any
 
 from reknit._utils.errors import UsageError
+from reknit.config.child_process_env import worker_context
 from reknit.worker.process.script_misuse import print_notice
 
 
@@ -17,6 +18,19 @@ def announce(trainer: object) -> None:
     """Print on rank 0 that a Trainer has been attached."""
     if os.environ["RANK"] == "0":
         print_notice(f"attached the {type(trainer).__name__}, which now resumes after a failure")
+
+
+def may_have_several_ranks() -> bool:
+    """Return whether the job has several ranks, or will have them when further nodes join."""
+    return int(os.environ.get("WORLD_SIZE", "1")) > 1 or worker_context().max_nodes > 1
+
+
+def separate_trainings(cause: str, remedy: str) -> UsageError:
+    """Return the error for a Trainer that would ignore the other ranks of the job."""
+    return UsageError(
+        f"{cause}, so each rank of this job would train a separate model",
+        hint=f"{remedy}; to train on one device, use --nnodes 1 and --nproc-per-node 1",
+    )
 
 
 def wrap(owner: object, name: str, wrapper: Callable[..., Any]) -> None:

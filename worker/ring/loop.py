@@ -171,6 +171,7 @@ class StepLoop:
             tracked,
             self._gradients,
             self._notify,
+            slots=schedule.slots,
             stops_at_mismatch=context.on_resume_mismatch == "stop",
         )
         self.timeline = StepTimeline(context.run)

@@ -235,6 +235,8 @@ class Replica:
         """
         tracked = self.tracked
         items: dict[str, Any] = tracked.optimizers() if only_trained else tracked.other_items()
+        if not only_trained:
+            items |= tracked.settings.schedulers.undeclared
         items.update(tracked.parameters())
         items |= {name: buffer for name, buffer in tracked.buffers() if name not in tracked.caches}
         with preserve_rng():
@@ -277,8 +279,7 @@ class Replica:
             "initially_trained": tracked.initially_trained,
             "initial_groups": tracked.initial_groups,
             "schedule_functions": tracked.schedule_functions.describe(),
-            "settings": tracked.settings,
-            "is_restored": tracked.edit_watch is not None,
+            **tracked.settings.state_dict(),
             "caches": sorted(tracked.caches),
             "base": self.base,
         }
@@ -328,10 +329,7 @@ class Replica:
         restorer.restore(names, is_true_on_all=bool)
         for parameter, requires_grad in edited:
             parameter.requires_grad_(requires_grad)
-        tracked.settings = metadata.get("settings", tracked.settings)  # Since version 0.7.0.
-        # All workers that start from a restore must stop for an edit, or the rest would continue.
-        if metadata.get("is_restored"):
-            tracked.watch_edits()
+        tracked.settings.load_state_dict(metadata)
         tracked.caches = set(metadata["caches"])
         self.base = dict(metadata.get("base", self.base))  # Version 0.5.0 did not save it.
         self.flipped = []

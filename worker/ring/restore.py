@@ -121,7 +121,8 @@ class SavedStates:
                 **fields,
             )
             if checkpoint or event.memory:
-                self.replica.tracked.watch_edits()
+                has_new_code = bool(checkpoint) and self._has_new_code(manifest)
+                self.replica.tracked.settings.restored(context, has_new_code=has_new_code)
             # A restart from step 0 is published too, because it voids the committed steps.
             if step or world.generation > world.first_generation:
                 self.job.post(event)
@@ -291,6 +292,12 @@ class SavedStates:
             )
         return step
 
+    def _has_new_code(self, manifest: Manifest | None) -> bool:
+        assert self.job.terms
+        saved = manifest.terms.source_digests if manifest and manifest.terms else {}
+        current = self.job.terms.source_digests
+        return any(saved.get(path, digest) != digest for path, digest in current.items())
+
     def _warn_about_rounding(self, manifest: Manifest) -> None:
         saved, current = manifest.terms, self.job.terms
         assert saved
@@ -316,7 +323,7 @@ class SavedStates:
         if manifest.step == step:
             return
         started_epochs = manifest.step // schedule_of(manifest.terms).steps_per_epoch + 1
-        for name, item in self.replica.tracked.non_modules.items():
+        for name, item in self.replica.tracked.settings.schedulers.named.items():
             if not isinstance(item, LRScheduler) or isinstance(item, ReduceLROnPlateau):
                 continue
             # A `ChainedScheduler` has only the counters of its members.

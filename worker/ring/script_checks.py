@@ -18,8 +18,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from reknit._compat.torch_internals import tensor_version
 from reknit._utils.errors import UsageError
 from reknit.worker.process.object_walker import walk
-from reknit.worker.process.script_misuse import EARLY, refuse, warn_once
-from reknit.worker.state.checks.settings import EditWatch, describe_ignored, undeclared_scheduler
+from reknit.worker.process.script_misuse import EARLY, refuse
 from reknit.worker.state.items.optimizers import parameters_of
 from reknit.worker.state.tensors.tensor_bytes import raw
 
@@ -42,11 +41,13 @@ class ScriptChecks:
         gradients: StepGradients,
         notify: Callable[[str], None],
         *,
+        slots: int,
         stops_at_mismatch: bool,
     ) -> None:
         self._tracked = tracked
         self._gradients = gradients
         self._notify = notify
+        self._slots = slots
         self._stops_at_mismatch = stops_at_mismatch
         self._optimizers = tracked.optimizers()
         self._step = 0
@@ -73,7 +74,7 @@ class ScriptChecks:
         self._has_ever_stepped = False
         self._lost = _LostGradients(self._optimizers) if len(self._optimizers) > 1 else None
 
-        if error := undeclared_scheduler(tracked.items):
+        if error := tracked.settings.schedulers.problem:
             self._stop_or_warn(error)
         self._hooks = [register_optimizer_step_post_hook(self._inspect_optimizer)]
         for name, optimizer in self._optimizers.items():
@@ -159,12 +160,14 @@ class ScriptChecks:
                     "per step; the number of its iterations depends on the number of workers",
                 )
         before = self._gradients_after_backward
-        if before and _gradient_versions(before).items() - before.items():
-            warn_once(
-                "changed gradients",
-                "the script modifies gradients inside the loop over the micro-batches, for "
-                "example by clipping. That affects each micro-batch separately. To modify the "
-                "step's gradient, do so after the loop, for example with ring.clip_grad_norm_",
+        # The gradient of a single micro-batch is that of the step.
+        if before and self._slots > 1 and _gradient_versions(before).items() - before.items():
+            raise UsageError(
+                "the script modifies the gradients of a micro-batch after its backward pass, for "
+                "example by clipping, which would affect each micro-batch separately",
+                hint="modify the step's gradient after the loop over the micro-batches, as with "
+                "ring.clip_grad_norm_, or in a Trainer's on_pre_optimizer_step; to modify each "
+                "micro-batch's gradient on purpose, use a hook from parameter.register_hook",
             )
 
     def after_micro_batches(
@@ -247,17 +250,9 @@ class ScriptChecks:
                 hint="track the optimizer and its scheduler together with the model",
             )
 
-    def _check_edits(self, watch: EditWatch) -> None:
-        if ignored := watch.ignored():
-            message, hint = describe_ignored(ignored[0])
-            self._stop_or_warn(UsageError(f"{message}; no state was lost", hint=hint))
-        self._tracked.edit_watch = None
-        self._tracked.settings = self._tracked.initial_settings
-
     def after_step(self, step: int) -> None:
         """Reject an ignored edit, an update without a gradient, and a gradient without one."""
-        if watch := self._tracked.edit_watch:
-            self._check_edits(watch)
+        self._tracked.settings.check(self._stop_or_warn, self._notify)
         parameters = self._gradients.parameters
         before = self._versions_before_update
         if before and before != list(map(tensor_version, parameters)):

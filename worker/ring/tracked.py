@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import operator
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
 from typing import Any, Literal, NamedTuple
 
@@ -15,11 +15,12 @@ from torch import nn
 from reknit._compat.torch_internals import is_persistent, own_buffers, own_modules, own_parameters
 from reknit._utils.errors import StateError, UsageError
 from reknit.checkpoint.codec import Encoder, check_tensor, dtype_name, leaves
-from reknit.worker.state.checks.settings import EditWatch, find_edits, read_settings
 from reknit.worker.state.items import optimizers, quantized
 from reknit.worker.state.items.items import Items, has_state_dict, is_rng, needs_object
 from reknit.worker.state.items.parameter_groups import ScheduleFunctions
 from reknit.worker.state.tensors.dtensors import packed_data
+
+from .settings import RunSettings
 
 ACCUMULATION_KEY = "reknit_rounds"  # The item that holds the schedule of gradient accumulation.
 
@@ -53,9 +54,8 @@ class Tracked:
         self.initially_trained: dict[str, bool] = {}
         self.initial_groups: dict[str, list[list[str]]] = {}
         self.schedule_functions = ScheduleFunctions(())
-        self.initial_settings: dict[str, str] = {}  # Of this worker's script.
-        self.settings: dict[str, str] = {}  # Of the run. A load replaces them.
-        self.edit_watch: EditWatch | None = None  # From a restore until the next step has ended.
+        self.further_settings: Mapping[str, Any] = {}  # Those of a Trainer.
+        self.settings = RunSettings(Items({}), {})
         # An optimizer may keep a parameter after its layer was replaced.
         self._ever_tracked: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
         self._version = 0
@@ -103,12 +103,8 @@ class Tracked:
         """Record what the script trains, so that a load can distinguish edits from progress."""
         self.initially_trained = {name: weight.requires_grad for name, weight in self.parameters()}
         self.initial_groups = self.groups()
-        self.settings = self.initial_settings = read_settings(self.items, {})
+        self.settings = RunSettings(self.items, self.further_settings)
         self.schedule_functions = ScheduleFunctions(self.non_modules.values())
-
-    def watch_edits(self) -> None:
-        """Compare the script's settings with those of a restored state after the next step."""
-        self.edit_watch = EditWatch(find_edits(self.settings, self.initial_settings), self.items)
 
     def end_training(self) -> None:
         """Return the ``State`` to the script."""

@@ -205,7 +205,7 @@ class TrainerLoop(StepLoop):
         return self._effects.apply(self._committed_effects, slots, repeat, follow)
 
     def after_backward(self) -> None:
-        """Record the gradients, so that the user is warned if the slot modifies them later."""
+        """Record the gradients, in order to notice if the slot modifies them later."""
         self.checks.after_backward(self._job.step, None)
 
     def allow_long_pause(self) -> None:

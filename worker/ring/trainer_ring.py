@@ -36,8 +36,9 @@ class TrainerRing(Ring):
         """Return whether `start` will probably receive or restore a state."""
         return is_state_available(self._session.job)
 
-    def declare(self, items: dict[str, Any]) -> Mapping[str, Any]:
-        """Add the Trainer's objects to the ``State``, and return all its items."""
+    def declare(self, items: dict[str, Any], settings: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Add the Trainer's objects and settings to the ``State``, and return all its items."""
+        self._session.tracked.further_settings = settings
         declared = self._session.tracked.items
         if taken := items.keys() & declared.declared:
             raise UsageError(

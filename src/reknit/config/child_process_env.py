@@ -119,9 +119,15 @@ class RunContext(NodeOptions, frozen=True, kw_only=True):
     resume_run: str = ""
     # First run of the resumed lineage. Empty if this run starts a new lineage.
     first_run: str = ""
+    # The lineage's latest run that the user has resumed explicitly. A state records it.
+    explicit_run: str = ""
 
     # Directory of the file cache used by `reknit.open`. Empty disables the cache.
     data_dir: str = ""
+
+    def is_explicitly_resumed(self, saved_explicit_run: str) -> bool:
+        """Return whether the user has resumed explicitly since a state was saved."""
+        return self.explicit_run not in ("", saved_explicit_run)
 
 
 def fields_of(base: type[msgspec.Struct], value: msgspec.Struct) -> dict[str, Any]:

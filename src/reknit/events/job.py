@@ -122,6 +122,8 @@ class JobSubmitted(Event, RunOptions, frozen=True, tag="job.submitted"):
     repetition: int = 0
     # Whether the command has `--resume latest` or `--resume RUN`, and so accepts an edited script.
     explicit_resume: bool = False
+    # The lineage's latest run whose command had such a `--resume` or `--new-hyperparameters`.
+    explicit_run: str = ""
 
     # Whether workers act on `job.chaos` fault injection requests.
     chaos: bool = False

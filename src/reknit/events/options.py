@@ -192,6 +192,14 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
             metavar="alert|stop",
         ),
     ] = "stop"
+    new_hyperparameters: Annotated[
+        bool,
+        Setting(
+            "Apply the learning rate and the other options of optimizers and schedulers that the "
+            "script has changed to the restored state. A schedule continues at its saved position. "
+            "Use this with --resume latest.",
+        ),
+    ] = False
     on_numerical_fault: Annotated[
         Literal["rollback", "alert"],
         Setting(

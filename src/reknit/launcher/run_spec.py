@@ -396,6 +396,7 @@ def agent_context(
         resume=run.resume,
         resume_run=run.resume_run,
         first_run=run.first_run,
+        explicit_run=run.explicit_run,
         node=node,
         secret=launch.secret,
         host=host,

@@ -182,8 +182,11 @@ def _run_after_rollback(listed: Sequence[Listed], run: str) -> str:
 def _with_lineage(spec: JobSubmitted, lineage: Lineage, last: RunRecord | None) -> JobSubmitted:
     if last and lineage.runs.intersection(last.runs):
         first_run = last.first_run or last.run  # That run's checkpoints may have been deleted.
+        spec = replace(spec, explicit_run=last.explicit_run)  # That run may have saved nothing.
     else:
         first_run = min(lineage.runs)  # A generated run ID starts with its time of submission.
+    if spec.explicit_resume or spec.new_hyperparameters:
+        spec = replace(spec, explicit_run=spec.run)
     if spec.attach and spec.mode == "ring" and not spec.slots and lineage.latest.terms:
         spec = replace(spec, slots=lineage.latest.terms.slots)
     return replace(

@@ -51,6 +51,9 @@ class CheckpointFiles:
             callback.state_key for callback in self._callbacks if callback.dirpath is not None
         }
         self._paths: set[str] = set()
+        self._is_explicit_resume = False
+        self._found: set[str] = set()  # The files in the script's directories at the start.
+        self._left_behind: set[str] = set()  # The files in the run's earlier directories.
         self._record = ""  # Its path, on the rank that writes it.
         self._saves: dict[str, _Save] = {}  # Its contents.
         # The steps of the earlier attempts' files that this one has neither saved again nor passed.
@@ -71,8 +74,9 @@ class CheckpointFiles:
 
     # The files that exist at the current step
 
-    def track(self, *, resumes: bool) -> None:
+    def track(self, *, resumes: bool, is_explicit_resume: bool) -> None:
         """Start to track the files. This is collective."""
+        self._is_explicit_resume = is_explicit_resume
         trainer = self._trainer
         strategy = trainer.strategy
         self._wrap(strategy, "save_checkpoint", self._save)
@@ -81,11 +85,13 @@ class CheckpointFiles:
             self._wrap(strategy.checkpoint_io, "save_checkpoint", _save_atomically)
         if resumes:
             self._hide_untracked_files()
+        if resumes and not is_explicit_resume:
             return
         if trainer.is_global_zero:
             for callback in self._callbacks:
-                self._paths |= _find_files(callback, callback.dirpath)
-        self._paths = strategy.broadcast(self._paths)
+                self._found |= _find_files(callback, callback.dirpath)
+        self._found = strategy.broadcast(self._found)
+        self._paths = set(self._found)
 
     def _hide_untracked_files(self) -> None:
         def exists(_original: object, filepath: Any, _trainer: object) -> bool:
@@ -106,6 +112,9 @@ class CheckpointFiles:
         link(trainer, filepath, linkpath)
 
     def _remove(self, remove: Callable[[Any], None], filepath: Any) -> None:
+        # Lightning itself spares the files of another directory only on a local file system.
+        if _normalized(filepath) in self._left_behind:
+            return
         remove(self._prepare_change(filepath))
         self._paths.discard(_normalized(filepath))
 
@@ -115,11 +124,12 @@ class CheckpointFiles:
             callback.state_key: _compat.read_checkpoint_callback(callback)
             for callback in self._callbacks
         }
-        return {"paths": self._paths, "attributes": attributes}
+        return {"paths": self._paths, "left_behind": self._left_behind, "attributes": attributes}
 
     def load_state_dict(self, saved: Mapping[str, Any], callback_states: Mapping[str, Any]) -> None:
         """Restore the state, and check and adapt the states that the callbacks load next."""
         self._paths = set(saved["paths"])
+        self._left_behind = set(saved.get("left_behind", ()))  # Version 0.7.0 did not save them.
         for callback in self._callbacks:
             key = callback.state_key
             attributes = saved["attributes"].get(key, {})
@@ -128,13 +138,18 @@ class CheckpointFiles:
             paths = [value for name, value in state.items() if name.endswith("_model_path")]
             for path in (*paths, *state.get("best_k_models", ()), *attributes.values()):
                 check_url(str(path), trusted=[str(each.dirpath) for each in self._callbacks])
+            # An implicit directory is restored, because a logger chooses a new version in each
+            # process. With an explicit resume, the user may have chosen another root directory.
+            may_move = self._is_explicit_resume or key in self._keys_with_explicit_directory
             for name in attributes.keys() & _compat.read_checkpoint_callback(callback):
-                # An implicit directory is restored, because a logger chooses a new version in each
-                # process.
-                if name != "dirpath" or key not in self._keys_with_explicit_directory:
+                if name != "dirpath" or not may_move:
                     setattr(callback, name, attributes[name])
-            # An explicit directory may contain the time. The callback would forget its scores if
-            # it noticed the change. Its earlier files stay where they are.
+            if attributes.get("dirpath", callback.dirpath) != callback.dirpath:
+                earlier = filter(None, (*paths, *state.get("best_k_models", ())))
+                self._left_behind.update(map(_normalized, earlier))
+                directory = posixpath.join(_normalized(callback.dirpath), "")
+                self._paths.update(path for path in self._found if path.startswith(directory))
+            # The callback would forget its scores if it noticed a change of its directory.
             if "dirpath" in state:
                 state["dirpath"] = callback.dirpath
 
@@ -193,6 +208,7 @@ class CheckpointFiles:
             _, latest = max((saves[path].step, path) for path in later)
             report_later_checkpoint(trainer.global_step, latest, loops.report)
         own_paths = {_normalized(path) for path in later if saves[path].run == loops.run}
+        self._found -= own_paths
         if own_paths and not resumes:
             # Without a saved state, `track` has taken this run's files for those of another run.
             self._paths -= own_paths

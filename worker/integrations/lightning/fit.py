@@ -14,13 +14,20 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import torch
+import torch.distributed as dist
 import wrapt
 from torch.utils.data import DataLoader, DistributedSampler
 
 from reknit._utils.errors import UsageError
 from reknit.worker.api import State
 from reknit.worker.integrations.trainer_handle import TrainerHandle
-from reknit.worker.integrations.trainers import RequestedCheckpoint, announce, wrapped
+from reknit.worker.integrations.trainers import (
+    RequestedCheckpoint,
+    announce,
+    may_have_several_ranks,
+    separate_trainings,
+    wrapped,
+)
 from reknit.worker.process.metrics import log_scalars
 from reknit.worker.restart.loops.moments import ATTRIBUTES_ITEM
 from reknit.worker.restart.loops.trainer_loops import TrainerLoops
@@ -117,18 +124,33 @@ def train_attached(trainer: Any, fit: Callable[..., Any], /, *args: Any, **kwarg
 
 
 def _can_protect(trainer: Any) -> bool:
-    is_local = _compat.has_strategy(trainer, "SingleDeviceStrategy")
-    if is_local and int(os.environ.get("WORLD_SIZE", "1")) > 1:
-        # The other ranks may not call `fit`, so they would never join the collectives.
-        report("warning: --attach does not protect a single-device fit in a job with several ranks")
-        return False
     # The Tuner calls `fit` with these callbacks. A restart repeats its search.
-    finders = _compat.callbacks(trainer, "BatchSizeFinder", "LearningRateFinder")
-    if finders:
+    if finders := _compat.callbacks(trainer, "BatchSizeFinder", "LearningRateFinder"):
         _has_tuned.set()
-    if finders and trainer.is_global_zero:
-        report(f"warning: --attach does not protect a fit with {type(finders[0]).__name__}")
-    return not finders
+        if trainer.is_global_zero:
+            report(f"warning: --attach does not protect a fit with {type(finders[0]).__name__}")
+        return False
+    if not _is_single_device(trainer) or int(os.environ.get("WORLD_SIZE", "1")) == 1:
+        return True
+    # Rank 0 alone may fit a further model, such as a probe. The other ranks would then never join
+    # the collectives. If they do call `fit`, their error ends the job.
+    if os.environ["RANK"] != "0":
+        raise _single_device_error()
+    report(
+        "warning: --attach does not protect a single-device fit in a job with several ranks; to "
+        'train one model on all of them, pass strategy="ddp" to the Trainer'
+    )
+    return False
+
+
+def _is_single_device(trainer: Any) -> bool:
+    return _compat.has_strategy(trainer, "SingleDeviceStrategy")
+
+
+def _single_device_error() -> UsageError:
+    return separate_trainings(
+        "the Trainer's strategy is for a single device", 'pass strategy="ddp" to the Trainer'
+    )
 
 
 def _prepare(trainer: Any) -> None:
@@ -144,6 +166,9 @@ def _prepare(trainer: Any) -> None:
         )
     if _compat.spawns_processes(trainer):
         raise _unsupported("a strategy that starts processes", 'use strategy="ddp"')
+    # A script that has a process group is distributed by other means, or in another fit.
+    if _is_single_device(trainer) and may_have_several_ranks() and not dist.is_initialized():
+        raise _single_device_error()
     # Only the first call sees the size that the script has declared, because it replaces that size.
     _declared_world_sizes.setdefault(trainer, match_world_size(trainer))
 
@@ -218,8 +243,16 @@ class Fit:
     # The setup
 
     def _setup_environment(self, original: Callable[[], None]) -> None:
-        original()
         trainer = self._trainer
+        environment: Any = getattr(trainer.strategy, "cluster_environment", None)
+        if environment is not None:
+            trainer.strategy.set_world_ranks()
+            if environment.world_size() < int(os.environ.get("WORLD_SIZE", "1")):
+                raise separate_trainings(
+                    f"the Trainer's {type(environment).__name__} omits some ranks",
+                    "remove that plugin from the Trainer",
+                )
+        original()
         # This predicts the phase `RESUMING` for the wrappers that run before the loops exist.
         self._has_saved_state = self._handle.prepare()
         self._settings = BatchSettings(trainer, self._handle, _declared_world_sizes[trainer])
@@ -263,9 +296,13 @@ class Fit:
             LIMIT: {"max_epochs": trainer.max_epochs, "max_steps": trainer.max_steps},
             "gradient_clip_val": trainer.gradient_clip_val or 0,
         }
-        self._loops.check_settings(settings, is_tuned=_has_tuned.is_set())
+        schedulers = {
+            f"scheduler_{index}" if index else "scheduler": config.scheduler
+            for index, config in enumerate(trainer.lr_scheduler_configs)
+        }
+        self._loops.check_settings(settings, schedulers=schedulers, is_tuned=_has_tuned.is_set())
         resumes = self._loops.restore_counters(["trainer"])
-        self._files.track(resumes=resumes)
+        self._files.track(resumes=resumes, is_explicit_resume=self._loops.is_explicit_resume)
         self._state.track_csv_logs(self._stack)
         if resumes:
             self._state.load_callbacks()

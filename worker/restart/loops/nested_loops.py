@@ -7,6 +7,7 @@ import itertools
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypedDict
 from weakref import WeakValueDictionary
 
@@ -17,25 +18,13 @@ from torch.utils.data import DataLoader
 from reknit._compat.torch_internals import has_rng_tracker, joins_uneven_inputs
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.restart import resuming
-from reknit.worker.restart.checks.edits import (
-    check_edits,
-    raised_limits,
-    refuse_edits,
-    undeclared_accelerator,
-)
+from reknit.worker.restart.checks.edits import TrainingSettings, undeclared_accelerator
 from reknit.worker.restart.checks.restore_check import ScriptChanges
 from reknit.worker.restart.checks.verdict import Condition
 from reknit.worker.restart.results import Results
 from reknit.worker.restart.schedule import ResizeWindow
 from reknit.worker.restart.session import Session
-from reknit.worker.state.checks.settings import (
-    LIMIT,
-    Edit,
-    EditWatch,
-    find_edits,
-    read_settings,
-    undeclared_scheduler,
-)
+from reknit.worker.state.checks.settings import LIMIT
 from reknit.worker.state.items import random_state, recurrent_dropout
 from reknit.worker.state.items.items import Items, Options
 from reknit.worker.state.items.modules import ddp_models
@@ -87,10 +76,7 @@ class Loops:
         self._stack: list[OpenLoop] = []  # Outermost first.
         self.resume: LoopResume | None = None  # Set until the innermost saved loop is open.
         self._changes = ScriptChanges(group.rank, group.report, session.resume_check.note_change)
-        self._settings: dict[str, str] = {}  # With which the script has started the training.
-        self._edits: list[Edit] = []  # Its differences from the saved settings, on rank 0.
-        self._may_differ = False
-        self._edit_watch: EditWatch | None = None  # From a restore until the next step has ended.
+        self.settings = self._create_settings()
         # Enclosing loops receive only `GeneratorExit` when an inner loop itself raises an error.
         self._has_loop_error = False
         self._started_step = 0  # The latest step whose body has started.
@@ -122,52 +108,61 @@ class Loops:
         self.context.items = items
         self.context.device = items.device()
         self._skips = _SkippedSteps(session)
-        self._settings = {}
-        self._edits = []
         self.resume = None
         saved = resuming.start_training(session, self._results, items, options)
-        if saved is None:
+        self.resume = resume = None if saved is None else LoopResume(self.context, saved, options)
+        self.settings = self._create_settings()
+        if saved is None or resume is None:
             return
-        self.resume = resume = LoopResume(self.context, saved, options)
         self._results.set_unfinished(not resume.frames[0].ended)
         if not session.trainings.is_skipped:
             self._changes.compare_sources(resume.values["script"])
             self._skips.resume(*resume.values["skips"])
             session.batches.resume(saved, resume.values["batches"])
 
+    def _create_settings(self) -> TrainingSettings:
+        session, resume = self.session, self.resume
+        return TrainingSettings(
+            self.context.items,
+            self._group,
+            session.resume_check,
+            session.context,
+            training=session.trainings.number,
+            saved_explicit_run=resume.values.get("explicit_run", "") if resume else None,
+        )
+
     def check_settings(
-        self, further: Mapping[str, Any], *, is_trial: bool = False, is_tuned: bool = False
+        self,
+        further: Mapping[str, Any],
+        *,
+        schedulers: Mapping[str, Any] | None = None,
+        is_trial: bool = False,
+        is_tuned: bool = False,
     ) -> None:
         """Add to the settings of the training, and compare them before the restore. Collective.
 
-        A finished training and a trial of a search must have their saved settings. Any other
-        training may apply a new value in its loop, so it is checked after its first step.
+        A framework names its ``schedulers`` in the first call.
         """
-        session, resume = self.session, self.resume
-        if self._group.rank == 0:
-            self._settings = read_settings(self.context.items, further) | self._settings
-        if not resume:
-            return
-        saved = self._changes.saved_settings(resume.values["script"])
-        has_ended = resume.frames[0].ended and not resume.frames[0].was_left
-        raised = raised_limits(saved, self._settings)
-        is_finished = session.trainings.is_skipped or (has_ended and not raised)
-        # A script may scale its settings with the world size, and a tuner measures them again.
-        self._may_differ = resume.saved.resized or is_tuned
-        self._edits = find_edits(saved, self._settings)
-        # Only rank 0 knows the settings, so it must not skip the following collective.
-        must_match = is_trial or (is_finished and not self._may_differ)
-        refuse_edits(self._edits if must_match else [], self._group, session.trainings.number)
-        if is_finished and self._edits:
-            self._group.report_once(f"warning: {self._edits[0].describe(session.trainings.number)}")
-        self._edits = [edit for edit in self._edits if edit.name not in raised]
-        if raised:  # A Trainer derives its schedule from the limit.
-            session.resume_check.note_change(Condition.HYPERPARAMETERS)
+        self.settings.add(further, schedulers)
+        if resume := self.resume:
+            self.settings.compare(
+                self._changes.saved_settings(resume.values["script"]),
+                is_skipped=self.session.trainings.is_skipped,
+                has_ended=resume.frames[0].ended and not resume.frames[0].was_left,
+                is_resized=resume.saved.resized,
+                is_trial=is_trial,
+                is_tuned=is_tuned,
+            )
+
+    def _restore_schedulers(self) -> None:
+        assert self.resume
+        self.settings.schedulers.load_state_dict(self.resume.values.get("schedulers", {}))
 
     def end_training(self) -> None:
         """Release the objects of the training, so that the script can free their memory."""
         self.context.clear_training()
-        self.resume = self._edit_watch = None
+        self.resume = None
+        self.settings = self._create_settings()
         self.session.end_training()
 
     # The loop of a script
@@ -184,8 +179,10 @@ class Loops:
             batch_size = getattr(iterable, "batch_size", None) if is_loader else None
             self.check_settings({LIMIT: {"stop": limit}, "batch_size": batch_size})
             self.context.workers.watch_unstarted_loaders()
-            items = self.context.items
-            if error := undeclared_accelerator(items) or undeclared_scheduler(items):
+            if self.resume:  # This reveals a scheduler that has no saved state.
+                self._restore_schedulers()
+            schedulers = self.settings.schedulers
+            if error := undeclared_accelerator(self.context.items) or schedulers.problem:
                 if self.session.resume_check.stops_job:
                     raise error
                 self._group.report_once(f"warning: {error}")
@@ -397,6 +394,7 @@ class Loops:
         return loop
 
     def _finish_resume(self, resume: LoopResume) -> None:
+        self._restore_schedulers()  # The code around an inner loop may have stepped them again.
         resume.restore_all(self._stack)
         self.resume = None
         saved = resume.saved
@@ -405,11 +403,13 @@ class Loops:
             self._group.report(
                 f"the world size changed from {saved.world_size} to {self._group.size}"
             )
+        on_resize = None
         if saved.resized and resume.options.on_resize is not None:
-            # The callback may change the hyperparameters deliberately, so they are not compared.
-            resume.options.on_resize(saved.world_size, self._group.size)
-        elif not self.session.trainings.is_skipped:
-            self._edit_watch = EditWatch(self._edits, self.context.items)
+            on_resize = partial(resume.options.on_resize, saved.world_size, self._group.size)
+        if not self.session.trainings.is_skipped:
+            self.settings.restored(on_resize)
+        elif on_resize:
+            on_resize()
 
     def advance(self, loop: OpenLoop) -> Any:
         """Start the next iteration and return its item, or ``END``."""
@@ -454,17 +454,13 @@ class Loops:
         self._results.set_unfinished(True)
         self._started_step = self.session.step + 1
         if not self.resume:
+            self.settings.step_starts()
             self.session.step_starts()
 
     def complete_step(self, *, irregular: bool, resumable: bool) -> None:
         """Count a step, and save the state if that is due. See ``Session.step_completed``."""
         session = self.session
-        if watch := self._edit_watch:
-            self._edit_watch = None
-            training = session.trainings.number
-            check_edits(
-                watch, self._group, session.resume_check, training, may_differ=self._may_differ
-            )
+        self.settings.step_completed()
         if session.step_work is None:
             session.step_work = step_work(self._stack[-1].iterable, self._group.size)
         session.step_completed(
@@ -564,13 +560,16 @@ class Loops:
         if collective:  # DDP's pending rebuild changes the order in which it adds gradients.
             session.bucket_orders.rebuild_buckets()
         active = [loop.loader_iterator for loop in stack if not loop.frame.ended]
+        settings, explicit_run = self.settings.to_save()
         values = LoopValues(
             loops=[loop.state_dict(is_innermost=loop is innermost) for loop in stack],
             idle_loaders=context.workers.drain_and_save_idle_workers(active),
             position=None,
             before_fetch=innermost.before_fetch,
             iterable_names=[],
-            script=self._changes.record(self._settings),
+            script=self._changes.record(settings),
+            explicit_run=explicit_run,
+            schedulers=self.settings.schedulers.state_dict(),
             batches=session.batches.state_dict(),
             skips=(str(self._skips.steps), self._skips.loops),
             buckets=session.bucket_orders.read(),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import nullcontext
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 import msgspec
 from torch import nn
@@ -76,6 +76,9 @@ class LoopValues(TypedDict):
     batches: Any
     skips: Any
     buckets: Any
+    # Those of `TrainingSettings` and `Schedulers`, which version 0.7.0 did not save.
+    explicit_run: NotRequired[str]
+    schedulers: NotRequired[dict[str, Any]]
 
 
 class LoopResume:

@@ -70,6 +70,7 @@ class TrainerLoops:
         self.is_first = number == 1
         self.training_name = f"{session.context.job}-{number}"
         self.is_resized = loops.resume is not None and loops.resume.saved.resized
+        self.is_explicit_resume = loops.settings.is_explicit_resume
         self.is_skipped = session.trainings.is_skipped
         self.follows_rollback = session.follows_rollback
         self.run = session.context.run

@@ -8,25 +8,21 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
-import gc
 import math
 import numbers
 import re
 import weakref
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from torch import Tensor, nn
-from torch.optim import Optimizer
+from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
-from reknit._utils.errors import CONTINUE_HINT, UsageError
-from reknit.worker.process.object_walker import walk
-from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.items import Items
-from reknit.worker.state.items.optimizers import read_hyperparameters
+from reknit.worker.state.items.optimizers import read_hyperparameters, torch_optimizer
+from reknit.worker.state.items.schedulers import Schedulers
 
 LIMIT = "limit"
 """The name for the steps or epochs of a training, which a user may raise to extend it."""
@@ -37,6 +33,9 @@ _MAX_NUMBER = 10**6
 _WORD = re.compile("[A-Za-z_]{1,24}")
 # These options select a kernel, so a script may derive them from its hardware.
 _KERNEL_OPTIONS = "foreach", "fused", "capturable"
+# A scheduler's lists of rates, which the optimizer's options already cover.
+_RATES = "base_lrs", "_last_lr"
+_TOLERANCE = 1e-4  # The settings have six digits.
 _MAX_DEPTH = 5
 _MAX_ELEMENTS = 256
 RATE_GUIDE = 'see "Change the learning rate" in docs/how-to/change-a-run.md'
@@ -45,9 +44,11 @@ RATE_GUIDE = 'see "Change the learning rate" in docs/how-to/change-a-run.md'
 _initial_dropout: weakref.WeakKeyDictionary[nn.Dropout, float] = weakref.WeakKeyDictionary()
 
 
-def read_settings(items: Items, further: Mapping[str, Any]) -> dict[str, str]:
+def read_settings(
+    items: Items, further: Mapping[str, Any], schedulers: Schedulers
+) -> dict[str, str]:
     """Return formatted values by name, as in ``{"optimizer.lr": "0.1"}``."""
-    settings = _read_options(items, in_training=False)
+    settings = _read_options(items, schedulers, in_training=False)
     for name, item in items.values.items():
         if isinstance(item, nn.Module):
             layers = [layer for layer in item.modules() if isinstance(layer, nn.Dropout)]
@@ -59,7 +60,7 @@ def read_settings(items: Items, further: Mapping[str, Any]) -> dict[str, str]:
     return settings | dict(_flatten("", further))
 
 
-def _read_options(items: Items, *, in_training: bool) -> dict[str, str]:
+def _read_options(items: Items, schedulers: Schedulers, *, in_training: bool) -> dict[str, str]:
     """Return the settings of the optimizers and schedulers, which a restore overwrites."""
     settings = {}
     for name, item in items.values.items():
@@ -71,8 +72,9 @@ def _read_options(items: Items, *, in_training: bool) -> dict[str, str]:
             settings[f"{name}.{option}"] = str(by_group[0] if in_training and by_group else default)
             for number, value in enumerate(by_group):
                 settings[f"{name}.param_groups[{number}].{option}"] = str(value)
-        if isinstance(item, LRScheduler):
-            settings.update(_read_schedule(name, item, in_training=in_training))
+    for name, scheduler in schedulers.named.items():
+        if isinstance(scheduler, LRScheduler):
+            settings.update(_read_schedule(name, scheduler, in_training=in_training))
     return settings
 
 
@@ -87,8 +89,10 @@ def _read_schedule(name: str, scheduler: LRScheduler, *, in_training: bool) -> d
         elif isinstance(value, list | tuple) and value and isinstance(value[0], LRScheduler):
             for number, member in enumerate(value):
                 settings |= _read_schedule(f"{name}[{number}]", member, in_training=in_training)
-        # The other lists hold the rates, which the optimizer's options already cover.
-        elif has_options and type(value) is not list:
+        elif has_options and key == "lr_lambdas":  # A restore overwrites their attributes.
+            attributes = [getattr(function, "__dict__", {}) for function in value]
+            settings.update(_flatten(f"{name}.{key}", attributes, _MAX_DEPTH - 1))
+        elif has_options and key not in _RATES:
             settings.update(_flatten(f"{name}.{key}", value, _MAX_DEPTH - 1))
     return settings
 
@@ -133,19 +137,65 @@ class EditWatch:
     The script may apply a new value in its loop, so only the first step reveals the outcome.
     """
 
-    def __init__(self, edits: list[Edit], items: Items) -> None:
+    def __init__(self, edits: list[Edit], items: Items, schedulers: Schedulers) -> None:
         self.edits = edits
         self._items = items
-        self._restored = _read_options(items, in_training=True) if edits else {}
+        self._schedulers = schedulers
+        self._accepted: list[Edit] = []
+        self._restored = self._read()
 
-    def ignored(self) -> list[Edit]:
-        """Return the edits that the restore has undone, and that the script has not applied."""
-        return [edit for edit in self.unapplied() if edit.name in self._restored]
+    def _read(self) -> dict[str, str]:
+        return _read_options(self._items, self._schedulers, in_training=True) if self.edits else {}
 
-    def unapplied(self) -> list[Edit]:
+    def accept(self, edits: Iterable[Edit]) -> None:
+        """Record that some edits have been applied before the step."""
+        self._accepted += edits
+
+    def accept_scaling(self, scale: Callable[[], object]) -> None:
+        """Call a function, and accept the edits of rates by a factor that it applies to a group."""
+        optimizers = map(torch_optimizer, self._items.values.values() if self.edits else ())
+        groups = [group for each in optimizers for group in getattr(each, "param_groups", ())]
+        rates = [(group, float(group["lr"])) for group in groups if group.get("lr")]
+        scale()
+        factors = {float(group["lr"]) / before for group, before in rates}
+        for edit in self.edits:
+            with suppress(ValueError, ZeroDivisionError):
+                ratio = float(edit.value) / float(edit.saved)
+                is_scaled = any(math.isclose(ratio, each, rel_tol=_TOLERANCE) for each in factors)
+                if edit.name.endswith(".lr") and is_scaled:
+                    self._accepted.append(edit)
+
+    def pending(self) -> list[Edit]:
+        """Return the edits that have not been accepted."""
+        return [edit for edit in self.edits if edit not in self._accepted]
+
+    def find_problem(self, training: int, *, is_deliberate: bool) -> tuple[str, str] | None:
+        """After the step, return the message and the hint for an edit that must stop the job.
+
+        That is one which the restore has undone, or any other unless it ``is_deliberate``.
+        """
+        unapplied = self._unapplied()
+        for edit in unapplied:
+            if edit.name in self._restored:
+                hint = (
+                    f"to use {edit.value}, add `--resume latest --new-hyperparameters` to `reknit "
+                    f"run`; to keep {edit.saved}, restore it, or add `--on-resume-mismatch alert`; "
+                    f"{RATE_GUIDE}"
+                )
+                return f"{edit.describe(training)}, which the restored state has overwritten", hint
+        for edit in unapplied:
+            if not is_deliberate and not _is_size(edit.name):
+                hint = (
+                    f"to keep {edit.saved}, restore it, or seed the search that has drawn it; to "
+                    f"use {edit.value} from here on, add `--resume latest` to `reknit run`"
+                )
+                return f"{edit.describe(training)}, so its result would mix both values", hint
+        return None
+
+    def _unapplied(self) -> list[Edit]:
         """Return the edits that the script has not applied to the restored state."""
-        current = _read_options(self._items, in_training=True) if self.edits else {}
-        applied = [
+        current = self._read()
+        applied = self._accepted + [
             edit
             for edit in self.edits
             if edit.name in self._restored.keys() & current
@@ -162,39 +212,9 @@ class EditWatch:
         ]
 
 
-def describe_ignored(edit: Edit, training: int = 1) -> tuple[str, str]:
-    """Return the message and the hint for an edit that the restore has undone."""
-    hint = (
-        f"to keep {edit.saved}, restore it, or add `--on-resume-mismatch alert` to `reknit run`; "
-        f"to use {edit.value}, set it inside the loop ({RATE_GUIDE}), or start a new run with "
-        "--resume never"
-    )
-    return f"{edit.describe(training)}, which the restored state has overwritten", hint
-
-
-def undeclared_scheduler(items: Items) -> UsageError | None:
-    """Return the error for an optimizer that has schedulers, none of which is declared."""
-    values = items.values
-    # An item that holds a scheduler, such as a custom trainer, is expected to save it.
-    held = walk(values, _MAX_DEPTH, lambda value: not isinstance(value, Tensor | nn.Module))
-    declared = [value for _, _, value in held if issubclass(type(value), LRScheduler)]
-    scheduled = [unwrap_optimizer(getattr(one, "optimizer", None)) for one in declared]
-    for name, item in values.items():
-        if not isinstance(item, Optimizer) or unwrap_optimizer(item) in scheduled:
-            continue
-        # Only the references reveal a scheduler. `ReduceLROnPlateau` adds no `initial_lr` to the
-        # groups, and a schedule that the script computes from its step may add one.
-        referrers = gc.get_referrers(item, unwrap_optimizer(item))
-        if attributes := [one for one in referrers if type(one) is dict and "last_epoch" in one]:
-            referrers += gc.get_referrers(*attributes)
-        for referrer in referrers:
-            if issubclass(type(referrer), LRScheduler):
-                return UsageError(
-                    f"the {type(referrer).__name__} of {name} is not declared in the State, so its "
-                    "schedule would start again after a restart",
-                    hint=f"declare it, as in State(..., scheduler=scheduler); {CONTINUE_HINT}",
-                )
-    return None
+def _is_size(name: str) -> bool:
+    """Return whether a setting is a length or a batch size, to which the loops adapt a resume."""
+    return name.startswith(f"{LIMIT}.") or name.endswith("batch_size")
 
 
 def _flatten(name: str, value: Any, depth: int = _MAX_DEPTH) -> Iterator[tuple[str, str]]:

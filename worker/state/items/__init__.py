@@ -11,5 +11,6 @@ An *engine* is a DeepSpeed engine.
 * ``places`` keeps the script's tensors at their addresses during a restore.
 * ``random_state`` and ``modules.BucketOrders`` save the state that a script does not declare.
 * ``held_modules.HeldModules`` is the item for a Trainer's additional modules.
+* ``schedulers.Schedulers`` finds the schedulers, and saves the undeclared ones.
 * ``quantized`` handles the layers of bitsandbytes.
 """

@@ -23,6 +23,9 @@ Hyperparameters = dict[str, list[str | None]]
 """Each option's default, followed by its value in each group, as in ``{"lr": ["0.1", "0.01"]}``.
 """
 
+SCHEDULE_OPTIONS = "max_lr", "min_lr", "base_momentum", "max_momentum"
+"""The options that ``OneCycleLR`` stores in the optimizer's groups."""
+
 
 def _groups(optimizer: object) -> list[dict[str, Any]]:
     return list(getattr(optimizer, "param_groups", ()))  # A wrapper may have no groups.
@@ -182,29 +185,31 @@ def _saved_tensors(
 
 def read_hyperparameters(item: object, *, in_training: bool = False) -> Hyperparameters:
     """Return the options of an optimizer or an engine. Other items have none."""
-    optimizer = _torch_optimizer(item)
+    optimizer = torch_optimizer(item)
     defaults = getattr(optimizer, "defaults", None)
     if not isinstance(defaults, Mapping):
         return {}
     # The groups of an optimizer that has been loaded or stepped may be at any point of a schedule.
     groups = _groups(optimizer) if in_training or getattr(optimizer, "state", None) == {} else []
+    options = [*defaults, *(each for each in SCHEDULE_OPTIONS if groups and each in groups[0])]
     return {
-        str(option): [_value(group, option) for group in (defaults, *groups)] for option in defaults
+        str(option): [_value(group, option) for group in (defaults, *groups)] for option in options
     }
 
 
-def _torch_optimizer(item: object) -> Optimizer | None:
+def torch_optimizer(item: object) -> Optimizer | None:
+    """Return the optimizer that an item is or wraps, if any."""
     item = unwrap_optimizer(getattr(item, "basic_optimizer", None) if is_engine(item) else item)
     return item if isinstance(item, Optimizer) else None
 
 
 def _value(group: Mapping[str, Any], option: str) -> str | None:
     if option == "lr" and "initial_lr" in group:  # A scheduler changes `lr` itself.
-        return _format(group["initial_lr"])
-    return _format(group.get(option))
+        return format_option(group["initial_lr"])
+    return format_option(group.get(option))
 
 
-def _format(value: object) -> str | None:
+def format_option(value: object) -> str | None:
     """Format a flag, a number or a sequence of these, and return None for any other value.
 
     Six digits hide the rounding of a float32 tensor.
@@ -216,7 +221,7 @@ def _format(value: object) -> str | None:
     if isinstance(value, numbers.Real):
         return f"{float(value):.6g}"
     if isinstance(value, list | tuple):
-        elements = ", ".join(str(_format(element)) for element in value)
+        elements = ", ".join(str(format_option(element)) for element in value)
         return f"({elements})"
     return None
 

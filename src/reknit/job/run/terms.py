@@ -54,6 +54,7 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     seed: int = -1
     resume_run: str = ""
     first_run: str = ""
+    explicit_run: str = ""
     first_lease_term: int = 0
     requeue_key: str = ""
     repetition: int = 0

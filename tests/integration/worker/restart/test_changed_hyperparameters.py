@@ -1,4 +1,4 @@
-"""A resume refuses a hyperparameter that it would ignore, and a scheduler that it would lose."""
+"""A resume refuses a hyperparameter that it would ignore, and loses no scheduler."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 import torch
+from msgspec.structs import replace
 from torch.optim import lr_scheduler
 
 import reknit
@@ -36,6 +37,7 @@ def train(
     fail_at: int = -1,
     response: str = "stop",
     period: int = 20,
+    declares: bool = True,
     **options: Any,
 ) -> float:
     """Run an attempt, and return its last learning rate."""
@@ -46,7 +48,9 @@ def train(
     scheduler = SCHEDULERS.get(schedule, lambda _: None)(optimizer)
     if schedule == "cosine":
         scheduler = lr_scheduler.CosineAnnealingLR(optimizer, period)
-    state = reknit.State(model=model, optimizer=optimizer, scheduler=scheduler, snapshot_every=1)
+    state = reknit.State(model=model, optimizer=optimizer, snapshot_every=1)
+    if declares:
+        state.scheduler = scheduler
     for step in state.loop(range(8)):
         if step == fail_at:
             raise Failure
@@ -78,7 +82,7 @@ def test_edited_rate_is_refused_until_it_is_reverted(schedule: str) -> None:
         with pytest.raises(StateError, match=r"optimizer\.lr = 0\.01, .* with 0\.002") as error:
             train(job, schedule, lr=0.002)
     assert "to keep 0.01, restore it" in error.value.hint
-    assert "to use 0.002, set it inside the loop" in error.value.hint
+    assert "to use 0.002, add `--resume latest --new-hyperparameters`" in error.value.hint
     assert train(job, schedule) == expected
 
 
@@ -100,6 +104,38 @@ def test_rate_that_the_loop_computes_is_applied() -> None:
     assert train(job, "function of the step", lr=0.002) == 0.002 * 0.9**7
 
 
+@pytest.mark.parametrize("schedule", SCHEDULERS)
+def test_flag_applies_a_new_rate_once(schedule: str) -> None:
+    job = interrupted(schedule)
+    job.node.context = replace(job.node.context, new_hyperparameters=True, explicit_run="second")
+    for fail_at in 3, 5, 6:  # The first attempt saves nothing.
+        with pytest.raises(Failure):
+            train(job, schedule, lr=0.002, fail_at=fail_at)
+    expected = train(LocalJob(), schedule, lr=0.002)
+    assert train(job, schedule, lr=0.002) == pytest.approx(expected)
+
+
+def test_flag_does_not_cover_a_later_edit_of_a_file() -> None:
+    job = LocalJob()
+    job.node.context = replace(job.node.context, new_hyperparameters=True, explicit_run="first")
+    with pytest.raises(Failure):
+        train(job, fail_at=3)
+    with pytest.raises(StateError, match="which the restored state has overwritten"):
+        train(job, lr=0.002)
+
+
+@pytest.mark.parametrize("schedule", ["warmup", "one cycle", "cosine"])
+def test_undeclared_scheduler_is_saved(schedule: str) -> None:
+    job = interrupted(schedule, declares=False)
+    assert train(job, schedule, declares=False) == train(LocalJob(), schedule)
+
+
+def test_undeclared_scheduler_without_a_saved_state_is_refused() -> None:
+    job = interrupted(declares=False)
+    with pytest.raises(UsageError, match=r"does not contain optimizer\.LambdaLR"):
+        train(job, "warmup", declares=False)
+
+
 def test_choice_of_kernel_is_no_edit() -> None:
     assert train(interrupted(foreach=False), foreach=True) == 0.01
 
@@ -110,10 +146,10 @@ def start(response: str = "stop", **items: Any) -> list[int]:
 
 
 @pytest.mark.parametrize("kind", [lr_scheduler.LinearLR, lr_scheduler.ReduceLROnPlateau])
-def test_undeclared_scheduler_is_refused_before_the_first_step(kind: type) -> None:
+def test_undeclared_schedulers_of_one_class_are_refused(kind: type) -> None:
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    scheduler = kind(optimizer)
+    scheduler, _second = kind(optimizer), kind(optimizer)
     with pytest.raises(UsageError, match=f"the {kind.__name__} of optimizer is not declared"):
         start(model=model, optimizer=optimizer)
     assert start("alert", model=model, optimizer=optimizer) == [0, 1]

@@ -115,8 +115,6 @@ def test_untracked_optimizer_or_scaler_is_rejected(forgotten: str, name: str) ->
         train_without(forgotten)
 
 
-def test_untracked_scheduler_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
-    train_without()
+def test_untracked_scheduler_is_accepted(capsys: pytest.CaptureFixture[str]) -> None:
+    train_without("scheduler")
     assert capsys.readouterr().err == ""
-    with pytest.raises(UsageError, match="LR of optimizer is not declared"):
-        train_without("scheduler")

@@ -60,17 +60,6 @@ def test_on_resize_scales_all_later_rates(name: str) -> None:
     assert training.rates(10) == pytest.approx(Training(SIMPLE[name], 0.3).rates(15)[5:])
 
 
-@pytest.mark.parametrize("name", SIMPLE)
-def test_new_base_rate_applies_to_all_later_steps(name: str) -> None:
-    names: dict[str, Any] = {}
-    exec(recipe(PAGE, "Change the learning rate"), names)
-    training = Training(SIMPLE[name], 0.2)
-    training.rates(5)
-    for expected in Training(SIMPLE[name], 0.3).rates(15)[5:]:
-        names["set_base_rate"](training.optimizer, training.scheduler, 0.3)
-        assert training.rates(1) == pytest.approx([expected])
-
-
 @pytest.mark.parametrize("name", SIMPLE | COMPOSITE)
 def test_hooks_scale_the_rate_under_any_scheduler(name: str) -> None:
     create, world = (SIMPLE | COMPOSITE)[name], types.SimpleNamespace(get_world_size=lambda: 2)

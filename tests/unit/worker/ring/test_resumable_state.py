@@ -16,6 +16,7 @@ from reknit.worker.ring.structure import Structure
 from reknit.worker.ring.tracked import Tracked
 from reknit.worker.state.checks.settings import EditWatch, find_edits, read_settings
 from reknit.worker.state.items.items import Items
+from reknit.worker.state.items.schedulers import Schedulers
 from support.worker.sent_state import send
 
 CHANGES: dict[str, tuple[Callable[[Any], object], str]] = {
@@ -75,11 +76,12 @@ def test_edited_length_of_a_composed_schedule_is_found(kind: str, length: int) -
         optimizer = torch.optim.SGD(model().parameters(), lr=0.1)
         items = Items({"optimizer": optimizer, "scheduler": SCHEDULERS[kind](optimizer, steps)})
         items.start_training()
-        return items, read_settings(items, {})
+        return items, read_settings(items, {}, Schedulers(items))
 
     (saved, settings), (resumed, new_settings) = start(10), start(length)
     for _ in range(4):
         saved.values["optimizer"].step()
         saved.values["scheduler"].step()
     resumed.values["scheduler"].load_state_dict(saved.values["scheduler"].state_dict())
-    assert bool(EditWatch(find_edits(settings, new_settings), resumed).ignored()) == (length != 10)
+    watch = EditWatch(find_edits(settings, new_settings), resumed, Schedulers(resumed))
+    assert bool(watch.find_problem(1, is_deliberate=True)) == (length != 10)

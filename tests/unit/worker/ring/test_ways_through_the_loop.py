@@ -344,6 +344,11 @@ def clips(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None
     optimizer.step()
 
 
+def test_clipping_of_each_micro_batch_is_refused() -> None:
+    with pytest.raises(UsageError, match="modifies the gradients of a micro-batch"):
+        train(clips)
+
+
 def sums(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
     for x, y in step:
         penalty = 0.01 * model[0].weight.square().sum()  # type: ignore[index, union-attr]
@@ -358,9 +363,7 @@ def twice(step: Any, model: nn.Module, optimizer: torch.optim.Optimizer) -> None
     optimizer.step()
 
 
-@pytest.mark.parametrize(
-    ("loop_body", "words"), [(clips, "modifies gradients"), (sums, "is a sum"), (twice, "")]
-)
+@pytest.mark.parametrize(("loop_body", "words"), [(sums, "is a sum"), (twice, "")])
 def test_suspicious_loop_warns_once(
     loop_body: Any, words: str, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
-import dataclasses
 import functools
+import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Any
 
 import torch
 from accelerate import skip_first_batches
+from accelerate.utils import parse_flag_from_env
 from transformers import DataCollatorForLanguageModeling, Trainer, TrainerCallback
+from transformers.training_args import ParallelMode
 
 from reknit._utils.assignment import assigned
 from reknit._utils.errors import UsageError
 from reknit.worker.integrations.trainer_handle import TrainerHandle
-from reknit.worker.integrations.trainers import RequestedCheckpoint, wrap, wrapped
+from reknit.worker.integrations.trainers import (
+    RequestedCheckpoint,
+    may_have_several_ranks,
+    separate_trainings,
+    wrap,
+    wrapped,
+)
 from reknit.worker.integrations.transformers import _compat
 from reknit.worker.integrations.transformers.checkpoint_files import (
     NO_CHECKPOINT,
@@ -37,10 +45,10 @@ from reknit.worker.integrations.transformers.output_location import (
     describe_unshared,
     is_unshared,
 )
+from reknit.worker.integrations.transformers.settings import trainer_settings
 from reknit.worker.integrations.transformers.supported import reject_unsupported
 from reknit.worker.process.metrics import log_scalars
 from reknit.worker.restart.loops.moments import ATTRIBUTES_ITEM
-from reknit.worker.state.checks.settings import LIMIT
 from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.held_modules import HeldModules
 from reknit.worker.state.loaders import (
@@ -52,9 +60,6 @@ from reknit.worker.state.loaders import (
 
 from .generations import BufferedGenerations
 from .resizing import keep_global_batch
-
-_COMPARED_ARGUMENTS = ("lr_scheduler_type", "lr_scheduler_kwargs", "warmup_steps", "optim", "seed")
-_IGNORED_ARGUMENTS = ("num_train_epochs", "logging_steps", "eval_steps", "eval_delay", "save_steps")
 
 
 def find_attachment(trainer: Trainer) -> Attachment | None:
@@ -83,6 +88,7 @@ class Attachment(TrainerCallback):  # type: ignore[misc]
 
     def __init__(self, trainer: Any, handle: TrainerHandle) -> None:
         reject_unsupported(trainer)
+        _reject_single_process(trainer.args)
         self.handle = handle
         self.replay = False
         self.is_explicit = False  # Whether the script has called `attach`, unlike with `--attach`.
@@ -154,7 +160,11 @@ class Attachment(TrainerCallback):  # type: ignore[misc]
         self._groups = loops.track_groups(
             lambda: {**self.handle.declared_items, "model": trainer.model}, [trainer.lr_scheduler]
         )
-        loops.check_settings(_settings(trainer), is_trial=trainer.hp_search_backend is not None)
+        loops.check_settings(
+            trainer_settings(trainer),
+            schedulers={"scheduler": trainer.lr_scheduler},
+            is_trial=trainer.hp_search_backend is not None,
+        )
         self._prevents_skips = _setting_that_prevents_skips(trainer)
         self._files = files = CheckpointFiles(trainer, loops.report, loops.report_output)
 
@@ -418,24 +428,20 @@ class Attachment(TrainerCallback):  # type: ignore[misc]
 # --- The Trainer's settings ---
 
 
-def _settings(trainer: Any) -> dict[str, Any]:
-    """Return the settings that determine the result, unlike paths and the intervals of logs."""
-    args = trainer.args
-    # The floats also include those of a subclass, such as the `beta` of DPO.
-    floats = {field.name for field in dataclasses.fields(args) if "float" in str(field.type)}
-    names = sorted(floats.union(_COMPARED_ARGUMENTS).difference(_IGNORED_ARGUMENTS))
-    config = getattr(getattr(trainer.model, "config", None), "__dict__", {})
-    return {
-        "trial": trainer.state.trial_params,
-        "args": {name: getattr(args, name, None) for name in names},
-        "global_batch_size": trainer.get_total_train_batch_size(args),
-        LIMIT: {"max_steps": args.max_steps, "num_train_epochs": args.num_train_epochs},
-        "config": {name: value for name, value in config.items() if isinstance(value, float)},
-        "lora_alpha": {
-            name: getattr(adapter, "lora_alpha", None)
-            for name, adapter in getattr(trainer.model, "peft_config", {}).items()
-        },
-    }
+def _reject_single_process(args: Any) -> None:
+    """Raise ``UsageError`` if the Trainer ignores the other ranks, now or after a node joins."""
+    if int(os.environ.get("WORLD_SIZE", "1")) > 1:
+        is_separate = args.world_size == 1
+    else:  # Accelerate distributes the training on CPUs only on request.
+        requests_cpu = args.use_cpu or parse_flag_from_env("ACCELERATE_USE_CPU")
+        is_separate = args.device.type in ("cpu", "mps") and not requests_cpu
+        is_separate &= args.parallel_mode is not ParallelMode.DISTRIBUTED
+    if is_separate and may_have_several_ranks():
+        raise separate_trainings(
+            f"the Trainer is not distributed on its device, {args.device}",
+            "to train on CPUs, set use_cpu=True in its arguments; otherwise, check that each rank "
+            "sees a GPU",
+        )
 
 
 def _setting_that_prevents_skips(trainer: Any) -> str | None:

@@ -13,6 +13,7 @@ from transformers import TrainerState
 
 from reknit._compat.torch_internals import own_buffers
 from reknit._utils.errors import UsageError
+from reknit.config.child_process_env import RunContext
 from reknit.worker.integrations.transformers.items import (
     CallbackStates,
     attribute_roots,
@@ -47,11 +48,12 @@ class Additions:
         slot_logs: The ``history`` and the ``logs`` of the calls of ``log()`` in this step's slots.
     """
 
-    def __init__(self, trainer: Any, declared: Iterable[object]) -> None:
+    def __init__(self, trainer: Any, declared: Iterable[object], context: RunContext) -> None:
         self.stage: Literal["new", "between steps", "inside step"] = "new"
         self.finished_with: int | None = None
         self.slot_logs = types.SimpleNamespace(history=[], logs=[])
         self._trainer = trainer
+        self._context = context
         self._items: dict[str, Any] = {}
         self._received: dict[str, Any] = {}
         self._received_callbacks: list[str] = []
@@ -107,6 +109,7 @@ class Additions:
             "stage": self.stage,
             "finished_with": self.finished_with,
             "output_dir": os.fspath(self._trainer.args.output_dir),
+            "explicit_run": self._context.explicit_run,
             "added_callbacks": sorted(added if self._items else self._received_callbacks),
             "changed_hooks": self.hooks.counts() if self._items else self._received_hooks,
             "items": items,
@@ -116,7 +119,10 @@ class Additions:
         """Restore the items that a state has. One of an earlier release lacks some."""
         self.stage = saved["stage"]
         self.finished_with = saved["finished_with"]
-        self._trainer.args.output_dir = saved["output_dir"]
+        # The script may derive the name from the time, so all workers use that of the state. After
+        # an explicit resume, the worker that restores the state passes on its own name instead.
+        if not self._context.is_explicitly_resumed(saved.get("explicit_run", "")):
+            self._trainer.args.output_dir = saved["output_dir"]
         if not self._items:
             self._received = saved["items"]
             self._received_callbacks = saved.get("added_callbacks", [])

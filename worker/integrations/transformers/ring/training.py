@@ -38,6 +38,7 @@ from reknit.worker.integrations.transformers.items import (
     check_not_replaced,
     stateful_attributes,
 )
+from reknit.worker.integrations.transformers.settings import trainer_settings
 from reknit.worker.process import current_session, devices
 from reknit.worker.process.failure import Left
 from reknit.worker.process.script_misuse import print_notice
@@ -96,6 +97,7 @@ class _RingTraining:
         self._until_resumed = ExitStack()
         self._decisions = Decisions(ring)
         self._has_joined = False
+        self._resumes = ring.context.resume
 
     def run(
         self, original: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -119,8 +121,9 @@ class _RingTraining:
             return train_from_state()
         except UsageError as error:  # The ring's own hints are for a hand-written loop.
             hint = current_session.restart_mode_hint()
-            # Restart mode could not save such a state either.
-            if error.hint != hint and not isinstance(error.__cause__, StateError):
+            # Restart mode could neither resume a ring, nor save a state that a ring cannot save.
+            would_help = not self._resumes and not isinstance(error.__cause__, StateError)
+            if would_help and error.hint != hint:
                 error.add_note(f"hint: if this Trainer does not fit ring mode, {hint}")
             raise
 
@@ -165,11 +168,12 @@ class _RingTraining:
             "trainer": self._progress,
         }
         items |= stateful_attributes(trainer, items.values(), warn)
-        self._additions = items["additions"] = additions = Additions(trainer, items.values())
+        additions = Additions(trainer, items.values(), ring.context)
+        self._additions = items["additions"] = additions
         self._callbacks = RingCallbacks(
             trainer, ring, self._decisions, additions, self._prepare_directory
         )
-        self._declared = ring.declare(items)
+        self._declared = ring.declare(items, trainer_settings(trainer))
         modules = [item for item in self._declared.values() if isinstance(item, torch.nn.Module)]
         if set(parameters_of(optimizer)).difference(*(each.parameters() for each in modules)):
             raise unsupported("an optimizer that updates parameters outside the Trainer's model")
@@ -197,9 +201,13 @@ class _RingTraining:
             batch = ring_slots.describe_batch(args)
             print_notice(f"attached the {type(trainer).__name__} to the ring; {batch}")
             if args.output_dir != own_directory:
-                print_notice(f"the run keeps its first output_dir, {args.output_dir}")
+                print_notice(
+                    f"the run keeps its output_dir, {args.output_dir}; to continue in "
+                    f"{own_directory}, stop the job and run it with --resume latest"
+                )
             self._prepare_directory()
         if additions.stage != "new":
+            self._resumes = True
             self._resume()
 
     def _divide_work(self) -> None:

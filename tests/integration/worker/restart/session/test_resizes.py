@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import signal
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -176,3 +177,53 @@ def test_resize_warns_only_when_the_items_of_a_list_have_changed(
 
     assert attempt.notes == [[2, 3, 4, 5]]
     assert ("repeats or omits samples" in attempt.output) == is_divided
+
+
+def with_rate(rate: Callable[[int], float], *, scales: bool = False) -> Callable[[Rank], None]:
+    """Return a script whose rate depends on the world size. It notes the rates of its steps."""
+
+    def script(rank: Rank) -> None:
+        weight = torch.nn.Parameter(torch.zeros(1))
+        optimizer = torch.optim.SGD([weight], lr=rate(rank.size))
+
+        def scale(old: int, new: int) -> None:
+            optimizer.param_groups[0]["lr"] *= new / old
+
+        options: Any = {"on_resize": scale} if scales else {}
+        state = reknit.State(weight=weight, optimizer=optimizer, snapshot_every=1, **options)
+        for step in state.loop(range(6)):
+            if step == 3 and is_first(rank):
+                rank.crash()
+            optimizer.step()
+            rank.note(optimizer.param_groups[0]["lr"])
+
+    return script
+
+
+@pytest.mark.parametrize("scales", [False, True])
+def test_edited_rate_is_refused_or_applied_after_a_resize(job: ForkedJob, scales: bool) -> None:
+    job.run(with_rate(lambda _: 0.1, scales=scales), "ab", checkpoint_steps=1)
+    job.requeue()
+    job.context["explicit_run"] = job.run_id
+    edited = with_rate(lambda _: 0.03, scales=scales)
+    refused = job.run(edited, "abc")
+    assert refused.exit_codes == [1, 1, 1], refused.output
+    assert "0.03, which the restored state has overwritten" in refused.output
+
+    job.close()
+    job.context["new_hyperparameters"] = True
+    applied = job.run(edited, "abc")
+    assert [notes[-1] for notes in applied.notes] == pytest.approx([0.045 if scales else 0.03] * 3)
+
+
+@pytest.mark.parametrize(("scales", "is_explicit"), [(False, False), (True, False), (True, True)])
+def test_rate_that_follows_the_world_size_is_no_edit(
+    job: ForkedJob, scales: bool, is_explicit: bool
+) -> None:
+    script = with_rate(lambda size: 0.1 * size, scales=scales)
+    job.run(script, "ab", checkpoint_steps=1)
+    job.requeue()
+    job.context["explicit_run"] = job.run_id if is_explicit else ""
+    resumed = job.run(script, "a")
+    assert resumed.exit_codes == [0], resumed.output
+    assert resumed.notes[0][-1] == (0.1 if scales else 0.2)
