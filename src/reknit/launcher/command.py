@@ -156,7 +156,8 @@ def _launch(
         skip_if_completed(launch)
         is_default = settings.options.checkpoints and not settings.checkpoint.checkpoint_dir
         volatility = describe_volatility(directory.checkpoints) if is_default else ""
-        if volatility and not launch.spec.checkpoint_fault:
+        is_moved = launch.spec.checkpoint_dir != str(directory.checkpoints)
+        if volatility and not (launch.spec.checkpoint_fault or is_moved):
             console.checkpoint_warning = f"warning: {volatility}, because REKNIT_HOME is temporary"
         if slurm:
             launch.spec = slurm.describe_run(launch.spec)

@@ -54,6 +54,7 @@ from .storage_checks import (
     default_checkpoint_fault,
     describe_volatility,
     is_temporary,
+    lasting_default,
 )
 
 AGENT = "agent"
@@ -96,7 +97,9 @@ def build_launch_spec(
 ) -> LaunchSpec:
     """Validate a command, and create its job's directory. `secret` is from `take_secret`."""
     job, node, home = directory.name, settings.node, Home(directory.home)
-    external_broker = None if rendezvous else _find_external_broker(settings, home, directory)
+    external_broker = None
+    if not rendezvous:
+        external_broker = _find_external_broker(settings, home, directory, has_secret=bool(secret))
     key = key_for(home, external_broker, job)
     if key:
         os.umask(0o077)  # Make checkpoints, cached data and logs private, also in child processes.
@@ -179,7 +182,7 @@ def meets_in_directory(settings: Settings, home: Home, secret: str) -> bool:
 
 
 def _find_external_broker(
-    settings: Settings, home: Home, directory: JobDirectory
+    settings: Settings, home: Home, directory: JobDirectory, *, has_secret: bool
 ) -> Endpoint | None:
     """Return the broker of `--nats`, or else that of `reknit up` unless the job has its own."""
     standalone = settings.torchrun.standalone
@@ -193,11 +196,26 @@ def _find_external_broker(
     if shared and not standalone and store_directory(home, directory) != directory:
         return shared
     if settings.job.nnodes.maximum > 1 and is_loopback(settings.node.host or "127.0.0.1"):
+        if has_secret and not standalone:
+            _check_can_meet(settings)
         output.note(
             "the broker listens only on 127.0.0.1; to let other machines join, set "
             "REKNIT_SECRET, --job and --checkpoint-dir to the same values on all of them"
         )
     return None
+
+
+def _check_can_meet(settings: Settings) -> None:
+    """Refuse a node with a secret that would train alone, because no other machine can find it."""
+    values = {"--job": settings.job.job, "--checkpoint-dir": settings.checkpoint.checkpoint_dir}
+    missing = " and ".join(flag for flag, value in values.items() if not value)
+    if missing and settings.job.nnodes.minimum == 1:
+        raise UsageError(
+            f"--nnodes {settings.job.nnodes} and the secret are meant for several machines, but "
+            f"without {missing} no other machine can find this one, so each would train alone",
+            hint=f"set {missing} to the same value on all nodes, or add --rdzv-endpoint; to use "
+            "only this machine, add --standalone",
+        )
 
 
 def _check_combinations(settings: Settings, flags: TorchrunConfig) -> None:
@@ -252,6 +270,11 @@ def _describe_run(
     elif not (settings.given("home") and is_temporary(directory.checkpoints)):
         # A user who puts the state directory into /tmp, as for a test, does not expect it to last.
         fault = describe_volatility(directory.checkpoints)
+        # Only a named job looks for its checkpoints again, and other nodes may not share this one.
+        can_move = settings.options.checkpoints and job.job and nodes.maximum == 1
+        if fault and can_move and (lasting := lasting_default(job.job)):
+            output.note(f"the state directory is temporary, so --checkpoint-dir is {lasting}")
+            checkpoint_dir, fault = str(lasting), ""
 
     options = replace(settings.options, last_call=flags.last_call)
     return JobSubmitted(
@@ -349,7 +372,12 @@ def key_for(home: Home, endpoint: Endpoint | None, job: str) -> Key | None:
     path = local_key if endpoint is None else endpoint.key
     if not path:
         if local_key:
-            output.warn("this run is not secured, because --nats is not a credentials file")
+            raise Unauthorized(
+                "this machine is secured, but --nats names a broker without credentials, so the "
+                "run would not be",
+                hint="pass a credentials file from `reknit secure node NAME` to --nats; to use an "
+                "unsecured broker on purpose, set REKNIT_HOME to another state directory",
+            )
         return None
 
     key = read_key(path)

@@ -37,6 +37,7 @@ from reknit.config.home import Home, JobDirectory
 HOME_HINT = "set REKNIT_HOME to a writable directory that supports file locks and renaming"
 _PROBE_DATA = bytes(4096)
 _STORE_TIMEOUT = 5.0
+_LASTING_DEFAULT = "reknit-checkpoints"
 _VOLATILE_FILE_SYSTEMS = ("tmpfs", "ramfs", "overlay", "fuse.fuse-overlayfs")
 
 
@@ -76,6 +77,14 @@ def describe_volatility(directory: Path) -> str:
     if file_system not in _VOLATILE_FILE_SYSTEMS:
         return ""
     return f"the checkpoints in {directory} will not outlive this container or a reboot"
+
+
+def lasting_default(job: str) -> Path | None:
+    """Return a checkpoint directory in the working directory, if that lasts and is writable."""
+    directory = Path.cwd() / _LASTING_DEFAULT
+    if describe_volatility(directory) or probe_directory(directory, job):
+        return None
+    return directory
 
 
 def is_temporary(directory: Path) -> bool:

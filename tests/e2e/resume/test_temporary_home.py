@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from harness.sandbox import WITHOUT_OPTIMIZER, Sandbox
+from reknit.launcher.storage_checks import describe_volatility
 
 SCRIPT = "import reknit\nfor _ in reknit.State(step=0).loop(range(2)): pass"
 RING_SCRIPT = "import reknit\nreknit.join(reknit.State(step=0))"
@@ -56,3 +57,20 @@ def test_state_directory_may_be_temporary_on_purpose(
     job = sandbox.call("run", "train.py", variables=variables, tag="node")
     assert job.shown.count(WARNING) == 1
     assert "latest checkpoint at step 2" in job.shown
+
+
+def test_named_job_resumes_from_the_working_directory_in_a_new_container(
+    sandbox: Sandbox, in_memory: dict[str, str]
+) -> None:
+    if describe_volatility(sandbox.directory):
+        pytest.skip("the working directory of the tests is volatile too")
+    for steps, flags in (2, []), (3, ["--resume=latest"]):
+        home = {"REKNIT_HOME": f"{in_memory['REKNIT_HOME']}/{steps}"}
+        source = SCRIPT.replace("range(2)): pass", f"range({steps})): print('AT', _)")
+        sandbox.script("train.py", source)
+        job = sandbox.call(
+            "run", "--job=j", *flags, "train.py", variables=in_memory | home, tag="node"
+        )
+        assert WARNING not in job.shown
+    assert job.out == ["AT 2"]
+    assert list((sandbox.directory / "reknit-checkpoints").rglob("step-*"))

@@ -2,30 +2,37 @@
 
 from __future__ import annotations
 
+import secrets
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
 
-from reknit._utils.errors import UsageError
+from reknit._utils.errors import Unauthorized, UsageError
 from reknit.config import child_process_env, torchrun_flags
 from reknit.config.child_process_env import AgentContext, Endpoint
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
 from reknit.events import JobSubmitted
 from reknit.launcher.preflight import find
-from reknit.launcher.run_spec import AgentCommand, LaunchSpec, agent_context, build_launch_spec
+from reknit.launcher.run_spec import (
+    AgentCommand,
+    LaunchSpec,
+    agent_context,
+    build_launch_spec,
+    key_for,
+)
 
 
-def launch_spec(directory: Path, **flags: Any) -> LaunchSpec:
+def launch_spec(directory: Path, secret: str = "", /, **flags: Any) -> LaunchSpec:
     (directory / "train.py").touch()
     settings = resolve(flags, {}, directory)
     job_dir = Home.at(str(directory / "home")).job("job")
     job_dir.make()
     script = find(str(directory / "train.py"), (), module=False, no_python=False)
     interpreted = torchrun_flags.interpret(settings, unique_id="id")
-    return build_launch_spec(settings, interpreted, script, job_dir)
+    return build_launch_spec(settings, interpreted, script, job_dir, secret=secret)
 
 
 def prepare(directory: Path, **flags: Any) -> tuple[JobSubmitted, str]:
@@ -109,3 +116,28 @@ def test_failed_launcher_discards_only_a_directory_without_other_nodes(tmp_path:
     prepare(tmp_path)  # This node holds no lock, because it has not reached the broker yet.
     failed.discard_unless_shared()
     assert failed.path.exists()
+
+
+@pytest.mark.parametrize(
+    ("flags", "missing"),
+    [({"checkpoint_dir": "runs"}, "--job"), ({"job": "job"}, "--checkpoint-dir")],
+)
+def test_node_with_a_secret_is_refused_when_no_machine_can_find_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flags: dict[str, str], missing: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    secret = secrets.token_hex(32)
+    with pytest.raises(UsageError, match=f"without {missing} no other machine"):
+        launch_spec(tmp_path, secret, nnodes="1:8", **flags)
+
+    assert launch_spec(tmp_path, secret, nnodes="1:8", standalone=True, **flags).spec.min_nodes == 1
+    assert launch_spec(tmp_path, secret, **flags).spec.max_nodes == 1
+    assert launch_spec(tmp_path, nnodes="1:8", **flags).spec.max_nodes == 8
+
+
+def test_secured_machine_refuses_a_broker_without_credentials(tmp_path: Path) -> None:
+    home, endpoint = Home(tmp_path), Endpoint(url="nats://127.0.0.1:1")
+    assert key_for(home, endpoint, "job") is None
+    home.secure.mkdir()
+    with pytest.raises(Unauthorized, match="this machine is secured"):
+        key_for(home, endpoint, "job")
