@@ -2,12 +2,14 @@
 
 A loop that runs to its end writes a final checkpoint immediately. After a ``break`` or an
 exception, the ranks cannot run a collective, so each *holds* a copy of its state. The copy is saved
-when the next training starts, or for export when the script succeeds.
+when the next training starts, or for export when the script ends. That includes a failure
+of the code after a ``break``, but not one inside the loop.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import datetime
 import os
 import sys
 from collections.abc import Callable
@@ -18,6 +20,7 @@ from reknit._compat import torch_internals
 from reknit._utils.errors import CheckpointError
 from reknit.checkpoint.description import Piece
 from reknit.worker.process import agent_channel, script_runner
+from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.state.checkpoints.rank_checkpoints import Wait
 from reknit.worker.state.snapshots.memory import copy_pieces, memory_budget
 from reknit.worker.state.snapshots.parts import Part
@@ -27,6 +30,8 @@ from .session import Locate, RankState, Session
 
 # The value of `--snapshot-memory` that derives the budget from the free memory.
 _AUTOMATIC_BUDGET = 0
+# How long a rank delays its failure for its peers, which may be waiting for it in a collective.
+_FAILURE_TIMEOUT = datetime.timedelta(seconds=10)
 _COLLECTIVE_AFTER_BREAK = (
     "a state_dict() runs a collective, which is unsafe after `break` or an exception; declare "
     "the module or optimizer itself, or end the loop through its iterable, for example with "
@@ -46,6 +51,7 @@ class Results:
         self._hold_open_loop = hold_open_loop
         self._is_unfinished: bool | None = None
         self._left_step: int | None = None  # Set if the script has left the training early.
+        self._is_result = False  # Whether it is known to have done so without an exception.
         self._held: RankState | None = None
         self._hold_error: str | None = None  # Why that copy has failed on this rank.
         script_runner.exit_handlers.append(self._before_exit)
@@ -71,10 +77,12 @@ class Results:
         )
         session.guard.end_replay(session.step)
 
-    def hold_final_state(self, locate: Locate, started_step: int, *, on_all_ranks: bool) -> None:
+    def hold_final_state(
+        self, locate: Locate, started_step: int, *, on_all_ranks: bool, is_intended: bool
+    ) -> None:
         """Copy the state of a loop that exits early. The next training or the exit saves it.
 
-        The ranks cannot save here, because a ``break`` looks like an exception on a single rank.
+        The ranks cannot save here, because a single rank may have left the loop.
         This method is collective only if all ranks are known to call it.
         """
         session = self._session
@@ -82,6 +90,7 @@ class Results:
         if is_exiting or session.trainings.is_skipped or session.agent.has_stopped:
             return
         self._left_step = max(session.step, started_step)
+        self._is_result = is_intended
         session.group.announce(self._exit_meeting)
         # The loop may have exited within a step that has already changed the weights.
         unfinished_step = session.step + 1
@@ -167,8 +176,8 @@ class Results:
     def _exit_meeting(self) -> str:
         return f"exit/{self._session.attached.generation}/{self._session.trainings.number}"
 
-    def _save_for_export(self, *, differs: bool) -> str | None:
-        """Save the held state of a script that has succeeded, or return why that is impossible.
+    def _save_for_export(self, *, differs: bool, has_failed: bool = False) -> str | None:
+        """Save the held state of a script that has ended, or return why that is impossible.
 
         The state may be from within a step, so the same command resumes an earlier one.
         """
@@ -179,7 +188,7 @@ class Results:
             # A script that leaves before its resume is complete has trained nothing.
             return None if session.restored_step is None else "it has ended with an exception"
         try:
-            group.meet(self._exit_meeting)
+            group.meet(self._exit_meeting, timeout=_FAILURE_TIMEOUT if has_failed else None)
             if cause := group.first("the resume differs" if differs else self._hold_error, str):
                 return str(cause)
             if not group.are_equal_on_all([step]):
@@ -199,6 +208,11 @@ class Results:
             directory = session.context.checkpoint_dir
             error = f"the final weights (step {step}) were not saved to {directory}"
             agent_channel.send(session.socket, agent_channel.ResultChanged(error))
+        elif has_failed:
+            group.report(
+                f"the script has failed after its training, whose final weights (step {step}) are "
+                "kept for `reknit checkpoints export`"
+            )
         group.exit_barrier()
         return None
 
@@ -207,6 +221,10 @@ class Results:
         session = self._session
         mismatch = session.resume_check.flush()
         if exit_code != 0:
+            has_result = self._is_result and self._left_step is not None
+            saves = has_result and session.context.checkpoints and not session.agent.has_stopped
+            if saves and (cause := self._save_for_export(differs=bool(mismatch), has_failed=True)):
+                print_notice(f"the final weights (step {self._left_step}) are not saved: {cause}")
             session.checkpoints.wait_before_exit(exit_code)
             return
         unsaved = None

@@ -187,7 +187,7 @@ class Group:
             with suppress(RuntimeError):
                 self._group.get_group_store().set(f"reknit/{meeting}/{self.rank}", "")
 
-    def meet(self, meeting: str) -> None:
+    def meet(self, meeting: str, timeout: datetime.timedelta | None = None) -> None:
         """Wait for all ranks, or raise ``RuntimeError``. Only some ranks may have announced this.
 
         The script may have destroyed its process groups. That unregisters this group, but keeps its
@@ -195,8 +195,10 @@ class Group:
         """
         if self.size > 1:
             keys = [f"reknit/{meeting}/{rank}" for rank in range(self.size)]
-            self._group.get_group_store().wait(keys, _ANNOUNCEMENT_TIMEOUT)
-            self._reduce(torch.zeros(1, device="cpu"), dist.ReduceOp.MAX, _MEETING_TIMEOUT)
+            self._group.get_group_store().wait(keys, timeout or _ANNOUNCEMENT_TIMEOUT)
+            self._reduce(
+                torch.zeros(1, device="cpu"), dist.ReduceOp.MAX, timeout or _MEETING_TIMEOUT
+            )
 
     def all_gather(self, value: object, kind: Any) -> list[Any]:
         """Return each rank's ``value``.

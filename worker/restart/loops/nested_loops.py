@@ -6,7 +6,7 @@ import copy
 import itertools
 import sys
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, TypedDict
 from weakref import WeakValueDictionary
@@ -15,18 +15,20 @@ import torch
 from msgspec import msgpack
 from torch.utils.data import DataLoader
 
+from reknit._compat.stdlib_internals import is_leaving_loop
 from reknit._compat.torch_internals import has_rng_tracker, joins_uneven_inputs
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.restart import resuming
 from reknit.worker.restart.checks.edits import TrainingSettings, undeclared_accelerator
 from reknit.worker.restart.checks.restore_check import ScriptChanges
+from reknit.worker.restart.checks.step_digests import of_value
 from reknit.worker.restart.checks.verdict import Condition
 from reknit.worker.restart.results import Results
 from reknit.worker.restart.schedule import ResizeWindow
 from reknit.worker.restart.session import Session
 from reknit.worker.state.checks.settings import LIMIT
 from reknit.worker.state.items import random_state, recurrent_dropout
-from reknit.worker.state.items.items import Items, Options
+from reknit.worker.state.items.items import Items, Options, sample_tensors
 from reknit.worker.state.items.modules import ddp_models
 from reknit.worker.state.loaders import (
     END,
@@ -43,6 +45,7 @@ from reknit.worker.state.loaders import (
 
 from .data_order import Context, DataOrder
 from .open_loop import Frame, Moment, OpenLoop
+from .repeated_writes import refusing_model_files
 from .resume import REMOVE_OWN_RESUME_HINT, LoopPosition, LoopResume, LoopValues
 
 # After this many consecutive steps, a loop stops recording the start of each iteration, to keep
@@ -77,6 +80,7 @@ class Loops:
         self.resume: LoopResume | None = None  # Set until the innermost saved loop is open.
         self._changes = ScriptChanges(group.rank, group.report, session.resume_check.note_change)
         self.settings = self._create_settings()
+        self._repeated_code = ExitStack()  # Open while a resume runs the code before an inner loop.
         # Enclosing loops receive only `GeneratorExit` when an inner loop itself raises an error.
         self._has_loop_error = False
         self._started_step = 0  # The latest step whose body has started.
@@ -171,6 +175,7 @@ class Loops:
         self, iterable: Iterable[Any], *, replay: bool = False, resizable: Resizable = False
     ) -> Iterator[Any]:
         """Iterate over ``iterable``, from the saved position if there is one."""
+        self._repeated_code.close()
         depth = len(self._stack)
         if depth == 0:
             limit = iterable.stop if isinstance(iterable, range) else None
@@ -194,16 +199,11 @@ class Loops:
                 "evaluates the model, make the enclosing loop a plain loop"
             )
         if self.resume and ordinal < self.resume.frames[depth].ordinal:
-            enclosing = self._stack[-1]
-            order = DataOrder(self.context, iterable, enclosing.order, ordinal)
-            enclosing.inner_loop_ends.append(self.resume.skip_loop(order, depth, ordinal))
-            self.session.resume_check.note_caveat(
-                "the code after a finished inner state.loop() ran again with the restored weights",
-                "Any model file or score that it wrote may be wrong. If it writes one, make the "
-                "enclosing loop a plain loop.",
-            )
+            self._skip_finished(iterable, self.resume)
             return
 
+        if depth and not self.resume:
+            self._note_weights(self._stack[-1], ordinal)
         loop = self.enter(iterable, find_wrapped(iterable), replay=replay, resizable=resizable)
         try:
             if not self.session.trainings.is_skipped and not loop.frame.was_left:
@@ -215,13 +215,49 @@ class Loops:
             # Both `break` and an exception in the body arrive here, maybe on one rank only. After
             # an error of an inner loop, the copy would wait for a loader that may have failed.
             if depth == 0 and not self._has_loop_error:
-                self.hold_end(loop, on_all_ranks=False)
+                self.hold_end(loop, on_all_ranks=False, is_break=is_leaving_loop())
             raise
         except Exception:
             self._has_loop_error = True
             raise
         finally:
+            self._repeated_code.close()
             self.leave(loop)
+
+    def _skip_finished(self, iterable: Iterable[Any], resume: LoopResume) -> None:
+        """Pass over an inner loop that had ended before the saved one."""
+        enclosing, depth, ordinal = self._stack[-1], len(self._stack), self._next_ordinal()
+        order = DataOrder(self.context, iterable, enclosing.order, ordinal)
+        enclosing.inner_loop_ends.append(resume.skip_loop(order, depth, ordinal))
+        if self._guard_repeated_code(enclosing):
+            self.session.resume_check.note_caveat(
+                "the code after a finished inner state.loop() ran again with the restored weights",
+                "Any score that it computed may be wrong. If it computes one, make the enclosing "
+                "loop a plain loop.",
+            )
+
+    def _note_weights(self, enclosing: OpenLoop, ordinal: int) -> None:
+        """Record the weights that the code before an inner loop has left."""
+        weights = self._weights_digest()
+        if not ordinal or weights != enclosing.weights_at_inner_loop:
+            enclosing.frame.outdated_starts = ordinal
+        enclosing.weights_at_inner_loop = weights
+
+    def _guard_repeated_code(self, loop: OpenLoop) -> bool:
+        """Protect the model files if a resume runs the following code with later weights."""
+        if not self.resume:
+            return False
+        saved = self.resume.frames[self._stack.index(loop)]
+        is_outdated = len(loop.inner_loop_ends) < saved.outdated_starts
+        if is_outdated and self.session.resume_check.stops_job:
+            self._repeated_code.enter_context(refusing_model_files(self.resume.saved.step))
+        return is_outdated
+
+    def _weights_digest(self) -> int:
+        """Hash a sample of the trained parameters, or of all tensors. This waits for a GPU."""
+        items = self.context.items
+        trained = [weight for weight in items.parameters() if weight.requires_grad]
+        return of_value(sample_tensors(trained or list(items.tensors())))
 
     def _iterate(self, loop: OpenLoop, depth: int) -> Iterator[Any]:
         """Yield the items, and report each iteration as a step unless it had an inner loop."""
@@ -250,6 +286,7 @@ class Loops:
                 steps = range(first, first + (frame.length or frame.started))
                 session.guard.update = session.batches.expected_update(session.step + 1, steps)
             is_skipped = not self.resume and skips.try_skip(history, loop)
+            self._guard_repeated_code(loop)
             if not is_skipped:
                 yield item
 
@@ -397,6 +434,9 @@ class Loops:
         self._restore_schedulers()  # The code around an inner loop may have stepped them again.
         resume.restore_all(self._stack)
         self.resume = None
+        for loop, frame in zip(self._stack[:-1], resume.frames, strict=False):
+            loop.frame.outdated_starts = frame.outdated_starts
+            loop.weights_at_inner_loop = self._weights_digest()
         saved = resume.saved
         saved.close()
         if saved.resized:
@@ -481,7 +521,7 @@ class Loops:
         loop.frame.ended = True
         self._results.loop_ended(self._locate, resumable=resumable)
 
-    def hold_end(self, loop: OpenLoop, *, on_all_ranks: bool) -> None:
+    def hold_end(self, loop: OpenLoop, *, on_all_ranks: bool, is_break: bool = False) -> None:
         """Copy the state with which the script leaves the outermost loop early, as by ``break``."""
         if not self.resume and loop in self._stack:
             del self._stack[1:]
@@ -490,6 +530,7 @@ class Loops:
                 lambda: self._locate(collective=False),
                 self._started_step,
                 on_all_ranks=on_all_ranks,
+                is_intended=on_all_ranks or is_break,
             )
 
     def leave(self, loop: OpenLoop) -> None:
@@ -550,6 +591,9 @@ class Loops:
         """Return the position of the open loops. Serialize it before training continues."""
         session, context, stack = self.session, self.context, self._stack
         innermost = stack[-1]
+        for loop in stack[:-1]:
+            if loop.weights_at_inner_loop not in (0, self._weights_digest()):
+                loop.frame.outdated_starts = len(loop.inner_loop_ends)
         frames = [loop.frame for loop in stack]
         position = LoopPosition(
             frames,

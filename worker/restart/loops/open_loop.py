@@ -72,6 +72,8 @@ class Frame(msgspec.Struct):
     encloses_loops: bool = False
     fetches_ahead: bool = False  # A framework has fetched the latest item, but not trained on it.
     is_estimated: bool = False  # `started` was scaled from another world size.
+    # The weights have changed since this many inner loops of the current iteration have started.
+    outdated_starts: int = 0
 
     @property
     def consumed(self) -> int:
@@ -129,6 +131,7 @@ class OpenLoop:
     iteration_start: Moment | None = None
     # An entry for each inner loop of the current iteration, which is `None` until it has ended.
     inner_loop_ends: list[Moment | None] = dataclasses.field(default_factory=list)
+    weights_at_inner_loop: int = 0  # Their digest when the latest inner loop started.
 
     def warn(self, reason: str | None) -> None:
         """Print once why this loop may not resume exactly, if there is a reason."""

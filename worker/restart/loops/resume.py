@@ -280,18 +280,7 @@ class LoopResume:
         method = loop.transfer_method(old)
         new_length = length(loop.iterable)
         if method is TransferMethod.COUNT:
-            is_extensible = old is self.frames[0] and isinstance(loop.iterable, range)
-            has_other_length = old.length not in (None, new_length) and not is_extensible
-            if (
-                has_other_length
-                or frame.fingerprint != old.fingerprint
-                or not is_enumeration(loop.iterable)
-            ):
-                loop.context.warn_inexact(
-                    loop.iterable,
-                    "it continues after the same number of items at the new world size, which "
-                    "repeats or omits samples if the items are divided among the ranks",
-                )
+            self._check_kept_count(loop, old)
             return
         # If the stream loads its position, this count only tracks the progress.
         frame.started = convert_count(
@@ -300,6 +289,29 @@ class LoopResume:
         frame.is_estimated = True
         if method is TransferMethod.ESTIMATE:
             loop.context.warn_inexact(loop.iterable, _ESTIMATED_POSITION)
+
+    def _check_kept_count(self, loop: OpenLoop, old: Frame) -> None:
+        """Reject a count as the position among items that depend on the world size."""
+        iterable = loop.iterable
+        is_extensible = old is self.frames[0] and isinstance(iterable, range)
+        has_other_length = old.length not in (None, length(iterable)) and not is_extensible
+        # A new rank has no saved items, and a declared list gets its saved ones only later.
+        is_comparable = not (self.saved.rank_is_new or self._context.names_of(iterable))
+        has_other_items = loop.frame.fingerprint != old.fingerprint
+        is_accepted = loop.resizable == "approximate" or self.options.on_resize is not None
+        if is_comparable and (has_other_length or has_other_items) and not is_accepted:
+            self._context.report_difference(
+                f"the {type(iterable).__name__} of a loop has other items at the new world size, "
+                "so continuing after the same number of them repeats or omits samples; resume "
+                f"with {self.saved.world_size} ranks, use a DataLoader with a DistributedSampler, "
+                'or accept this with resizable="approximate"'
+            )
+        elif has_other_length or has_other_items or not is_enumeration(iterable):
+            self._context.warn_inexact(
+                iterable,
+                "it continues after the same number of items at the new world size, which "
+                "repeats or omits samples if the items are divided among the ranks",
+            )
 
     def _position_to_load(self, loop: OpenLoop, old: Frame) -> Any:
         """Return the argument for the ``load_state_dict()`` of the innermost iterable, if any."""

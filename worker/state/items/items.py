@@ -685,10 +685,9 @@ def _children(value: Any) -> Iterable[Any]:
     return list(getattr(value, "__dict__", {}).values())
 
 
-def _sample_weights(optimizer: Optimizer) -> list[torch.Tensor]:
-    """Copy some bytes of the trained weights, without waiting for their device."""
-    trained = [weight for weight in optimizers.parameters_of(optimizer) if weight.requires_grad]
-    shards = map(local, trained[:: len(trained) // _SAMPLED_PARAMETERS + 1])
+def sample_tensors(tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Copy some bytes of a few tensors, without waiting for their device."""
+    shards = map(local, tensors[:: len(tensors) // _SAMPLED_PARAMETERS + 1])
     with suppress(torch.OutOfMemoryError):
         return [
             on_device(shard, 0, min(shard.nbytes, _SAMPLED_BYTES)).clone()
@@ -696,6 +695,11 @@ def _sample_weights(optimizer: Optimizer) -> list[torch.Tensor]:
             if has_plain_data(shard) and shard.numel() and shard.untyped_storage().nbytes()
         ]
     return []
+
+
+def _sample_weights(optimizer: Optimizer) -> list[torch.Tensor]:
+    weights = optimizers.parameters_of(optimizer)
+    return sample_tensors([weight for weight in weights if weight.requires_grad])
 
 
 def _are_updated(before: Sequence[torch.Tensor], after: Sequence[torch.Tensor]) -> bool:

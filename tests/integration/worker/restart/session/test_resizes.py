@@ -161,22 +161,33 @@ def test_resize_of_a_stream_waits_for_the_end_of_its_epoch(job: ForkedJob) -> No
     assert trained == list(itertools.product(range(2), range(8)))
 
 
-@pytest.mark.parametrize("is_divided", [pytest.param(False, marks=pytest.mark.slow), True])
-def test_resize_warns_only_when_the_items_of_a_list_have_changed(
-    job: ForkedJob, is_divided: bool
+@pytest.mark.parametrize(
+    ("is_divided", "resizable", "code"),
+    [
+        (True, False, 1),
+        pytest.param(True, "approximate", 0, marks=pytest.mark.slow),
+        pytest.param(False, False, 0, marks=pytest.mark.slow),
+    ],
+)
+def test_resize_stops_only_when_the_items_of_a_list_have_changed(
+    job: ForkedJob, is_divided: bool, resizable: Any, code: int
 ) -> None:
     def script(rank: Rank) -> None:
         items = [index * (rank.size if is_divided else 1) for index in range(6)]
-        for item in reknit.State(snapshot_every=2).loop(items):
+        for item in reknit.State(snapshot_every=2).loop(items, resizable=resizable):
             if item == items[3] and is_first(rank):
                 rank.crash()
             rank.note(item)
 
     job.run(script, "aa")
-    attempt = job.run(script, "a")
+    attempt = job.run(script, "a", on_resume_mismatch="stop")
 
-    assert attempt.notes == [[2, 3, 4, 5]]
+    assert attempt.exit_codes == [code]
     assert ("repeats or omits samples" in attempt.output) == is_divided
+    if code:  # Nothing is lost.
+        assert job.run(script, "aa").notes == [[4, 6, 8, 10]] * 2
+    else:
+        assert attempt.notes == [[2, 3, 4, 5]]
 
 
 def with_rate(rate: Callable[[int], float], *, scales: bool = False) -> Callable[[Rank], None]:

@@ -87,6 +87,27 @@ def test_last_training_that_is_left_early_is_saved_only_for_export(job: ForkedJo
     assert reknit.load(job.path_of(final).parent)["step"] == 10
 
 
+@pytest.mark.parametrize("is_break", [True, False])
+def test_final_weights_survive_only_a_failure_after_the_loop(
+    job: ForkedJob, is_break: bool
+) -> None:
+    def script(_: Rank) -> None:
+        state = reknit.State(weight=torch.zeros(1))
+        for step in (each for each in state.loop(range(9))):  # As behind a progress bar.
+            state.weight.add_(1)
+            if step == 2:
+                if is_break:
+                    break
+                raise OSError("the step has failed")
+        raise OSError("the upload has failed")
+
+    attempt = job.run(script)
+
+    assert attempt.exit_codes == [1]
+    saved = [reknit.load(job.path_of(each).parent)["weight"] for each in job.checkpoints]
+    assert saved == ([3] if is_break else [])
+
+
 @pytest.mark.slow
 def test_rank_that_leaves_alone_does_not_wait_for_the_others(job: ForkedJob) -> None:
     def leave_on_rank_0(rank: Rank) -> None:
