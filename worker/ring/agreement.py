@@ -205,6 +205,10 @@ class Proposal(msgspec.Struct, array_like=True):
 
     waiting: list[Report] = []  # The members that wait in an evaluation, instead of in a step.
 
+    repeats: bool = False  # The members compute the step again after its sum. See `ResumeCheck`.
+    resume_difference: str = ""  # The members stop, because the restore has lost some state.
+    has_suspect: bool = False  # The script of a member has updated the previous step wrongly.
+
     @property
     def is_agreed(self) -> bool:
         """Whether the members may sum their gradients."""
@@ -227,6 +231,9 @@ class Proposal(msgspec.Struct, array_like=True):
         self.saving = self.saving.merge(later.saving)
         self.ledger_stored = max(self.ledger_stored, later.ledger_stored)
         self.waiting += later.waiting
+        self.repeats |= later.repeats
+        self.resume_difference = self.resume_difference or later.resume_difference
+        self.has_suspect |= later.has_suspect
         return self
 
     def add_slot(self, slot: int, note: SlotNote, *, is_finite: bool) -> None:
@@ -305,7 +312,8 @@ def decide(
             commit.stops = not (commit.accumulates or awaits_successor)
         elif will_pause and saving.awaited > saving.saved:
             is_due |= saving.awaited > saving.taken
-        elif not proposal.is_stopping:
+        # Only the leaving members may be able to show that the suspect's next update is wrong too.
+        elif not (proposal.is_stopping or proposal.has_suspect):
             _hand_over(commit, [member.worker for member in members], slots)
 
     # A run that stops saves its final state in any case.

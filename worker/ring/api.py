@@ -366,7 +366,7 @@ class Ring:
         )
         has_written = False
 
-        def write() -> None:
+        def write(confirm: Callable[[], None]) -> None:
             nonlocal has_written
             # A missing directory would otherwise crash each worker in turn as the main process.
             Path(path).parent.mkdir(parents=True, exist_ok=True)
@@ -374,6 +374,7 @@ class Ring:
                 # A `DurableFile` has no buffer to flush.
                 stream: Any = SimpleNamespace(write=file.write, flush=lambda: None)
                 torch.save(value, stream)
+                confirm()
             has_written = True
 
         self._session.finish_if_loop_was_left()

@@ -76,10 +76,11 @@ def follow_main(core: RingCore, key: str, decide: Callable[[], dict[str, Any]]) 
 
 
 def ensure_written(
-    core: RingCore, key: str, write: Callable[[], None], *, has_written: bool
+    core: RingCore, key: str, write: Callable[[], bool], *, has_written: bool
 ) -> None:
     """Wait until a member that makes this call has written a file, and else call `write`.
 
+    `write` returns False if it has found the ring broken, and has left the file unchanged.
     If the ring breaks after the last step, each survivor writes, since no other ring follows.
     """
     membership = core.membership
@@ -94,6 +95,5 @@ def ensure_written(
         if not (membership.is_connected or membership.has_finished):
             return  # The state of an evicted worker may be outdated.
         first = next(report for report in reports if report.evaluation == key)
-        if first.worker == core.job.worker and not agreement.missed_commit(reports):
-            write()
+        if first.worker == core.job.worker and not agreement.missed_commit(reports) and write():
             results[key] = {}

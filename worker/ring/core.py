@@ -31,6 +31,7 @@ from .audits import Audit
 from .divergence import Judge
 from .final_save import save_final_state
 from .local_state import LocalState
+from .resume_check import mismatch_error
 
 if TYPE_CHECKING:
     from .gradients.layout import Sum
@@ -50,6 +51,7 @@ class RingCore:
         notes, audit: The outputs of this step's slots, and the digests of its audited slots. The
             caller's `Compute` function adds to both, and to `gradients`.
         reassigned: The slots of this step that a recovery has given to new owners.
+        is_repeating: Whether the ring computes this step again, to see whether its sum varies.
         save_error: Why the final state is not saved, once the run has finished.
     """
 
@@ -64,6 +66,7 @@ class RingCore:
         self.membership = self.state.membership
         self.notes: dict[int, SlotNote] = {}
         self.reassigned: set[int] = set()
+        self.is_repeating = False
         self.save_error: str | None = None
 
         self._judge = Judge(self.state)
@@ -95,7 +98,7 @@ class RingCore:
         self.gradients.begin_step(state.position.step, self._used_slots)
         self.audit.attempts.clear()
         self.reassigned.clear()
-        self._has_retried = False
+        self._has_retried = self.is_repeating = False
         if state.received_digest:
             state.check_received()
 
@@ -111,7 +114,12 @@ class RingCore:
                         return self._commit()
                 elif commit := self._propose():
                     self._sum_and_vote(commit)
-                    return self._commit()
+                    if not commit.proposal.repeats:
+                        return self._commit()
+                    self._voted = None
+                    self.is_repeating = True
+                    self.state.saving.resume_check.add_sum(commit.chain)
+                    self._drop_slots()
         return None
 
     def wait_at(self, key: str, *, needs_ring: bool = True, **details: Any) -> list[Report]:
@@ -236,6 +244,10 @@ class RingCore:
             and self.state.batches.auditable(position.step)
         )
 
+    def _drop_slots(self) -> None:
+        self.gradients.keep(range(0))
+        self.audit.attempts.clear()
+
     def _hash_state(self, *, with_optimizer: bool, with_base: bool) -> tuple[Digests, list[int]]:
         """Wait for the device, and return the digests and the slots that are not finite."""
         replica = self.state.replica
@@ -273,10 +285,13 @@ class RingCore:
             # a bad sample recurs and reaches the script. The finite slots are dropped too, because
             # their gradients were added to the same sums.
             self._has_retried = True
-            self.gradients.keep(range(0))
-            self.audit.attempts.clear()
+            self._drop_slots()
             return None
         self.job.on_computed()
+        check = state.saving.resume_check
+        if check.is_open:
+            can_repeat = position.is_deterministic and state.batches.can_reload()
+            check.before_sum(position.step, digests.weights ^ digests.base, can_repeat=can_repeat)
 
         sample_order = state.batches.order_digest(position.step) if slots else 0
         checksum = self.audit.checksum(position)
@@ -296,12 +311,17 @@ class RingCore:
             leaving=(self.job.worker,) if membership.leave_reason else (),
             saving=state.saving.status(position.step),
             ledger_stored=state.ledger.last_stored_step,
+            repeats=check.needs_repetition,
+            resume_difference=check.difference,
+            has_suspect=state.script_diverged_at == position.step,
         )
         outputs = [(slot, self.notes[slot], slot not in nonfinite) for slot in slots]
         proposal = self._exchange(Contribution(own, outputs))
         if not proposal.is_agreed:
             self._handshake("step", digests=digests, sample_order=sample_order)
             return None
+        if proposal.resume_difference:
+            self._judge.stop_together(mismatch_error(proposal.resume_difference))
         if proposal.has_nan:  # The run ends before this step, and fails because of its weights.
             self.gradients.restore_buffers()
             position.total = position.step

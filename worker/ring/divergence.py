@@ -45,14 +45,10 @@ class Judge:
         """Return the holders that are outvoted. If this worker is among them, discard its state."""
         try:
             mismatches = agreement.outvoted(holders)
-        except Diverged:
+        except Diverged as error:
             # Unlike checkpoints, the snapshots were not compared in full.
             self._state.saving.delete_snapshots()
-            # Wait until all peers have the reports, and thus raise the same error. A peer without
-            # them would only see a broken link, and would continue without this worker.
-            with contextlib.suppress(LinkBroken):
-                self._wait_for_peers()
-            raise
+            self.stop_together(error)
         if not mismatches:
             self._judge_flip(holders)
             return mismatches
@@ -71,6 +67,15 @@ class Judge:
         if own:
             self._state.discard()
         return mismatches
+
+    def stop_together(self, error: ReknitError) -> NoReturn:
+        """Raise an error that all members derive from the same message, once all of them have it.
+
+        A peer without that message would only see a broken link, and would continue alone.
+        """
+        with contextlib.suppress(LinkBroken):
+            self._wait_for_peers()
+        raise error
 
     def _judge_flip(self, holders: Sequence[Report]) -> None:
         """Roll back if no intact copy of the frozen base remains, and otherwise accept a change."""

@@ -39,6 +39,7 @@ class LocalState:
             micro-batch, as a Trainer does after its callbacks. It then needs no second transfer.
         generation: The one in which the state was last committed, received or restored.
         received_digest: That of a state which was just received, until `check_received`.
+        script_diverged_at: The step before which the script has updated the weights differently.
     """
 
     job: Job
@@ -59,7 +60,7 @@ class LocalState:
         self.restorable_steps = self.saving.restorable_step()
         self.results: dict[str, dict[str, Any]] = {}
         self.received_digest = 0
-        self._has_script_diverged = False
+        self.script_diverged_at: int | None = None
 
     def has_unsaved_steps(self) -> bool:
         """Return whether this worker should wait for a ring that can save, before it leaves."""
@@ -205,7 +206,7 @@ class LocalState:
             f"workers in step {self.position.step - 1}"
         )
         reason = "; ".join([summary, *differences[:_MAX_DIFFERENCES_SHOWN]])
-        if self._has_script_diverged:
+        if self.script_diverged_at is not None:
             self.job.refuse(f"{reason}, and this has happened before", DIVERGENCE_HINT)
-        self._has_script_diverged = True
+        self.script_diverged_at = self.position.step
         print_notice(f"{reason}. If this happens again, the worker is evicted; {DIVERGENCE_HINT}")

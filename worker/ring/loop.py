@@ -28,7 +28,7 @@ from typing import Any
 from reknit._utils.errors import NotFinite, StateError, UsageError
 from reknit.events import Event, OrderDrawn, WorkerFinished, WorldChanged
 from reknit.network.links.listener import Listener
-from reknit.network.links.ring_links import RingLinks
+from reknit.network.links.ring_links import LinkBroken, RingLinks
 from reknit.worker.leases.file_cache import FileServer
 from reknit.worker.process import metrics, sigterm
 from reknit.worker.process.accelerator import Downloads
@@ -38,7 +38,7 @@ from reknit.worker.state.checks.levels import worst_level
 from reknit.worker.state.checks.projections import perturb
 from reknit.worker.state.tensors import content_digest
 
-from .agreement import Attempt, Commit, ordered_means
+from .agreement import Attempt, Commit, Digests, ordered_means
 from .audits import Audit
 from .between_steps import ensure_written
 from .core import RingCore
@@ -55,6 +55,7 @@ from .membership import Membership
 from .numerics import describe_run, has_deterministic_kernels, numerics_digest
 from .preparation import prepare_join
 from .replica import Replica
+from .resume_check import StepRecord
 from .saving import Saving
 from .script_checks import ScriptChecks
 from .step import SlotRecorder, Step
@@ -109,6 +110,8 @@ class StepLoop:
         self._thread = threading.current_thread()
         self._has_entered_step = False
         self._is_closed = False
+        self._optimizers = list(tracked.optimizers().values())
+        self._weights_before = 0  # Their digest in the latest step, without the frozen base.
         self._point = ""
         self._calls = collections.Counter[Hashable]()  # Those that the script has made at `_point`.
         self._recorded_order: tuple[int, int] | None = None
@@ -286,6 +289,28 @@ class StepLoop:
         self._accumulation.lr_scaler.check_and_reset()
         self.failure_context = None, ()
         self.checks.after_step(step.index)
+        self._record_step(step, first_round)
+
+    def _record_step(self, step: Step, first_round: int) -> None:
+        """Compare a step that a restore repeats, and otherwise record it for such a comparison."""
+        saving, check = self._saving, self._saving.resume_check
+        if not step.complete or self._job.bus is None:
+            return
+        weights = 0
+        needs_weights = saving.follows_copy(first_round) or check.needs_result(step.index)
+        if needs_weights and self.core.audit.is_exact and self._job.context.verify_weights:
+            self._replica.start_digest()
+            self._downloads.wait()
+            weights, _, _ = self._replica.weights_digest()
+        groups = [group for each in self._optimizers for group in each.param_groups]
+        # Reading a rate that is a tensor would wait for its device.
+        rate = sum(group["lr"] for group in groups if isinstance(group.get("lr"), float))
+        record = StepRecord(self._weights_before, weights, rate)
+        if check.is_open:
+            check.after_step(step.index, record)
+        # A resume is expected to differ from a fault, and from the steps of a random script.
+        if not (step.nonfinite or check.is_open) and self.core.position.is_deterministic:
+            saving.record_step(step.index, record)
 
     def _check_checkpoints(self) -> None:
         """Fail now instead of training steps that no checkpoint could keep."""
@@ -329,12 +354,13 @@ class StepLoop:
                 distinct=drawn.distinct,
             )
 
-    def write_once(self, write: Callable[[], None]) -> None:
-        """Call ``write`` on the main process, and on another worker if that one fails."""
+    def write_once(self, write: Callable[[Callable[[], None]], None]) -> None:
+        """Call ``write`` on the main process, and on another worker if that one fails.
+
+        Before ``write`` replaces its file, it must call its argument. That raises an exception if
+        the ring may have continued without this worker, as after a suspension.
+        """
         membership = self._membership
-        has_written = membership.is_main or membership.is_broken_permanently
-        if has_written:
-            write()
         phase = self._job.phase
         # The peers can be asked only where the script could also start an evaluation.
         is_between_steps = (
@@ -342,17 +368,29 @@ class StepLoop:
             and (membership.has_finished if self.current is None else not self.current.recorder)
             and threading.current_thread() is self._thread
         )
-        if self._is_closed or membership.error or sys.exception() or not is_between_steps:
-            return
+        can_meet = is_between_steps and not (self._is_closed or membership.error or sys.exception())
 
-        def write_instead() -> None:
+        def confirm() -> None:
+            # After the last step, all workers write the same contents.
+            if can_meet and membership.links and not membership.has_finished:
+                membership.links.check()
+
+        def try_to_write() -> bool:
             self._job.set_phase(phase)
-            write()
+            try:
+                write(confirm)
+            except LinkBroken:  # A member of the next ring writes the file.
+                return False
+            return True
+
+        has_written = (membership.is_main or membership.is_broken_permanently) and try_to_write()
+        if not can_meet:
+            return
 
         # The key omits the path, which may differ between workers, as with a timestamp.
         point, number = self.count_call(None)
         key = f"save/{point}/{number}/{self.core.position.chain}"
-        ensure_written(self.core, key, write_instead, has_written=has_written)
+        ensure_written(self.core, key, try_to_write, has_written=has_written)
         self._job.set_phase(phase)
 
     def count_call(self, kind: Hashable) -> tuple[str, int]:
@@ -544,6 +582,8 @@ class StepLoop:
             self._saving.begin_step(index + 1)
             self._has_entered_step = False
             return
+        digests = commit.proposal.digests or Digests()
+        self._weights_before = digests.weights ^ digests.base
         step.summary = summary
         step.nonfinite = accumulation.nonfinite
         step.rounds = accumulation.rounds_done

@@ -16,6 +16,7 @@ from reknit.worker.state.snapshots import memory
 from reknit.worker.state.snapshots.contents import (
     PartContents,
 )
+from reknit.worker.state.snapshots.journal import Journal
 from reknit.worker.state.snapshots.parts import MAX_COPIES_PER_PART, Part
 from reknit.worker.state.snapshots.protocol import read_header
 
@@ -36,6 +37,7 @@ class NodeSnapshots:
             self.files = [memory.SnapshotFile(os.open(path, os.O_RDWR)) for path in context.memory]
         self.is_writer = False
         self.unconfirmed: tuple[memory.SnapshotFile, Part] | None = None
+        self.journal: Journal | None = None  # That of the latest snapshot of this worker.
         self._checked_size = 0
         self._reader: PendingCheckpoint | None = None
         self._file_of_reader: memory.SnapshotFile | None = None
@@ -57,7 +59,7 @@ class NodeSnapshots:
         """Let another worker write the snapshots, once no checkpoint reads them."""
         if self.is_writer and not self.is_being_read:
             self.is_writer = False
-            self.unconfirmed = None
+            self.unconfirmed = self.journal = None
             for file in self.files:
                 file.present.clear()
             fcntl.flock(self.files[0].descriptor, fcntl.LOCK_UN)
@@ -120,12 +122,14 @@ class NodeSnapshots:
         assert self.unconfirmed
         file, part = self.unconfirmed
         self.unconfirmed = None
+        self.journal = Journal(file.mapping, part.step)  # This erases an earlier snapshot's steps.
         file.seal(part)
 
     def _disable(self, error: Exception) -> None:
         _log.warning("in-memory snapshots are disabled", reason=str(error))
         # The files stay open, so that the lock keeps the node's other workers from trying again.
         self.is_writer = False
+        self.journal = None
         self._locked_files, self.files = self.files, []
         for file in self._locked_files:
             file.invalidate()

@@ -7,6 +7,8 @@ the script has created. One member restores the state, and the others receive it
 from __future__ import annotations
 
 import dataclasses
+import functools
+import os
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -14,6 +16,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from msgspec.structs import asdict
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from reknit._utils import log, msgpack_codec
@@ -29,13 +32,14 @@ from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.directory import append_change, read_changes
 from reknit.checkpoint.lineage import RunSelection
 from reknit.checkpoint.lookup import read_latest
-from reknit.checkpoint.manifest import Manifest
-from reknit.checkpoint.storage import call_with_retries, storage_path
+from reknit.checkpoint.manifest import Manifest, directory_name
+from reknit.checkpoint.storage import call_with_retries, in_background, storage_path
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import (
     CheckpointRestored,
     HistoryChanged,
     HistoryRequest,
+    RunConfiguration,
     StepRanges,
     WorkerRolledBack,
     WorldChanged,
@@ -46,12 +50,16 @@ from reknit.job.sampling.sample_order import schedule_of
 from reknit.worker.process.script_misuse import print_notice, warn_once
 from reknit.worker.state.checkpoints.finder import CheckpointSource, list_resumable
 from reknit.worker.state.checkpoints.frozen_base import live_weights
+from reknit.worker.state.checkpoints.step_record import read_traces
+from reknit.worker.state.checks.conditions import command_digest, describe_hardware
 from reknit.worker.state.items.items import Items
+from reknit.worker.state.snapshots.journal import parse_journal
 from reknit.worker.state.snapshots.memory import SnapshotFile
-from reknit.worker.state.snapshots.parts import Part, PartCopy, position_in, restore_order
-from reknit.worker.state.snapshots.protocol import read_header
+from reknit.worker.state.snapshots.parts import Part, PartCopy, Trace, position_in, restore_order
+from reknit.worker.state.snapshots.protocol import DATA_OFFSET, read_header
 from reknit.worker.state.snapshots.saved import MemorySource, SavedState
 
+from .resume_check import ResumeCheck, StepRecord
 from .tracked import Contents
 
 if TYPE_CHECKING:
@@ -65,6 +73,9 @@ T = TypeVar("T")
 _STORE_TIMEOUT = 3.0  # Seconds to wait for the storage while other sources may have the state.
 _LOOKUP_TIMEOUT = 10.0  # Seconds to wait for the broker before the snapshots are skipped.
 _RETRY_PAUSE = 10.0
+# The keys of the conditions in a saved state.
+_COMMAND = "command line"
+_HARDWARE = "hardware"
 
 _log = log.get("checkpoint")
 
@@ -80,6 +91,14 @@ class SavedStates:
     files: Sequence[SnapshotFile]
     preloaded_steps: int
 
+    def __post_init__(self) -> None:
+        if self.job.bus:  # The hash is slow on purpose, and must not delay the first snapshot.
+            in_background(lambda: self._command)
+
+    @functools.cached_property
+    def _command(self) -> str:
+        return command_digest(self.job.context.job)
+
     def latest_step(self) -> int:
         """Return the step of the latest saved state, or -1 if there is none."""
         manifest, store_error = _latest_manifest(self.job.context)
@@ -91,10 +110,11 @@ class SavedStates:
 
     def restore(
         self, world: WorldChanged, *, has_initial_weights: bool, inside_step: int | None
-    ) -> tuple[CheckpointRestored, float]:
+    ) -> tuple[CheckpointRestored, float, ResumeCheck]:
         """Load the latest intact state with its data position, and publish which one it was.
 
-        Returns that event, and the uptime that a planned stop has passed on.
+        Returns that event, the uptime that a planned stop has passed on, and the check of the steps
+        that had followed the state.
         """
         context = self.job.context
         if inside_step is not None and self.latest_step() >= 0:
@@ -136,7 +156,9 @@ class SavedStates:
                 assert part.ring
                 position, records = msgpack_codec.unpack(saved.description.position)
                 self.ledger.merge(records)  # The previous workers may not have published them.
-                return resume(part.step, position, chain=part.ring.chain, memory=True), 0.0
+                self._delete_later_snapshots(part)
+                check = self._prepare_check(saved, _read_journal(file), context.run)
+                return resume(part.step, position, chain=part.ring.chain, memory=True), 0.0, check
 
         if context.checkpoint_dir:
             self.job.store_error = store_error  # The next attempt can take minutes to fail.
@@ -164,7 +186,9 @@ class SavedStates:
                     # The checkpoint may have counted steps of a different batch size.
                     counted=manifest.step if manifest.step != step else -1,
                 )
-                return event, state.header.uptime
+                directory = directory_name(manifest.step, manifest.checkpoint)
+                (trace,) = read_traces(context, directory, size=1)
+                return event, state.header.uptime, self._prepare_check(state, trace, manifest.run)
 
         if not has_initial_weights:
             raise StateError(
@@ -173,7 +197,61 @@ class SavedStates:
                 hint="this worker restarts, and the run starts again at step 0; enable "
                 "checkpoints to avoid this",
             )
-        return resume(preloaded_steps, None), 0.0
+        return resume(preloaded_steps, None), 0.0, ResumeCheck()
+
+    @property
+    def conditions(self) -> dict[str, str]:
+        """What determines the result of a step, apart from the state and the run's terms."""
+        return {
+            _COMMAND: self._command,
+            _HARDWARE: describe_hardware(self.replica.tracked.items.device()),
+        }
+
+    def _prepare_check(self, saved: SavedState, trace: Trace, run: str) -> ResumeCheck:
+        context, terms = self.job.context, self.job.terms
+        recorded = saved.header.ring.terms if saved.header.ring else None
+        if not (trace and terms and recorded):
+            return ResumeCheck()
+        conditions, generation = saved.description.conditions, saved.header.generation
+        device = self.replica.tracked.items.device()
+        is_exact = (
+            context.numerics == "strict"
+            and terms.deterministic_kernels
+            and conditions.get(_HARDWARE) == describe_hardware(device)
+            and _rounding_terms(terms) == _rounding_terms(recorded)
+        )
+
+        def is_explained() -> bool:
+            return (
+                _script_terms(terms) != _script_terms(recorded)
+                or conditions.get(_COMMAND) != self._command
+                or self.replica.tracked.settings.has_edits
+                or self._has_rolled_back(run, generation)
+            )
+
+        return ResumeCheck(
+            {step: StepRecord.decode(digests) for step, digests in trace.items()},
+            is_exact=is_exact,
+            is_explained=is_explained,
+            warn=print_notice if context.on_resume_mismatch == "alert" else None,
+        )
+
+    def _has_rolled_back(self, run: str, generation: int) -> bool:
+        """Return whether a run has abandoned faulty steps in this generation or in a later one."""
+        return any(
+            event.run == run and event.generation > generation for event in self._stored_rollbacks()
+        )
+
+    def _stored_rollbacks(self) -> list[HistoryChanged]:
+        context = self.job.context
+        root = context.checkpoint_dir
+        if not root:
+            return []
+        directory = storage_path(root) / context.job
+        changes = self._through_outages(
+            lambda: call_with_retries(lambda: read_changes(directory), root)
+        )
+        return [change.event for change in changes if change.event.request.rollback_to is not None]
 
     def abandon_checkpoints(self, good_step: int, generation: int) -> None:
         """Exclude the later checkpoints up to this generation, even if they are still unfinished.
@@ -193,19 +271,12 @@ class SavedStates:
 
     def rollbacks_before_takeover(self, generation: int) -> list[WorkerRolledBack]:
         """Return the stored rollbacks, if the event log of this generation has been lost."""
-        context = self.job.context
-        root = context.checkpoint_dir
-        current_log = self.job.generation // GENERATIONS_PER_LOG
-        if not root or generation // GENERATIONS_PER_LOG >= current_log:
+        if generation // GENERATIONS_PER_LOG >= self.job.generation // GENERATIONS_PER_LOG:
             return []
-        directory = storage_path(root) / context.job
-        changes = self._through_outages(
-            lambda: call_with_retries(lambda: read_changes(directory), root)
-        )
         return [
             WorkerRolledBack("", 0, event.generation - 1, event.request.rollback_to)
-            for event in (change.event for change in changes)
-            if event.run == context.run and event.request.rollback_to is not None
+            for event in self._stored_rollbacks()
+            if event.run == self.job.context.run and event.request.rollback_to is not None
         ]
 
     def _snapshots(self, manifest: Manifest | None) -> list[tuple[Part, SnapshotFile]]:
@@ -228,7 +299,15 @@ class SavedStates:
         for rollback in rollbacks:
             usable = [each for each in usable if not rollback.abandons(each.generation, each.step)]
         order = restore_order(usable, position_in(run, manifest), restored=restored)
-        return [(part, self.files[parts.index(part)]) for part in order]
+        snapshots = [(part, self.files[parts.index(part)]) for part in order]
+        # If no step has ended after the latest one, only the previous one can reveal lost state.
+        return sorted(snapshots, key=lambda snapshot: not _read_journal(snapshot[1]))
+
+    def _delete_later_snapshots(self, restored: Part) -> None:
+        """Make the restored snapshot the latest, which an agent saves and a writer keeps."""
+        for file in self.files:
+            if (part := read_header(file.descriptor)) and part.snapshot > restored.snapshot:
+                file.invalidate()
 
     def _load_snapshot(
         self, part: Part, file: SnapshotFile, skipped: list[str]
@@ -342,6 +421,22 @@ class SavedStates:
                     f"run` to keep that count, or {NEW_RUN_HINT}",
                 )
             print_notice(f"warning: {problem}")
+
+
+def _read_journal(file: SnapshotFile) -> Trace:
+    return parse_journal(os.pread(file.descriptor, DATA_OFFSET, 0))[1]
+
+
+def _rounding_terms(terms: RunConfiguration) -> dict[str, Any]:
+    """Return the terms whose change only affects the rounding, or the digest of the weights."""
+    names = "numerics", "deterministic_kernels", "block_size", "gradient_dtype", "transport"
+    return {name: getattr(terms, name) for name in names}
+
+
+def _script_terms(terms: RunConfiguration) -> dict[str, Any]:
+    """Return the terms that change with the code or the schedule, but not with the data."""
+    omitted = {*_rounding_terms(terms), "dataset_fingerprint", "sampler_order_digest", "verify"}
+    return {name: value for name, value in asdict(terms).items() if name not in omitted}
 
 
 def is_state_available(job: Job) -> bool:

@@ -37,6 +37,7 @@ from reknit.worker.process.failure import Left
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.state.checkpoints.committer import OUTAGE_TIMEOUT, Committer
 from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Stage
+from reknit.worker.state.checkpoints.step_record import RecordFile
 from reknit.worker.state.schedule import SaveSchedule
 from reknit.worker.state.snapshots import memory
 from reknit.worker.state.snapshots.contents import (
@@ -48,6 +49,7 @@ from reknit.worker.state.snapshots.protocol import read_header
 from .agreement import Commit, SaveActivity, SaveStatus
 from .node_snapshots import NodeSnapshots
 from .restore import SavedStates
+from .resume_check import ResumeCheck, StepRecord
 from .shares import copy_share, lay_out
 
 if TYPE_CHECKING:
@@ -77,6 +79,7 @@ class Saving:
         first_writer: The member that must write the values that may differ between the workers.
         is_partial: Whether this worker lacks some of these values.
         good_step: The step to which a failed audit would return, or None if there are no audits.
+        resume_check: Compares the steps after a state that this worker has restored.
     """
 
     def __init__(
@@ -106,6 +109,9 @@ class Saving:
         self.first_writer: Member | None = None
         self.is_partial = False
         self.good_step: int | None = None
+        self.resume_check = ResumeCheck()
+        self._record: RecordFile | None = None  # That of the latest periodic checkpoint.
+        self._copied_step = -1  # The step before which this worker has made its latest copy.
         # A preemption may leave no time to write the frozen base, so an early checkpoint does that.
         self._requested_steps = preloaded_steps + 1 if replica.base else 0
         self._previous: Commit | None = None  # The latest step, until `begin_step` has seen it.
@@ -147,7 +153,8 @@ class Saving:
     ) -> tuple[int, int]:
         """Load a saved state because no member has the state, and return its step and chain."""
         self._drop_unconfirmed()
-        restored, uptime = self._sources.restore(
+        self._record = self._snapshots.journal = None
+        restored, uptime, self.resume_check = self._sources.restore(
             world, has_initial_weights=has_initial_weights, inside_step=inside_step
         )
         self._in_progress = None
@@ -169,13 +176,27 @@ class Saving:
         elif not previous.proposal.saving.delays_snapshot:
             self._take_snapshot(previous)
 
+    def follows_copy(self, first_round: int) -> bool:
+        """Return whether this worker has saved the state before or inside the current step."""
+        return self._copied_step >= first_round
+
+    def record_step(self, step: int, record: StepRecord) -> None:
+        """Keep the outcome of a step with the latest saved states, for a resume that repeats it."""
+        digests = record.encode()
+        if journal := self._snapshots.journal:
+            journal.record(step, digests)
+        if (file := self._record) and not file.is_complete:
+            file.steps = file.steps | {step: {0: msgpack_codec.encode(digests)}}
+            if len(file.steps).bit_count() == 1:  # Each write is a request to the storage.
+                file.write_in_background()
+
     def status(self, step: int) -> SaveStatus:
         """Return this worker's part of a step's proposal."""
         now = time.monotonic()
         schedule = self._schedule
         uptime = max(0.0, now - schedule.stable_since)
         # A copy delays the whole ring, so all nodes take their snapshots before the same step.
-        delays_snapshot = now < self._snapshot_due_at
+        delays_snapshot = now < self._snapshot_due_at or self.resume_check.is_open
         if not self._writes_checkpoints:
             return SaveStatus(delays_snapshot=delays_snapshot, uptime=uptime)
 
@@ -233,7 +254,7 @@ class Saving:
         if self._periodic and self._periodic.awaits_verification and not self._periodic.has_ended:
             reason = f"the state of {self._context.worker} differed from that of its peers"
             self._committer.fail(self._periodic, reason)
-        self._previous = None
+        self._previous = self._record = None
         self._schedule.stable_since = math.inf  # The new state may come from a peer's restore.
         if self._snapshots.is_writer:
             self.delete_snapshots()
@@ -358,7 +379,7 @@ class Saving:
 
     def delete_snapshots(self) -> None:
         """Keep all workers from restoring this node's snapshots."""
-        self._snapshots.unconfirmed = None
+        self._snapshots.unconfirmed = self._snapshots.journal = None
         for file in self._snapshots.files:
             file.invalidate()
 
@@ -427,7 +448,9 @@ class Saving:
             captured.description,
             position=msgpack_codec.pack([self._batches.export(), self._ledger.export()]),
             is_finite=self._replica.is_finite(),
+            conditions=self._sources.conditions,
         )
+        self._copied_step = step
         is_recorded = self._ledger.covers(self.saved_steps, step)
         header = Part(
             step=step,
@@ -499,6 +522,7 @@ class Saving:
             pending.awaits_verification = True
             self._periodic = pending
             self._committer.start(pending)
+            self._record = RecordFile(*self._committer.watch(pending))
 
     def _copy_share(
         self, contents: PartContents, common_size: int, candidates: Sequence[str]

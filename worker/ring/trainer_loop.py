@@ -175,7 +175,8 @@ class TrainerLoop(StepLoop):
         return step
 
     def _fetch(self, step: Step, slot: int) -> tuple[Any, SlotRecorder]:
-        if slot == self.core.position.contested_slot:  # An augmentation may be unseeded.
+        # An augmentation may be unseeded.
+        if slot == self.core.position.contested_slot or self.core.is_repeating:
             self.data.forget(slot)
         return super()._fetch(step, slot)
 

@@ -6,14 +6,8 @@ Each of these steps should reproduce its digests. See "Verifying a resume" in do
 
 from __future__ import annotations
 
-import functools
-import json
-import platform
 import socket
-import sys
 from collections.abc import Callable, Sequence
-from contextlib import suppress
-from pathlib import Path
 from typing import Any, NoReturn
 
 import torch
@@ -22,7 +16,6 @@ from msgspec.structs import replace
 from reknit._utils.errors import CONTINUE_HINT, StateError
 from reknit.config.child_process_env import RunContext
 from reknit.events import ResumeChecked
-from reknit.job.run.lifecycle import hash_command
 from reknit.job.run.retries import ResumeTestPlan, most_advanced
 from reknit.worker.process.agent_channel import (
     Attached,
@@ -34,6 +27,7 @@ from reknit.worker.process.agent_channel import (
     send,
 )
 from reknit.worker.process.script_misuse import advise
+from reknit.worker.state.checks.conditions import command_digest, describe_hardware
 from reknit.worker.state.checks.projections import has_deterministic_kernels
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.items import Items
@@ -102,7 +96,9 @@ class ResumeCheck:
         self._attached = attached
         self._context = context
         self._before_restart = before_restart
-        self._command = _command_condition(context.job) if group.rank == 0 else {}
+        self._command: dict[str, str] = {}
+        if group.rank == 0:
+            self._command[Condition.ARGUMENTS.value] = command_digest(context.job)
         self.items = Items({})
         self.test: ResumeTest | None = None
         self.saved_step = 0
@@ -157,7 +153,7 @@ class ResumeCheck:
         device = self.items.device()
         conditions = self._command | {
             Condition.TORCH.value: str(torch.__version__),
-            Condition.HARDWARE.value: _hardware(device),
+            Condition.HARDWARE.value: describe_hardware(device),
         }
         if device is None:
             conditions[Condition.THREADS.value] = str(torch.get_num_threads())
@@ -492,25 +488,3 @@ class ResumeCheck:
 
 def _decode(traces: Sequence[dict[int, tuple[Any, ...]]]) -> list[Trace]:
     return [{step: StepDigests(*digests) for step, digests in trace.items()} for trace in traces]
-
-
-def _command_condition(job: str) -> dict[str, str]:
-    """Hash the script's name and arguments, slowly and with a salt, as they may contain secrets."""
-    command = [Path(script).name for script in sys.argv[:1]] + list(sys.argv[1:])
-    encoded = json.dumps(command, default=str).encode()
-    return {Condition.ARGUMENTS.value: hash_command(encoded, job.encode())}
-
-
-@functools.cache
-def _hardware(device: torch.device | None) -> str:
-    """Return the CPU's instruction set, and the model of the accelerator or CPU if it is known."""
-    model = ""
-    if device is None:
-        # Math libraries also select their kernels by the vendor and the cache sizes.
-        with suppress(OSError), Path("/proc/cpuinfo").open(errors="replace") as lines:
-            model = next((line for line in lines if line.startswith("model name")), "")
-    else:
-        # Some backends, such as MPS, lack this function.
-        get_name = getattr(torch.get_device_module(device), "get_device_name", None)
-        model = get_name(device) if get_name else device.type
-    return f"{platform.machine()} {torch.backends.cpu.get_cpu_capability()} {model}"

@@ -230,6 +230,10 @@ class Batches:
         """Return whether a peer's micro-batch can be loaded cheaply to verify it."""
         return True
 
+    def can_reload(self) -> bool:
+        """Return whether a further `fetch` loads a micro-batch again, with new random effects."""
+        return True
+
     def poll_progress(self) -> bool:
         """Return whether any process has read a sample since the last call, on any thread."""
         has_progressed = bool(self.has_progressed.value)

@@ -139,6 +139,10 @@ class LiveBatches(Batches):
         if self.loads.mode == "divided" and slot < len(self._loaded):
             self._loaded[slot].fetched = None
 
+    def can_reload(self) -> bool:
+        """Return whether `forget` has an effect."""
+        return not self._partitions and self.loads.mode == "divided"
+
     def load_in_order(self) -> None:
         """Load all micro-batches on this worker, from the latest step on."""
         self.loads.load_in_order()

@@ -153,6 +153,10 @@ class StreamBatches(LoaderBatches):
         is_early = step - self._position.epoch_start_step <= SNAPSHOT_INTERVAL
         return is_early or len(self._position.states) == self._layout.lanes
 
+    def can_reload(self) -> bool:
+        """Return False, because the reader keeps its latest micro-batches."""
+        return False
+
     def _position_at(self, step: int) -> StreamPosition:
         return self._position if step >= self._position.epoch_start_step else self._previous
 

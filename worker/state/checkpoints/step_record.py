@@ -20,41 +20,65 @@ RecordedSteps = dict[int, dict[int, bytes]]
 """Encoded `StepDigests`, by step and rank."""
 
 
-class CheckpointRecord:
-    """The digests of the steps after a checkpoint, which rank 0 writes after the commit.
+class RecordFile:
+    """The digests of the steps after a checkpoint, which its committer writes after the commit.
 
     Each change starts a thread that rewrites the whole record. Those threads may run in any order,
     because each reads the latest steps under the lock.
 
     Args:
-        group: The ranks.
         path: The directory of the checkpoint.
         wait_for_commit: Blocks until the checkpoint has ended, and returns whether this process
             has committed it. Several threads may call it at the same time.
+
+    Attributes:
+        steps: Replace this dictionary instead of modifying it, because other threads read it.
     """
 
-    def __init__(
-        self, group: Group, path: StoragePath, wait_for_commit: Callable[[], bool]
-    ) -> None:
-        self._group = group
+    def __init__(self, path: StoragePath, wait_for_commit: Callable[[], bool]) -> None:
         self._path = path
         self._wait_for_commit = wait_for_commit
-        # This dictionary is replaced and never modified, because other threads read it. All ranks
-        # have the same steps, but only rank 0 has digests.
-        self._steps: RecordedSteps = {}
-        self._last_attempted = self._steps
+        self.steps: RecordedSteps = {}
+        self._last_attempted = self.steps
         self._lock = threading.Lock()
 
     @property
     def is_complete(self) -> bool:
         """Whether the record needs no further step."""
-        return len(self._steps) >= _STEPS_PER_RECORD
+        return len(self.steps) >= _STEPS_PER_RECORD
+
+    def write_in_background(self) -> None:
+        """Start to write the steps."""
+        in_background(self._write)
+
+    def write_and_wait(self) -> None:
+        """Write the steps, and wait briefly for that."""
+        with _logging_errors(self._path):
+            call_within(self._write, self._path)
+
+    def _write(self) -> None:
+        if not self._wait_for_commit():
+            return
+        with self._lock, _logging_errors(self._path):
+            if self.steps is not self._last_attempted:
+                self._last_attempted = self.steps
+                write_step_record(self._path, msgpack_codec.encode(self._last_attempted))
+
+
+class CheckpointRecord(RecordFile):
+    """The record of several ranks. All of them have the same steps, but only rank 0 has digests."""
+
+    def __init__(
+        self, group: Group, path: StoragePath, wait_for_commit: Callable[[], bool]
+    ) -> None:
+        super().__init__(path, wait_for_commit)
+        self._group = group
 
     def add(self, step: int, digests: StepDigests) -> None:
         """Add a step that all ranks have completed. This is collective."""
-        self._steps = self._gather_step(step, digests)
+        self.steps = self._gather_step(step, digests)
         if self._group.rank == 0:
-            in_background(self._write)
+            self.write_in_background()
 
     def add_and_wait(self, step: int, digests: StepDigests) -> None:
         """Like :meth:`add`, but wait briefly for the write."""
@@ -62,28 +86,19 @@ class CheckpointRecord:
 
     def discard_after(self, last_step: int) -> None:
         """Remove later steps, so that a resume is not compared with faulty results."""
-        self.replace({step: ranks for step, ranks in self._steps.items() if step <= last_step})
+        self.replace({step: ranks for step, ranks in self.steps.items() if step <= last_step})
 
     def replace(self, steps: RecordedSteps) -> None:
         """Replace all steps, and wait briefly for the write, as the process is about to end."""
-        if steps == self._steps:
+        if steps == self.steps:
             return
-        self._steps = steps
+        self.steps = steps
         if self._group.rank == 0:
-            with _logging_errors(self._path):
-                call_within(self._write, self._path)
+            self.write_and_wait()
 
     def _gather_step(self, step: int, digests: StepDigests) -> RecordedSteps:
         """Return the steps so far, and the digests of all ranks for a further one."""
-        return self._steps | {step: dict(enumerate(self._group.gather(digests)))}
-
-    def _write(self) -> None:
-        if not self._wait_for_commit():
-            return
-        with self._lock, _logging_errors(self._path):
-            if self._steps is not self._last_attempted:
-                self._last_attempted = self._steps
-                write_step_record(self._path, msgpack_codec.encode(self._last_attempted))
+        return self.steps | {step: dict(enumerate(self._group.gather(digests)))}
 
 
 def gather_traces(group: Group, traces: Mapping[int, Trace]) -> RecordedSteps:
@@ -100,18 +115,25 @@ def gather_traces(group: Group, traces: Mapping[int, Trace]) -> RecordedSteps:
     return steps
 
 
+def read_traces(context: RunContext, directory: str, size: int) -> list[dict[int, StepDigests]]:
+    """Return the steps that each of ``size`` ranks has recorded after a checkpoint."""
+    traces: list[dict[int, StepDigests]] = [{} for _ in range(size)]
+    # The record is optional, so a timeout of 0 disables the retries of an object store.
+    path = storage_path(context.checkpoint_dir, timeout=0.0) / context.job / directory
+    with _logging_errors(path):
+        data = call_within(lambda: read_step_record(path), path)
+        steps = msgpack_codec.decode(data, RecordedSteps) if data else {}
+        for step, by_rank in steps.items():
+            for rank in by_rank.keys() & range(size):
+                traces[rank][step] = msgpack_codec.decode(by_rank[rank], StepDigests)
+    return traces
+
+
 def read_trace(context: RunContext, directory: str, group: Group) -> Trace:
     """Return the steps that this rank has recorded after a checkpoint. This is collective."""
     traces: list[dict[int, StepDigests]] = [{} for _ in range(group.size)]
     if group.rank == 0:
-        # The record is optional, so a timeout of 0 disables the retries of an object store.
-        path = storage_path(context.checkpoint_dir, timeout=0.0) / context.job / directory
-        with _logging_errors(path):
-            data = call_within(lambda: read_step_record(path), path)
-            steps = msgpack_codec.decode(data, RecordedSteps) if data else {}
-            for step, by_rank in steps.items():
-                for rank in by_rank.keys() & range(group.size):
-                    traces[rank][step] = msgpack_codec.decode(by_rank[rank], StepDigests)
+        traces = read_traces(context, directory, group.size)
     trace: Trace = group.scatter(traces, dict[int, StepDigests])
     return trace
 

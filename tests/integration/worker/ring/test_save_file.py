@@ -50,6 +50,25 @@ def test_peer_repeats_the_write_in_which_the_main_process_dies(
     assert torch.load(path)["step"] == 3
 
 
+@pytest.mark.slow
+def test_evicted_main_process_does_not_overwrite_the_file_of_its_successor(
+    endpoint: Endpoint, tmp_path: Path
+) -> None:
+    path = tmp_path / "best.pt"
+    with WorkerGroup(endpoint, tmp_path, SCRIPT, path=str(path)) as group:
+        group.start("w0", "w1", hold={"w0": (1, -1)})
+        group.world("w0", "w1")
+        group.held("w0")
+        group.want("w0", point="writing")
+        group.go("w0")
+        group.held("w0", point="writing")
+        group.world("w1")
+        group.finish("w1")
+        group.go("w0", point="writing")
+        group.until(lambda: [each for each in tmp_path.iterdir() if each.is_file()] == [path])
+    assert torch.load(path)["step"] == 3
+
+
 def test_failed_save_raises_and_keeps_previous_file(tmp_path: Path) -> None:
     path = tmp_path / "best.pt"
     with reknit.join(reknit.State(model=torch.nn.Linear(1, 1))) as ring:

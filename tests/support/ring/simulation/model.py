@@ -17,6 +17,7 @@ from reknit.events import WorkerRolledBack, WorldChanged
 from reknit.network.reduction.block_sum import Blocks
 from reknit.worker.ring.agreement import Commit, SaveActivity, SaveStatus
 from reknit.worker.ring.gradients.layout import Section, Shape, SlotSum, Sum
+from reknit.worker.ring.resume_check import ResumeCheck
 
 if TYPE_CHECKING:
     from .worker import Worker
@@ -204,6 +205,7 @@ class Saving:
     def __init__(self, worker: Worker) -> None:
         self.saved_steps = 0
         self.can_write_base = False
+        self.resume_check = ResumeCheck()
         self._worker = worker
         self._checkpoints = worker.run.checkpoints
         self._awaited = 0

@@ -129,6 +129,11 @@ def test_plan_gives_no_slots_to_a_leaving_worker() -> None:
     assert decide(Proposal(plan=1, leaving=("b",)), "abbbbc").next_owners == owners("aaaccc")
 
 
+def test_leaving_worker_stays_while_a_script_is_suspected_of_a_wrong_update() -> None:
+    assert decide(Proposal(leaving=("a",))).released == ("a",)
+    assert decide(Proposal(leaving=("a",)).merge(Proposal(has_suspect=True))).released == ()
+
+
 def test_plan_and_generation_apply_only_once_all_members_know_them() -> None:
     for knows in itertools.product([False, True], repeat=2):
         first, second = (Proposal(plan=int(each), switches=each) for each in knows)
