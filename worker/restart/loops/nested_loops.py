@@ -202,8 +202,7 @@ class Loops:
             self._skip_finished(iterable, self.resume)
             return
 
-        if depth and not self.resume:
-            self._note_weights(self._stack[-1], ordinal)
+        self._note_weights(ordinal)
         loop = self.enter(iterable, find_wrapped(iterable), replay=replay, resizable=resizable)
         try:
             if not self.session.trainings.is_skipped and not loop.frame.was_left:
@@ -236,9 +235,11 @@ class Loops:
                 "loop a plain loop.",
             )
 
-    def _note_weights(self, enclosing: OpenLoop, ordinal: int) -> None:
+    def _note_weights(self, ordinal: int) -> None:
         """Record the weights that the code before an inner loop has left."""
-        weights = self._weights_digest()
+        if self.resume or not self._stack:
+            return
+        enclosing, weights = self._stack[-1], self._weights_digest()
         if not ordinal or weights != enclosing.weights_at_inner_loop:
             enclosing.frame.outdated_starts = ordinal
         enclosing.weights_at_inner_loop = weights
