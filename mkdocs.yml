@@ -65,6 +65,7 @@ nav:
           - how-to/frameworks.md
           - how-to/horovod.md
       - Operations:
+          - how-to/run-again.md
           - how-to/checkpoints.md
           - how-to/monitor-a-job.md
       - Clusters:

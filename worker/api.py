@@ -261,7 +261,7 @@ class _Runner:
         if loops.is_looping_over(self.items):
             yield from loops.run(iterable, replay=replay, resizable=resizable)
             return
-        loops.start_training(self.items, self.options)
+        loops.start_training(self.items, self.options, iterable)
         try:
             yield from loops.run(iterable, replay=replay, resizable=resizable)
         finally:

@@ -19,10 +19,10 @@ import wrapt
 
 from reknit._utils.assignment import assigned
 from reknit._utils.errors import ReknitError
-from reknit.worker.process import current_session
+from reknit.config.child_process_env import worker_context
+from reknit.worker.process import current_session, input_record
 from reknit.worker.ring.setup_role import SetupRole
 
-from . import kept_checkpoints
 from .process_index import Index, Role, Size, is_library
 
 # A single process runs the function of each of these decorators, for any index.
@@ -35,7 +35,10 @@ _output_dirs: list[Path] = []  # That of the Trainer, once this worker is the ri
 
 @functools.cache
 def _setup() -> SetupRole:
-    return SetupRole()
+    role = SetupRole()
+    if role.is_main and input_record.current:
+        input_record.current.keep_recorded_output()
+    return role
 
 
 @functools.cache
@@ -198,7 +201,7 @@ def set_main_process(trainer: Any, *, is_main: bool) -> None:
     # The Trainer's constructor creates the directory and the repository only on the main process.
     output_dir.mkdir(parents=True, exist_ok=True)
     if _setup().is_main:
-        kept_checkpoints.restore(output_dir)
+        input_record.kept_output(output_dir, worker_context()).restore()
     if trainer.args.push_to_hub and (not _setup().is_main or _has_other_repository(trainer)):
         trainer.init_hf_repo()
 
@@ -219,7 +222,7 @@ def require_main_setup(trainer: Any) -> None:
         Left: To restart. The next worker that starts runs the setup as the main process.
     """
     if location := _role().differed_at:
-        kept_checkpoints.keep(Path(trainer.args.output_dir).resolve())
+        input_record.keep_output(trainer.args.output_dir, worker_context())
         raise _setup().restart(f"on which the code after train() may depend (see {location})")
 
 
@@ -228,7 +231,7 @@ def _review_error(error: Exception) -> SystemExit | None:
     if role.is_main:
         if _setup().is_main or isinstance(error, ReknitError):
             return None
-        kept_checkpoints.keep(*_output_dirs)
+        input_record.keep_output(_output_dirs[0], worker_context())
         traceback.print_exception(error)  # The script may lack a tracker or a file.
         return _setup().restart("which may have caused this error")
     if role.compared_at:

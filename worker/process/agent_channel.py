@@ -82,6 +82,8 @@ class Start(_Tagged, frozen=True):
     printed_tracebacks: str = ""
     # The attempt's setup seed, combined with the rank.
     seed: str = ""
+    # The `output_dir` in which a Trainer of this run has files, if any.
+    output_dir: str = ""
 
     @property
     def environment(self) -> dict[str, str]:
@@ -289,6 +291,12 @@ class CheckpointEnded(_Tagged, frozen=True):
     event: CheckpointCommitted | CheckpointFailed
 
 
+class NodeRefused(_Tagged, frozen=True):
+    """To the agent: this node must leave the job, which can continue without it."""
+
+    reason: str
+
+
 class OutputChanged(_Tagged, frozen=True):
     """To the agent: publish where a Trainer writes its result."""
 
@@ -444,6 +452,7 @@ ToAgent = (
     | ResumeCompared
     | ResumeTestProgress
     | MilestonePassed
+    | NodeRefused
     | OutputChanged
     | ResultChanged
     | TrainingChanged

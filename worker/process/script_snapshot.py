@@ -27,13 +27,10 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import IO, Any
 
-import xxhash
-
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import WireError
+from reknit._utils.file_digests import MAX_FILE_BYTES, source_digest
 
-# Maximum size in bytes of a source file in the snapshot. Larger modules are assumed to be data.
-_MAX_FILE_BYTES = 4 << 20
 # The source that this process runs, for each file that has changed on disk since the snapshot was
 # taken.
 _from_snapshot: dict[str, bytes] = {}
@@ -63,27 +60,28 @@ def read_loaded_sources() -> dict[str, bytes]:
                 path = Path(file).absolute()
                 if str(path) in _from_snapshot:
                     sources.setdefault(str(path), _from_snapshot[str(path)])
-                elif path.stat().st_size <= _MAX_FILE_BYTES:
+                elif path.stat().st_size <= MAX_FILE_BYTES:
                     sources.setdefault(str(path), path.read_bytes())
     return sources
 
 
-def digests(sources: Mapping[str, bytes]) -> dict[str, str]:
+def main_file() -> str:
+    """Return the key of the script in `read_loaded_sources`."""
+    return str(Path(getattr(sys.modules["__main__"], "__file__", None) or "").absolute())
+
+
+def digests(
+    sources: Mapping[str, bytes], digest: Callable[[bytes], str] = source_digest
+) -> dict[str, str]:
     """Return a digest for each source file.
 
     Paths are relative to the script, whose location can differ by node. The script must be the
     first entry of `sources`.
-
-    Only line endings are ignored, because a checkout may convert them. Other white space can change
-    what code means.
     """
     if not sources:
         return {}
     script_dir = Path(next(iter(sources))).parent
-    return {
-        os.path.relpath(file, script_dir): xxhash.xxh3_64_hexdigest(b"\n".join(text.splitlines()))
-        for file, text in sources.items()
-    }
+    return {os.path.relpath(file, script_dir): digest(text) for file, text in sources.items()}
 
 
 def save(file: Path, sources: Mapping[str, bytes]) -> None:

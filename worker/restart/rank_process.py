@@ -27,7 +27,7 @@ import msgspec
 from reknit._compat import flight_recorder, torch_internals
 from reknit._utils import printed_tracebacks
 from reknit.config.child_process_env import WORKER, WorkerContext, worker_context
-from reknit.worker.process import agent_channel, script_runner
+from reknit.worker.process import agent_channel, dry_setup, input_record, script_runner
 from reknit.worker.process.failure import rank_error
 from reknit.worker.process.preloading import recorder
 from reknit.worker.process.preloading.standby import stand_by
@@ -206,6 +206,7 @@ def _run_script(
     if imports_channel is not None:
         directory = script_runner.script_directory(spec.script, module=spec.module)
         recorder.start(imports_channel, directory, inherited)
+    _observe_inputs(spec, start, args)
 
     pid = os.getpid()
     stderr = _identify_stderr()
@@ -231,7 +232,18 @@ def _run_script(
     del error  # Its traceback keeps the script's objects alive, and they must be finalized.
     while is_rank and script_runner.exit_handlers:
         script_runner.exit_handlers.pop()(code)
+    if input_record.current and code == 0:
+        input_record.current.finish()
     script_runner.exit_interpreter(code)
+
+
+def _observe_inputs(spec: WorkerSpec, start: agent_channel.Start, args: list[str]) -> None:
+    context = worker_context()
+    if start.environment.get("RANK") == "0":
+        input_record.start(context, spec, args)
+        input_record.keep_output(start.output_dir, context)
+    if context.is_probe:
+        dry_setup.install()
 
 
 def _identify_stderr() -> object:

@@ -34,6 +34,7 @@ from reknit.worker.process import metrics, sigterm
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import Interrupted, Left
 from reknit.worker.process.script_misuse import print_notice
+from reknit.worker.state.checks.inputs import InputCheck
 from reknit.worker.state.checks.levels import worst_level
 from reknit.worker.state.checks.projections import perturb
 from reknit.worker.state.tensors import content_digest
@@ -53,7 +54,7 @@ from .ledger import Ledger
 from .local_state import LocalState
 from .membership import Membership
 from .numerics import describe_run, has_deterministic_kernels, numerics_digest
-from .preparation import prepare_join
+from .preparation import is_ring_training, prepare_join
 from .replica import Replica
 from .resume_check import StepRecord
 from .saving import Saving
@@ -116,6 +117,8 @@ class StepLoop:
         self._calls = collections.Counter[Hashable]()  # Those that the script has made at `_point`.
         self._recorded_order: tuple[int, int] | None = None
         self._structure: Structure | None = None
+        self._inputs: InputCheck | None = None
+        self._has_peers = False  # Whether the ring was training before this worker registered.
         self._listener: Listener | None = None
         self.file_server: FileServer | None = None
 
@@ -191,7 +194,10 @@ class StepLoop:
             block_size=self._block_size,
             has_peers=self._job.bus is not None,
         )
-        prepare_join(self.core)
+        self._has_peers = is_ring_training(self._job)
+        self._compare_inputs()
+        if self._has_peers:
+            prepare_join(self.core)
         address = ""
         if not context.alone:
             self._listener = Listener(context)
@@ -201,6 +207,25 @@ class StepLoop:
         self._job.start(terms, address, [self._on_event, on_event])
         if self._job.bus is not None:
             self._job.bus.every(_PROGRESS_INTERVAL, self._report_reading)
+
+    def _compare_inputs(self) -> None:
+        context = self._job.context
+        if context.alone:
+            return
+        self._inputs = inputs = InputCheck(
+            context, self.tracked.items, print_notice, has_peers=self._has_peers
+        )
+        dataset = self._batches.indexed_dataset
+        samples = () if dataset is None or self._has_peers else inputs.sample([dataset])
+        inputs.compare([samples], resumes=True)
+        if error := inputs.data_error():
+            raise UsageError(str(error), hint=error.hint)
+
+    def _confirm_inputs(self) -> None:
+        if self._inputs and (error := self._inputs.confirm()):
+            if self._has_peers:
+                self._job.refuse(str(error), "give this node the same files as the others")
+            raise UsageError(str(error), hint=error.hint)
 
     def _report_reading(self) -> None:
         # Prefetching must not shorten the reported wait for a peer, which reveals that peer's hang.
@@ -244,6 +269,7 @@ class StepLoop:
         """Yield the steps of the run, and then finish it."""
         core = self.core
         core.start()
+        self._confirm_inputs()
         if not self._batches.can_seek and not self._job.context.alone:
             self._notify(
                 "the stream cannot be resumed exactly from a saved state. After a join or a "

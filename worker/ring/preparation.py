@@ -22,11 +22,14 @@ _CHECK_INTERVAL = 1.0  # Seconds between checks whether the ring still trains.
 _ROUNDS = 2  # The second one draws the epochs that the ring has completed during the first.
 
 
+def is_ring_training(job: Job) -> bool:
+    """Return whether other workers of the run are training."""
+    return job.bus is not None and _current_step(job) is not None
+
+
 def prepare_join(core: RingCore) -> None:
-    """Draw the sampler's earlier epochs, and allocate memory, if a ring is training."""
+    """Draw the sampler's earlier epochs, and allocate memory, for a ring that is training."""
     job = core.job
-    if job.bus is None or _current_step(job) is None:
-        return
     leaving = _latest(job, WorkerLeaving)
     # The previous process may have restarted because its draws were wrong.
     if not (leaving and leaving.restarts and leaving.worker == job.worker):

@@ -32,6 +32,8 @@ from reknit.worker.process import (
     cpu_priority,
     current_session,
     devices,
+    dry_setup,
+    input_record,
     script_runner,
     script_snapshot,
     sigterm,
@@ -117,9 +119,14 @@ def main(
     if imports:
         imports.set_inheritable(False)
         recorder.start(imports, directory)
+    inputs = input_record.start(context, spec, spec.args)
+    if context.is_probe:
+        dry_setup.install()
 
     # No variable keeps the exception, whose traceback would prevent the finalization of files.
     code = _report(script_runner.run(spec.script, spec.args, module=spec.module), context)
+    if code == 0 and not current_session.history.has_left:
+        inputs.finish()
     script_runner.exit_interpreter(code)
 
 

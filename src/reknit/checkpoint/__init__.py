@@ -9,7 +9,7 @@
             pinned                               optional; exempts the checkpoint from retention
             step-record                          optional; the digests of the following steps
         base/<hash>.safetensors …                chunks of frozen weights, which checkpoints share
-        run-records/                             terms, leases, rollbacks and skips; see `commit`
+        run-records/                             terms, leases, inputs and rollbacks; see `commit`
         numbers/                                 the commit order, only in an object store
 
 Writers call `chunks.write_chunk` and `directory.write_report`, and one of them `commit.commit`.

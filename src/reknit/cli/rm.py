@@ -48,7 +48,7 @@ from reknit.security.dashboard_token import TOKEN_FILE
 
 from .app import command, resolve_and_export_settings
 
-_RECORD_DIRECTORIES = ("leases", "marks", "brokers", "incidents", "results")
+_RECORD_DIRECTORIES = ("leases", "marks", "brokers", "incidents", "results", "inputs")
 _STATE_FILES = (
     "unfinished-*",
     "secret",

@@ -115,6 +115,12 @@ class RunContext(NodeOptions, frozen=True, kw_only=True):
     # Whether the run may start from a checkpoint of an earlier run if no worker holds the training
     # state.
     resume: bool = False
+    explicit_resume: bool = False  # See `JobSubmitted` for this field and the next one.
+    follows_early_end: bool = False
+    # Whether a script without `State` records its inputs too, because a node may start late.
+    may_be_late: bool = False
+    # Whether the workers only record their inputs, and never train. See `launcher.probe`.
+    is_probe: bool = False
     # Last run of the resumed lineage. Empty selects the run of the job's latest checkpoint.
     resume_run: str = ""
     # First run of the resumed lineage. Empty if this run starts a new lineage.

@@ -117,8 +117,8 @@ class JobSettings(_Group, frozen=True):
         str,
         Setting(
             "Scheduler-assigned ID of this run, the same on all nodes and across restarts. A node "
-            "that starts after the run has finished exits without training. Default: the Slurm job "
-            "and step ID.",
+            "that starts after the run has finished exits without training, and --resume applies "
+            "once for each ID. Default: the Slurm job and step ID.",
             metavar="ID",
         ),
     ] = ""
@@ -296,9 +296,9 @@ class CheckpointSettings(_Group, frozen=True):
         Setting(
             "Checkpoint to resume from. `auto`: if --job is set or Slurm requeues the job, the "
             "same command resumes its unfinished run. `latest`: resume from the job's latest "
-            "checkpoint, even if the command has changed or the run has completed. `never`: start "
-            "at step 0. A run ID from `reknit checkpoints ls`: resume from the latest checkpoint "
-            "of that run.",
+            "checkpoint, even if the arguments or their files have changed, or the run has "
+            "completed. `never`: start at step 0. A run ID from `reknit checkpoints ls`: resume "
+            "from the latest checkpoint of that run.",
             metavar="auto|latest|never|RUN",
         ),
     ] = "auto"

@@ -57,7 +57,7 @@ class JobSubmitted(Event, RunOptions, frozen=True, tag="job.submitted"):
     script: str
     # Command-line arguments of the script.
     args: tuple[str, ...] = ()
-    # A hash of the script's file, if the nodes meet through the checkpoint directory.
+    # A hash of the script's syntax tree, if a node may start after the end of the run.
     script_digest: str = ""
 
     # Minimum number of nodes. With fewer nodes, training does not start, or it pauses.
@@ -124,6 +124,8 @@ class JobSubmitted(Event, RunOptions, frozen=True, tag="job.submitted"):
     explicit_resume: bool = False
     # The lineage's latest run whose command had such a `--resume` or `--new-hyperparameters`.
     explicit_run: str = ""
+    # Whether the resumed run has left its loop early, so that other inputs start a new run.
+    follows_early_end: bool = False
 
     # Whether workers act on `job.chaos` fault injection requests.
     chaos: bool = False

@@ -222,9 +222,10 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
     allow_dataset_change: Annotated[
         bool,
         Setting(
-            "Let reknit.State resume although the length of the dataset has changed. Training "
-            "continues at the saved batch number, so the interrupted epoch may repeat some samples "
-            "and omit others. A shuffled Hugging Face stream then loads its position instead of "
+            "Resume although the samples of the dataset have changed, or in restart mode its "
+            "length. Training continues at the saved batch number, so the interrupted epoch may "
+            "repeat some samples and omit others. "
+            "A shuffled Hugging Face stream then loads its position instead of "
             "being read again, and loses the samples in its buffer. A Trainer's ring continues "
             "although its loader has yielded other samples when the epoch was repeated.",
         ),

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import uuid
 
 from reknit._utils import output
-from reknit._utils.errors import ControlPlaneUnreachable, ReknitError
+from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, RunFailed
+from reknit.checkpoint.storage import call_within
 from reknit.config.home import Home
 from reknit.config.resolve import check_spelling, restrict_to_mode
 from reknit.config.settings import Settings
@@ -17,10 +19,11 @@ from reknit.deploy import rendezvous
 
 from .console import Console
 from .job_name import JobNamer, rendezvous_name
-from .late_node import AlreadyCompleted, skip_if_completed
 from .launcher import Launcher
 from .preemption import fit_grace_to_notice
 from .preflight import apply_accelerate_config, find
+from .probe import run_setup
+from .repeated_command import AlreadyCompleted, ProgramInputs, has_other_inputs, skip_if_completed
 from .repetitions import Repetitions
 from .run_spec import build_launch_spec, checked_failover_directory, meets_in_directory, take_secret
 from .slurm.allocation import Allocation, RepeatedSubmission
@@ -95,6 +98,32 @@ def _launch(
     *,
     rejoined_run: str = "",
 ) -> tuple[int, Launcher]:
+    """Take part in a run, and in a new one if the workers find that it cannot be resumed."""
+    code, launcher = _launch_once(
+        settings, command, home, repetitions, slurm, rejoined_run=rejoined_run
+    )
+    run = launcher.run
+    if not run or not (run.spec.follows_early_end or launcher.kept_output):
+        return code, launcher
+    is_refused = code == RunFailed.exit_code and has_other_inputs(run.spec, run.job)
+    if (kept := launcher.kept_output) and (run.status.finished or run.spec.max_nodes == 1):
+        with contextlib.suppress(ReknitError, OSError):  # The next resume restores the files.
+            call_within(kept.undo if is_refused else kept.restore, "output_dir")
+    if is_refused and run.spec.follows_early_end:
+        settings = settings.with_value("resume", "never", "default")
+        return _launch_once(settings, command, home, repetitions, slurm)
+    return code, launcher
+
+
+def _launch_once(
+    settings: Settings,
+    command: tuple[str, ...],
+    home: Home,
+    repetitions: Repetitions,
+    slurm: Allocation | None = None,
+    *,
+    rejoined_run: str = "",
+) -> tuple[int, Launcher]:
     is_quiet = bool(slurm and not slurm.is_first)  # Slurm writes all nodes' output to one file.
     settings = fit_grace_to_notice(apply_accelerate_config(settings))
     flags = interpret(settings, unique_id=str(uuid.uuid4()))
@@ -153,7 +182,8 @@ def _launch(
         )
         launch.rejoined_run = rejoined_run
         launch.may_be_late |= bool(rejoined_run)
-        skip_if_completed(launch)
+        skip_if_completed(launch, None if rejoined_run else run_setup)
+        program_inputs = ProgramInputs(launch)
         is_default = settings.options.checkpoints and not settings.checkpoint.checkpoint_dir
         volatility = describe_volatility(directory.checkpoints) if is_default else ""
         is_moved = launch.spec.checkpoint_dir != str(directory.checkpoints)
@@ -168,6 +198,8 @@ def _launch(
         left_loop_early = bool(launcher.run and launcher.run.status.left_loop_early)
         namer.record_exit(directory, code, left_loop_early=left_loop_early)
         if code == 0:
+            if launcher.run and launcher.has_entered_run:
+                program_inputs.record(launcher.run.spec)
             repetitions.record_success(left_loop_early=left_loop_early)
         return code, launcher
     finally:

@@ -33,6 +33,7 @@ from reknit._utils.errors import (
     Unauthorized,
     UsageError,
 )
+from reknit._utils.kept_output import KeptOutput
 from reknit._utils.processes import kill_descendants
 from reknit.bus.bus import Bus
 from reknit.checkpoint.storage import in_thread
@@ -108,6 +109,7 @@ class Launcher:
     def __init__(self, launch: LaunchSpec, console: Console, slurm: Allocation | None) -> None:
         self.run: Participation | None = None
         self.has_entered_run = False  # Stays False if the run finished before this node joined.
+        self.kept_output: KeptOutput | None = None  # See `Submission`.
         self._is_displaced = False  # The job has moved to another broker without this node.
         self._launch = launch
         self._node_settings = node = launch.settings.node
@@ -315,6 +317,7 @@ class Launcher:
             if self._stop.fatal_error:
                 raise RunFailed(self._stop.fatal_error)
         joined: JoinedRun = entering.result()  # After a stop signal, this raises `CancelledError`.
+        self.kept_output = submission.kept_output or self.kept_output
         if self._failover:
             self._failover.run = joined.spec.run
         return joined

@@ -23,10 +23,10 @@ from pathlib import Path
 from subprocess import DEVNULL, PIPE
 
 import msgspec
-import xxhash
 
 from reknit._utils import memfd, output
 from reknit._utils.errors import UsageError
+from reknit._utils.file_digests import read_small_file, source_digest
 from reknit._utils.formatting import exception_line, format_bytes, format_count
 from reknit.config.resolve import parse_setting
 from reknit.config.settings import Settings
@@ -61,13 +61,17 @@ class Script:
         """The module name or absolute path."""
         return self.module or str(self.path)
 
+    @property
+    def directory(self) -> Path:
+        """The entry that Python puts at the front of `sys.path`."""
+        if self.module:
+            return Path.cwd()
+        return self.path if self.path.is_dir() else self.path.resolve().parent
+
     def digest(self) -> str:
-        """Return a hash of the file as it is now, or an empty string if it cannot be read."""
-        try:
-            # Line endings can differ between the checkouts of the nodes.
-            return xxhash.xxh3_64_hexdigest(b"\n".join(self.path.read_bytes().splitlines()))
-        except OSError:
-            return ""
+        """Return a hash of the code as it is now, or an empty string if it cannot be read."""
+        source = read_small_file(self.path)
+        return "" if source is None else source_digest(source)
 
 
 def find(script: str, args: tuple[str, ...], *, module: bool, no_python: bool = False) -> Script:

@@ -81,6 +81,12 @@ class LaunchSpec:
     auto_resume: bool  # Whether `job` identifies the training, so that its unfinished run resumes.
     may_be_late: bool = False  # Whether this node may have missed a run that has completed.
     rejoined_run: str = ""  # The run that has moved to another broker without this node.
+    is_probe: bool = False  # See `probe`.
+
+    @property
+    def records_at_exit(self) -> bool:
+        """Whether a later node may need the inputs of a script that does not use `State`."""
+        return self.may_be_late or bool(self.auto_resume and self.identity)
 
 
 def build_launch_spec(
@@ -422,6 +428,10 @@ def agent_context(
         checkpoint_fault=run.checkpoint_fault,
         checkpoint_keep=run.checkpoint_keep,
         resume=run.resume,
+        explicit_resume=run.explicit_resume,
+        follows_early_end=run.follows_early_end,
+        may_be_late=launch.records_at_exit,
+        is_probe=launch.is_probe,
         resume_run=run.resume_run,
         first_run=run.first_run,
         explicit_run=run.explicit_run,

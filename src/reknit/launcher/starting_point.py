@@ -49,6 +49,7 @@ from reknit.job.run.history import (
     with_records,
     without_repeated_rollback,
 )
+from reknit.job.run.inputs import Changes
 from reknit.job.run.join_policy import is_requeue_of, run_to_resume
 from reknit.job.run.retries import as_resumable
 from reknit.job.run.terms import RunRecord
@@ -65,12 +66,14 @@ def choose_starting_point(
     *,
     automatic: bool = False,
     has_leases: bool = False,
+    files: Changes = Changes(),  # noqa: B008 - It is immutable.
 ) -> tuple[JobSubmitted, str]:
     """Return `spec` with its starting point, and a message for the user, which may be empty.
 
     With `automatic`, the run resumes the job's `last` run if that is unfinished. This overrides
     `spec.fresh`, for a repeated command whose `--resume never` has already been applied. With
     `has_leases`, the event log holds progress of `reknit.lease`, which needs no checkpoint.
+    `files` has the files that were edited since the `last` run.
     """
     directory = spec.checkpoint_dir
     listed = call_with_retries(lambda: list_checkpoints(directory, job), directory)
@@ -78,10 +81,11 @@ def choose_starting_point(
     # Checkpoints that a rollback has abandoned are visible, so their run can still be selected.
     saved_runs = {run_of_listed(each) for each in listed if each.is_visible}
     spec = _select_rollback_run(spec, job, last, saved_runs)
-    if automatic and spec.resume_run and is_requeue_of(last, spec):
-        spec = replace(
-            spec, resume_run=run_to_resume(job, spec, last, saved_runs) or spec.resume_run
-        )
+    if automatic and spec.resume and is_requeue_of(last, spec):
+        # The option has accepted the files of the command's first start, and no later edit.
+        assert last
+        run = run_to_resume(job, spec, replace(last, left_loop_early=False), saved_runs, files)
+        spec = replace(spec, resume_run=spec.resume_run and (run or spec.resume_run))
     # These are not abandoned, but may be damaged, which a resume must report.
     eligible = [each for each in listed if not each.is_excluded]
     manifests = readable_manifests(eligible)
@@ -108,7 +112,7 @@ def choose_starting_point(
             notice = _describe_requested_resume(spec, lineage, last, problems)
         elif not problems:  # With only unreadable checkpoints, the workers report the cause.
             spec = _without_checkpoint(spec, job, has_leases=has_leases)
-    elif automatic and (run := run_to_resume(job, spec, last, saved_runs)):
+    elif automatic and (run := run_to_resume(job, spec, last, saved_runs, files)):
         run = _run_after_rollback(listed, run)
         if all(manifest.run != run for manifest in manifests):
             raise CheckpointError(
@@ -117,15 +121,16 @@ def choose_starting_point(
             )
         lineage = select_lineage(job, manifests, run)
         assert lineage
-        end = (
-            "left its training loop early" if last and last.left_loop_early else "did not complete"
-        )
+        assert last
+        spec = replace(spec, follows_early_end=last.left_loop_early)
+        end = "left its training loop early" if last.left_loop_early else "did not complete"
         notice = (
             f"the previous run {end}; resuming from {lineage}, checkpoint "
-            f"{lineage.latest.checkpoint}; {FRESH_START_HINT}"
+            f"{lineage.latest.checkpoint}{describe_edits(files)}; {FRESH_START_HINT}"
         )
     elif listed or automatic or spec.fresh:
         notice = _describe_new_start(spec, listed)
+        notice = _describe_other_inputs(spec, last, files) + notice
 
     if lineage:
         spec = _with_lineage(spec, lineage, last)
@@ -307,6 +312,11 @@ def check_previous_directory(
     return f"starting at step 0; {message}"
 
 
+def describe_edits(files: Changes) -> str:
+    """Return a phrase for the notice of a resume that names the edited code, if there is any."""
+    return f", with the edited code in {files.edited_code}" if files.code else ""
+
+
 def _describe_requested_resume(
     spec: JobSubmitted, lineage: Lineage, last: RunRecord | None, problems: Sequence[str]
 ) -> str:
@@ -325,6 +335,12 @@ def _describe_requested_resume(
     if last and last.run == lineage.run and (difference := last.difference_from(spec)):
         message += f"; that run had a different {difference}"
     return message
+
+
+def _describe_other_inputs(spec: JobSubmitted, last: RunRecord | None, files: Changes) -> str:
+    """Return why a run that has left its loop early is not resumed, as the start of a notice."""
+    changes = str(last.changes_in(spec, files)) if last and last.left_loop_early else ""
+    return changes and f"the previous run had {changes}; "
 
 
 def _describe_new_start(spec: JobSubmitted, listed: Sequence[Listed]) -> str:

@@ -23,10 +23,12 @@ from reknit._utils.errors import (
     StoreUnreachable,
     UsageError,
 )
+from reknit._utils.kept_output import KeptOutput
 from reknit._utils.version import VERSION
 from reknit.bus.bus import Bus, Received
 from reknit.checkpoint.carried_records import has_lease_results
 from reknit.checkpoint.commit import RunRecords
+from reknit.checkpoint.input_records import InputRecords
 from reknit.checkpoint.lineage import RunSelection, candidates, readable_manifests
 from reknit.checkpoint.local_cache import list_within
 from reknit.checkpoint.storage import call_with_retries, call_within, in_thread
@@ -52,6 +54,7 @@ from reknit.job.leases.progress import progress_of, summary_lines
 from reknit.job.leases.state import LEASE_AREAS, Leases
 from reknit.job.leases.stored import first_lease_term
 from reknit.job.run.history import format_flags, has_same_options
+from reknit.job.run.inputs import RESUME_HINT, Changes, Inputs, decide
 from reknit.job.run.join_policy import (
     ExitDecision,
     JoinDecision,
@@ -67,12 +70,13 @@ from reknit.job.run.lifecycle import RunState, apply_event
 from reknit.job.run.terms import RunRecord
 from reknit.job.status.text import format_worker_counts
 
-from .late_node import skip_if_completed
+from .repeated_command import compare_files, read_inputs, refuse_if_changed, skip_if_completed
 from .run_spec import LaunchSpec, check_torch_connections
 from .starting_point import (
     FRESH_START_HINT,
     check_previous_directory,
     choose_starting_point,
+    describe_edits,
     describe_size,
     inherit_retention,
 )
@@ -120,6 +124,8 @@ class Submission:
         self._outdated = asyncio.Event()
         self._slow_work: dict[object, asyncio.Task[Any]] = {}
         self._starting_point_notice = ""
+        self._resumed_inputs: Inputs | None = None
+        self.kept_output: KeptOutput | None = None  # Set if this node resumes a Trainer.
         self._name_notice_at: float | None = time.monotonic() + _NOTICE_DELAY
 
     async def enter(self) -> JoinedRun:
@@ -155,6 +161,7 @@ class Submission:
                             return JoinedRun(decision.spec, decision.node, event_log, None, fault)
                     case ExitDecision():
                         assert run.spec
+                        await self._check_completed(run.spec, decision.end)
                         return JoinedRun(run.spec, launch.node, event_log, decision.end)
         finally:
             bus.remove_new_log_callback(self._on_new_log)
@@ -275,6 +282,10 @@ class Submission:
         is_requeued = decision.is_fresh_already_applied or is_requeue_of(last, decision.spec)
         automatic = launch.auto_resume and (is_requeued or not decision.spec.fresh)
         may_resume_leases = decision.spec.mode == "ring" and decision.spec.explicit_resume
+        files = Changes()
+        if last and (decision.spec.resume or (automatic and not last.completed)):
+            self._resumed_inputs = await in_thread(read_inputs, decision.spec, job, *last.runs)
+            files = await in_thread(compare_files, launch, self._resumed_inputs)
         spec, notice = await in_thread(
             choose_starting_point,
             decision.spec,
@@ -282,6 +293,7 @@ class Submission:
             last,
             automatic=automatic,
             has_leases=may_resume_leases and await self._has_leases(last),
+            files=files,
         )
         if spec.resume_run:
             spec, inherited = await in_thread(inherit_retention, spec, job, last, launch.settings)
@@ -327,17 +339,18 @@ class Submission:
             notify(f"job {job}: {describe_size(spec)}")
             if self._starting_point_notice:
                 notify(self._starting_point_notice, warning=True)
+            if spec.resume:
+                await self._keep_output(spec, self._resumed_inputs)
             return ""
 
-        if spec.script_digest and launch.spec.script_digest and not decision.interrupted:
-            await self._check_script()
+        files = await self._check_files(decision)
         if launch.secured:
             check_torch_connections(launch.settings.node, spec)
         fault = await in_thread(joining_checkpoint_fault, spec, job)
         if fault and await self._holds_state(spec):  # This node's workers would disrupt the others.
             raise UsageError(fault, hint=_JOIN_HINT)
         if decision.interrupted:
-            notice = await self._describe_rejoin(spec)
+            notice = await self._describe_rejoin(spec, describe_edits(files))
             if workers := decision.scale:
                 await self.bus.publish(job, JobScaled(workers=workers))
                 notice += f"; using {format_worker_counts(workers)}, as this command requests"
@@ -356,21 +369,67 @@ class Submission:
             )
         return fault
 
-    async def _check_script(self) -> None:
-        """Raise `UsageError` if this node's script differs from the file on a running node.
+    async def _check_files(self, decision: JoinDecision) -> Changes:
+        """Return this node's edits to the files of the open run, or raise `UsageError` for them."""
+        launch, job, spec = self.launch, self.launch.job, decision.spec
+        role = launch.rendezvous
+        is_like_torchrun = spec.mode == "restart" and role and role.rendezvous
+        if is_like_torchrun or not launch.auto_resume or launch.rejoined_run:
+            return Changes()
+        # Until its first step, a run that has accepted edits has no record of its own.
+        runs = (spec.run, spec.resume_run) if decision.interrupted else (spec.run,)
+        recorded = await self._read_inputs(spec, *runs)
+        files = await in_thread(compare_files, launch, recorded)
+        if decision.interrupted:
+            if decide("unfinished", files) == "refuse":
+                problem = f"job {job!r} has an interrupted run with {files}"
+                raise UsageError(problem, hint=RESUME_HINT)
+            await self._keep_output(spec, recorded)
+            return files
 
-        The submission's digest would refuse this node after an edit on a shared file system.
-        """
+        if not recorded and spec.script_digest and await self._has_other_script():
+            files = Changes(code=[launch.script.typed])
+        if decide("running", files) == "refuse":
+            restart = f"`reknit restart --job {job}` loads edited code, and "
+            raise UsageError(
+                f"job {job!r} is already running with {files}",
+                hint=f"give this node the same files; {restart if spec.mode == 'restart' else ''}"
+                f"`reknit stop --job {job}` lets all nodes start again with the new ones",
+            )
+        return files
+
+    async def _read_inputs(self, spec: JobSubmitted, *runs: str) -> Inputs | None:
+        """Return the record of a run, but do not wait for the end of a storage outage."""
+        directory = spec.checkpoint_dir
+        try:
+            records = InputRecords(directory, self.launch.job)
+            return await in_thread(call_within, lambda: records.read(*runs), directory)
+        except (StoreUnreachable, CheckpointError, OSError):
+            return None
+
+    async def _has_other_script(self) -> bool:
+        """Compare the script with the file on a running node, which a restart may have loaded."""
         launch, job = self.launch, self.launch.job
         digest = b""
         with contextlib.suppress(ControlPlaneUnreachable):
             digest = await self.bus.request(run_service(job), ACTIVE_RUN, SCRIPT_REQUEST)
-        if digest and digest.decode() != await in_thread(launch.script.digest):
-            raise UsageError(
-                f"{launch.script.typed} differs between this node and the running job {job!r}",
-                hint=f"copy the same file to all nodes; or run `reknit stop --job {job}`, and "
-                "start the nodes again with the new script",
-            )
+        return digest.decode() not in ("", await in_thread(launch.script.digest))
+
+    async def _check_completed(self, spec: JobSubmitted, end: JobFinished) -> None:
+        """Raise `UsageError` if a node that would exit without training has edited files."""
+        launch = self.launch
+        # After a requeue, a batch script may have yet to make the edits of its later commands.
+        is_same_repetition = spec.repetition == launch.spec.repetition
+        if end.outcome == "completed" and is_same_repetition and not launch.rejoined_run:
+            recorded = await self._read_inputs(spec, spec.run)
+            files = await in_thread(compare_files, launch, recorded)
+            refuse_if_changed(launch.job, RunRecord.of(spec), files)
+
+    async def _keep_output(self, spec: JobSubmitted, resumed: Inputs | None) -> None:
+        if resumed and resumed.output_dir:
+            self.kept_output = KeptOutput(resumed.output_dir, spec.first_run or spec.run)
+            if warning := await in_thread(self.kept_output.keep):
+                self.notify(warning, warning=True)
 
     async def _holds_state(self, spec: JobSubmitted) -> bool:
         """Return whether the run's script has already given its state to reknit."""
@@ -383,9 +442,9 @@ class Submission:
             for event in events
         )
 
-    async def _describe_rejoin(self, spec: JobSubmitted) -> str:
+    async def _describe_rejoin(self, spec: JobSubmitted, edits: str) -> str:
         job, directory = self.launch.job, spec.checkpoint_dir
-        message = f"job {job} was interrupted; resuming run {spec.run}"
+        message = f"job {job} was interrupted; resuming run {spec.run}{edits}{',' if edits else ''}"
         try:
             listed = await in_thread(list_within, directory, job) if directory else []
         except StoreUnreachable:

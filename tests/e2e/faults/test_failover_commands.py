@@ -14,7 +14,7 @@ from harness.checkpoints import broker_addresses, readable_checkpoints
 from harness.clusters import free_ports
 from harness.sandbox import Sandbox
 from harness.waiting import TIMEOUT
-from support.runs.failover_job import SCRIPT, FailoverJob
+from support.runs.failover_job import FailoverJob
 from support.servers.object_server import BUCKET, ObjectServer
 
 TERMINATED = 128 + signal.SIGTERM
@@ -56,21 +56,6 @@ def test_suspended_host_rejoins_and_later_takes_over_again(sandbox: Sandbox, mod
     job.kill_node("b")
     job.wait_for_takeover("a")
     job.complete("a")
-
-
-def test_node_needs_the_script_that_the_running_nodes_have_now(sandbox: Sandbox) -> None:
-    job = FailoverJob(sandbox, "restart")
-    job.start_with_host("a")
-    (sandbox.directory / "copy").mkdir()
-    edited = f"{SCRIPT}\n# An edit.\n"
-    sandbox.script("copy/train.py", edited)
-    job.script = "copy/train.py"
-    assert job.wait_for_exit(job.start("b")) == 2, job.describe()
-    assert "differs between this node and the running job" in job.launchers["b"].shown
-
-    sandbox.script("train.py", edited)
-    job.start("b")
-    job.wait_until_training(*"ab")
 
 
 def test_follower_outlasts_the_loss_of_all_nodes(sandbox: Sandbox) -> None:
@@ -180,10 +165,9 @@ def test_late_node_trains_only_if_its_command_requests_it(sandbox: Sandbox) -> N
         assert train(node) == []
         assert "--resume never" in job.launchers[node].shown
     assert train("b", "--resume=never") == [0, 1, 2]
-    sandbox.script("train.py", f"{SCRIPT}\n# An edit.\n")
-    assert train("a") == [0, 1, 2]
     job.step_count = 4
-    assert train("c") == [0, 1, 2, 3]
+    assert job.wait_for_exit(job.start("a")) == 2, job.describe()
+    assert train("c", "--resume=never") == [0, 1, 2, 3]
     job.step_count = 6
     assert train("a", "--resume=latest") == [4, 5]
     assert train("b") == []

@@ -35,8 +35,8 @@ from reknit.events import (
 )
 from reknit.job.run.retries import spec_after
 from reknit.job.status.model import Status
-from reknit.launcher.late_node import AlreadyCompleted
 from reknit.launcher.participation import StopCauses
+from reknit.launcher.repeated_command import AlreadyCompleted
 from reknit.launcher.slurm import allocation as slurm
 from reknit.launcher.slurm import job as slurm_job
 from reknit.launcher.slurm import policy

@@ -124,6 +124,12 @@ class RestartRequested(Input, frozen=True):
     reason: str
 
 
+class Refused(Input, frozen=True):
+    """A rank has found that this node does not have the inputs of the job."""
+
+    reason: str
+
+
 class Preloaded(Input, frozen=True):
     """New worker processes are now forked with torch already loaded."""
 

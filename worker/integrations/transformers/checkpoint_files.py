@@ -20,6 +20,7 @@ from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import worker_context
 from reknit.events import TrainerOutput
 from reknit.worker.integrations.trainers import RequestedCheckpoint, report_later_checkpoint
+from reknit.worker.process import input_record
 
 RESUME_ARGUMENT = "resume_from_checkpoint"
 # The Trainer starts in mid-epoch only if it has a checkpoint path. It finds no files in this one.
@@ -130,6 +131,8 @@ class CheckpointFiles:
         best = trainer.state.best_model_checkpoint if loads_best else None
         paths = (os.fsencode(path) for path in (self._directory, best or ""))
         directory, best = (path.decode(errors="backslashreplace") for path in paths)
+        if input_record.current:
+            input_record.current.record_output(str(self._directory))
         self._publish(TrainerOutput(context.run, context.node, directory, best, total_steps))
 
     def rotate(self, original: Callable[..., None], output_dir: str, **options: Any) -> None:

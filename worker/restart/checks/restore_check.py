@@ -10,6 +10,7 @@ import msgspec
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import StateError
+from reknit._utils.file_digests import text_digest
 from reknit._utils.formatting import format_names
 from reknit.checkpoint.codec import leaves, tensor_index
 from reknit.checkpoint.description import Description, StoredTensor
@@ -153,7 +154,10 @@ class ScriptChanges:
         self._report = report
         self._note_change = note_change
         if self._is_enabled:
-            digests = script_snapshot.digests(script_snapshot.read_loaded_sources())
+            sources = script_snapshot.read_loaded_sources()
+            digests = script_snapshot.digests(sources)
+            # The states of 0.7.0 and earlier have these digests instead.
+            self._text_digests = script_snapshot.digests(sources, text_digest)
             self._sources = {os.fsencode(path): digest for path, digest in digests.items()}
 
     def record(self, settings: dict[str, str]) -> bytes | None:
@@ -176,7 +180,7 @@ class ScriptChanges:
         edited = [
             os.fsdecode(path)
             for path, digest in self._sources.items()
-            if saved.get(path, digest) != digest
+            if saved.get(path, digest) not in (digest, self._text_digests[os.fsdecode(path)])
         ]
         if edited:
             self._report(

@@ -99,6 +99,7 @@ class ResumeCheck:
         self._command: dict[str, str] = {}
         if group.rank == 0:
             self._command[Condition.ARGUMENTS.value] = command_digest(context.job)
+        self._input_versions: dict[str, str] = {}
         self.items = Items({})
         self.test: ResumeTest | None = None
         self.saved_step = 0
@@ -155,6 +156,7 @@ class ResumeCheck:
             Condition.TORCH.value: str(torch.__version__),
             Condition.HARDWARE.value: describe_hardware(device),
         }
+        conditions |= self._input_versions
         if device is None:
             conditions[Condition.THREADS.value] = str(torch.get_num_threads())
         return conditions
@@ -208,6 +210,12 @@ class ResumeCheck:
     def has_changed(self, *conditions: Condition) -> bool:
         """Return whether this rank has observed a change of one of the conditions."""
         return not self._local().changed.isdisjoint(conditions)
+
+    def note_inputs(self, files_since: str, data_since: str, *, is_data_unchanged: bool) -> None:
+        """Record the result of the run's `InputCheck`."""
+        versions = {Condition.FILES.value: files_since, Condition.DATASET.value: data_since}
+        self._input_versions = {name: run for name, run in versions.items() if run}
+        self._comparison.is_data_unchanged = is_data_unchanged
 
     def note_unordered_batches(self) -> None:
         """Record that the order of the batches depends on timing, also without a restart."""

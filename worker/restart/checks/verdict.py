@@ -35,6 +35,7 @@ class Condition(enum.StrEnum):
     CODE = "code"
     ARGUMENTS = "command line"
     HYPERPARAMETERS = "hyperparameters"
+    FILES = "files that the arguments name"
     DATASET = "dataset"
     SKIPPED_STEPS = "skipped steps"
     HARDWARE = "hardware"
@@ -154,6 +155,7 @@ class Comparison(msgspec.Struct, array_like=True):
     # Whether the samples that the resume has skipped are known to be the consumed ones.
     is_data_order_checked: bool = False
     is_next_batch_checked: bool = False
+    is_data_unchanged: bool = False  # Whether a sample of the dataset equals the run's record.
     reported: list[Finding] = []  # The findings of other components.
     deviations: dict[int, tuple[Deviation, Deviation]] = {}  # Of each step's result and momentum.
     # Whether an update has differed. Later steps start from other weights, so differences grow.
@@ -253,8 +255,13 @@ def _judge_differences(
     changed = {condition for comparison in comparisons for condition in comparison.changed}
     # The fields that may differ even after a correct resume.
     explained = unstable | _affected_fields(changed)
-    if not changed and any(comparison.has_other_samples for comparison in comparisons):
-        explained -= BATCH_FIELDS  # Without a restart, the samples would have stayed the same.
+    if changed.isdisjoint({Condition.DATASET, Condition.SKIPPED_STEPS}):
+        # An edit or other hardware can transform the same samples differently, but must not hide
+        # other samples, such as those of an unseeded split.
+        if not any(comparison.is_data_unchanged for comparison in comparisons):
+            explained -= BATCH_FIELDS - unstable
+        if any(comparison.has_other_samples for comparison in comparisons):
+            explained -= BATCH_FIELDS  # Without a restart, the samples would have stayed the same.
     if not deterministic_kernels:
         explained.add("weights")
 

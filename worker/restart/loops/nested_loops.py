@@ -20,6 +20,7 @@ from reknit._compat.torch_internals import has_rng_tracker, joins_uneven_inputs
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.restart import resuming
 from reknit.worker.restart.checks.edits import TrainingSettings, undeclared_accelerator
+from reknit.worker.restart.checks.rank_inputs import RankInputs
 from reknit.worker.restart.checks.restore_check import ScriptChanges
 from reknit.worker.restart.checks.step_digests import of_value
 from reknit.worker.restart.checks.verdict import Condition
@@ -81,6 +82,7 @@ class Loops:
         self._changes = ScriptChanges(group.rank, group.report, session.resume_check.note_change)
         self.settings = self._create_settings()
         self._repeated_code = ExitStack()  # Open while a resume runs the code before an inner loop.
+        self._inputs: RankInputs | None = None  # Until the first training is restored.
         # Enclosing loops receive only `GeneratorExit` when an inner loop itself raises an error.
         self._has_loop_error = False
         self._started_step = 0  # The latest step whose body has started.
@@ -95,7 +97,7 @@ class Loops:
         """Return whether a loop of the ``State`` with these items is running."""
         return bool(self._stack) and items is self.context.items
 
-    def start_training(self, items: Items, options: Options) -> None:
+    def start_training(self, items: Items, options: Options, outermost: object = None) -> None:
         """Look for the saved state of the next training, before its outermost loop starts."""
         if self._stack:
             raise UsageError(
@@ -114,6 +116,14 @@ class Loops:
         self._skips = _SkippedSteps(session)
         self.resume = None
         saved = resuming.start_training(session, self._results, items, options)
+        if session.trainings.number == 1 and not session.agent.has_stopped:
+            self._inputs = RankInputs(
+                session.context, self._group, session.socket, session.resume_check
+            )
+            seed = session.attached.setup_seed
+            self._inputs.compare(outermost, resumes=saved is not None, setup_seed=seed)
+            if saved is None:
+                self._confirm_inputs()
         self.resume = resume = None if saved is None else LoopResume(self.context, saved, options)
         self.settings = self._create_settings()
         if saved is None or resume is None:
@@ -134,6 +144,11 @@ class Loops:
             training=session.trainings.number,
             saved_explicit_run=resume.values.get("explicit_run", "") if resume else None,
         )
+
+    def _confirm_inputs(self) -> None:
+        if inputs := self._inputs:
+            self._inputs = None
+            inputs.confirm()
 
     def check_settings(
         self,
@@ -434,6 +449,7 @@ class Loops:
     def _finish_resume(self, resume: LoopResume) -> None:
         self._restore_schedulers()  # The code around an inner loop may have stepped them again.
         resume.restore_all(self._stack)
+        self._confirm_inputs()
         self.resume = None
         for loop, frame in zip(self._stack[:-1], resume.frames, strict=False):
             loop.frame.outdated_starts = frame.outdated_starts

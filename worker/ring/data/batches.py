@@ -28,6 +28,7 @@ import xxhash
 from torch.utils.data import default_collate
 
 from reknit.events import DatasetFingerprint
+from reknit.events.common import Order
 from reknit.job.sampling.dataset_content import CHECKSUM_SAMPLE_COUNTS, INDIVIDUAL_DIGESTS, combine
 from reknit.job.sampling.sample_order import IndexedSchedule, SampleSchedule, slot_seed
 from reknit.job.sampling.stream_position import LaneNote
@@ -168,6 +169,11 @@ class Batches:
         """Return what the workers compare to confirm their order of the samples, or else 0."""
         order = self.epoch_order(step)
         return 0 if order is None else order.digest
+
+    @property
+    def indexed_dataset(self) -> Any:
+        """The map-style dataset, or None for a stream."""
+        return None if self.schedule.order == Order.STREAM else self._dataset
 
     def fingerprint(self, seconds: float, /) -> DatasetFingerprint:
         """Hash samples in a fixed order for ``seconds`` of CPU time, to compare the workers' data.

@@ -17,13 +17,9 @@ from reknit._utils.version import MISMATCH_HINT, describe_mismatch
 from reknit.events import JobFinished, JobSubmitted
 
 from .history import has_same_options
+from .inputs import RESUME_HINT, Changes, decide
 from .lifecycle import RunState, first_difference, script_name
 from .terms import RunRecord
-
-_RESUME_HINT = (
-    "add --resume latest to resume that run with this command, add --resume never to start at "
-    "step 0, or choose another name with --job"
-)
 
 
 class JoiningNode(Struct, frozen=True):
@@ -121,6 +117,7 @@ def decide_join(  # noqa: PLR0911 - There is one return for each rule.
         # A batch script may generate a new secret each time that it is requeued.
         # After an upgrade, a new run resumes from the checkpoints, so that a run has one version.
         must_replace = has_other_secret or has_other_version or has_new_resume_option
+        must_replace |= _resume_options(spec) != _resume_options(command)
         replaces_run = not live_nodes and must_replace
     else:
         replaces_run = not has_launcher
@@ -145,6 +142,11 @@ def decide_join(  # noqa: PLR0911 - There is one return for each rule.
     size = run_state.requested_workers or spec.nproc_per_node
     scale = command.nproc_per_node if may_scale and command.nproc_per_node != size else None
     return JoinDecision(spec, node, is_interrupted, scale)
+
+
+def _resume_options(spec: JobSubmitted) -> tuple[object, ...]:
+    """Return the options that accept a difference. A continued run would keep its earlier ones."""
+    return spec.allow_dataset_change, spec.on_resume_mismatch
 
 
 def check_version(job: str, spec: JobSubmitted, command: JobSubmitted) -> None:
@@ -209,7 +211,7 @@ def _admit(job: str, spec: JobSubmitted, joining: JoiningNode, live_nodes: Colle
         )
     if is_mismatch:
         raise UsageError(
-            f"job {job!r} has an interrupted run with a different {difference}", hint=_RESUME_HINT
+            f"job {job!r} has an interrupted run with a different {difference}", hint=RESUME_HINT
         )
 
     node = joining.node
@@ -275,36 +277,44 @@ def is_requeue_of(previous: RunRecord | None, command: JobSubmitted) -> bool:
     )
 
 
-def is_late_for(previous: RunRecord, command: JobSubmitted) -> bool:
+def may_be_late_for(previous: RunRecord, command: JobSubmitted) -> bool:
     """Return whether a command can belong to a node that has missed the successful last run."""
-    return (
-        previous.has_succeeded
-        and command.repetition <= previous.repetition
-        and (command.script_digest, command.seed) == (previous.script_digest, previous.seed)
-        and not previous.difference_from(command)
-    )
+    if not previous.has_succeeded or command.repetition > previous.repetition:
+        return False
+    if command.fresh or command.resume or command.history_request:
+        # The option requests a new run, unless this submission has already applied it.
+        is_same_submission = command.requeue_key and command.requeue_key == previous.requeue_key
+        return bool(is_same_submission) and has_same_options(
+            command.history_request, previous.history_request
+        )
+    return True
 
 
 def run_to_resume(
-    job: str, command: JobSubmitted, previous: RunRecord | None, saved: Collection[str]
+    job: str,
+    command: JobSubmitted,
+    previous: RunRecord | None,
+    saved: Collection[str],
+    files: Changes = Changes(),  # noqa: B008 - It is immutable.
 ) -> str:
     """Return the run that a command with ``--resume auto`` resumes; empty if it starts at step 0.
 
-    ``saved`` holds the IDs of the runs that have checkpoints.
+    ``saved`` holds the IDs of the runs that have checkpoints, and ``files`` the edited files.
 
     Raises:
-        UsageError: If there is a run to resume, but it was started with a different command.
+        UsageError: If there is a run to resume, but it was started with other inputs.
     """
-    if previous is None or previous.completed:
+    run = next((run for run in previous.runs if run in saved), "") if previous else ""
+    if not previous or not run:
         return ""
-    run = next((run for run in previous.runs if run in saved), "")
-    if not run:
+    changes = previous.changes_in(command, files)
+    action = decide(previous.outcome, changes)
+    if action == "start":
         return ""
-    if difference := previous.difference_from(command):
-        kind = "a run that ended early" if previous.left_loop_early else "an unfinished run"
+    if action == "refuse":
         raise UsageError(
-            f"job {job!r} has {kind} in {command.checkpoint_dir} with a different {difference}",
-            hint=_RESUME_HINT,
+            f"job {job!r} has an unfinished run in {command.checkpoint_dir} with {changes}",
+            hint=RESUME_HINT,
         )
     _check_repetition(job, previous.repetition, command)
     return run

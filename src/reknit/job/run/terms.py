@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from reknit._utils.formats import FIRST_FORMAT
 from reknit.events import HistoryRequest, JobSubmitted
 
+from .inputs import Changes, Previous
 from .lifecycle import first_difference, hash_command
 
 RENEW_SECONDS = 5.0
@@ -93,6 +94,20 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
         slots = command.slots if inherits_slots else self.slots
         recorded = replace(command, script=self.script, args=args, slots=slots)
         return first_difference(recorded, command)
+
+    def changes_in(self, command: JobSubmitted, files: Changes) -> Changes:
+        """Add the difference in a new command to the changes that its files have."""
+        other = [self.difference_from(command), *files.other]
+        if self.seed != command.seed:
+            other.append("--seed")
+        return Changes(files.code, list(filter(None, other)))
+
+    @property
+    def outcome(self) -> Previous:
+        """How the run has ended, unless it is still running."""
+        if self.completed:
+            return "completed"
+        return "left early" if self.left_loop_early else "unfinished"
 
     def after_success(self, *, left_loop_early: bool) -> RunRecord:
         """Return the record of this run after its script has exited with code 0."""

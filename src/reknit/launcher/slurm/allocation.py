@@ -38,9 +38,9 @@ from reknit.job.run.retries import as_resumable
 from reknit.job.run.terms import EXPIRY_SECONDS, RENEW_SECONDS, LauncherLease, RunRecord
 from reknit.job.status.model import Status
 from reknit.launcher.job_name import requeue_directory, requeue_key
-from reknit.launcher.late_node import AlreadyCompleted
 from reknit.launcher.participation import Participation
 from reknit.launcher.preflight import count_workers
+from reknit.launcher.repeated_command import AlreadyCompleted
 from reknit.launcher.term_lease import has_live_term, read_leases
 
 from .job import MAX_EXCLUSIONS, SlurmJob, expand

@@ -55,10 +55,10 @@ def test_identical_next_batch_does_not_verify_the_resume() -> None:
     [
         (set(), "differs"),
         ({Condition.DATASET}, "inconclusive"),
-        ({Condition.HARDWARE}, "inconclusive"),
+        ({Condition.HARDWARE}, "differs"),
     ],
 )
-def test_other_next_batch_is_excused_only_by_a_changed_condition(
+def test_other_next_batch_is_excused_only_by_an_accepted_dataset(
     changed: set[Condition], expected: str
 ) -> None:
     same = Comparison(is_next_batch_checked=True)
@@ -204,6 +204,15 @@ def test_change_on_any_rank_excuses_only_what_it_affects(
 ) -> None:
     comparisons = [compare(trace(), trace(**changes)), Comparison(changed={condition})]
     assert verdict(comparisons).outcome == expected
+
+
+@pytest.mark.parametrize("condition", [Condition.CODE, Condition.FILES, Condition.HARDWARE])
+def test_change_excuses_another_batch_only_of_the_same_samples(condition: Condition) -> None:
+    other = replace(compare(trace(), trace(batch=1, weights=1)), changed={condition})
+    assert verdict([other]).outcome == "differs"
+    assert verdict([replace(other, is_data_unchanged=True)]).outcome == "inconclusive"
+    random_split = replace(other, unstable={"batch", "weights"}, has_other_samples=True)
+    assert verdict([random_split]).outcome == "differs"
 
 
 def test_difference_that_a_loop_reports_is_never_excused() -> None:
