@@ -71,6 +71,7 @@ class Job:
         self.worker = context.worker
         self.incarnation = context.incarnation
         self.terms: RunConfiguration | None = None
+        self.input_versions: dict[str, str] = {}  # See `InputCheck.conditions`.
         self.event_log = ""
         self.generation = 0
         self.step = 0

@@ -220,6 +220,7 @@ class StepLoop:
         inputs.compare([samples], resumes=True)
         if error := inputs.data_error():
             raise UsageError(str(error), hint=error.hint)
+        self._job.input_versions = inputs.conditions()
 
     def _confirm_inputs(self) -> None:
         if self._inputs and (error := self._inputs.confirm()):

@@ -203,6 +203,7 @@ class SavedStates:
     def conditions(self) -> dict[str, str]:
         """What determines the result of a step, apart from the state and the run's terms."""
         return {
+            **self.job.input_versions,
             _COMMAND: self._command,
             _HARDWARE: describe_hardware(self.replica.tracked.items.device()),
         }
@@ -222,8 +223,10 @@ class SavedStates:
         )
 
         def is_explained() -> bool:
+            versions = self.job.input_versions.items()
             return (
                 _script_terms(terms) != _script_terms(recorded)
+                or any(conditions.get(name, version) != version for name, version in versions)
                 or conditions.get(_COMMAND) != self._command
                 or self.replica.tracked.settings.has_edits
                 or self._has_rolled_back(run, generation)

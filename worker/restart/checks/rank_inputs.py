@@ -66,7 +66,9 @@ class RankInputs:
         """Compare the weights, and store the record."""
         check = self._check
         self._raise_on_all(check.confirm())
-        self._resume_check.note_inputs(*check.versions(), is_data_unchanged=check.is_data_unchanged)
+        self._resume_check.note_inputs(
+            check.conditions(), is_data_unchanged=check.is_data_unchanged
+        )
 
     def _restart_without(self, nodes: list[str]) -> NoReturn:
         self._group.exit_barrier()  # All ranks must be here before any agent kills its ranks.

@@ -211,10 +211,9 @@ class ResumeCheck:
         """Return whether this rank has observed a change of one of the conditions."""
         return not self._local().changed.isdisjoint(conditions)
 
-    def note_inputs(self, files_since: str, data_since: str, *, is_data_unchanged: bool) -> None:
+    def note_inputs(self, conditions: dict[str, str], *, is_data_unchanged: bool) -> None:
         """Record the result of the run's `InputCheck`."""
-        versions = {Condition.FILES.value: files_since, Condition.DATASET.value: data_since}
-        self._input_versions = {name: run for name, run in versions.items() if run}
+        self._input_versions = conditions
         self._comparison.is_data_unchanged = is_data_unchanged
 
     def note_unordered_batches(self) -> None:

@@ -29,6 +29,10 @@ from reknit.worker.state.items.items import Items
 
 from .input_samples import sample_data, sketch_weights
 
+# The keys of `InputCheck.conditions`, which states store.
+FILES = "files that the arguments name"
+DATASET = "dataset"
+
 _CPU_SECONDS = 0.2  # For the samples. A restart within a run loads only the first group.
 _DATA_FIELDS = ("data", "data_ranks", "is_data_shared")
 _WEIGHTS_HINT = (
@@ -72,7 +76,7 @@ class InputCheck:
         self._has_other_data = False  # Also if only its length differs.
         self.other_ranks: list[int] = []
         self.is_data_unchanged = False
-        self.current = Inputs(files_since=context.run, data_since=context.run)
+        self.current = Inputs()
         if recorder is None:
             return
         try:
@@ -173,12 +177,18 @@ class InputCheck:
             hint = "that run has left its loop early, so reknit starts a new run"
         return StateError(message, hint=hint)
 
-    def versions(self) -> tuple[str, str]:
-        """Return `Inputs.files_since` and `Inputs.data_since`, which are empty without a record."""
+    def conditions(self) -> dict[str, str]:
+        """Return the versions of the files and the data, to save with each state."""
         if self._is_store_down or not self._recorder:
-            return "", ""
-        record = self.recorded or self.current
-        return record.files_since, record.data_since
+            return {}
+        recorded = self.recorded or Inputs()
+        return {
+            FILES: str(self._files_version(recorded)),
+            DATASET: str(recorded.data_version + bool(self.other_ranks)),
+        }
+
+    def _files_version(self, recorded: Inputs) -> int:
+        return recorded.files_version + bool(changed_names(recorded.files, self.current.files))
 
     def confirm(self) -> StateError | None:
         """Return the error for another base model, or else store the record."""
@@ -209,24 +219,20 @@ class InputCheck:
             "script": current.script,
             "modules": current.modules,
             "weights": weights,
+            "files_version": self._files_version(recorded),
+            "data_version": recorded.data_version + bool(self.other_ranks),
         }
         if self._has_other_data or not recorded.data:
             changed |= {name: getattr(current, name) for name in _DATA_FIELDS}
-        if self.other_ranks:
-            changed["data_since"] = current.data_since
         if self._own:
-            self.recorded = replace(recorded, **changed)
-            if self.recorded != recorded:
+            if replace(recorded, **changed) != recorded:
                 recorder.update(lambda own: replace(own, **changed))
             return
 
         files = current.files
         if not self._context.explicit_resume:  # The run has created any further files.
             files = {name: files[name] for name in files.keys() & recorded.files}
-        if changed_names(recorded.files, files):
-            changed["files_since"] = current.files_since
-        self.recorded = replace(recorded, files=files, **changed)
-        recorder.create(self.recorded)
+        recorder.create(replace(recorded, files=files, **changed))
 
     def _compare_restored(self, recorded: Inputs, weights: dict[str, Weight]) -> StateError | None:
         """Tell a base model from weights that the training changes, such as a moving average."""

@@ -89,10 +89,10 @@ class Inputs(Struct, frozen=True, kw_only=True):
     data: tuple[DataSample, ...] = ()  # Of rank 0's training data.
     data_ranks: int = 1  # The world size at which `data` was loaded.
     is_data_shared: bool = False  # Whether several ranks have loaded the same data.
-    # The runs that have introduced the current files and data. A state stores both IDs, so that
-    # the resume check knows which changes follow that state.
-    files_since: str = ""
-    data_since: str = ""
+    # How often the lineage has accepted other files and other data. A state stores both numbers,
+    # so that the resume check knows which changes follow that state.
+    files_version: int = 0
+    data_version: int = 0
     setup_seed: str = ""
     output_dir: str = ""  # That of a Trainer.
     format: int = FIRST_FORMAT
