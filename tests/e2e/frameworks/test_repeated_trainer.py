@@ -66,7 +66,7 @@ def prepare(sandbox: Sandbox, mode: list[str], output_dir: str) -> list[str]:
     sandbox.script("history.json", "[]")
     plain = sandbox.spawn([sys.executable, "train.py", "plain-out", "history.json", "plain"])
     assert plain.wait() == 0, plain.shown
-    flags = ["--attach", "--job", "demo", "--snapshot-every", "1", *mode]
+    flags = ["--attach", "--job", "demo", *(mode or ["--snapshot-every", "1"])]
     command = ["run", *flags, "train.py", output_dir, "history.json", "result"]
     sandbox.script("fault-12", "stop")
     first = sandbox.start(*command)
