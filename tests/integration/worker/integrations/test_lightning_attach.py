@@ -16,16 +16,19 @@ from typing import Any
 
 import pytest
 import torch
+from msgspec.structs import asdict
 from torch.utils.data import DataLoader, RandomSampler
 
 import reknit.lightning
 from reknit._utils.errors import StateError, UsageError
+from reknit.config.child_process_env import WORKER, WorkerContext, to_env
 from reknit.worker.integrations.lightning import _compat, batches, fit
 from reknit.worker.integrations.lightning.files import CheckpointFiles
 from reknit.worker.integrations.lightning.trainer_state import TrainerState
 from reknit.worker.restart.loops.pipeline import Histories, Pipeline
 from reknit.worker.restart.resizing import BatchPlanner
 from reknit.worker.state.group import Group
+from support.forked_job import node_context
 
 pytestmark = pytest.mark.slow  # Importing Lightning takes several seconds.
 
@@ -120,6 +123,8 @@ def in_job(monkeypatch: pytest.MonkeyPatch) -> None:
     planner = BatchPlanner(Group())
     handle = SimpleNamespace(saves=True, prepare=lambda: False, batch_planner=planner)
     monkeypatch.setattr(fit, "TrainerHandle", lambda *_, **__: handle)
+    context = WorkerContext(**asdict(node_context("a", Path())), worker="rank0", incarnation=1)
+    monkeypatch.setenv(WORKER, to_env(context))
 
 
 @pytest.mark.usefixtures("in_job")
