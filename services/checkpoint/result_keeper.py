@@ -17,8 +17,9 @@ from reknit.checkpoint.carried_records import CarriedRecords, Key
 from reknit.checkpoint.keeper_loop import KeeperLoop
 from reknit.checkpoint.storage import in_thread
 from reknit.events import JobSubmitted, LeasesRestored, ResultsPublished, ShardsRestored
+from reknit.job.leases.inputs import COMMAND_LINE
 from reknit.job.leases.results import NO_WORKER
-from reknit.job.leases.state import COMMAND_LINE, RESULT_AREAS
+from reknit.job.leases.state import RESULT_AREAS
 from reknit.job.leases.stored import Batch, Recorder
 from reknit.job.run.lifecycle import hash_command
 

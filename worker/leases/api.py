@@ -8,10 +8,13 @@ from __future__ import annotations
 import contextlib
 import importlib
 import math
+import random
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import PurePath
 from typing import Any
 
+import msgspec
 import xxhash
 
 from reknit._utils.errors import StateError, UsageError
@@ -19,6 +22,7 @@ from reknit._utils.formatting import format_bytes
 from reknit.config.child_process_env import find_worker_context
 from reknit.events import LeaseLoopChanged
 from reknit.events.subjects import valid_name
+from reknit.job.leases.inputs import ITEMS, SAMPLE
 from reknit.worker.process import current_session
 
 from .client import LeaseClient, LocalQueue, read_results
@@ -27,6 +31,7 @@ from .client import LeaseClient, LocalQueue, read_results
 _MAX_RESULT_BYTES = 4 * 1024 * 1024
 # The rows are sampled, because an array can be a mapped file that is larger than memory.
 _MAX_COMPARED_ROWS = 1024
+_SAMPLED_ITEMS = 8
 # The item types that are compared by value to check that all workers have the same data source.
 _PLAIN_TYPES = (str, int, float, bytes, PurePath)
 
@@ -170,6 +175,8 @@ class Lease:
         context = find_worker_context()
         if context is None:
             return contextlib.nullcontext(self._local)
+        digest = _digest(self._source, self._positions)
+        is_hashed = digest != _order_digest(self._positions)
         opened = LeaseLoopChanged(
             worker=context.worker,
             incarnation=context.incarnation,
@@ -180,7 +187,8 @@ class Lease:
             epochs=self._epochs,
             size=self._shard_size,
             items=len(self._source),
-            source=_digest(self._source, self._positions),
+            source=digest,
+            code={} if is_hashed else _sample(self._source),
             tries=self._tries,
         )
         return contextlib.closing(LeaseClient(context, opened))
@@ -206,8 +214,8 @@ def lease(
     Each worker requests shards as it finishes them. If a worker dies, its unfinished shards are
     reassigned and its results are kept. A shard can therefore be processed twice, but only one
     result is kept. A resumed run processes only the unfinished shards, and needs
-    ``--resume latest`` if the code has changed. Without a launcher, this process handles all
-    shards.
+    ``--resume latest`` if the code, the weights or a dataset have changed.
+    Without a launcher, this process handles all shards.
 
     Args:
         name: Identifies this work in the job. Each name is processed once per run.
@@ -265,8 +273,7 @@ def _digest(source: Any, order: Sequence[int]) -> str:
         content = importlib.import_module("reknit.worker.state.tensors.content_digest")
         stride = math.ceil(len(source) / _MAX_COMPARED_ROWS)
         source = [content.digest(source[row]) for row in range(0, len(source), stride)]
-    # The order remains a range unless the lease has priorities.
-    of_order = "" if isinstance(order, range) else xxhash.xxh3_64_hexdigest(repr(order).encode())
+    of_order = _order_digest(order)
     if isinstance(source, list | tuple | range):
         with contextlib.suppress(TypeError):
             digest = xxhash.xxh3_64()
@@ -274,6 +281,27 @@ def _digest(source: Any, order: Sequence[int]) -> str:
                 digest.update(f"{_canonical_text(item)}\n".encode(errors="surrogatepass"))
             return digest.hexdigest() + of_order
     return of_order
+
+
+def _order_digest(order: Sequence[int]) -> str:
+    # The order remains a range unless the lease has priorities.
+    return "" if isinstance(order, range) else xxhash.xxh3_64_hexdigest(repr(order).encode())
+
+
+def _sample(source: Any) -> dict[str, str]:
+    """Describe a few items of a dataset, except for what differs each time that they are loaded."""
+    if "torch" in sys.modules:
+        samples = importlib.import_module("reknit.worker.state.checks.input_samples")
+        return {SAMPLE: msgspec.json.encode(samples.sample_data(source, 0.0)).decode()}
+    indices = range(len(source) - 1, -1, -math.ceil(len(source) / _SAMPLED_ITEMS))
+    generator = random.getstate()
+    try:
+        first, second = ([_canonical_text(source[index]) for index in indices] for _ in range(2))
+    except Exception:  # noqa: BLE001 - The shard with a bad item reports it.
+        return {}
+    finally:
+        random.setstate(generator)
+    return {ITEMS: xxhash.xxh3_64_hexdigest(ascii(first).encode())} if first == second else {}
 
 
 def _canonical_text(item: Any) -> str:

@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from reknit._utils.errors import ControlPlaneUnreachable, LogReplaced, ShardsFailed, UsageError
+from reknit._utils.file_digests import text_digest
 from reknit._utils.formatting import format_count
 from reknit.bus.bus import FollowFrom, Received
 from reknit.bus.bus_thread import BusThread
@@ -38,6 +39,7 @@ from reknit.worker.process.current_session import BROKER_TIMEOUT, ActiveSession,
 from reknit.worker.process.failure import Left, failure
 from reknit.worker.process.preloading import recorder
 
+from . import weight_files
 from .shard_queue import REPORT_INTERVAL, LeasedShard, ShardProgress, ShardQueue
 
 _POLL_SECONDS = 0.5
@@ -80,6 +82,8 @@ class LeaseClient:
             raise _repeated_pass_error(opened.lease)
         self._snapshot = Path(context.sources) if context.sources else None
         self._module_count = len(sys.modules)
+        _code.update(weight_files.digests())
+        self._data = opened.code
         opened = msgspec.structs.replace(opened, code=self._read_code())
         # The script has finished its imports, so the agent can now prepare standby processes.
         recorder.finish()
@@ -106,15 +110,18 @@ class LeaseClient:
         self._stop_timer = self._bus.every(REPORT_INTERVAL, self._tick)
 
     def _read_code(self) -> dict[str, str]:
-        """Return the digests of the user's files that this process runs."""
+        """Return the digests of the user's files that this process runs, and of its inputs."""
         if self._snapshot:
             sources = script_snapshot.read_loaded_sources()
             script_snapshot.save(self._snapshot, sources)  # Later workers must run the same code.
             # The snapshot may predate an edit that was made after this process had started.
             sources |= script_snapshot.load(self._snapshot)
-            for name, digest in script_snapshot.digests(sources).items():
-                _code.setdefault(name.encode(errors="backslashreplace").decode(), digest)
-        return dict(_code)
+            # Version 0.7.0 has stored only the digest of the text.
+            texts = script_snapshot.digests(sources, text_digest)
+            for name, syntax in script_snapshot.digests(sources).items():
+                key = name.encode(errors="backslashreplace").decode()
+                _code.setdefault(key, f"{syntax} {texts[name]}")
+        return _code | self._data
 
     def _report_imports(self) -> None:
         """Have the service check the modules that the loop's body has imported."""
@@ -281,7 +288,7 @@ class LeaseClient:
 def _refusal_error(grant: Grant) -> UsageError:
     if grant.has_other_code:
         return UsageError(
-            f"lease {grant.lease!r} would mix the results of different code: {grant.refused}",
+            f"lease {grant.lease!r} would mix the results of different inputs: {grant.refused}",
             hint="add --resume latest to keep those results, or --resume never to process all "
             "shards again",
         )

@@ -28,6 +28,7 @@ from typing import BinaryIO, NoReturn
 from reknit._utils.atomic_file import own_directory
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, UsageError
 from reknit.config.child_process_env import AGENT, ENDPOINT, WORKER, WorkerContext, worker_context
+from reknit.worker.leases import weight_files
 from reknit.worker.process import (
     cpu_priority,
     current_session,
@@ -116,6 +117,8 @@ def main(
     current_session.history.worker_pid = os.getpid()
     if context.attach or "reknit.transformers" in sys.modules:  # A standby may have imported it.
         importlib.import_module("reknit.worker.integrations.ring_setup").install()
+    if not context.attach:  # A Trainer has no leases, and the hook slows down calls such as `id()`.
+        weight_files.watch()
     if imports:
         imports.set_inheritable(False)
         recorder.start(imports, directory)

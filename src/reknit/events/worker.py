@@ -212,7 +212,7 @@ class LeaseLoopChanged(Event, frozen=True, tag="worker.leasing"):
     items: int = 0  # Total number of items in the source.
     source: str = ""  # Digest of the items and their order, or empty if they cannot be hashed.
     tries: int = 3  # Number of failed attempts after which a shard is marked failed.
-    # Digests of the script and of the user's imported modules, by path. Empty before 0.7.0.
+    # Digests of the script, its own modules, its weights and its data, by name. Empty before 0.7.0.
     code: dict[str, str] = {}
     # False when the worker enters the loop, and True when it leaves the loop.
     has_ended: bool = msgspec.field(default=False, name="over")

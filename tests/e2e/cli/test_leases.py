@@ -140,7 +140,7 @@ def test_edited_code_continues_a_lease_only_with_resume_latest(sandbox: Sandbox)
 
 def test_node_with_other_code_fails_although_the_job_completes(sandbox: Sandbox) -> None:
     (sandbox.directory / "other").mkdir()
-    other = sandbox.script("other/s.py", f"{SCRIPT}# An edit.")
+    other = sandbox.script("other/s.py", f"{SCRIPT}edited = True")
     command = "run", "--ring", "--job=j", "--nnodes=1:2"
     first = sandbox.start(*command, "--node=a", "s.py")
     until(lambda: attempts(sandbox), "the first shard", TIMEOUT)
@@ -150,3 +150,53 @@ def test_node_with_other_code_fails_although_the_job_completes(sandbox: Sandbox)
     assert (first.wait(), second.wait()) == (0, 1), second.shown
     assert "--resume latest" in second.shown
     assert set(attempts(sandbox).values()) == {1}
+
+
+# Shard 3 fails until the gate is open. The dataset adds noise to one of its fields.
+WITH_INPUTS = """
+import os, pathlib, random
+import reknit
+
+if os.environ["FIELDS"] == "tensors":
+    import torch
+
+class Rows:
+    def __len__(self):
+        return 6
+
+    def __getitem__(self, index):
+        value = float(pathlib.Path("rows.txt").read_text()) + index
+        if os.environ["FIELDS"] == "tensors":
+            return {"value": torch.tensor(value), "noise": random.SystemRandom().random()}
+        return {"value": value}
+
+scale = float(pathlib.Path("model.bin").read_bytes())
+work = reknit.lease("work", Rows(), tries=1)
+for shard in work:
+    if shard.number == 3 and not pathlib.Path("gate").exists():
+        shard.fail("closed")
+    print("SHARD", shard.number, scale * shard[0]["value"])
+"""
+
+
+@pytest.mark.parametrize("fields", ["plain", "tensors"])
+def test_lease_resumes_after_a_comment_but_not_with_other_weights_or_data(
+    sandbox: Sandbox, fields: str
+) -> None:
+    sandbox.env["FIELDS"] = fields
+    sandbox.script("s.py", WITH_INPUTS)
+    files = {"model.bin": "model.bin changed", "rows.txt": "the dataset"}
+    for name in files:
+        sandbox.script(name, "1")
+    command = "run", "--ring", "--job=j", "s.py"
+    sandbox.call(*command, code=1)
+    sandbox.open("gate")
+
+    for name, message in files.items():
+        sandbox.script(name, "2")
+        refused = sandbox.call(*command, code=1).shown
+        assert message in refused
+        assert "SHARD" not in refused
+        sandbox.script(name, "1")
+    sandbox.script("s.py", f"# A comment.{WITH_INPUTS}")
+    assert sandbox.call(*command).shown.count("SHARD") == 1

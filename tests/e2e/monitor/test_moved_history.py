@@ -215,10 +215,10 @@ def test_lease_results_outlive_all_original_nodes(sandbox: Sandbox) -> None:
 def test_new_machines_resume_the_leases_of_lost_ones(sandbox: Sandbox) -> None:
     job = start_leases(sandbox)
     job.kill_node("a")
-    sandbox.script("work.py", LEASES + "# An edit.\n")
+    sandbox.script("work.py", LEASES + "edited = True\n")
     job.add("b")
     assert job.launchers["b"].wait() != 0
-    assert "would mix the results of different code" in job.launchers["b"].shown
+    assert "would mix the results of different inputs" in job.launchers["b"].shown
 
     job.add("c", "--resume=latest")
     job.wait_for_file("waits-c")

@@ -46,11 +46,11 @@ from reknit.events import (
 )
 from reknit.job.run import lifecycle
 
+from .inputs import COMMAND_LINE, is_unchanged
 from .ranges import contains, from_numbers, intersection, numbers, size, subtract, union
 
 LEASE_AREAS = ("job", "node", "worker", "world", "lease", "work")
 RESULT_AREAS = (*LEASE_AREAS, "results")
-COMMAND_LINE = "the command line"  # Its key in `LeaseState.code`.
 _MAX_NAMED_FILES = 5
 _CRASH_SIGNALS = {4, 6, 7, 8, 11}  # SIGILL, SIGABRT, SIGBUS, SIGFPE and SIGSEGV.
 
@@ -92,7 +92,7 @@ class LeaseState:
     # These workers accept returned shards without a request.
     prefetching_workers: set[Holder] = field(default_factory=set)
     refusals: dict[Holder, Refusal] = field(default_factory=dict)
-    # What computes the results: the digest of each file, and the command line.
+    # What computes the results: the files, the command line and the data. See `inputs`.
     code: dict[str, str] = field(default_factory=dict)
     accepted_workers: set[Holder] = field(default_factory=set)  # The live ones with that code.
     failures: dict[int, tuple[str, ...]] = field(default_factory=dict)  # Of unfinished shards.
@@ -123,7 +123,11 @@ class LeaseState:
         """
         if not self.completed_shards and self.accepted_workers <= {holder}:
             self.code = {}  # There is nothing to mix with.
-        changed = [name for name, digest in code.items() if self.code.get(name, digest) != digest]
+        changed = [
+            name
+            for name, value in code.items()
+            if name in self.code and not is_unchanged(name, self.code[name], value)
+        ]
         if not changed:
             self.code |= code
             self.accepted_workers.add(holder)
