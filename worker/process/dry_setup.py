@@ -28,6 +28,8 @@ _NATIVE_WRITERS = {"torch": ("save", "f"), "safetensors.torch": ("save_file", "f
 # Other programs are not observed. Libraries run some that only read, such as git and nvidia-smi.
 _WRITING_COMMAND = re.compile(r"(?<![\w.-])(rm|mv|cp|rsync|tar|unzip|truncate|tee)\s|> *[^&/ ]")
 
+_WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
+
 _created: set[Path] = set()  # The files and directories of this process.
 
 
@@ -92,10 +94,10 @@ def _make_directory(original: Callable[..., Any], _: object, args: Any, kwargs: 
 
 
 def _on_audit(event: str, args: tuple[Any, ...]) -> None:
-    if event == "open" and args[2] & (os.O_CREAT | os.O_TRUNC) and (path := _resolve(args[0])):
+    if event == "open" and args[2] & _WRITE_FLAGS and (path := _resolve(args[0])):
         if not path.exists():
             _created.add(path)
-        elif args[2] & (os.O_TRUNC | os.O_APPEND) and _is_protected(path):
+        elif path.is_file() and _is_protected(path):
             _end(f"write to {path}")
     elif event in ("os.system", "subprocess.Popen"):
         command = args[0] if event == "os.system" else args[1]

@@ -15,8 +15,10 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
+import wrapt
 from msgspec.structs import replace
 
 from reknit._utils import log
@@ -35,6 +37,7 @@ from .script_runner import WorkerSpec, script_directory
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
 _MAX_CANDIDATES = 4 * MAX_FILES  # A shell may expand a pattern to thousands of data files.
 _STORE_TIMEOUT = 3.0  # A job can resume from memory during an outage of its storage.
+_PATIENT_TIMEOUT = 30.0
 _ZIP_MAGIC = b"PK\x03\x04"
 
 _log = log.get("state")
@@ -69,6 +72,19 @@ class InputRecorder:
         self._written: set[str] = set()
         if self._contents:  # A hook cannot be removed, and slows down calls such as `id()`.
             sys.addaudithook(self._on_audit)
+        if any(content.startswith(_ZIP_MAGIC) for content in self._contents.values()):
+            wrapt.register_post_import_hook(self._wrap_save, "torch")
+
+    def _wrap_save(self, torch: ModuleType) -> None:
+        """Observe `torch.save`, which writes its zip file without an audit event."""
+
+        def save(original: Callable[..., Any], _: object, args: Any, kwargs: Any) -> Any:
+            file = args[1] if len(args) > 1 else kwargs.get("f")
+            if isinstance(file, str | os.PathLike):
+                self._on_access(file, is_write=True)
+            return original(*args, **kwargs)
+
+        wrapt.wrap_function_wrapper(torch, "save", save)
 
     def _on_audit(self, event: str, args: tuple[Any, ...]) -> None:
         if event == "open":
@@ -111,10 +127,11 @@ class InputRecorder:
             for name in names[:MAX_FILES]
         }
 
-    def load(self, *runs: str) -> Inputs | None:
+    def load(self, *runs: str, is_patient: bool = False) -> Inputs | None:
         """Return the record of the first of some runs that has one, or raise `StoreUnreachable`."""
         directory = self._context.checkpoint_dir
-        return call_within(lambda: self._records().read(*runs), directory, _STORE_TIMEOUT)
+        timeout = _PATIENT_TIMEOUT if is_patient else _STORE_TIMEOUT
+        return call_within(lambda: self._records().read(*runs), directory, timeout)
 
     def create(self, record: Inputs, *, replaces: bool = False) -> None:
         """Store the run's record, unless another worker has done so."""
@@ -147,12 +164,6 @@ class InputRecorder:
         """Complete the record after the script has succeeded."""
         if os.getpid() != self._pid or not (self._has_record or self._context.may_be_late):
             return
-        # `torch.save` writes a zip file without an audit event.
-        self._written |= {
-            name
-            for name, content in self._contents.items()
-            if content.startswith(_ZIP_MAGIC) and read_small_file(self._paths[name]) != content
-        }
         code = self.read_code()
         edited = set(filter(self._may_be_edited, code["modules"]))
         if self._has_record:  # The training may have imported further modules.

@@ -218,7 +218,7 @@ class StepLoop:
         dataset = self._batches.indexed_dataset
         samples = () if dataset is None or self._has_peers else inputs.sample([dataset])
         inputs.compare([samples], resumes=True)
-        if error := inputs.data_error():
+        if error := inputs.error_before_restore():
             raise UsageError(str(error), hint=error.hint)
         self._job.input_versions = inputs.conditions()
 

@@ -29,6 +29,7 @@ from reknit._utils.errors import (
     UsageError,
 )
 from reknit.checkpoint.chunks import verify
+from reknit.checkpoint.description import Condition
 from reknit.checkpoint.directory import append_change, read_changes
 from reknit.checkpoint.lineage import RunSelection
 from reknit.checkpoint.lookup import read_latest
@@ -73,9 +74,6 @@ T = TypeVar("T")
 _STORE_TIMEOUT = 3.0  # Seconds to wait for the storage while other sources may have the state.
 _LOOKUP_TIMEOUT = 10.0  # Seconds to wait for the broker before the snapshots are skipped.
 _RETRY_PAUSE = 10.0
-# The keys of the conditions in a saved state.
-_COMMAND = "command line"
-_HARDWARE = "hardware"
 
 _log = log.get("checkpoint")
 
@@ -204,8 +202,8 @@ class SavedStates:
         """What determines the result of a step, apart from the state and the run's terms."""
         return {
             **self.job.input_versions,
-            _COMMAND: self._command,
-            _HARDWARE: describe_hardware(self.replica.tracked.items.device()),
+            Condition.ARGUMENTS.value: self._command,
+            Condition.HARDWARE.value: describe_hardware(self.replica.tracked.items.device()),
         }
 
     def _prepare_check(self, saved: SavedState, trace: Trace, run: str) -> ResumeCheck:
@@ -218,7 +216,7 @@ class SavedStates:
         is_exact = (
             context.numerics == "strict"
             and terms.deterministic_kernels
-            and conditions.get(_HARDWARE) == describe_hardware(device)
+            and conditions.get(Condition.HARDWARE.value) == describe_hardware(device)
             and _rounding_terms(terms) == _rounding_terms(recorded)
         )
 
@@ -227,7 +225,7 @@ class SavedStates:
             return (
                 _script_terms(terms) != _script_terms(recorded)
                 or any(conditions.get(name, version) != version for name, version in versions)
-                or conditions.get(_COMMAND) != self._command
+                or conditions.get(Condition.ARGUMENTS.value) != self._command
                 or self.replica.tracked.settings.has_edits
                 or self._has_rolled_back(run, generation)
             )

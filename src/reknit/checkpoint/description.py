@@ -15,6 +15,7 @@ The name of an item that reknit adds for itself contains a dot.
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -92,6 +93,21 @@ class SavedOptimizer(msgspec.Struct, frozen=True):
 
     # The parameter names in each group, with "" for a parameter outside any module.
     groups: list[list[str]]
+
+
+class Condition(enum.StrEnum):
+    """Something apart from the state that determines the results. Checkpoints store the values."""
+
+    CODE = "code"
+    ARGUMENTS = "command line"
+    HYPERPARAMETERS = "hyperparameters"
+    FILES = "files that the arguments name"
+    DATASET = "dataset"
+    SKIPPED_STEPS = "skipped steps"
+    HARDWARE = "hardware"
+    TORCH = "torch version"
+    THREADS = "thread count"
+    DROPOUT_MASKS = "dropout masks of cuDNN"
 
 
 class Description(msgspec.Struct, frozen=True, kw_only=True):

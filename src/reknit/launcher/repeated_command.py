@@ -10,7 +10,7 @@ import os
 from collections.abc import Callable
 
 from reknit._utils import output
-from reknit._utils.errors import ReknitError, UsageError
+from reknit._utils.errors import CheckpointError, ReknitError, UsageError
 from reknit._utils.file_digests import (
     file_digest,
     named_files,
@@ -35,6 +35,7 @@ from reknit.job.run.inputs import (
 from reknit.job.run.join_policy import may_be_late_for
 from reknit.job.run.terms import RunRecord
 
+from .preflight import Script
 from .run_spec import LaunchSpec
 
 
@@ -49,17 +50,15 @@ class SetupFailed(Exception):
 RunSetup = Callable[[LaunchSpec, RunRecord, Inputs], Inputs]
 
 
-def read_inputs(spec: JobSubmitted, job: str, *runs: str) -> Inputs | None:
+def read_inputs(directory: str, job: str, *runs: str) -> Inputs | None:
     """Return the record of the first of some runs that has one."""
-    directory = spec.checkpoint_dir
     return call_with_retries(lambda: InputRecords(directory, job).read(*runs), directory)
 
 
-def compare_files(launch: LaunchSpec, recorded: Inputs | None) -> Changes:
+def compare_files(script: Script, job: str, recorded: Inputs | None) -> Changes:
     """Return the recorded files that have another content on this node."""
     if recorded is None:
         return Changes()
-    script = launch.script
     modules = {
         name: source_digest(source)
         for name in recorded.modules
@@ -69,7 +68,7 @@ def compare_files(launch: LaunchSpec, recorded: Inputs | None) -> Changes:
     if recorded.script and script.digest() not in ("", recorded.script):
         code.insert(0, script.typed)
     names = [name for name in named_files(script.args) if name in recorded.files]
-    changed = changed_names(recorded.files, _hash_files(_read_files(names), launch.job))
+    changed = changed_names(recorded.files, _hash_files(_read_files(names), job))
     return Changes(code, [f"version of {name}" for name in changed])
 
 
@@ -94,11 +93,11 @@ def skip_if_completed(launch: LaunchSpec, run_setup: RunSetup | None = None) -> 
     spec, job = launch.spec, launch.job
     if not launch.may_be_late:
         return
-    last = _latest_run(launch)
+    last = read_latest_record(launch)
     if not last or not may_be_late_for(last, spec):
         return
-    recorded = read_inputs(spec, job, *last.runs)
-    changes = last.changes_in(spec, compare_files(launch, recorded))
+    recorded = read_inputs(spec.checkpoint_dir, job, *last.runs)
+    changes = last.changes_in(spec, compare_files(launch.script, job, recorded))
     if not recorded and last.script_digest and (source := read_small_file(launch.script.path)):
         # A run of 0.7.0 has only this digest, which covers the text.
         is_same_script = last.script_digest in (text_digest(source), source_digest(source))
@@ -121,14 +120,17 @@ def skip_if_completed(launch: LaunchSpec, run_setup: RunSetup | None = None) -> 
     )
 
 
-def _latest_run(launch: LaunchSpec) -> RunRecord | None:
+def read_latest_record(launch: LaunchSpec) -> RunRecord | None:
+    """Return the stored record of the job's latest run."""
     spec = launch.spec
     try:
-        return call_with_retries(RunRecords.of(spec, launch.job).latest, spec.checkpoint_dir)
-    except ReknitError:
-        if spec.fresh or spec.resume:
-            return None  # These options are the remedy for a damaged record.
-        raise
+        return call_with_retries(
+            lambda: RunRecords.of(spec, launch.job).latest(), spec.checkpoint_dir
+        )
+    except CheckpointError:
+        if launch.auto_resume and not (spec.fresh or spec.resume):
+            raise  # The damaged record is needed to decide whether to resume.
+        return None
 
 
 def refuse_if_changed(job: str, last: RunRecord, changes: Changes) -> None:

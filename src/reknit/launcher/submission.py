@@ -70,7 +70,13 @@ from reknit.job.run.lifecycle import RunState, apply_event
 from reknit.job.run.terms import RunRecord
 from reknit.job.status.text import format_worker_counts
 
-from .repeated_command import compare_files, read_inputs, refuse_if_changed, skip_if_completed
+from .repeated_command import (
+    compare_files,
+    read_inputs,
+    read_latest_record,
+    refuse_if_changed,
+    skip_if_completed,
+)
 from .run_spec import LaunchSpec, check_torch_connections
 from .starting_point import (
     FRESH_START_HINT,
@@ -242,7 +248,7 @@ class Submission:
         """Return whether the storage records a completed run, or a later one than the event log."""
         if not run.spec or run.spec.checkpoint_dir != self.launch.spec.checkpoint_dir:
             return False
-        record = await in_thread(_read_latest_record, self.launch)
+        record = await in_thread(read_latest_record, self.launch)
         return record is not None and (record.has_succeeded or is_log_outdated(run, record))
 
     async def _lock_name(self, node: str) -> bool:
@@ -277,15 +283,17 @@ class Submission:
         await in_thread(skip_if_completed, launch)
 
         # The previous run may commit checkpoints during that wait, so they are read only now.
-        last = previous_run(run, await in_thread(_read_latest_record, launch))
+        last = previous_run(run, await in_thread(read_latest_record, launch))
         # `--resume never` applies only to a command's first start, and not after a requeue.
         is_requeued = decision.is_fresh_already_applied or is_requeue_of(last, decision.spec)
         automatic = launch.auto_resume and (is_requeued or not decision.spec.fresh)
         may_resume_leases = decision.spec.mode == "ring" and decision.spec.explicit_resume
         files = Changes()
         if last and (decision.spec.resume or (automatic and not last.completed)):
-            self._resumed_inputs = await in_thread(read_inputs, decision.spec, job, *last.runs)
-            files = await in_thread(compare_files, launch, self._resumed_inputs)
+            self._resumed_inputs = await in_thread(
+                read_inputs, decision.spec.checkpoint_dir, job, *last.runs
+            )
+            files = await in_thread(compare_files, launch.script, launch.job, self._resumed_inputs)
         spec, notice = await in_thread(
             choose_starting_point,
             decision.spec,
@@ -379,7 +387,7 @@ class Submission:
         # Until its first step, a run that has accepted edits has no record of its own.
         runs = (spec.run, spec.resume_run) if decision.interrupted else (spec.run,)
         recorded = await self._read_inputs(spec, *runs)
-        files = await in_thread(compare_files, launch, recorded)
+        files = await in_thread(compare_files, launch.script, launch.job, recorded)
         if decision.interrupted:
             if decide("unfinished", files) == "refuse":
                 problem = f"job {job!r} has an interrupted run with {files}"
@@ -418,11 +426,11 @@ class Submission:
     async def _check_completed(self, spec: JobSubmitted, end: JobFinished) -> None:
         """Raise `UsageError` if a node that would exit without training has edited files."""
         launch = self.launch
-        # After a requeue, a batch script may have yet to make the edits of its later commands.
-        is_same_repetition = spec.repetition == launch.spec.repetition
-        if end.outcome == "completed" and is_same_repetition and not launch.rejoined_run:
+        # A requeued batch script must pass its completed commands, even after an edit.
+        is_requeued = launch.identity and not launch.settings.job.run_id
+        if end.outcome == "completed" and not is_requeued and not launch.rejoined_run:
             recorded = await self._read_inputs(spec, spec.run)
-            files = await in_thread(compare_files, launch, recorded)
+            files = await in_thread(compare_files, launch.script, launch.job, recorded)
             refuse_if_changed(launch.job, RunRecord.of(spec), files)
 
     async def _keep_output(self, spec: JobSubmitted, resumed: Inputs | None) -> None:
@@ -473,18 +481,6 @@ async def has_live_launcher(bus: Bus, job: str, node: str, run: RunState) -> boo
                 return False
             await asyncio.sleep(_RETRY_INTERVAL)
     return True
-
-
-def _read_latest_record(launch: LaunchSpec) -> RunRecord | None:
-    spec = launch.spec
-    try:
-        return call_with_retries(
-            lambda: RunRecords.of(spec, launch.job).latest(), spec.checkpoint_dir
-        )
-    except CheckpointError:
-        if launch.auto_resume and not (spec.fresh or spec.resume):
-            raise  # The damaged record is needed to decide whether to resume.
-        return None
 
 
 def joining_checkpoint_fault(spec: JobSubmitted, job: str) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from reknit._utils.errors import CONTINUE_HINT, StateError, UsageError
+from reknit.checkpoint.description import Condition
 from reknit.config.child_process_env import RunContext
 from reknit.worker.state.checks.hyperparameters import ScriptValues
 from reknit.worker.state.checks.settings import (
@@ -21,7 +22,6 @@ from reknit.worker.state.items.items import Items
 from reknit.worker.state.items.schedulers import Schedulers
 
 from .resume_check import ResumeCheck
-from .verdict import Condition
 
 _GUIDE = 'see "Run a hyperparameter search" in docs/how-to/state-recipes.md'
 

@@ -60,7 +60,7 @@ class RankInputs:
             refused = []
         if refused := group.broadcast(refused, list[str], source=0):
             self._restart_without(refused)
-        self._raise_on_all(check.data_error())
+        self._raise_on_all(check.error_before_restore())
 
     def confirm(self) -> None:
         """Compare the weights, and store the record."""

@@ -13,7 +13,7 @@ from reknit._utils.errors import StateError
 from reknit._utils.file_digests import text_digest
 from reknit._utils.formatting import format_names
 from reknit.checkpoint.codec import leaves, tensor_index
-from reknit.checkpoint.description import Description, StoredTensor
+from reknit.checkpoint.description import Condition, Description, StoredTensor
 from reknit.worker.process import script_snapshot
 from reknit.worker.process.script_misuse import advise
 from reknit.worker.state.group import Group
@@ -27,8 +27,6 @@ from reknit.worker.state.tensors.tensor_bytes import (
     device_checksums,
     uses_device_checksum,
 )
-
-from .verdict import Condition
 
 _LISTED_FILES = 5
 

@@ -14,6 +14,7 @@ import torch
 from msgspec.structs import replace
 
 from reknit._utils.errors import CONTINUE_HINT, StateError
+from reknit.checkpoint.description import Condition
 from reknit.config.child_process_env import RunContext
 from reknit.events import ResumeChecked
 from reknit.job.run.retries import ResumeTestPlan, most_advanced
@@ -35,16 +36,7 @@ from reknit.worker.state.snapshots.parts import StepDigests, Trace
 from reknit.worker.state.snapshots.saved import SavedState
 
 from .step_digests import of_value, perturb_weights
-from .verdict import (
-    BATCH_FIELDS,
-    STATE_ADVICE,
-    Comparison,
-    Condition,
-    Finding,
-    Severity,
-    by_severity,
-    judge,
-)
+from .verdict import BATCH_FIELDS, STATE_ADVICE, Comparison, Finding, Severity, by_severity, judge
 
 # The steps that a resume test repeats. Code that runs every ten steps runs at least twice in them.
 _TESTED_STEPS = 24

@@ -10,6 +10,7 @@ from typing import NamedTuple
 import msgspec
 
 from reknit._utils.formatting import format_count
+from reknit.checkpoint.description import Condition
 from reknit.events import ResumeVerdict
 from reknit.worker.state.snapshots.parts import StepDigests
 from reknit.worker.state.tensors import rounding
@@ -27,21 +28,6 @@ class Severity(enum.IntEnum):
     INPUT = 6  # A batch or a learning rate, which also changes the weights.
     OBSERVED = 7  # A difference that was found without digests, such as another data order.
     LOST_STEPS = 8
-
-
-class Condition(enum.StrEnum):
-    """Something apart from the state that determines the results. Checkpoints store the values."""
-
-    CODE = "code"
-    ARGUMENTS = "command line"
-    HYPERPARAMETERS = "hyperparameters"
-    FILES = "files that the arguments name"
-    DATASET = "dataset"
-    SKIPPED_STEPS = "skipped steps"
-    HARDWARE = "hardware"
-    TORCH = "torch version"
-    THREADS = "thread count"
-    DROPOUT_MASKS = "dropout masks of cuDNN"
 
 
 # The batch after a planned stop, and the compared fields of `StepDigests`. Causes precede effects.

@@ -30,9 +30,10 @@ from msgspec import DecodeError, msgpack
 from reknit._compat.torch_features import LOADER_ITERATOR
 from reknit._compat.torch_internals import persistent_iterator
 from reknit._utils.errors import StateError
+from reknit.checkpoint.description import Condition
 from reknit.worker.process.script_misuse import advise
 from reknit.worker.restart.checks.step_digests import of_value
-from reknit.worker.restart.checks.verdict import Condition, Severity
+from reknit.worker.restart.checks.verdict import Severity
 from reknit.worker.state.items import random_state
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.loaders import (

@@ -18,12 +18,12 @@ from torch.utils.data import DataLoader
 from reknit._compat.stdlib_internals import is_leaving_loop
 from reknit._compat.torch_internals import has_rng_tracker, joins_uneven_inputs
 from reknit._utils.errors import StateError, UsageError
+from reknit.checkpoint.description import Condition
 from reknit.worker.restart import resuming
 from reknit.worker.restart.checks.edits import TrainingSettings, undeclared_accelerator
 from reknit.worker.restart.checks.rank_inputs import RankInputs
 from reknit.worker.restart.checks.restore_check import ScriptChanges
 from reknit.worker.restart.checks.step_digests import of_value
-from reknit.worker.restart.checks.verdict import Condition
 from reknit.worker.restart.results import Results
 from reknit.worker.restart.schedule import ResizeWindow
 from reknit.worker.restart.session import Session

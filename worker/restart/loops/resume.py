@@ -14,9 +14,8 @@ from torch.optim import Optimizer
 from reknit._compat.torch_features import RNG_TRACKER
 from reknit._compat.torch_internals import create_rng_tracker
 from reknit._utils.errors import StateError, UsageError
-from reknit.checkpoint.description import LOOP_STATE_KEY
+from reknit.checkpoint.description import LOOP_STATE_KEY, Condition
 from reknit.worker.restart.checks.restore_check import check_restored
-from reknit.worker.restart.checks.verdict import Condition
 from reknit.worker.restart.resizing import require_size, resize_schedulers
 from reknit.worker.state.items import _compat, random_state, recurrent_dropout
 from reknit.worker.state.items.capture import capture, describe_unsaved

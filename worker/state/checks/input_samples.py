@@ -29,6 +29,7 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 import torch
+from msgspec.structs import replace
 from torch import Tensor
 from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
 
@@ -50,7 +51,8 @@ _GROUP_ENDS = (8, 32, 128, 512, 2048, 8192)
 _MAX_DATASETS = 4
 _MAX_DEPTH = 4
 _MAX_FIELDS = 16
-_LOAD_TIMEOUT = 3.0
+_LOAD_TIMEOUT = 2.0
+_EXIT_TIMEOUT = 1.0
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR
 
 
@@ -149,17 +151,24 @@ def _load_groups(
         if start == end or (start and (time.thread_time() - started) * end / start > cpu_seconds):
             return
         indices = [(size - 1 + position * stride) % size for position in range(start, end)]
-        group = _load(dataset, indices, seeds=may_be_random)
-        again = _load(dataset, indices, seeds=True) if may_be_random else group
-        yield {field: one if again.get(field) == one else None for field, one in group.items()}
+        if not may_be_random:
+            yield {**_load(dataset, indices)}
+        else:
+            group, again, reseeded = (_load(dataset, indices, seed) for seed in (0, 0, 1))
+            repeatable = {
+                field: replace(one, is_augmented=reseeded.get(field) != one)
+                for field, one in group.items()
+                if again.get(field) == one
+            }
+            yield dict.fromkeys(group) | repeatable
         start = end
 
 
-def _load(dataset: Any, indices: Sequence[int], *, seeds: bool) -> dict[str, Sketch]:
-    if seeds:
-        torch.default_generator.manual_seed(0)
-        np.random.seed(0)
-        random.seed(0)
+def _load(dataset: Any, indices: Sequence[int], seed: int | None = None) -> dict[str, Sketch]:
+    if seed is not None:
+        torch.default_generator.manual_seed(seed)
+        np.random.seed(seed)
+        random.seed(seed)
     exact, floats = defaultdict(list), defaultdict(list)
     for index in indices:
         for field, value in _fields(dataset[index], "", 0):
@@ -216,7 +225,7 @@ def _load_in_child(dataset: Any, size: int, cpu_seconds: float) -> list[Group]:
         _run_child(dataset, size, cpu_seconds, writer)
     os.close(writer)
     received = b""
-    deadline = time.monotonic() + _LOAD_TIMEOUT
+    deadline = time.monotonic() + _LOAD_TIMEOUT + _EXIT_TIMEOUT
     poller = select.poll()
     poller.register(reader, select.POLLIN)
     try:
@@ -235,6 +244,8 @@ def _load_in_child(dataset: Any, size: int, cpu_seconds: float) -> list[Group]:
 def _run_child(dataset: Any, size: int, cpu_seconds: float, writer: int) -> NoReturn:
     try:
         gc.disable()  # A finalizer could delete the parent's temporary files.
+        signal.signal(signal.SIGALRM, lambda *_: sys.exit())
+        signal.setitimer(signal.ITIMER_REAL, _LOAD_TIMEOUT)
         _isolate_descriptors(keep=writer)
         sys.addaudithook(_forbid_writes)
         torch.set_num_threads(1)  # The parent's threads do not exist here.
@@ -264,4 +275,4 @@ def _forbid_writes(event: str, args: tuple[Any, ...]) -> None:
     """End the child before it leaves a trace, such as half of a cache file."""
     is_write = event == "open" and args[2] & _WRITE_FLAGS and args[0] != os.devnull
     if is_write or event in ("os.remove", "os.rename", "os.kill"):
-        os._exit(0)
+        sys.exit()  # Unlike a kill, an exception releases the locks that the parent shares.

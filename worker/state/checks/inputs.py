@@ -6,9 +6,11 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Any
 
+import torch
 from msgspec.structs import replace
 
-from reknit._utils.errors import StateError, StoreUnreachable
+from reknit._utils.errors import CheckpointError, StateError, StoreUnreachable
+from reknit.checkpoint.description import Condition
 from reknit.config.child_process_env import WorkerContext
 from reknit.job.run.inputs import (
     DATA_HINT,
@@ -16,9 +18,9 @@ from reknit.job.run.inputs import (
     DataSample,
     Inputs,
     Weight,
+    changed_layout,
     changed_names,
     changed_weights,
-    decide,
     describe_weights,
     has_other_data,
     is_data_comparable,
@@ -29,12 +31,7 @@ from reknit.worker.state.items.items import Items
 
 from .input_samples import sample_data, sketch_weights
 
-# The keys of `InputCheck.conditions`, which states store.
-FILES = "files that the arguments name"
-DATASET = "dataset"
-
 _CPU_SECONDS = 0.2  # For the samples. A restart within a run loads only the first group.
-_DATA_FIELDS = ("data", "data_ranks", "is_data_shared")
 _WEIGHTS_HINT = (
     "restore the base model; to start at step 0 on the new one, add --resume never; to continue on "
     "the saved one, add `--on-resume-mismatch alert`"
@@ -44,8 +41,8 @@ _WEIGHTS_HINT = (
 class InputCheck:
     """The check of one process, which it creates before the restore of its first training.
 
-    It calls `compare` and `data_error` before the restore, and `confirm` after it. Only a process
-    with an `InputRecorder` compares weights and stores the record.
+    It calls `compare` and `error_before_restore`, restores its state, and then calls `confirm`.
+    Only a process with an `InputRecorder` compares weights and stores the record.
 
     Args:
         has_peers: Whether this worker joins a ring that is training, and that compares the data.
@@ -73,22 +70,28 @@ class InputCheck:
         self.recorded: Inputs | None = None
         self._is_store_down = False
         self._changed_weights: list[str] = []
-        self._has_other_data = False  # Also if only its length differs.
+        self._has_other_data = False  # Also if only its length or its augmentation differs.
         self.other_ranks: list[int] = []
         self.is_data_unchanged = False
         self.current = Inputs()
         if recorder is None:
             return
+        # The first start of a resumed run needs the storage anyway.
+        is_patient = context.resume and not context.attempt and not has_peers
         try:
-            self._own = recorder.load(context.run)
-            self.recorded = self._own or recorder.load(context.resume_run)
-        except StoreUnreachable:
+            self._own = recorder.load(context.run, is_patient=is_patient)
+            self.recorded = self._own or recorder.load(
+                context.resume_run, context.first_run, is_patient=is_patient
+            )
+        except (CheckpointError, StoreUnreachable, OSError) as error:
             self._is_store_down = True
+            report(f"warning: the weights and the data are not compared with the run's: {error}")
         self.current = replace(
             self.current,
             **recorder.read_code(),
             files=self._own.files if self._own else recorder.read_files(),
             weights=sketch_weights(items),
+            torch_seed=str(torch.initial_seed()),
         )
         if self.recorded and self.recorded.output_dir and not has_peers:
             # A Trainer looks for its best checkpoint before the restore ends.
@@ -115,7 +118,7 @@ class InputCheck:
         self.current = replace(
             self.current,
             data=tuple(data),
-            data_ranks=len(by_rank),
+            ranks=len(by_rank),
             is_data_shared=is_shared and bool(others),
             setup_seed=setup_seed,
         )
@@ -128,21 +131,27 @@ class InputCheck:
             return
 
         self._changed_weights = changed_weights(recorded.weights, self.current.weights)
-        if recorded.is_data_shared or (recorded.data_ranks == 1 and is_divided):
+        if recorded.is_data_shared or (recorded.ranks == 1 and is_divided):
             compared = by_rank
         elif is_data_comparable(recorded, self.current):
             compared = [data]
         else:
             return
         lengths = {sample.length for sample in recorded.data}
+        is_edited = self.current.script != recorded.script or changed_names(
+            recorded.modules, self.current.modules
+        )
+        expected = [one.without_augmentation() if is_edited else one for one in recorded.data]
+        is_same = True
         for rank, samples in enumerate(compared):
-            if has_other_data(recorded.data, samples):
-                self._has_other_data = True
+            self._has_other_data |= has_other_data(recorded.data, samples)
+            if has_other_data(expected, samples):
+                is_same = False
                 # The loops have their own rules for another length.
                 if self.follows_early_end or any(one.length in lengths for one in samples):
                     self.other_ranks.append(rank)
         is_sampled = data and recorded.data and all(one.groups for one in (*recorded.data, *data))
-        self.is_data_unchanged = bool(is_sampled) and not self._has_other_data
+        self.is_data_unchanged = bool(is_sampled) and is_same
 
     @property
     def follows_early_end(self) -> bool:
@@ -154,8 +163,15 @@ class InputCheck:
         """Whether the user has allowed the run to continue on other samples."""
         return self._context.allow_dataset_change or self._context.on_resume_mismatch == "alert"
 
-    def data_error(self) -> StateError | None:
+    def error_before_restore(self) -> StateError | None:
         """Return the error for `other_ranks`, unless there are none or the user accepts them."""
+        # The restore would fail, but another model must start a new run after a `break`.
+        if (
+            self.follows_early_end
+            and self.recorded
+            and (names := changed_layout(self.recorded, self.current))
+        ):
+            return self._error(describe_weights(names), "")
         if not self.other_ranks:
             return None
         if self.accepts_other_data:
@@ -173,7 +189,7 @@ class InputCheck:
             and (not self._own or self._context.mode == "ring")
         ):
             self._recorder.mark_different()
-        if decide("left early" if self.follows_early_end else "unfinished", changes) == "start":
+        if self.follows_early_end:
             hint = "that run has left its loop early, so reknit starts a new run"
         return StateError(message, hint=hint)
 
@@ -183,8 +199,8 @@ class InputCheck:
             return {}
         recorded = self.recorded or Inputs()
         return {
-            FILES: str(self._files_version(recorded)),
-            DATASET: str(recorded.data_version + bool(self.other_ranks)),
+            Condition.FILES.value: str(self._files_version(recorded)),
+            Condition.DATASET.value: str(recorded.data_version + bool(self.other_ranks)),
         }
 
     def _files_version(self, recorded: Inputs) -> int:
@@ -200,7 +216,12 @@ class InputCheck:
                 recorder.create(self.current, replaces=self._own is not None)
             return None
 
-        weights = self.current.weights | recorded.weights
+        # A parameter keeps its first values, unless the model or its sharding has changed.
+        weights = self.current.weights | {
+            name: first
+            for name, first in recorded.weights.items()
+            if (now := self.current.weights.get(name)) and now.sketch.digest == first.sketch.digest
+        }
         if self._changed_weights and (error := self._compare_restored(recorded, weights)):
             return error
         if self._has_peers:
@@ -222,8 +243,11 @@ class InputCheck:
             "files_version": self._files_version(recorded),
             "data_version": recorded.data_version + bool(self.other_ranks),
         }
-        if self._has_other_data or not recorded.data:
-            changed |= {name: getattr(current, name) for name in _DATA_FIELDS}
+        if recorded.ranks != current.ranks:
+            changed["ranks"] = current.ranks
+            changed["is_data_shared"] = current.is_data_shared or recorded.is_data_shared
+        if self._has_other_data or not (recorded.data and is_data_comparable(recorded, current)):
+            changed |= {"data": current.data, "is_data_shared": current.is_data_shared}
         if self._own:
             if replace(recorded, **changed) != recorded:
                 recorder.update(lambda own: replace(own, **changed))

@@ -42,6 +42,7 @@ class Sketch(Struct, frozen=True, array_like=True):
     digest: int  # Of all that is compared exactly, such as shapes, integers and text.
     sums: tuple[float, ...] = ()  # Fixed random projections of the floating-point numbers.
     norm: float = 0.0
+    is_augmented: bool = False  # Whether the values depend on the global random generators.
 
     def matches(self, other: Sketch) -> bool:
         """Return whether rounding explains any difference."""
@@ -67,6 +68,14 @@ class DataSample(Struct, frozen=True):
     length: int
     groups: tuple[dict[str, Sketch | None], ...]
 
+    def without_augmentation(self) -> DataSample:
+        """Return the sample that remains comparable after an edit of the code."""
+        groups = tuple(
+            {field: one if one and not one.is_augmented else None for field, one in group.items()}
+            for group in self.groups
+        )
+        return DataSample(self.length, groups)
+
     def matches(self, other: DataSample) -> bool:
         """Return whether the fields that are not random agree in the groups that both have."""
         groups = (*self.groups, *other.groups)
@@ -87,13 +96,14 @@ class Inputs(Struct, frozen=True, kw_only=True):
     files: dict[str, str] = {}  # The `hash_file` of each file that an argument names.
     weights: dict[str, Weight] = {}  # Of rank 0.
     data: tuple[DataSample, ...] = ()  # Of rank 0's training data.
-    data_ranks: int = 1  # The world size at which `data` was loaded.
+    ranks: int = 1  # The world size at which the weights and the data were loaded.
     is_data_shared: bool = False  # Whether several ranks have loaded the same data.
     # How often the lineage has accepted other files and other data. A state stores both numbers,
     # so that the resume check knows which changes follow that state.
     files_version: int = 0
     data_version: int = 0
     setup_seed: str = ""
+    torch_seed: str = ""  # The last one that the setup has set.
     output_dir: str = ""  # That of a Trainer.
     format: int = FIRST_FORMAT
 
@@ -118,6 +128,17 @@ def changed_weights(recorded: Mapping[str, Weight], current: Mapping[str, Weight
     ]
 
 
+def changed_layout(recorded: Inputs, current: Inputs) -> list[str]:
+    """Return the parameters that only one model has, or that have another shape or dtype."""
+    if recorded.ranks != current.ranks:
+        return []  # The parameters may be sharded.
+    first, second = (
+        {(name, weight.sketch.digest) for name, weight in inputs.weights.items()}
+        for inputs in (recorded, current)
+    )
+    return sorted({name for name, _ in first ^ second})
+
+
 def has_other_data(recorded: Sequence[DataSample], current: Sequence[DataSample]) -> bool:
     """Return whether a dataset has been replaced, as opposed to only added or removed."""
     is_lost = any(not any(map(one.matches, current)) for one in recorded)
@@ -127,8 +148,8 @@ def has_other_data(recorded: Sequence[DataSample], current: Sequence[DataSample]
 
 def is_data_comparable(recorded: Inputs, current: Inputs) -> bool:
     """Return whether rank 0 must have the recorded data. A rank's share depends on their number."""
-    are_shared = (one.is_data_shared or one.data_ranks == 1 for one in (recorded, current))
-    return recorded.data_ranks == current.data_ranks or recorded.is_data_shared or all(are_shared)
+    are_shared = (one.is_data_shared or one.ranks == 1 for one in (recorded, current))
+    return recorded.ranks == current.ranks or recorded.is_data_shared or all(are_shared)
 
 
 def describe_weights(names: Sequence[str]) -> str:
@@ -155,7 +176,10 @@ class Changes(NamedTuple):
 def compare_setups(recorded: Inputs, current: Inputs) -> Changes:
     """Return the other weights and data of a script whose files are the recorded ones."""
     other = []
-    if names := changed_weights(recorded.weights, current.weights):
+    names = changed_weights(recorded.weights, current.weights)
+    if recorded.torch_seed != current.torch_seed:  # The script may take its seed from the clock.
+        names = [name for name in names if recorded.weights[name].is_frozen]
+    if names := changed_layout(recorded, current) or names:
         other.append(describe_weights(names))
     if is_data_comparable(recorded, current) and has_other_data(recorded.data, current.data):
         other.append("dataset")

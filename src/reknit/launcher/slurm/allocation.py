@@ -33,14 +33,15 @@ from reknit.config.torchrun_flags import name_from
 from reknit.config.value_types import NodeSpan
 from reknit.events import JobSubmitted
 from reknit.events.job import JOIN_TIMEOUT as USUAL_JOIN_TIMEOUT
+from reknit.job.run.inputs import RESUME_HINT, Changes
 from reknit.job.run.lifecycle import hash_command
 from reknit.job.run.retries import as_resumable
 from reknit.job.run.terms import EXPIRY_SECONDS, RENEW_SECONDS, LauncherLease, RunRecord
 from reknit.job.status.model import Status
 from reknit.launcher.job_name import requeue_directory, requeue_key
 from reknit.launcher.participation import Participation
-from reknit.launcher.preflight import count_workers
-from reknit.launcher.repeated_command import AlreadyCompleted
+from reknit.launcher.preflight import count_workers, find
+from reknit.launcher.repeated_command import AlreadyCompleted, compare_files, read_inputs
 from reknit.launcher.term_lease import has_live_term, read_leases
 
 from .job import MAX_EXCLUSIONS, SlurmJob, expand
@@ -136,6 +137,17 @@ class Allocation:
             return  # The start of the run reports the failure of the storage.
         if not last or self._repetition > last.repetition:
             return
+        is_requeued = (
+            last.requeue_key == requeue_key(self._settings) and not self._settings.job.run_id
+        )
+        if not (has_completed or is_requeued or self._repetition) and (
+            changes := str(self._edited_files(last))
+        ):
+            raise RepeatedSubmission(
+                f"job {job} has completed with {changes}, and this submission does not overwrite "
+                "that result",
+                hint=RESUME_HINT,
+            )
         if has_completed or (last.requeue_key and last.requeue_key == requeue_key(self._settings)):
             raise AlreadyCompleted(f"run {last.run} of job {job} completed before this node joined")
         if not self._repetition:
@@ -146,9 +158,19 @@ class Allocation:
                 "that run",
             )
 
+    @property
+    def _checkpoint_dir(self) -> str:
+        default = self._home.job(self._settings.job.job).checkpoints
+        return self._settings.checkpoint.checkpoint_dir or str(default)
+
+    def _edited_files(self, last: RunRecord) -> Changes:
+        job, flags = self._settings.job.job, self._settings.torchrun
+        name, *args = self._command
+        script = find(name, tuple(args), module=flags.module, no_python=flags.no_python)
+        return compare_files(script, job, read_inputs(self._checkpoint_dir, job, *last.runs))
+
     def _find_completed_run(self) -> RunRecord | None:
-        job, saving = self._settings.job, self._settings.checkpoint
-        root = saving.checkpoint_dir or str(self._home.job(job.job).checkpoints)
+        job, root = self._settings.job, self._checkpoint_dir
         slots, seed = self._settings.options.slots, self._settings.options.seed
         script, *args = self._command
         command = JobSubmitted(run="", script=script, args=tuple(args), slots=slots)

@@ -5,14 +5,9 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from reknit.checkpoint.description import Condition
 from reknit.job.run.retries import ResumeTestPlan, most_advanced
-from reknit.worker.restart.checks.verdict import (
-    Comparison,
-    Condition,
-    Finding,
-    Severity,
-    judge,
-)
+from reknit.worker.restart.checks.verdict import Comparison, Finding, Severity, judge
 from reknit.worker.state.snapshots.parts import StepDigests, Trace
 from reknit.worker.state.tensors.rounding import PROJECTION, SUMS
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import random
+import signal
 import socket
 
 import numpy as np
@@ -71,6 +73,28 @@ def test_unseeded_augmentation_hides_only_its_own_field() -> None:
 
     assert are_same(augmented(0), augmented(0))
     assert not are_same(augmented(0), augmented(1))
+
+
+def test_edited_augmentation_is_told_from_other_labels() -> None:
+    def sample(noise: float, shift: int):
+        rows = Rows(lambda index: (ROWS[index] + noise * torch.rand(4), index + shift))
+        return sample_data(rows, cpu_seconds=0)
+
+    assert not sample(1, 0).matches(sample(2, 0))
+    assert sample(1, 0).without_augmentation().matches(sample(2, 0))
+    assert not sample(1, 0).without_augmentation().matches(sample(2, 1))
+
+
+@pytest.mark.parametrize("action", ["writes", "waits"])
+def test_interrupted_load_releases_a_shared_lock(tmp_path, action: str) -> None:
+    lock = multiprocessing.Lock()
+
+    def load(index: int) -> None:
+        with lock:
+            (tmp_path / "cache").touch() if action == "writes" else signal.pause()
+
+    assert not sample_data(Rows(load), cpu_seconds=0).groups
+    assert lock.acquire(block=False)
 
 
 def test_sample_changes_no_generator_file_or_connection(tmp_path) -> None:
