@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 from harness.sandbox import Sandbox
-from support.runs.experiment import CODE, EDITS, FILES, OTHER, Experiment, steps_of
+from support.runs.experiment import CODE, EDITS, OTHER, Experiment, steps_of
 
 modes = pytest.mark.parametrize("mode", ["restart", "ring"])
 nodes = pytest.mark.parametrize("may_be_late", [False, True], ids=["one node", "late nodes"])
@@ -21,7 +21,7 @@ def refusal_code(kind: str) -> int:
 @modes
 def test_running_job_admits_only_the_same_inputs(sandbox: Sandbox, mode: str) -> None:
     job = Experiment(sandbox, mode, may_be_late=True)
-    first = job.train()
+    first = job.train(cwd=job.copy())
     # DDP replaces the weights of a further rank before reknit sees them.
     for kind in EDITS if mode == "ring" else (*CODE, "arguments", "file", "data"):
         with job.edited(kind) as words:
@@ -146,10 +146,7 @@ def test_late_node_never_overwrites_a_result(sandbox: Sandbox, case: str) -> Non
 def test_checkout_at_another_path_is_compared_with_its_own_files(sandbox, mode: str) -> None:
     job = Experiment(sandbox, mode, may_be_late=True)
     job.train_and_stop()
-    other = sandbox.directory / "other"
-    other.mkdir()
-    for name in FILES:
-        shutil.copy(sandbox.directory / name, other)
+    other = job.copy()
     job.edit("file")
     resumed = job.train_and_stop(cwd=other)
     assert steps_of(resumed)[0] > 0

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
+import shutil
 import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 from harness.sandbox import Command, Sandbox, until_or_exit
 
@@ -157,6 +159,14 @@ class Experiment:
         yield self.edit(kind)
         self.sandbox.script(name, before)
         self.config = config
+
+    def copy(self) -> Path:
+        """Return another checkout, which later edits do not affect."""
+        other = self.sandbox.directory / "other"
+        other.mkdir()
+        for name in FILES:
+            shutil.copy(self.sandbox.directory / name, other)
+        return other
 
     def reformat(self) -> None:
         """Make the edits that change no input."""

@@ -17,6 +17,7 @@ import pytest
 from reknit._utils.errors import UsageError
 from reknit.checkpoint.commit import RunRecords
 from reknit.checkpoint.directory import write_manifest
+from reknit.checkpoint.input_records import InputRecords
 from reknit.checkpoint.manifest import INDEX_NUMBER, Manifest, StoredFile
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
@@ -33,6 +34,7 @@ from reknit.events import (
     NodeJudged,
     WorldChanged,
 )
+from reknit.job.run.inputs import Inputs
 from reknit.job.run.retries import spec_after
 from reknit.job.status.model import Status
 from reknit.launcher.participation import StopCauses
@@ -242,6 +244,15 @@ def test_completed_job_is_skipped_by_its_own_step_and_refuses_another_submission
     assert "--resume never" in raised.value.hint
     container(**flags, resume="never").skip_if_completed()
     container(**flags | {"seed": 2}).skip_if_completed()
+
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "train.py").write_text("is_edited = True")
+    InputRecords(str(tmp_path), "j").write("r", Inputs(script="original"))
+    with pytest.raises(slurm.RepeatedSubmission, match=r"a different version of train\.py"):
+        container(**flags).skip_if_completed()
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    with pytest.raises(AlreadyCompleted):
+        container(**flags).skip_if_completed()
 
 
 def test_long_names_of_array_tasks_stay_different(container: Any, monkeypatch: Any) -> None:

@@ -137,18 +137,16 @@ class Allocation:
             return  # The start of the run reports the failure of the storage.
         if not last or self._repetition > last.repetition:
             return
-        is_requeued = (
-            last.requeue_key == requeue_key(self._settings) and not self._settings.job.run_id
-        )
-        if not (has_completed or is_requeued or self._repetition) and (
-            changes := str(self._edited_files(last))
-        ):
+        is_same_submission = last.requeue_key == requeue_key(self._settings)
+        # A requeued batch script must pass its completed commands, even after an edit.
+        is_requeued = has_completed or (is_same_submission and not self._settings.job.run_id)
+        if not (is_requeued or self._repetition) and (changes := str(self._edited_files(last))):
             raise RepeatedSubmission(
                 f"job {job} has completed with {changes}, and this submission does not overwrite "
                 "that result",
                 hint=RESUME_HINT,
             )
-        if has_completed or (last.requeue_key and last.requeue_key == requeue_key(self._settings)):
+        if has_completed or (last.requeue_key and is_same_submission):
             raise AlreadyCompleted(f"run {last.run} of job {job} completed before this node joined")
         if not self._repetition:
             raise RepeatedSubmission(
@@ -165,9 +163,11 @@ class Allocation:
 
     def _edited_files(self, last: RunRecord) -> Changes:
         job, flags = self._settings.job.job, self._settings.torchrun
+        if not (recorded := read_inputs(self._checkpoint_dir, job, *last.runs)):
+            return Changes()
         name, *args = self._command
         script = find(name, tuple(args), module=flags.module, no_python=flags.no_python)
-        return compare_files(script, job, read_inputs(self._checkpoint_dir, job, *last.runs))
+        return compare_files(script, job, recorded)
 
     def _find_completed_run(self) -> RunRecord | None:
         job, root = self._settings.job, self._checkpoint_dir
