@@ -216,10 +216,8 @@ def _run_script(
 
     if is_rank:
         reporter.stop()
-        if error is not None and not isinstance(error, SystemExit):
-            for handler in script_runner.error_handlers:
-                handler(error)
-            agent_channel.notify(agent, agent_channel.Raised(rank_error(error)))
+        if error is not None:
+            _handle_error(error, agent)
     if isinstance(error, KeyboardInterrupt) and script_runner.stop_signal_expected.is_set():
         # The traceback would only show where `State` waited. The script's excepthook still runs.
         error.__traceback__ = None
@@ -235,6 +233,13 @@ def _run_script(
     if input_record.current and code == 0:
         input_record.current.finish()
     script_runner.exit_interpreter(code)
+
+
+def _handle_error(error: BaseException, agent: socket.socket) -> None:
+    for handler in script_runner.error_handlers:
+        handler(error)
+    if not isinstance(error, SystemExit):
+        agent_channel.notify(agent, agent_channel.Raised(rank_error(error)))
 
 
 def _observe_inputs(spec: WorkerSpec, start: agent_channel.Start, args: list[str]) -> None:

@@ -10,13 +10,18 @@ from __future__ import annotations
 
 import dataclasses
 import datetime
+import inspect
+import itertools
 import os
 import sys
+import traceback
 from collections.abc import Callable
+from types import CodeType, FrameType
 
 import torch
 
 from reknit._compat import torch_internals
+from reknit._compat.stdlib_internals import calling_frames
 from reknit._utils.errors import CheckpointError
 from reknit.checkpoint.description import Piece
 from reknit.worker.process import agent_channel, script_runner
@@ -51,10 +56,12 @@ class Results:
         self._hold_open_loop = hold_open_loop
         self._is_unfinished: bool | None = None
         self._left_step: int | None = None  # Set if the script has left the training early.
-        self._is_result = False  # Whether it is known to have done so without an exception.
+        self._left_at: tuple[CodeType, int] | None = None  # The line, if an error may be the cause.
+        self._has_loop_failed = False
         self._held: RankState | None = None
         self._hold_error: str | None = None  # Why that copy has failed on this rank.
         script_runner.exit_handlers.append(self._before_exit)
+        script_runner.error_handlers.append(self._on_error)
 
     def set_unfinished(self, is_unfinished: bool) -> None:
         """Record whether a step has started since the latest final state was taken."""
@@ -77,9 +84,7 @@ class Results:
         )
         session.guard.end_replay(session.step)
 
-    def hold_final_state(
-        self, locate: Locate, started_step: int, *, on_all_ranks: bool, is_intended: bool
-    ) -> None:
+    def hold_final_state(self, locate: Locate, started_step: int, *, on_all_ranks: bool) -> None:
         """Copy the state of a loop that exits early. The next training or the exit saves it.
 
         The ranks cannot save here, because a single rank may have left the loop.
@@ -90,7 +95,8 @@ class Results:
         if is_exiting or session.trainings.is_skipped or session.agent.has_stopped:
             return
         self._left_step = max(session.step, started_step)
-        self._is_result = is_intended
+        self._left_at = None if on_all_ranks else _line_of_consumer()
+        self._has_loop_failed |= not (on_all_ranks or self._left_at)
         session.group.announce(self._exit_meeting)
         # The loop may have exited within a step that has already changed the weights.
         unfinished_step = session.step + 1
@@ -216,12 +222,19 @@ class Results:
         group.exit_barrier()
         return None
 
+    def _on_error(self, error: BaseException) -> None:
+        """Find out whether the script has failed in its loop, which a generator cannot see."""
+        if self._left_step is None:  # The traceback may keep the loop open until now.
+            self._has_loop_failed = True
+        elif self._left_at:
+            self._has_loop_failed = _has_failed_by(error, *self._left_at)
+
     def _before_exit(self, exit_code: int) -> None:
         """Save what a successful script has left unsaved, and wait for unfinished commits."""
         session = self._session
         mismatch = session.resume_check.flush()
         if exit_code != 0:
-            has_result = self._is_result and self._left_step is not None
+            has_result = self._left_step is not None and not self._has_loop_failed
             saves = has_result and session.context.checkpoints and not session.agent.has_stopped
             if saves and (cause := self._save_for_export(differs=bool(mismatch), has_failed=True)):
                 print_notice(f"the final weights (step {self._left_step}) are not saved: {cause}")
@@ -281,3 +294,22 @@ def _copy_to_host(state: RankState) -> RankState:
     # `indices` identifies the script's live tensors, so it does not apply to the copies.
     captured = dataclasses.replace(state.captured, tensors=copies, indices={})
     return RankState(captured, state.position)
+
+
+def _line_of_consumer() -> tuple[CodeType, int] | None:
+    """Return the line that is closing the loop's generator, directly or through a progress bar."""
+    frames = itertools.dropwhile(lambda frame: not _is_generator(frame), calling_frames())
+    frame = next(itertools.dropwhile(_is_generator, frames), None)
+    return frame and (frame.f_code, frame.f_lineno or 0)
+
+
+def _is_generator(frame: FrameType) -> bool:
+    return bool(frame.f_code.co_flags & inspect.CO_GENERATOR)
+
+
+def _has_failed_by(error: BaseException, code: CodeType, line: int) -> bool:
+    """Return whether an error, or one that it has replaced, comes from a line or an earlier one."""
+    entries = traceback.walk_tb(error.__traceback__)
+    if any(frame.f_code is code and (number or 0) <= line for frame, number in entries):
+        return True
+    return error.__context__ is not None and _has_failed_by(error.__context__, code, line)

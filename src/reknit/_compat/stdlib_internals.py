@@ -13,9 +13,7 @@ from __future__ import annotations
 import _signal  # type: ignore[import-not-found]
 import atexit
 import gc
-import inspect
 import multiprocessing
-import opcode
 import os
 import sys
 import traceback
@@ -181,18 +179,6 @@ def thread_stack(thread_id: int) -> list[tuple[FrameType, int]]:
 def calling_frames() -> Iterator[FrameType]:
     """Return the frames of the current thread, from that of the caller outward."""
     return (frame for frame, _ in traceback.walk_stack(sys._getframe(1)))
-
-
-def is_leaving_loop() -> bool:
-    """While a generator is being closed, return whether a ``break`` or a ``return`` is the cause.
-
-    Python hides an exception in the loop's body from the generator. The consumer then stands at the
-    instruction that has raised it, and otherwise at one that only drops the iterator.
-    """
-    for frame, _ in traceback.walk_stack(sys._getframe(1)):
-        if not frame.f_code.co_flags & inspect.CO_GENERATOR:  # A progress bar is another generator.
-            return opcode.opname[frame.f_code.co_code[frame.f_lasti]] in ("POP_TOP", "POP_ITER")
-    return False
 
 
 def signal_handler(number: int) -> Callable[..., object] | None:

@@ -15,7 +15,6 @@ import torch
 from msgspec import msgpack
 from torch.utils.data import DataLoader
 
-from reknit._compat.stdlib_internals import is_leaving_loop
 from reknit._compat.torch_internals import has_rng_tracker, joins_uneven_inputs
 from reknit._utils.errors import StateError, UsageError
 from reknit.checkpoint.description import Condition
@@ -229,7 +228,7 @@ class Loops:
             # Both `break` and an exception in the body arrive here, maybe on one rank only. After
             # an error of an inner loop, the copy would wait for a loader that may have failed.
             if depth == 0 and not self._has_loop_error:
-                self.hold_end(loop, on_all_ranks=False, is_break=is_leaving_loop())
+                self.hold_end(loop, on_all_ranks=False)
             raise
         except Exception:
             self._has_loop_error = True
@@ -538,7 +537,7 @@ class Loops:
         loop.frame.ended = True
         self._results.loop_ended(self._locate, resumable=resumable)
 
-    def hold_end(self, loop: OpenLoop, *, on_all_ranks: bool, is_break: bool = False) -> None:
+    def hold_end(self, loop: OpenLoop, *, on_all_ranks: bool) -> None:
         """Copy the state with which the script leaves the outermost loop early, as by ``break``."""
         if not self.resume and loop in self._stack:
             del self._stack[1:]
@@ -547,7 +546,6 @@ class Loops:
                 lambda: self._locate(collective=False),
                 self._started_step,
                 on_all_ranks=on_all_ranks,
-                is_intended=on_all_ranks or is_break,
             )
 
     def leave(self, loop: OpenLoop) -> None:

@@ -95,10 +95,13 @@ def test_final_weights_survive_only_a_failure_after_the_loop(
         state = reknit.State(weight=torch.zeros(1))
         for step in (each for each in state.loop(range(9))):  # As behind a progress bar.
             state.weight.add_(1)
+            try:
+                if step == 2 and not is_break:
+                    raise OSError("the step has failed")
+            finally:
+                state.weight.add_(0)
             if step == 2:
-                if is_break:
-                    break
-                raise OSError("the step has failed")
+                break
         raise OSError("the upload has failed")
 
     attempt = job.run(script)
