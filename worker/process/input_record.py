@@ -1,44 +1,34 @@
-"""Collects the files that this worker's script uses, and stores the record of its run's inputs.
-
-A file that an argument names is an input if it exists when the script starts, the script's setup
-reads it, and the script never opens it for writing. A log file or a result is therefore none.
-"""
+"""Stores the record of a run's inputs, with the code and the files that this worker has used."""
 
 from __future__ import annotations
 
 import io
 import os
-import sys
 import threading
-import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
-import wrapt
 from msgspec.structs import replace
 
 from reknit._utils import log
 from reknit._utils.errors import ReknitError
-from reknit._utils.file_digests import file_digest, named_files, read_small_file, source_digest
+from reknit._utils.file_digests import file_digest, source_digest
 from reknit._utils.kept_output import KeptOutput
 from reknit.checkpoint.input_records import InputRecords
 from reknit.checkpoint.storage import call_within, in_background
 from reknit.config.child_process_env import WorkerContext
-from reknit.job.run.inputs import MAX_FILES, Inputs, hash_file
+from reknit.job.run.inputs import Inputs, hash_file
 
 from . import script_snapshot
+from .input_files import InputFiles
 from .script_misuse import print_notice
 from .script_runner import WorkerSpec, script_directory
 
-_WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
-_MAX_CANDIDATES = 4 * MAX_FILES  # A shell may expand a pattern to thousands of data files.
 _STORE_TIMEOUT = 3.0  # A job can resume from memory during an outage of its storage.
 _PATIENT_TIMEOUT = 30.0
-_ZIP_MAGIC = b"PK\x03\x04"
 
 _log = log.get("state")
 
@@ -49,7 +39,6 @@ class InputRecorder:
     def __init__(self, context: WorkerContext, spec: WorkerSpec, args: Sequence[str]) -> None:
         self._context = context
         self._directory = script_directory(spec.script, module=spec.module)
-        self._started = time.time()
         self._script = None  # The user may edit it for the next experiment while it runs.
         with suppress(OSError):
             if not spec.module:
@@ -60,52 +49,13 @@ class InputRecorder:
         self._pending: list[Future[None]] = []
         self._has_record = False
         self._output_dir = ""
-        self._contents = {
-            name: content
-            for name in named_files(args)[:_MAX_CANDIDATES]
-            if (content := read_small_file(name)) is not None
-        }
-        self._paths = {name: Path(name).resolve() for name in self._contents}
-        self._basenames = {path.name for path in self._paths.values()}
-        self._basenames |= {Path(name).name for name in self._contents}
-        self._read: set[str] = set()
-        self._written: set[str] = set()
-        if self._contents:  # A hook cannot be removed, and slows down calls such as `id()`.
-            sys.addaudithook(self._on_audit)
-        if any(content.startswith(_ZIP_MAGIC) for content in self._contents.values()):
-            wrapt.register_post_import_hook(self._wrap_save, "torch")
+        # Only a job with a name is resumed or repeated without a further option.
+        projects = [Path.cwd(), Path(self._directory)] if context.is_named else []
+        self._files = InputFiles(args, projects, self._on_write)
 
-    def _wrap_save(self, torch: ModuleType) -> None:
-        """Observe `torch.save`, which writes its zip file without an audit event."""
-
-        def save(original: Callable[..., Any], _: object, args: Any, kwargs: Any) -> Any:
-            file = args[1] if len(args) > 1 else kwargs.get("f")
-            if isinstance(file, str | os.PathLike):
-                self._on_access(file, is_write=True)
-            return original(*args, **kwargs)
-
-        wrapt.wrap_function_wrapper(torch, "save", save)
-
-    def _on_audit(self, event: str, args: tuple[Any, ...]) -> None:
-        if event == "open":
-            self._on_access(args[0], is_write=bool(args[2] & _WRITE_FLAGS))
-        elif event == "os.rename":
-            self._on_access(args[1], is_write=True)
-
-    def _on_access(self, file: Any, *, is_write: bool) -> None:
-        if isinstance(file, int):
-            return
-        path = os.fsdecode(file)
-        if path.rpartition("/")[2] not in self._basenames or "\0" in path:
-            return
-        resolved = os.path.realpath(path)
-        names = {name for name, own in self._paths.items() if str(own) == resolved}
-        if not is_write:
-            self._read |= names
-        elif names - self._written:
-            self._written |= names
-            if self._has_record and os.getpid() == self._pid:
-                self.update(lambda record: record)
+    def _on_write(self) -> None:
+        if self._has_record and os.getpid() == self._pid:
+            self.update(lambda record: record)
 
     def read_code(self) -> dict[str, Any]:
         """Return the fields of `Inputs` for the code that the script has imported so far."""
@@ -119,12 +69,14 @@ class InputRecorder:
         }
         return {"script": "" if script is None else source_digest(script), "modules": modules}
 
-    def read_files(self) -> dict[str, str]:
-        """Return `Inputs.files`, with the contents that the files had before the script ran."""
-        names = [name for name in self._contents if name in self._read - self._written]
+    def read_files(self, own: Inputs | None = None) -> dict[str, str]:
+        """End the script's setup, and return `Inputs.files`. A run keeps its `own` first ones."""
+        contents = self._files.end_setup()
+        if own:
+            return own.files
         return {
-            name: hash_file(file_digest(name, self._contents[name]), self._context.job)
-            for name in names[:MAX_FILES]
+            name: hash_file(file_digest(name, content), self._context.job)
+            for name, content in contents.items()
         }
 
     def load(self, *runs: str, is_patient: bool = False) -> Inputs | None:
@@ -177,7 +129,7 @@ class InputRecorder:
     def _may_be_edited(self, module: str) -> bool:
         """Return whether a module next to the script is newer than the script's start."""
         with suppress(OSError):
-            is_newer = Path(self._directory, module).stat().st_mtime > self._started
+            is_newer = Path(self._directory, module).stat().st_mtime > self._files.started
             # Libraries generate modules in their caches.
             return is_newer and not module.startswith((".", "/"))
         return False
@@ -197,7 +149,7 @@ class InputRecorder:
                     files = {
                         name: digest
                         for name, digest in record.files.items()
-                        if name not in self._written
+                        if name not in self._files.written
                     }
                     output_dir = self._output_dir or record.output_dir
                     if (record := replace(record, files=files, output_dir=output_dir)) != stored:

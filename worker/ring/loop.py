@@ -213,7 +213,11 @@ class StepLoop:
         if context.alone:
             return
         self._inputs = inputs = InputCheck(
-            context, self.tracked.items, print_notice, has_peers=self._has_peers
+            context,
+            self.tracked.items,
+            print_notice,
+            limit=self._batches.schedule.steps,
+            has_peers=self._has_peers,
         )
         dataset = self._batches.indexed_dataset
         samples = () if dataset is None or self._has_peers else inputs.sample([dataset])

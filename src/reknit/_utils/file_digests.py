@@ -78,6 +78,7 @@ _PARSERS: dict[str, Callable[[bytes], object]] = {
     ".cfg": _parse_ini,
     ".py": source_digest,
 }
+CONFIGURATION_SUFFIXES = tuple(_PARSERS.keys() - {".py"})
 
 
 def file_digest(name: str, content: bytes) -> str:

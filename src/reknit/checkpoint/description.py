@@ -101,7 +101,7 @@ class Condition(enum.StrEnum):
     CODE = "code"
     ARGUMENTS = "command line"
     HYPERPARAMETERS = "hyperparameters"
-    FILES = "files that the arguments name"
+    FILES = "configuration files"
     DATASET = "dataset"
     SKIPPED_STEPS = "skipped steps"
     HARDWARE = "hardware"

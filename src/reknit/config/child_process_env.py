@@ -117,6 +117,7 @@ class RunContext(NodeOptions, frozen=True, kw_only=True):
     resume: bool = False
     explicit_resume: bool = False  # See `JobSubmitted` for this field and the next one.
     follows_early_end: bool = False
+    is_named: bool = False  # Whether a repetition of the command finds this job.
     # Whether a script without `State` records its inputs too, because a node may start late.
     may_be_late: bool = False
     # Whether the workers only record their inputs, and never train. See `launcher.probe`.

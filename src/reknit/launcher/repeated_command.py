@@ -67,8 +67,7 @@ def compare_files(script: Script, job: str, recorded: Inputs | None) -> Changes:
     code = changed_names(recorded.modules, modules)
     if recorded.script and script.digest() not in ("", recorded.script):
         code.insert(0, script.typed)
-    names = [name for name in named_files(script.args) if name in recorded.files]
-    changed = changed_names(recorded.files, _hash_files(_read_files(names), job))
+    changed = changed_names(recorded.files, _hash_files(_read_files(list(recorded.files)), job))
     return Changes(code, [f"version of {name}" for name in changed])
 
 

@@ -430,6 +430,7 @@ def agent_context(
         resume=run.resume,
         explicit_resume=run.explicit_resume,
         follows_early_end=run.follows_early_end,
+        is_named=launch.auto_resume,
         may_be_late=launch.records_at_exit,
         is_probe=launch.is_probe,
         resume_run=run.resume_run,

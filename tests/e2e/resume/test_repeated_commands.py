@@ -130,6 +130,9 @@ def test_late_node_never_overwrites_a_result(sandbox: Sandbox, case: str) -> Non
             refused = job.run(code=2)
         assert words in refused.shown
         assert "--run-id" in refused.shown
+    job.variables["EPOCHS"] = "3"
+    assert "limit.steps" in job.run(code=2).shown
+    job.variables["EPOCHS"] = "2"
     job.reformat()
     late = job.run()
     assert "has already completed this command, so" in late.shown

@@ -45,15 +45,14 @@ def test_resume_test_runs_once_and_does_not_change_the_result(sandbox: Sandbox) 
 @pytest.mark.parametrize(
     ("mistake", "verdict", "code", "message"),
     [
-        ("scheduler", "differs", 1, "in step 20, a learning rate"),
+        ("rate", "differs", 1, "in step 20, a learning rate"),
         ("noise", "nondeterministic", 0, "two replays"),
     ],
 )
 def test_resume_test_distinguishes_lost_state_from_nondeterminism(
     sandbox: Sandbox, mistake: str, verdict: str, code: int, message: str
 ) -> None:
-    flags = "--test-resume", "--on-resume-mismatch=alert"  # Otherwise, no step would run.
-    job = run_script(sandbox, *flags, code=code, MISTAKE=mistake)
+    job = run_script(sandbox, "--test-resume", code=code, MISTAKE=mistake)
     assert verdicts(sandbox) == [(verdict, True)]
     assert message in job.shown
 

@@ -19,9 +19,9 @@ torch.manual_seed(0)
 model, counter = torch.nn.Linear(4, 1), Forgetful()
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda epoch: 0.5**epoch)
-items = {} if MISTAKE == "scheduler" else {"scheduler": scheduler}
+rate = 0.1
 skipped = ["counter"] if MISTAKE == "forgets on purpose" else []
-state = reknit.State(model=model, optimizer=optimizer, counter=counter, snapshot_every=15, skip_restore_check=skipped, **items)
+state = reknit.State(model=model, optimizer=optimizer, counter=counter, snapshot_every=15, skip_restore_check=skipped, scheduler=scheduler)
 for count, step in enumerate(state.loop(range(1, 61))):
     noise = int.from_bytes(os.urandom(2)) / 2**16 if MISTAKE == "noise" else 0.0
     noise += count / 100 if MISTAKE == "counter" else 0.0
@@ -31,6 +31,8 @@ for count, step in enumerate(state.loop(range(1, 61))):
     counter.seen += 1
     if step % 10 == 0:
         scheduler.step()
+        if MISTAKE == "rate":
+            optimizer.param_groups[0]["lr"] = rate = rate / 2
     if step == int(os.environ.get("KILL_AT", 0)) and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
         os.kill(os.getpid(), signal.SIGKILL)
 print("RESULT", model.weight.tolist())

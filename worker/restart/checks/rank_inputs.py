@@ -36,22 +36,28 @@ class RankInputs:
     """Calls `compare` before the restore, and `confirm` after it. Both are collective."""
 
     def __init__(
-        self, context: WorkerContext, group: Group, agent: socket.socket, resume_check: ResumeCheck
+        self,
+        context: WorkerContext,
+        group: Group,
+        agent: socket.socket,
+        resume_check: ResumeCheck,
+        outermost: object,
     ) -> None:
         self._node = context.node
         self._group = group
         self._agent = agent
         self._resume_check = resume_check
-        self._check = InputCheck(context, resume_check.items, group.report)
+        self._datasets, self._is_divided = find_training_data(outermost)
+        limit = outermost.stop if isinstance(outermost, range) else None
+        self._check = InputCheck(context, resume_check.items, group.report, limit=limit)
 
-    def compare(self, outermost: object, *, resumes: bool, setup_seed: str) -> None:
+    def compare(self, *, resumes: bool, setup_seed: str) -> None:
         """Compare the data. If only some nodes have other data, the job restarts without them."""
         check, group = self._check, self._group
-        datasets, is_divided = find_training_data(outermost)
-        own = _Report(self._node, str(torch.initial_seed()), check.sample(datasets))
+        own = _Report(self._node, str(torch.initial_seed()), check.sample(self._datasets))
         reports: list[_Report] = group.all_gather(own, _Report)
         # A script that leaves each rank its own seed may generate random data on purpose.
-        is_divided &= len({report.seed for report in reports}) == 1
+        is_divided = self._is_divided and len({report.seed for report in reports}) == 1
         by_rank = [report.samples for report in reports]
         check.compare(by_rank, resumes=resumes, is_divided=is_divided, setup_seed=setup_seed)
 

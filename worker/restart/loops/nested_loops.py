@@ -117,10 +117,10 @@ class Loops:
         saved = resuming.start_training(session, self._results, items, options)
         if session.trainings.number == 1 and not session.agent.has_stopped:
             self._inputs = RankInputs(
-                session.context, self._group, session.socket, session.resume_check
+                session.context, self._group, session.socket, session.resume_check, outermost
             )
             seed = session.attached.setup_seed
-            self._inputs.compare(outermost, resumes=saved is not None, setup_seed=seed)
+            self._inputs.compare(resumes=saved is not None, setup_seed=seed)
             if saved is None:
                 self._confirm_inputs()
         self.resume = resume = None if saved is None else LoopResume(self.context, saved, options)

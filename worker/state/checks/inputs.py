@@ -28,8 +28,10 @@ from reknit.job.run.inputs import (
 from reknit.worker.process import input_record
 from reknit.worker.process.input_record import InputRecorder
 from reknit.worker.state.items.items import Items
+from reknit.worker.state.items.schedulers import Schedulers
 
 from .input_samples import sample_data, sketch_weights
+from .settings import LIMIT, read_settings
 
 _CPU_SECONDS = 0.2  # For the samples. A restart within a run loads only the first group.
 _WEIGHTS_HINT = (
@@ -45,6 +47,7 @@ class InputCheck:
     Only a process with an `InputRecorder` compares weights and stores the record.
 
     Args:
+        limit: The planned number of steps or epochs, if it is known.
         has_peers: Whether this worker joins a ring that is training, and that compares the data.
 
     Attributes:
@@ -59,6 +62,7 @@ class InputCheck:
         items: Items,
         report: Callable[[str], None],
         *,
+        limit: int | None,
         has_peers: bool = False,
     ) -> None:
         self._has_peers = has_peers
@@ -89,7 +93,8 @@ class InputCheck:
         self.current = replace(
             self.current,
             **recorder.read_code(),
-            files=self._own.files if self._own else recorder.read_files(),
+            files=recorder.read_files(self._own),
+            settings=read_settings(items, {LIMIT: {"steps": limit}}, Schedulers(items, {})),
             weights=sketch_weights(items),
             torch_seed=str(torch.initial_seed()),
         )
@@ -240,6 +245,7 @@ class InputCheck:
             "script": current.script,
             "modules": current.modules,
             "weights": weights,
+            "settings": current.settings,
             "files_version": self._files_version(recorded),
             "data_version": recorded.data_version + bool(self.other_ranks),
         }

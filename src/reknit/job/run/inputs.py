@@ -93,7 +93,9 @@ class Inputs(Struct, frozen=True, kw_only=True):
 
     script: str = ""  # The `source_digest` of the script.
     modules: dict[str, str] = {}  # The same for its own modules, by their paths from `sys.path[0]`.
-    files: dict[str, str] = {}  # The `hash_file` of each file that an argument names.
+    files: dict[str, str] = {}  # The `hash_file` of each file, by its path.
+    # The hyperparameters, for a late node. A resume compares those in the saved state.
+    settings: dict[str, str] = {}
     weights: dict[str, Weight] = {}  # Of rank 0.
     data: tuple[DataSample, ...] = ()  # Of rank 0's training data.
     ranks: int = 1  # The world size at which the weights and the data were loaded.
@@ -181,6 +183,11 @@ def compare_setups(recorded: Inputs, current: Inputs) -> Changes:
         names = [name for name in names if recorded.weights[name].is_frozen]
     if names := changed_layout(recorded, current) or names:
         other.append(describe_weights(names))
+    # A script may scale its settings with the world size.
+    edits = changed_names(recorded.settings, current.settings)
+    if edits and recorded.ranks == current.ranks:
+        name = edits[0]
+        other.append(f"{name} ({recorded.settings[name]} instead of {current.settings[name]})")
     if is_data_comparable(recorded, current) and has_other_data(recorded.data, current.data):
         other.append("dataset")
     return Changes(other=other)

@@ -15,7 +15,7 @@ from reknit.worker.process.script_runner import WorkerSpec
 
 context = WorkerContext(
     endpoint=Endpoint(url=""), job="j", run="r", node="n", worker="w", incarnation=1,
-    checkpoint_dir=os.getcwd(),
+    checkpoint_dir=os.getcwd(), is_named=True,
 )
 recorder = input_record.start(context, WorkerSpec("w", "", "x.py", (), False, 1), sys.argv[1:])
 import torch
@@ -23,6 +23,9 @@ pathlib.Path("created").write_text("x")
 for name in "config", "history", "replaced", "head.pt", "created", os.path.abspath("other"):
     pathlib.Path(name).read_bytes()
 open("log", "a").close()
+pathlib.Path("generated.json").write_text("{}")
+for name in "base.yaml", "generated.json", ".cache/info.json", "unnamed":
+    pathlib.Path(name).read_bytes()
 recorder.create(Inputs(files=recorder.read_files()))
 print(*sorted(recorder.load("r").files))
 
@@ -38,11 +41,25 @@ print(*sorted(recorder.load("r").files))
 
 
 def test_files_that_the_script_writes_or_ignores_are_no_inputs(tmp_path: Path) -> None:
-    for name in "config", "other", "history", "replaced", "log", "unread":
+    for name in (
+        "config",
+        "other",
+        "history",
+        "replaced",
+        "log",
+        "unread",
+        "unnamed",
+        "base.yaml",
+        ".cache/info.json",
+    ):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text("x")
     (tmp_path / "head.pt").write_bytes(b"PK\x03\x04")
     args = ["config", "--a=other", "history", "replaced", "head.pt", "log", "unread", "created"]
     output = subprocess.check_output(
         [sys.executable, "-c", PROGRAM, *args], cwd=tmp_path, text=True
     )
-    assert output.splitlines() == ["config head.pt history other replaced", "config other"]
+    assert output.splitlines() == [
+        "base.yaml config head.pt history other replaced",
+        "base.yaml config other",
+    ]
