@@ -8,6 +8,7 @@ file or a result is therefore none.
 from __future__ import annotations
 
 import os
+import re
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -26,6 +27,7 @@ from .script_snapshot import is_user_file
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
 _MAX_CANDIDATES = 4 * MAX_FILES  # A shell may expand a pattern to thousands of data files.
 _MAX_CONFIGURATION_BYTES = 64 * 1024
+_TOOL_FILES = ("reknit.toml", "pyproject.toml")
 _ZIP_MAGIC = b"PK\x03\x04"
 
 
@@ -38,6 +40,7 @@ class InputFiles:
 
     Attributes:
         started: The Unix time of the script's start.
+        sources: The project's Python files that the setup has read or run, also without an import.
         written: The names of the candidates that the script has written.
     """
 
@@ -46,6 +49,7 @@ class InputFiles:
     ) -> None:
         self.started = time.time()
         self.written: set[str] = set()
+        self.sources: set[str] = set()
         self._cwd = Path.cwd()
         self._projects = projects
         self._on_write = on_write
@@ -87,15 +91,17 @@ class InputFiles:
     def _on_audit(self, event: str, args: tuple[Any, ...]) -> None:
         if event == "open":
             self._on_access(args[0], is_write=bool(args[2] & _WRITE_FLAGS))
+        elif event == "exec" and self._projects:
+            self._add_source(getattr(args[0], "co_filename", ""))
         elif event == "os.rename":
             self._on_access(args[1], is_write=True)
 
     def _on_access(self, file: Any, *, is_write: bool) -> None:
         if isinstance(file, int) or "\0" in (path := os.fsdecode(file)):
             return
-        if self._projects and not is_write and path.endswith(CONFIGURATION_SUFFIXES):
-            with suppress(OSError):
-                self._add_configuration(Path(path).absolute())
+        if self._projects and not is_write:
+            self._add_source(path)
+            self._add_configuration(path)
         if path.rpartition("/")[2] not in self._basenames:
             return
         name = self._names.get(os.path.realpath(path))
@@ -105,14 +111,27 @@ class InputFiles:
             self.written.add(name)
             self._on_write()
 
-    def _add_configuration(self, path: Path) -> None:
-        parts = [path.relative_to(one).parts for one in self._projects if path.is_relative_to(one)]
-        # Hidden directories hold caches and environments.
-        if not parts or any(part.startswith(".") for part in min(parts, key=len)):
+    def _add_source(self, file: str) -> None:
+        if file.endswith(".py") and (path := self._in_project(file)):
+            self.sources.add(str(path))
+
+    def _add_configuration(self, file: str) -> None:
+        path = self._in_project(file) if file.endswith(CONFIGURATION_SUFFIXES) else None
+        if not path or path.name in _TOOL_FILES or len(self._names) >= _MAX_CANDIDATES:
             return
-        if path.name in ("reknit.toml", "pyproject.toml"):  # They configure tools, such as reknit.
-            return
-        status = path.stat()
-        is_candidate = status.st_mtime < self.started and status.st_size <= _MAX_CONFIGURATION_BYTES
-        if is_candidate and is_user_file(str(path)) and len(self._names) < _MAX_CANDIDATES:
-            self._add(os.path.relpath(path, self._cwd), os.path.realpath(path))
+        with suppress(OSError):
+            if path.stat().st_size <= _MAX_CONFIGURATION_BYTES:
+                self._add(os.path.relpath(path, self._cwd), os.path.realpath(path))
+
+    def _in_project(self, file: str) -> Path | None:
+        """Return the absolute path of a file that the project had before the script started."""
+        if "-packages/" in file:  # This check is fast, and most files of the imports end here.
+            return None
+        with suppress(OSError):
+            path = Path(file).absolute()
+            inside = [path.relative_to(one) for one in self._projects if path.is_relative_to(one)]
+            # Hidden directories hold caches and environments.
+            is_visible = any(not re.search(r"(^|/)\.", str(relative)) for relative in inside)
+            if is_visible and is_user_file(str(path)) and path.stat().st_mtime < self.started:
+                return path
+        return None

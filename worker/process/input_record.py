@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from reknit._utils import log
 from reknit._utils.errors import ReknitError
-from reknit._utils.file_digests import file_digest, source_digest
+from reknit._utils.file_digests import file_digest, read_small_file, source_digest
 from reknit._utils.kept_output import KeptOutput
 from reknit.checkpoint.input_records import InputRecords
 from reknit.checkpoint.storage import call_within, in_background
@@ -60,6 +60,9 @@ class InputRecorder:
     def read_code(self) -> dict[str, Any]:
         """Return the fields of `Inputs` for the code that the script has imported so far."""
         sources = script_snapshot.read_loaded_sources()
+        for path in self._files.sources - sources.keys():
+            if (source := read_small_file(path)) is not None:
+                sources[path] = source
         script = sources.pop(script_snapshot.main_file(), None)
         if script is not None and self._script is not None:
             script = self._script

@@ -179,7 +179,8 @@ def compare_setups(recorded: Inputs, current: Inputs) -> Changes:
     """Return the other weights and data of a script whose files are the recorded ones."""
     other = []
     names = changed_weights(recorded.weights, current.weights)
-    if recorded.torch_seed != current.torch_seed:  # The script may take its seed from the clock.
+    # The script may take its seed from the clock, or load a file that the run has written.
+    if recorded.torch_seed != current.torch_seed or current.files.keys() - recorded.files.keys():
         names = [name for name in names if recorded.weights[name].is_frozen]
     if names := changed_layout(recorded, current) or names:
         other.append(describe_weights(names))

@@ -26,6 +26,9 @@ open("log", "a").close()
 pathlib.Path("generated.json").write_text("{}")
 for name in "base.yaml", "generated.json", ".cache/info.json", "unnamed":
     pathlib.Path(name).read_bytes()
+import runpy
+runpy.run_path("options.py")
+assert list(recorder.read_code()["modules"]) == ["options.py"]
 recorder.create(Inputs(files=recorder.read_files()))
 print(*sorted(recorder.load("r").files))
 
@@ -54,6 +57,7 @@ def test_files_that_the_script_writes_or_ignores_are_no_inputs(tmp_path: Path) -
     ):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text("x")
+    (tmp_path / "options.py").write_text("rate = 1")
     (tmp_path / "head.pt").write_bytes(b"PK\x03\x04")
     args = ["config", "--a=other", "history", "replaced", "head.pt", "log", "unread", "created"]
     output = subprocess.check_output(
