@@ -102,7 +102,7 @@ def skip_if_completed(launch: LaunchSpec, run_setup: RunSetup | None = None) -> 
         is_same_script = last.script_digest in (text_digest(source), source_digest(source))
         changes = changes._replace(code=[] if is_same_script else [launch.script.typed])
 
-    caveat = ""
+    caveat = "" if recorded and recorded.data else " (its data was not compared)"
     is_same = decide(last.outcome, changes, may_be_late=True) == "skip"
     if is_same and run_setup and recorded and (recorded.weights or recorded.data):
         output.note(

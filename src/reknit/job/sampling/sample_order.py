@@ -120,7 +120,7 @@ class SampleSchedule:
             raise UsageError(
                 f"the dataset has {self.samples} samples, but had {earlier.samples} in the "
                 "earlier run, which changes the sample order",
-                hint=f"resume with the same dataset, or {NEW_RUN_HINT}",
+                hint=f"restore the dataset's length, add --resume never, or {NEW_RUN_HINT}",
             )
         if self.seed != earlier.seed:
             raise UsageError(
