@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -135,6 +136,11 @@ def is_claimed_by_a_launcher(root: Path, job: str) -> bool:
 
 def _run_records(root: Path, job: str) -> Path:
     return root / job / "run-records"
+
+
+def delete_input_records(root: Path, job: str) -> None:
+    """Make the runs of a job look like those of 0.7.0."""
+    shutil.rmtree(_run_records(root, job) / "inputs")
 
 
 def broker_addresses(root: Path | str, job: str) -> list[str]:

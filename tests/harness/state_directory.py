@@ -11,9 +11,16 @@ import shutil
 from pathlib import Path
 from typing import Any
 
+from reknit.launcher.storage_checks import describe_volatility
+
 
 def job_directory(home: Path, job: str) -> Path:
     return home / "jobs" / job
+
+
+def is_volatile(directory: Path) -> bool:
+    """Return whether reknit considers a directory to be lost with its container."""
+    return bool(describe_volatility(directory))
 
 
 def job_names(home: Path) -> list[str]:

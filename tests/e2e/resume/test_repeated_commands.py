@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import shutil
-
 import pytest
 
+from harness.checkpoints import delete_input_records
 from harness.sandbox import Sandbox
 from support.runs.experiment import CODE, EDITS, OTHER, Experiment, steps_of
 
@@ -160,7 +159,7 @@ def test_checkout_at_another_path_is_compared_with_its_own_files(sandbox, mode: 
 def test_run_without_a_record_resumes(sandbox: Sandbox, mode: str) -> None:
     job = Experiment(sandbox, mode, may_be_late=False)
     job.train_and_stop()
-    shutil.rmtree(sandbox.directory / "runs/demo/run-records/inputs")
+    delete_input_records(sandbox.directory / "runs", "demo")
     assert steps_of(job.train_and_stop())[0] > 0
     job.edit("file")
     job.run(code=2)

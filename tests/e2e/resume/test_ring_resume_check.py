@@ -17,6 +17,7 @@ import os, pathlib, random, time
 import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 import reknit
+from step_records import wait_for_step_record
 
 case, loading = os.environ["CASE"], os.environ.get("LOADING")
 torch.manual_seed(0)
@@ -63,8 +64,7 @@ with reknit.join(state) as ring:
         state.updates += 1
         undeclared += 1
         if is_first_attempt and step.index == 15:
-            while not list(pathlib.Path("runs").glob("*/*/step-record")):
-                time.sleep(0.01)
+            wait_for_step_record("runs")
         if is_first_attempt and step.index == 16:
             pathlib.Path("killed").touch()
             os.kill(os.getpid(), 9)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from harness.sandbox import WITHOUT_OPTIMIZER, Sandbox
-from reknit.launcher.storage_checks import describe_volatility
+from harness.state_directory import is_volatile
 
 SCRIPT = "import reknit\nfor _ in reknit.State(step=0).loop(range(2)): pass"
 RING_SCRIPT = "import reknit\nreknit.join(reknit.State(step=0))"
@@ -62,7 +62,7 @@ def test_state_directory_may_be_temporary_on_purpose(
 def test_named_job_resumes_from_the_working_directory_in_a_new_container(
     sandbox: Sandbox, in_memory: dict[str, str]
 ) -> None:
-    if describe_volatility(sandbox.directory):
+    if is_volatile(sandbox.directory):
         pytest.skip("the working directory of the tests is volatile too")
     for steps, flags in (2, []), (3, ["--resume=latest"]):
         home = {"REKNIT_HOME": f"{in_memory['REKNIT_HOME']}/{steps}"}

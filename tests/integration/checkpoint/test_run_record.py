@@ -16,6 +16,7 @@ from reknit.checkpoint.lineage import RunSelection, candidates
 from reknit.checkpoint.manifest import FORMAT, INDEX_NUMBER, Manifest, StoredFile
 from reknit.checkpoint.storage import storage_path
 from reknit.events import Continuation, JobSubmitted
+from reknit.job.run.inputs import Changes
 from reknit.job.run.join_policy import run_to_resume
 from reknit.job.run.terms import LauncherLease, RunRecord, decide_registration
 from reknit.launcher.starting_point import choose_starting_point
@@ -181,8 +182,9 @@ def test_only_the_same_command_resumes_a_run_that_left_its_loop_early(job: Job) 
     record = job.records.latest()
     command = JobSubmitted(run="next", script=record.script)
     assert run_to_resume("j", command, record, {"run"}) == "run"
-    with pytest.raises(UsageError, match="ended early"):
-        run_to_resume("j", msgspec.structs.replace(command, args=("--other",)), record, {"run"})
+    other = msgspec.structs.replace(command, args=("--other",))
+    assert run_to_resume("j", other, record, {"run"}) == ""
+    assert run_to_resume("j", command, record, {"run"}, Changes(code=["train.py"])) == ""
 
 
 def test_survivor_learns_from_the_records_what_it_has_missed(job: Job) -> None:

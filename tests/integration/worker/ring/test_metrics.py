@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -195,10 +196,9 @@ def test_nonfinite_gradient_or_loss_is_attributed_to_its_slot(where: str, value:
                 if where == "loss" and second:
                     step.backward(loss * 0 + value)
                     continue
-                step.backward(loss)
-                assert model.weight.grad is not None
-                if where == "sum" or second:
-                    model.weight.grad.fill_(value if step.index == 1 else 1.0)
+                fill = value if step.index == 1 and (where == "sum" or second) else 1.0
+                with model.weight.register_hook(partial(torch.full_like, fill_value=fill)):
+                    step.backward(loss)
             named[step.index] = step.nonfinite
             if where == "sum" and step.index == 1:
                 assert not torch.isfinite(model.weight.grad).all()

@@ -81,6 +81,7 @@ class Worker:
             is_offline=False,
             event_log="",
             terms=replace(TERMS, slots=slots),
+            input_versions={},
         )
         self.batches = mock.Mock(schedule=schedule_of(self.job.terms), export=lambda: "position")
         self.ledger = Ledger(self.job, slots)
