@@ -89,6 +89,15 @@ def _is_loader(iterable: object) -> TypeGuard[DataLoader[Any]]:
     return isinstance(iterable, DataLoader) and hasattr(iterable, "persistent_workers")
 
 
+def live_loaders() -> list[DataLoader[Any]]:
+    """Return all loaders of this process."""
+    kinds: list[type] = [DataLoader]
+    for kind in kinds:  # The loop also visits the classes that it appends.
+        kinds += kind.__subclasses__()
+    # Each object refers to its class. This search is much faster than a loop over all objects.
+    return [one for one in gc.get_referrers(*kinds) if issubclass(type(one), DataLoader)]
+
+
 def has_workers(iterable: object) -> bool:
     """Return whether an iterable is a loader with worker processes."""
     return _is_loader(iterable) and bool(iterable.num_workers)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import collections
 import dataclasses
-import gc
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
@@ -34,6 +33,7 @@ from reknit.worker.state.loaders import (
     is_dispatched,
     is_plain_indexed_loader,
     length,
+    live_loaders,
     reading_from,
     with_sampler,
 )
@@ -342,9 +342,8 @@ class WorkerLoaders:
         """
         self._watched = WeakSet(
             one
-            for one in gc.get_objects()
-            if issubclass(type(one), DataLoader)
-            and type(one).__iter__ is DataLoader.__iter__
+            for one in live_loaders()
+            if type(one).__iter__ is DataLoader.__iter__
             and vars(one).get("persistent_workers")
             and not LOADER_ITERATOR.problem()
             and persistent_iterator(one) is None

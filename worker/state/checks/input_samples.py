@@ -31,12 +31,12 @@ import numpy.typing as npt
 import torch
 from msgspec.structs import replace
 from torch import Tensor
-from torch.utils.data import ConcatDataset, DataLoader, Subset, TensorDataset
+from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from reknit._utils.imports import class_if_imported
 from reknit.job.run.inputs import DataSample, Sketch, Weight
 from reknit.worker.state.items.items import Items
-from reknit.worker.state.loaders import is_indexed, length, samples_per_step
+from reknit.worker.state.loaders import is_indexed, length, live_loaders, samples_per_step
 from reknit.worker.state.tensors import content_digest
 
 from .levels import readable_shard
@@ -86,7 +86,7 @@ def _sketch(digest: int, arrays: Sequence[npt.NDArray[np.float64]]) -> Sketch:
         return Sketch(digest, (0.0,) * _SUMS)
     # A number such as the minimum of float64, which serves as a mask, would overflow.
     values = values.clip(-1e100, 1e100)
-    signs = np.resize(_signs(), (_SUMS, len(values)))
+    signs = np.resize(_signs()[: _SUMS * len(values)], (_SUMS, len(values)))
     return Sketch(digest, tuple((signs * values).sum(1).tolist()), math.sqrt((values**2).sum()))
 
 
@@ -102,8 +102,7 @@ def find_training_data(outermost: object = None) -> tuple[list[Any], bool]:
     The loader of the training is not known yet, because its loop starts only after the restore.
     The second result is whether a loader divides such a dataset among the ranks.
     """
-    loaders = [one for one in gc.get_objects() if issubclass(type(one), DataLoader)]
-    loaders = list(filter(is_indexed, loaders))
+    loaders = list(filter(is_indexed, live_loaders()))
     if not loaders and isinstance(outermost, list | tuple):
         return [outermost], False
     longest = max((length(one.dataset) or 0 for one in loaders), default=0)
