@@ -257,9 +257,16 @@ def _script_difference(log_state: RingState, event: WorkerRegistered) -> str | N
     Modules may legitimately differ between nodes, for example in local paths. A module is therefore
     compared only with the version that the same node ran before, or on which several nodes agree.
     """
+    # An interrupted run resumes with edited code, so the workers of earlier launchers do not count.
+    node = log_state.nodes.get(event.node)
+    peers = [
+        peer
+        for peer in log_state.workers.values()
+        if not (node and peer.seq < node.seq and log_state.termination_of(peer))
+    ]
     for position, (name, digest) in enumerate(event.terms.source_digests.items()):
         by_node = defaultdict(set)
-        for peer in log_state.workers.values():
+        for peer in peers:
             if name in peer.source_digests:
                 by_node[peer.node].add(peer.source_digests[name])
         versions = set[str]().union(*by_node.values())

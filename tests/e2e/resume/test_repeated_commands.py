@@ -95,6 +95,14 @@ def test_offered_options_continue_an_unfinished_run(sandbox: Sandbox, mode: str)
     assert steps_of(job.train_and_stop("--resume", "never"))[0] == 0
 
 
+def test_interrupted_ring_resumes_with_edited_code(sandbox: Sandbox) -> None:
+    """The run keeps its event log, in which the earlier workers have the previous code."""
+    job = Experiment(sandbox, "ring", may_be_late=False)
+    job.train_and_stop()
+    job.edit("script")
+    assert steps_of(job.train_and_stop())[0] > 0
+
+
 def test_run_that_has_left_its_loop_resumes_only_with_the_same_inputs(sandbox: Sandbox) -> None:
     job = Experiment(sandbox, "restart", may_be_late=False)
     job.flags += ["--checkpoint-every-steps", "4"]
