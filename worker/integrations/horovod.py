@@ -19,6 +19,7 @@ import torch.distributed as dist
 from reknit._compat.torch_internals import tree_map
 from reknit._utils.assignment import assigned
 from reknit._utils.errors import UsageError
+from reknit.worker.device.inventory import has_cuda
 from reknit.worker.state.items.optimizers import parameters_of
 
 T = TypeVar("T")
@@ -50,7 +51,7 @@ def init() -> None:
         return
 
     backend = "gloo"
-    if torch.cuda.is_available() and nccl_built():
+    if has_cuda() and nccl_built():
         backend = "cpu:gloo,cuda:nccl"
     if "WORLD_SIZE" in os.environ:
         dist.init_process_group(backend)

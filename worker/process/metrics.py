@@ -16,7 +16,6 @@ from reknit._utils.imports import class_if_imported
 from reknit.config.child_process_env import WORKER
 from reknit.events import MAX_METRICS, LoggedValue
 
-from .devices import current_stream
 from .script_misuse import warn_once
 
 if TYPE_CHECKING:
@@ -148,6 +147,9 @@ class Recorder:
             return
         self._next_copy_at[name] = now + _COPY_INTERVAL
         if WORKER in os.environ:  # Under `python` or `torchrun`, no agent would report the value.
+            # This module is also imported without torch.
+            from reknit.worker.device.streams import current_stream  # noqa: PLC0415
+
             copy = value.detach().to("cpu", non_blocking=True)
             event = current_stream(value.device).record_event()
             self._copies[name] = _PendingCopy(copy, event, self.step)

@@ -276,7 +276,7 @@ def seed_generators(context: WorkerContext) -> None:
     else:
         return
 
-    from .global_generators import seed_all  # noqa: PLC0415 - It imports torch.
+    from reknit.worker.device.generators import seed_all  # noqa: PLC0415 - It imports torch.
 
     digest = hashlib.sha256(root.encode()).digest()
     seed = int.from_bytes(digest[:8]) >> 1  # A nonnegative 64-bit integer.

@@ -67,10 +67,11 @@ def cpus_of(by_gpu: Sequence[tuple[int, ...]], local_rank: int) -> tuple[int, ..
 
 
 def _main(mode: str) -> None:
-    import torch  # noqa: PLC0415 - The agent imports this module.
+    # The agent imports this module, and must not import torch.
+    from reknit.worker.device.inventory import device_count  # noqa: PLC0415
 
     by_gpu = [
-        sorted(torch_internals.numa_query(mode, gpu)()) for gpu in range(torch.cuda.device_count())
+        sorted(torch_internals.numa_query(mode, gpu)()) for gpu in range(device_count("cuda"))
     ]
     if not by_gpu:
         sys.exit("no CUDA device is visible")

@@ -21,6 +21,7 @@ from typing import Any
 from reknit._compat import stdlib_internals
 from reknit._compat.flight_recorder import collective_counters, running_collectives
 from reknit._utils.background_tasks import until_next_period
+from reknit.worker.device.selection import has_initialized_cuda
 from reknit.worker.process import agent_channel, metrics
 from reknit.worker.process.preloading import recorder as import_recorder
 from reknit.worker.process.script_runner import is_launcher_frame
@@ -46,11 +47,6 @@ def process_group_exists() -> bool:
     """Return whether the script has initialized the default process group. Never imports torch."""
     is_initialized = _distributed("is_initialized")
     return is_initialized is not None and bool(is_initialized())
-
-
-def _uses_gpu() -> bool:
-    is_initialized = getattr(sys.modules.get("torch.cuda"), "is_initialized", None)
-    return bool(is_initialized and is_initialized())
 
 
 def _distributed(name: str) -> Any:
@@ -204,7 +200,7 @@ class ProgressReporter:
                 metrics=metrics.recorder.latest(),
                 waits=self._sampler.waits if counters else None,
                 short_stall=self._stalls.short_stall(now, counters),
-                uses_gpu=_uses_gpu(),
+                uses_gpu=has_initialized_cuda(),
             )
             agent_channel.send(self._agent, report)
             self._has_reported_stall = stall is not None

@@ -24,10 +24,11 @@ from reknit._compat import torch_internals
 from reknit._compat.stdlib_internals import calling_frames
 from reknit._utils.errors import CheckpointError
 from reknit.checkpoint.description import Piece
+from reknit.worker.device.copies import copy_pieces
 from reknit.worker.process import agent_channel, script_runner
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.state.checkpoints.rank_checkpoints import Wait
-from reknit.worker.state.snapshots.memory import copy_pieces, memory_budget
+from reknit.worker.state.snapshots.memory import memory_budget
 from reknit.worker.state.snapshots.parts import Part
 
 from .schedule import Measurements

@@ -21,6 +21,7 @@ from reknit.checkpoint.description import LOOP_STATE_KEY
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import worker_context
 from reknit.events import Milestone, MilestoneReached, TrainerOutput
+from reknit.worker.device.checksums import checksums
 from reknit.worker.process import agent_channel, script_runner, step_counter
 from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints, Wait
 from reknit.worker.state.checkpoints.step_record import CheckpointRecord
@@ -30,7 +31,6 @@ from reknit.worker.state.items.items import Items, OptimizerSteps
 from reknit.worker.state.items.modules import BucketOrders
 from reknit.worker.state.snapshots.contents import CapturedState
 from reknit.worker.state.snapshots.parts import Part
-from reknit.worker.state.tensors.tensor_bytes import checksums
 
 from . import resizing
 from .accumulation import declared_batch

@@ -7,9 +7,9 @@ from collections.abc import Callable
 
 import torch
 
-from reknit._compat import torch_internals
-from reknit.worker.process.accelerator import check_process_groups
-from reknit.worker.process.devices import current_stream
+from reknit.worker.device.inventory import is_unused
+from reknit.worker.device.streams import current_stream, wait_for_stream
+from reknit.worker.process.collectives import check_process_groups
 from reknit.worker.process.metrics import recorder
 from reknit.worker.process.step_counter import StepCounter
 
@@ -43,7 +43,7 @@ class Steps:
         if device is None or device == self.device:
             return
         # Recording an event would create a CUDA context on an unused device.
-        if device.type == "cuda" and torch_internals.reserved_memory(torch.cuda, device.index) == 0:
+        if is_unused(device):
             return
         self.device = device
 
@@ -102,7 +102,7 @@ class Steps:
         """
         if self.device is not None:
             self.wait()
-            current_stream(self.device).synchronize()
+            wait_for_stream(self.device)
             self.check_collectives()
 
     def check_collectives(self) -> None:

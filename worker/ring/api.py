@@ -14,6 +14,7 @@ import torch
 
 from reknit._utils.atomic_file import DurableFile
 from reknit._utils.errors import NotFinite, UnsupportedInRingMode, UsageError
+from reknit.worker.device.inventory import available_accelerator, device_count
 from reknit.worker.process import current_session
 from reknit.worker.process.failure import (
     Interrupted,
@@ -439,10 +440,10 @@ class Ring:
 
             model.to(ring.device)
         """
-        accelerator = torch.accelerator.current_accelerator(check_available=True)
+        accelerator = available_accelerator()
         if accelerator is None:
             return torch.device("cpu")
-        index = self._session.context.device % torch.accelerator.device_count()
+        index = self._session.context.device % device_count(accelerator)
         return torch.device(accelerator.type, index)
 
     @property

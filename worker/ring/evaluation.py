@@ -22,7 +22,7 @@ import xxhash
 from reknit._compat import stdlib_internals
 from reknit._utils.errors import UsageError
 from reknit.events import EvaluationFinished, Event, JobSubmitted, WorkerFailed
-from reknit.worker.process.global_generators import seed_all
+from reknit.worker.device.generators import seed_all
 from reknit.worker.process.script_misuse import warn_once
 
 from .agreement import Sums, ordered_means

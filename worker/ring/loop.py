@@ -29,9 +29,9 @@ from reknit._utils.errors import NotFinite, StateError, UsageError
 from reknit.events import Event, OrderDrawn, WorkerFinished, WorldChanged
 from reknit.network.links.listener import Listener
 from reknit.network.links.ring_links import LinkBroken, RingLinks
+from reknit.worker.device.copies import Downloads
 from reknit.worker.leases.file_cache import FileServer
 from reknit.worker.process import metrics, sigterm
-from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import Interrupted, Left
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.state.checks.inputs import InputCheck

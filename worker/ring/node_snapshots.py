@@ -11,6 +11,7 @@ from contextlib import suppress
 from reknit._utils import log
 from reknit._utils.errors import StateError
 from reknit.config.child_process_env import WorkerContext
+from reknit.worker.device.pinning import pinning_device
 from reknit.worker.state.checkpoints.pending import PendingCheckpoint
 from reknit.worker.state.snapshots import memory
 from reknit.worker.state.snapshots.contents import (
@@ -94,7 +95,7 @@ class NodeSnapshots:
                 raise StateError(shortage)
             # Both files are allocated together, so that a run needs no further memory later on.
             for each in self.files:
-                each.allocate(size, pin_for=memory.pinning_device(contents.tensors))
+                each.allocate(size, pin_for=pinning_device(contents.tensors))
         except (StateError, OSError) as error:
             if not reserved:  # Otherwise a later attempt frees the files.
                 self._disable(error)

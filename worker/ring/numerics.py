@@ -16,6 +16,7 @@ from torch.backends import cuda, cudnn, mkldnn, opt_einsum
 from reknit.checkpoint.codec import dtype_name
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import DatasetFingerprint, RunConfiguration
+from reknit.worker.device.inventory import model_name
 from reknit.worker.process import script_snapshot
 from reknit.worker.process.preloading import recorder
 from reknit.worker.state.checks import projections
@@ -116,7 +117,7 @@ def numeric_contract(parameters: Iterable[torch.Tensor] = ()) -> dict[str, str]:
         "memory_format": _memory_format(tensors),
         "device": "+".join(sorted(device_types)),
     }
-    if models := set(map(_device_model, devices)) - {""}:
+    if models := set(map(model_name, devices)) - {""}:
         settings["device_model"] = "+".join(sorted(models))
     for name in _KERNEL_VARIABLES:
         if value := os.environ.get(name):
@@ -143,14 +144,6 @@ def _memory_format(tensors: list[torch.Tensor]) -> str:
         return "contiguous"
     digest = hashlib.sha256(repr(strides).encode()).hexdigest()[:8]
     return f"{len(strides)} of {len(tensors)} not contiguous ({digest})"
-
-
-def _device_model(device: torch.device) -> str:
-    accelerator = torch.accelerator.current_accelerator()
-    if accelerator is None or device.type != accelerator.type:
-        return ""
-    get_name = getattr(torch.get_device_module(device), "get_device_name", None)
-    return str(get_name(device)) if get_name else ""
 
 
 def _cuda_settings() -> dict[str, object]:

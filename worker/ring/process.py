@@ -28,11 +28,11 @@ from typing import BinaryIO, NoReturn
 from reknit._utils.atomic_file import own_directory
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, UsageError
 from reknit.config.child_process_env import AGENT, ENDPOINT, WORKER, WorkerContext, worker_context
+from reknit.worker.device import selection
 from reknit.worker.leases import weight_files
 from reknit.worker.process import (
     cpu_priority,
     current_session,
-    devices,
     dry_setup,
     input_record,
     script_runner,
@@ -83,7 +83,7 @@ def main(
     """
     context = script_runner.set_up_process(spec)
     _set_up_worker(spec, stdout, stderr)
-    devices.hide_other_gpus(context.device)
+    selection.hide_other_gpus(context.device)
     seed_generators(context)
     directory = script_runner.script_directory(spec.script, module=spec.module)
     if imports and spec.standby:
@@ -98,7 +98,7 @@ def main(
         if activation.low_priority:
             cpu_priority.lower()
 
-    devices.make_current(context.device)  # This covers the accelerators that cannot be hidden.
+    selection.make_current(context.device)  # This covers the accelerators that cannot be hidden.
     if context.sources:
         for name in script_snapshot.activate(Path(context.sources)):
             print_notice(
@@ -277,7 +277,7 @@ def once(name: str, run: str) -> Iterator[bool]:
         file.seek(0)
         if not file.read():
             # Random draws in the block must not make this worker differ from its peers.
-            with importlib.import_module("reknit.worker.process.global_generators").preserve_rng():
+            with importlib.import_module("reknit.worker.device.generators").preserve_rng():
                 yield True
             file.write(b"done")
             return

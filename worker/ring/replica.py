@@ -30,10 +30,11 @@ from reknit._utils.errors import NEW_RUN_HINT, StateError
 from reknit._utils.large_buffers import Buffer, anonymous
 from reknit.checkpoint.codec import leaves, parse_dtype
 from reknit.checkpoint.description import Description, StoredTensor, aligned
+from reknit.worker.device.checksums import checksums, download_row_sums
+from reknit.worker.device.copies import Downloads, on_device, raw, upload
+from reknit.worker.device.generators import preserve_rng
 from reknit.worker.process import script_misuse
-from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import one_line
-from reknit.worker.process.global_generators import preserve_rng
 from reknit.worker.process.memory import free_memory
 from reknit.worker.state.checkpoints.frozen_base import FrozenBase, remove_changed, select_base
 from reknit.worker.state.checks.flips import Fingerprint
@@ -45,13 +46,6 @@ from reknit.worker.state.items.restore import Restorer, RestoreSource
 from reknit.worker.state.snapshots.contents import CapturedState, digest
 from reknit.worker.state.snapshots.memory import headroom
 from reknit.worker.state.tensors.dtensors import shard_identity
-from reknit.worker.state.tensors.tensor_bytes import (
-    checksums,
-    download_row_sums,
-    on_device,
-    raw,
-    upload,
-)
 
 from .agreement import Position
 from .shared_objects import hash_shared_objects

@@ -32,7 +32,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.run.stopping import pending_checkpoint_timeout
-from reknit.worker.process.devices import current_stream
+from reknit.worker.device.streams import wait_for_stream
 from reknit.worker.process.failure import Left
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.state.checkpoints.committer import OUTAGE_TIMEOUT, Committer
@@ -436,7 +436,7 @@ class Saving:
     def _start_timer(self) -> float:
         # CUDA spins while it waits, so the previous step's kernels would count as CPU time.
         if device := self._replica.tracked.items.device():
-            current_stream(device).synchronize()
+            wait_for_stream(device)
         return time.thread_time()
 
     def _capture(

@@ -17,10 +17,10 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from reknit._compat.torch_internals import tensor_version
 from reknit._utils.errors import UsageError
+from reknit.worker.device.copies import raw
 from reknit.worker.process.object_walker import walk
 from reknit.worker.process.script_misuse import EARLY, refuse
 from reknit.worker.state.items.optimizers import parameters_of
-from reknit.worker.state.tensors.tensor_bytes import raw
 
 from .tracked import Contents, Tracked
 

@@ -10,9 +10,9 @@ from __future__ import annotations
 import torch
 from torch.optim.lr_scheduler import LRScheduler
 
-from reknit.worker.process.global_generators import preserve_rng
+from reknit.worker.device.checksums import checksums
+from reknit.worker.device.generators import preserve_rng
 from reknit.worker.state.snapshots.contents import digest
-from reknit.worker.state.tensors.tensor_bytes import checksums
 
 from .tracked import ACCUMULATION_KEY, Contents, Tracked
 

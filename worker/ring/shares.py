@@ -15,6 +15,8 @@ from reknit._utils.errors import CheckpointError
 from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.description import Piece, Slice, aligned, pieces_of
 from reknit.checkpoint.manifest import INDEX_NUMBER
+from reknit.worker.device.checksums import RunningChecksum, checksums
+from reknit.worker.device.copies import copy_pieces, on_device
 from reknit.worker.state.checkpoints.pending import Share
 from reknit.worker.state.checkpoints.writer import Writer
 from reknit.worker.state.snapshots import memory
@@ -28,7 +30,6 @@ from reknit.worker.state.snapshots.contents import (
     place,
 )
 from reknit.worker.state.snapshots.parts import Part
-from reknit.worker.state.tensors.tensor_bytes import RunningChecksum, checksums, on_device
 
 _SHARE_ALIGNMENT = 4096  # Direct I/O needs it.
 
@@ -77,7 +78,7 @@ def copy_share(
             buffer = file.allocate(part.size)[wanted.offset + wanted.start :][: wanted.size]
         else:
             buffer = own.reserve(wanted.size)
-            memory.copy_pieces(contents.tensors, pieces, buffer)
+            copy_pieces(contents.tensors, pieces, buffer)
         return buffer.data, _make_check(contents, pieces, buffer)
 
     # The first writer has the last share, which extends over the values that may differ.

@@ -19,8 +19,8 @@ import torch
 
 from reknit._compat import torch_internals
 from reknit._utils.errors import UsageError
+from reknit.worker.device.copies import Downloads
 from reknit.worker.process import script_misuse
-from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.failure import one_line
 
 from .agreement import SlotNote, Sums

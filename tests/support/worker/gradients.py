@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from reknit.worker.process.accelerator import Downloads
+from reknit.worker.device.copies import Downloads
 from reknit.worker.ring.gradients.buffers import MergeRules
 from reknit.worker.ring.gradients.step_gradients import StepGradients, StepSummary
 from reknit.worker.ring.tracked import Tracked

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import torch
 from torch import nn
 
-from reknit.worker.process.accelerator import Downloads
+from reknit.worker.device.copies import Downloads
 from reknit.worker.ring.replica import Replica
 from reknit.worker.ring.tracked import Tracked
 

@@ -19,10 +19,10 @@ import torch
 
 from reknit._utils.errors import StateError
 from reknit.checkpoint.codec import Encoder
+from reknit.worker.device.checksums import checksums
 from reknit.worker.integrations.trainers import existing_attributes
 from reknit.worker.state.attributes.functions import look_up
 from reknit.worker.state.attributes.modules import class_name
-from reknit.worker.state.tensors.tensor_bytes import checksums
 
 
 def pack(

@@ -7,13 +7,13 @@ from typing import Any
 
 import torch
 
+from reknit.worker.device.checksums import checksums
 from reknit.worker.state.checkpoints.frozen_base import select_base
 from reknit.worker.state.checks.flips import Fingerprint
 from reknit.worker.state.checks.levels import readable_shard
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.items.quantized import named_scales
 from reknit.worker.state.tensors.dtensors import identity
-from reknit.worker.state.tensors.tensor_bytes import checksums
 
 
 class FlipCheck:

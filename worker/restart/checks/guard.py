@@ -22,6 +22,7 @@ from reknit.checkpoint.description import Description
 from reknit.checkpoint.storage import LISTING_TIMEOUT, in_background
 from reknit.events import FaultKind, FaultOutcome, LossSpike, LossSpikesChanged, NumericalFault
 from reknit.job.run.history import may_skip
+from reknit.worker.device.streams import is_capturing
 from reknit.worker.process.agent_channel import (
     Attached,
     FaultFound,
@@ -409,8 +410,7 @@ class _OriginTracer:
             if torch.compiler.is_compiling() or (shard := readable_shard(gradient)) is None:
                 return
             # During the capture of a CUDA graph, the sum would be recorded but not computed.
-            is_captured = shard.is_cuda and torch.cuda.is_current_stream_capturing()
-            if shard.is_floating_point() and not is_captured:
+            if shard.is_floating_point() and not is_capturing(shard.device):
                 self._gradient_sums.append(shard.detach().sum(dtype=torch.float32))
 
         recorder.on_replayed_loss = record_loss

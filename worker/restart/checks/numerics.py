@@ -18,6 +18,7 @@ import xxhash
 from torch import Tensor, nn
 
 from reknit.checkpoint.description import Description
+from reknit.worker.device.checksums import checksums
 from reknit.worker.state.checks.levels import Level, measure, readable_shard
 from reknit.worker.state.group import Group
 from reknit.worker.state.items._compat import is_partitioned, local_weights
@@ -28,7 +29,6 @@ from reknit.worker.state.items.modules import ddp_models
 from reknit.worker.state.items.optimizers import is_zero_redundancy, parameters_of
 from reknit.worker.state.items.quantized import named_scales
 from reknit.worker.state.tensors.dtensors import identity, is_dtensor
-from reknit.worker.state.tensors.tensor_bytes import checksums
 
 # Digests of replicas are cut to 40 bits, so that their sum over all ranks fits into 63 bits.
 _DIGEST_LIMIT = 2**40

@@ -16,6 +16,7 @@ import torch
 import xxhash
 
 from reknit.checkpoint.codec import has_plain_data
+from reknit.worker.device.checksums import checksums
 from reknit.worker.state.checks import projections
 from reknit.worker.state.checks.levels import Level, worst_level
 from reknit.worker.state.items import random_state
@@ -24,7 +25,6 @@ from reknit.worker.state.items.items import Items, nested_tensors
 from reknit.worker.state.items.optimizers import parameters_of
 from reknit.worker.state.snapshots.parts import StepDigests
 from reknit.worker.state.tensors.dtensors import is_dtensor, local
-from reknit.worker.state.tensors.tensor_bytes import checksums
 
 _MAX_NESTING = 8  # Deeper containers are ignored, which also ends reference cycles.
 

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from reknit._utils import memfd
 from reknit.config.child_process_env import RunContext
+from reknit.worker.device.pinning import pinning_device
 from reknit.worker.process.agent_channel import (
     Attached,
     HoldFile,
@@ -38,7 +39,6 @@ from reknit.worker.state.snapshots.memory import (
     describe_shortage,
     headroom,
     memory_budget,
-    pinning_device,
 )
 from reknit.worker.state.snapshots.parts import Part, SnapshotId
 from reknit.worker.state.snapshots.protocol import (

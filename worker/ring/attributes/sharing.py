@@ -13,12 +13,12 @@ from typing import Any
 
 from torch import nn
 
+from reknit.worker.device.checksums import checksums
 from reknit.worker.process.failure import Left
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.state.attributes.descriptions import Place, TooLarge, pack, unpack
 from reknit.worker.state.attributes.item import ChangedAttributes, Entry
 from reknit.worker.state.attributes.owners import spread
-from reknit.worker.state.tensors.tensor_bytes import checksums
 
 from .effects import BUFFERS, name_places
 

@@ -32,7 +32,7 @@ from reknit.events.common import Order
 from reknit.job.sampling.dataset_content import CHECKSUM_SAMPLE_COUNTS, INDIVIDUAL_DIGESTS, combine
 from reknit.job.sampling.sample_order import IndexedSchedule, SampleSchedule, slot_seed
 from reknit.job.sampling.stream_position import LaneNote
-from reknit.worker.process.global_generators import seed_all
+from reknit.worker.device.generators import seed_all
 from reknit.worker.process.object_walker import walk
 from reknit.worker.state.tensors import content_digest
 

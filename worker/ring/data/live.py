@@ -25,7 +25,7 @@ from reknit._utils.errors import NEW_RUN_HINT
 from reknit.events import DatasetFingerprint
 from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
 from reknit.job.sampling.stream_position import LaneNote
-from reknit.worker.process.global_generators import preserve_rng, seed_all
+from reknit.worker.device.generators import preserve_rng, seed_all
 from reknit.worker.process.script_misuse import warn_once
 from reknit.worker.state.loaders import index_sampler
 

@@ -27,7 +27,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 from reknit._compat import torch_internals
 from reknit.job.sampling.sample_order import slot_seed
 from reknit.job.sampling.stream_position import SNAPSHOT_INTERVAL
-from reknit.worker.process.global_generators import host_states, seed_all, set_host_states
+from reknit.worker.device.generators import host_states, seed_all, set_host_states
 from reknit.worker.state.attributes import descriptions
 from reknit.worker.state.attributes.owners import Root
 from reknit.worker.state.items.items import has_state_dict

@@ -21,6 +21,7 @@ from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 from reknit._compat import stdlib_internals, torch_internals
 from reknit._utils.processes import die_with_parent
+from reknit.worker.device.inventory import available_accelerator
 
 _MAX_BY_VALUE_BYTES = 32 << 10  # Half of a pipe's buffer.
 original_iter: Callable[[DataLoader[Any]], Iterator[Any]] = inspect.unwrap(DataLoader.__iter__)
@@ -53,7 +54,7 @@ def internal_loader(
         batch_size=None,
         sampler=queue,
         collate_fn=_unchanged,
-        pin_memory=loader.pin_memory and torch.accelerator.is_available(),
+        pin_memory=loader.pin_memory and available_accelerator() is not None,
         generator=generator,
         **processes,
     )

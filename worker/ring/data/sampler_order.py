@@ -27,7 +27,7 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Sampl
 from reknit._utils.errors import UnsupportedInRingMode, UsageError
 from reknit.events.common import Order
 from reknit.job.sampling.sample_order import SampleSchedule
-from reknit.worker.process.global_generators import preserve_rng, seed_all
+from reknit.worker.device.generators import preserve_rng, seed_all
 from reknit.worker.state.tensors import content_digest
 
 from .batches import EpochOrder, Fetched, Seeder, derive_seed

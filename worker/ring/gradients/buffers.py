@@ -33,8 +33,8 @@ from reknit._compat.torch_internals import (
 )
 from reknit._utils.errors import UnsupportedInRingMode, UsageError
 from reknit.checkpoint.codec import dtype_name, parse_dtype
-from reknit.worker.process.accelerator import HOST, common_device
-from reknit.worker.process.global_generators import preserve_rng
+from reknit.worker.device.generators import preserve_rng
+from reknit.worker.device.inventory import HOST, common_device
 from reknit.worker.ring.tracked import Tracked
 
 from .layout import TensorSpec, as_real

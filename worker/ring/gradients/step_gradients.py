@@ -32,10 +32,11 @@ from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.codec import dtype_name
 from reknit.events import GradientDtype
 from reknit.network.reduction.block_sum import Blocks
-from reknit.worker.process.accelerator import HOST, Downloads, common_device, hash_bytes
+from reknit.worker.device.checksums import hash_bytes, row_sums
+from reknit.worker.device.copies import Downloads
+from reknit.worker.device.inventory import HOST, common_device
 from reknit.worker.ring.tracked import Tracked
 from reknit.worker.state.checks import projections
-from reknit.worker.state.tensors.tensor_bytes import row_sums
 
 from .accumulation import GradientSum, squared_norm
 from .buffers import MergeRules, ModuleBuffers

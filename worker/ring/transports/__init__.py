@@ -17,7 +17,8 @@ from reknit._utils.large_buffers import Buffer, anonymous
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import WorkerContext
 from reknit.network.links.ring_links import RingLinks
-from reknit.worker.process.accelerator import HOST, common_device
+from reknit.worker.device.inventory import HOST, common_device
+from reknit.worker.device.pinning import allocate_pinned
 from reknit.worker.ring.gradients.layout import Sum
 
 from . import shared, tcp
@@ -66,7 +67,7 @@ class Transport:
             return self._buffers.allocate(nbytes)
         if self._is_pinned:
             with contextlib.suppress(NotImplementedError):
-                return torch.empty(nbytes, dtype=torch.uint8, device=HOST, pin_memory=True).numpy()
+                return allocate_pinned(nbytes)
         if nbytes < _HUGE_PAGE_THRESHOLD:
             return np.empty(nbytes, np.uint8)
         try:

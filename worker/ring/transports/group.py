@@ -34,10 +34,12 @@ from reknit._utils.errors import ReknitError, UnsupportedInRingMode, UsageError
 from reknit.config.hosts import split
 from reknit.network.links.ring_links import LinkBroken, RingLinks
 from reknit.network.reduction.block_sum import Target
-from reknit.worker.process import accelerator
+from reknit.worker.device import streams
+from reknit.worker.device.checksums import row_sums
+from reknit.worker.device.copies import Downloads
+from reknit.worker.device.inventory import HOST, has_cuda
 from reknit.worker.process.gloo_interface import gloo_interface
 from reknit.worker.ring.gradients.layout import SECTION_DTYPES, Section, Sum
-from reknit.worker.state.tensors.tensor_bytes import row_sums
 
 from . import tcp
 from .nccl import NcclGroup, NcclUsageError
@@ -98,7 +100,7 @@ def check_machine(name: str) -> None:
     if name != "nccl":
         return
     hint = "use --transport tcp"
-    if not torch.cuda.is_available():
+    if not has_cuda():
         reason = "torch finds no usable GPU"
         if torch.version.cuda is None:
             reason = "this build of torch has no CUDA support"
@@ -229,7 +231,7 @@ class GroupTransport:
         self._links = links
         # On a separate stream, a transfer that waits for a peer does not block the script's
         # kernels. Transfers of the previous group may still block the old stream.
-        self._stream = torch.Stream(self._device)
+        self._stream = streams.new_stream(self._device)
         if links.size == 1:
             return
         store = _RendezvousStore()
@@ -256,11 +258,11 @@ class GroupTransport:
         # The script uses and frees the total, so it is allocated for the script's stream.
         pipeline = Pipeline(work, links.rank, self._device)
         work.total.on_device = pipeline.total
-        if self._device != accelerator.HOST:
+        if self._device != HOST:
             # The kernels that compute the gradients may still be running.
-            self._stream.wait_stream(torch.accelerator.current_stream(self._device))
+            self._stream.wait_stream(streams.current_stream(self._device))
         if self._group is None:
-            with _current_stream(self._stream):
+            with streams.using(self._stream):
                 checksum, _, _ = _run(pipeline, None, links)
             return checksum
 
@@ -291,7 +293,7 @@ def _run(pipeline: Pipeline, group: NcclGroup | GlooGroup | None, links: RingLin
         # still write to the buffers, which must not be reused until then.
         if pipeline.total.is_cuda:
             for buffer in (pipeline.total, pipeline.open_block):
-                buffer.record_stream(torch.cuda.current_stream())
+                buffer.record_stream(streams.current_stream(pipeline.total.device))
         raise
 
 
@@ -341,7 +343,7 @@ class Pipeline:
 
     def download_checksums(self) -> list[bytes]:
         """Wait for the checksums of the total, of the partial sums sent, and of those received."""
-        downloads = accelerator.Downloads()
+        downloads = Downloads()
         copies = [
             downloads.start(torch.stack(sums)) if sums else None
             for sums in ([row_sums(self.total)], self._sent, self._received)
@@ -399,7 +401,7 @@ def _start(stream: torch.Stream, function: Callable[..., T], *args: object) -> F
 
     def run() -> None:
         try:
-            with _current_stream(stream):
+            with streams.using(stream):
                 result = function(*args)
         except BaseException as error:  # noqa: BLE001 - The training thread raises it.
             # The traceback refers to the future, and that cycle would keep a sum's buffers.
@@ -425,22 +427,6 @@ def _wait(
             reached, reached_at = progress(), time.monotonic()
         elif time.monotonic() - reached_at > seconds:
             raise TimeoutError(f"timed out after {seconds:g} s")
-
-
-@contextlib.contextmanager
-def _current_stream(stream: torch.Stream) -> Iterator[None]:
-    """Make a stream the current one. Unlike ``with stream``, this is safe on several threads."""
-    if stream.device.type == "cpu":
-        yield
-        return
-    # Setting a stream also selects its device, which need not be the script's current one.
-    with torch.accelerator.device_index(stream.device.index):
-        previous = torch.accelerator.current_stream(stream.device)
-        torch.accelerator.set_stream(stream)
-        try:
-            yield
-        finally:
-            torch.accelerator.set_stream(previous)
 
 
 @functools.cache

@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.distributed import Store  # type: ignore[attr-defined]  # It is public, but not in `__all__`.
 
 from reknit._compat.torch_internals import nccl_function
+from reknit.worker.device.streams import current_stream
 
 # Values of `ncclResult_t`.
 _SUCCESS = 0
@@ -62,7 +63,7 @@ class NcclGroup:
         self._size = size
         self._communicator = c_void_p()
         self._is_aborted = False
-        self._latest_transfer = torch.cuda.Event()
+        self._latest_transfer: torch.Event | None = None
 
     def connect(self, store: Store) -> None:
         """Create the communicator, and wait until all ranks have done so."""
@@ -86,7 +87,7 @@ class NcclGroup:
         This waits for the previous exchange. The host thus stays ahead of the device, but neither
         fills CUDA's launch queue nor mistakes its own progress for that of the transfers.
         """
-        stream = torch.cuda.current_stream()
+        stream = current_stream(torch.device("cuda"))
         handle = c_void_p(stream.cuda_stream)
         with _lock:
             self._raise_if_aborted()
@@ -100,11 +101,11 @@ class NcclGroup:
                 _call("ncclGroupEnd")
         # NCCL launches its kernel from a thread of its own, so the stream lacks it until then.
         self.synchronize()
-        self._latest_transfer.record(stream)
+        self._latest_transfer = stream.record_event()
 
     def synchronize(self) -> None:
         """Wait for the latest exchange."""
-        self._wait_until(self._latest_transfer.query)
+        self._wait_until(lambda: self._latest_transfer is None or self._latest_transfer.query())
 
     def abort(self) -> None:
         """End all pending operations, and release the communicator. This can take a second."""

@@ -44,10 +44,11 @@ from reknit._compat.torch_internals import own_buffers, own_modules, own_paramet
 from reknit._utils import msgpack_codec
 from reknit._utils.assignment import assigned
 from reknit.checkpoint.codec import Encoder, decode, dtype_name, has_plain_data, parse_dtype
+from reknit.worker.device.copies import raw
+from reknit.worker.device.inventory import HOST, available_accelerator
 from reknit.worker.state.items.capture import serialization_problem
 from reknit.worker.state.items.items import RNG_CLASSES, accessors
 from reknit.worker.state.items.modules import has_same_form, is_writable
-from reknit.worker.state.tensors.tensor_bytes import raw
 
 from . import modules
 from .functions import find_function, look_up, name_function
@@ -571,8 +572,7 @@ def _count_parameters(parts: list[nn.Module]) -> int:
 
 
 def _accelerator() -> torch.device:
-    accelerator = torch.accelerator.current_accelerator(check_available=True)
-    return accelerator or torch.device("cpu")
+    return available_accelerator() or HOST
 
 
 def _pack_long(value: Any) -> bytes | None:

@@ -19,8 +19,8 @@ import torch
 import xxhash
 
 from reknit._compat.torch_internals import tensor_version
+from reknit.worker.device.checksums import checksums
 from reknit.worker.state.items.items import accessors
-from reknit.worker.state.tensors.tensor_bytes import checksums
 
 from .descriptions import ABSENT, SCALARS, Address, Describer, Place, put, refill
 from .owners import Owner, is_watched, spread

@@ -12,6 +12,7 @@ from pathlib import Path
 import torch
 
 from reknit.job.run.lifecycle import hash_command
+from reknit.worker.device.inventory import model_name
 
 
 def command_digest(job: str) -> str:
@@ -29,7 +30,5 @@ def describe_hardware(device: torch.device | None) -> str:
         with suppress(OSError), Path("/proc/cpuinfo").open(errors="replace") as lines:
             model = next((line for line in lines if line.startswith("model name")), "")
     else:
-        # Some backends, such as MPS, lack this function.
-        get_name = getattr(torch.get_device_module(device), "get_device_name", None)
-        model = get_name(device) if get_name else device.type
+        model = model_name(device) or device.type
     return f"{platform.machine()} {torch.backends.cpu.get_cpu_capability()} {model}"

@@ -9,7 +9,7 @@ from __future__ import annotations
 import torch
 
 from reknit._compat.torch_internals import tensor_version
-from reknit.worker.state.tensors.tensor_bytes import on_device
+from reknit.worker.device.copies import on_device
 
 _COLUMNS = 1024
 _PIECE_BYTES = 2**26  # Limits the copy of a tensor that is not contiguous.

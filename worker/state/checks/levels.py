@@ -13,10 +13,9 @@ import torch
 from torch import Tensor, nn
 
 from reknit.checkpoint.codec import has_plain_data
-from reknit.worker.process.accelerator import Downloads
+from reknit.worker.device.copies import Downloads, on_device, to_host
 from reknit.worker.state.items._bitsandbytes_compat import is_packed
 from reknit.worker.state.tensors.dtensors import local, packed_data
-from reknit.worker.state.tensors.tensor_bytes import on_device, to_host
 
 # The part of an 8-bit tensor that is converted at a time.
 _CONVERTED_BYTES = 2**20

@@ -15,10 +15,10 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from reknit.worker.process.accelerator import HOST
+from reknit.worker.device.copies import on_device
+from reknit.worker.device.inventory import HOST
 from reknit.worker.state.items._bitsandbytes_compat import is_packed
 from reknit.worker.state.tensors.rounding import PROJECTION, SUMS
-from reknit.worker.state.tensors.tensor_bytes import on_device
 
 from .levels import readable_shard
 

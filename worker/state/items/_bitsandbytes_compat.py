@@ -13,6 +13,7 @@ from torch import nn
 from reknit._compat.torch_internals import own_modules, own_parameters
 from reknit._utils.errors import UsageError
 from reknit._utils.imports import class_if_imported
+from reknit.worker.device.streams import wait_for_device
 
 REPACKING_FLAG = "support_avx512bf16_for_cpu"
 _PAGED_KEYS = ("state1", "state2")
@@ -181,5 +182,5 @@ def _new_moment(optimizer: Any, parameter: torch.Tensor, saved: torch.Tensor) ->
     allocate = optimizer._get_state_double_buffer if is_double else optimizer.get_state_buffer
     buffer: torch.Tensor = allocate(parameter, dtype=saved.dtype)
     if buffer.device != parameter.device:  # A kernel is still filling it with zeros.
-        torch.accelerator.synchronize(parameter.device)
+        wait_for_device(parameter.device)
     return buffer

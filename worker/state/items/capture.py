@@ -18,6 +18,7 @@ from reknit._utils.errors import OWN_RESUME_HINT, StateError
 from reknit._utils.formatting import format_count, format_names
 from reknit.checkpoint.codec import Encoder, check_tensor, dtype_name, has_plain_data
 from reknit.checkpoint.description import Description, ShardGrid, StoredTensor
+from reknit.worker.device.checksums import checksums
 from reknit.worker.state.snapshots.contents import CapturedState
 from reknit.worker.state.tensors.dtensors import (
     device_offset,
@@ -29,7 +30,6 @@ from reknit.worker.state.tensors.dtensors import (
     shard_identity,
     sharding,
 )
-from reknit.worker.state.tensors.tensor_bytes import checksums
 
 from . import _compat, optimizers, random_state
 from .frameworks import reject_part_of_engine

@@ -26,10 +26,10 @@ from torch import nn
 
 from reknit._utils.imports import class_if_imported
 from reknit.checkpoint.codec import has_plain_data
+from reknit.worker.device.checksums import checksums
 from reknit.worker.process.script_misuse import advise
 from reknit.worker.process.script_snapshot import is_user_file
 from reknit.worker.state.tensors.dtensors import is_dtensor, local
-from reknit.worker.state.tensors.tensor_bytes import checksums
 
 from ._compat import is_partitioned, local_weights
 from .frameworks import is_engine

@@ -23,9 +23,10 @@ from reknit._compat import torch_internals
 from reknit._utils.errors import OWN_RESUME_HINT, StateError, UsageError
 from reknit._utils.imports import class_if_imported
 from reknit.checkpoint.codec import has_plain_data
+from reknit.worker.device.copies import on_device
+from reknit.worker.device.inventory import current_gpu
 from reknit.worker.state.group import report
 from reknit.worker.state.tensors.dtensors import is_dtensor, local
-from reknit.worker.state.tensors.tensor_bytes import on_device
 
 from . import frameworks, optimizers, quantized
 from .frameworks import EngineState, is_accelerator, unwrap_optimizer
@@ -415,9 +416,7 @@ class Items:
         for parameter in self.parameters():
             if parameter.device.type not in ("cpu", "meta"):
                 return parameter.device
-        if torch.cuda.is_initialized():
-            return torch.device("cuda", torch.cuda.current_device())
-        return None
+        return current_gpu()
 
     def lacks_optimizer(self) -> bool:
         """Return whether there are trainable parameters, but no item could hold an optimizer."""

@@ -31,8 +31,8 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from reknit.checkpoint.codec import has_plain_data
+from reknit.worker.device.checksums import checksums
 from reknit.worker.state.tensors.dtensors import local, sharding
-from reknit.worker.state.tensors.tensor_bytes import checksums
 
 from .frameworks import unwrap_optimizer
 from .held_modules import is_from_script

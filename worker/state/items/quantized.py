@@ -20,8 +20,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from reknit._utils.errors import StateError
+from reknit.worker.device.checksums import checksums
 from reknit.worker.process.script_misuse import print_notice, warn_once
-from reknit.worker.state.tensors.tensor_bytes import checksums
 
 from . import _bitsandbytes_compat as compat
 

@@ -15,6 +15,8 @@ import numpy as np
 import torch
 import xxhash
 
+from reknit.worker.device.generators import device_state, set_device_state
+
 
 class RandomState(msgspec.Struct, frozen=True, array_like=True):
     """The states of the generators of Python, NumPy, torch and the rank's accelerator."""
@@ -28,12 +30,11 @@ class RandomState(msgspec.Struct, frozen=True, array_like=True):
 def capture(device: torch.device | None) -> RandomState:
     """Return the states of the global generators, including that of ``device``, if it has one."""
     version, words, gauss = random.getstate()
-    backend: Any = device and torch.get_device_module(device)
     return RandomState(
         (version, array.array("I", words).tobytes(), gauss),
         json.dumps(np.random.get_state(legacy=False), default=_encode_array),
         to_bytes(torch.get_rng_state()),
-        to_bytes(backend.get_rng_state(device)) if hasattr(backend, "get_rng_state") else b"",
+        b"" if device is None else to_bytes(device_state(device)),
     )
 
 
@@ -49,14 +50,7 @@ def restore(state: RandomState, device: torch.device | None) -> None:
     torch.set_rng_state(from_bytes(state.cpu))
     if not state.accelerator or not device:
         return
-    if device.type == "cuda":
-        # Setting the generator itself would make torch seed cuDNN's dropout again, with a further
-        # draw. An alias shares only the seed and the offset. See `recurrent_dropout`.
-        torch.cuda.init()
-        alias = torch.cuda.default_generators[device.index].graphsafe_get_state()
-        alias.set_state(from_bytes(state.accelerator))
-    else:
-        torch.get_device_module(device).set_rng_state(from_bytes(state.accelerator), device)
+    set_device_state(device, from_bytes(state.accelerator))
 
 
 def _encode_array(words: Any) -> dict[str, str]:

@@ -13,6 +13,8 @@ import torch
 from torch import nn
 
 from reknit._compat.torch_internals import cudnn_dropout_state
+from reknit.worker.device.generators import device_state, reseed_recurrent_dropout
+from reknit.worker.device.inventory import current_gpu
 
 from . import random_state
 
@@ -21,10 +23,10 @@ def capture(modules: Iterable[nn.Module]) -> bytes | None:
     """Return the state, no bytes if its seeding is pending, or None if it is unused or hidden."""
     if (device := find_device(modules)) is None:
         return None
-    before = torch.cuda.get_rng_state(device)
+    before = device_state(device)
     state = cudnn_dropout_state(device)
-    if not torch.equal(torch.cuda.get_rng_state(device), before):
-        torch.cuda.set_rng_state(before, device)  # The script's next pass repeats the seeding.
+    if not torch.equal(device_state(device), before):
+        reseed_recurrent_dropout(device, before)  # The script's next pass repeats the seeding.
         return b""
     return None if state is None else random_state.to_bytes(state.cpu())
 
@@ -32,7 +34,7 @@ def capture(modules: Iterable[nn.Module]) -> bytes | None:
 def restore(saved: bytes | None, device: torch.device) -> bool:
     """Restore a result of :func:`capture`, and return whether the masks will be the same."""
     if saved == b"":
-        torch.cuda.set_rng_state(torch.cuda.get_rng_state(device), device)
+        reseed_recurrent_dropout(device, device_state(device))
         return True
     # Even without a usable state, any pending draw must occur here, where it is undone.
     with random_state.preserved(device):
@@ -45,7 +47,7 @@ def restore(saved: bytes | None, device: torch.device) -> bool:
 
 def find_device(modules: Iterable[nn.Module]) -> torch.device | None:
     """Return the GPU on which cuDNN runs a recurrent layer with dropout, if any."""
-    if not torch.cuda.is_initialized() or not torch.backends.cudnn.enabled:
+    if current_gpu() is None or not torch.backends.cudnn.enabled:
         return None
     for module in modules:
         for layer in module.modules():

@@ -39,7 +39,9 @@ from reknit.checkpoint.codec import (
     tensor_indices,
 )
 from reknit.checkpoint.description import Description, StoredTensor
-from reknit.worker.process.accelerator import HOST
+from reknit.worker.device.checksums import checksums, device_checksums
+from reknit.worker.device.copies import upload
+from reknit.worker.device.inventory import HOST, available_accelerator
 from reknit.worker.process.failure import is_communication_error
 from reknit.worker.state.group import report
 from reknit.worker.state.tensors.dtensors import (
@@ -52,7 +54,6 @@ from reknit.worker.state.tensors.dtensors import (
     shard_identity,
     sharding,
 )
-from reknit.worker.state.tensors.tensor_bytes import checksums, device_checksums, upload
 
 from . import _compat, modules, optimizers, quantized, random_state
 from .capture import EncodedItem
@@ -736,7 +737,7 @@ class _Reader:
         return has_memory and self.has_layout(tensor, index)
 
     def needs_pinning(self, index: int) -> bool:
-        return self.stored[index].is_pinned and torch.accelerator.is_available()
+        return self.stored[index].is_pinned and available_accelerator() is not None
 
     def device(self, index: int) -> torch.device:
         return resolve_device(self.stored[index], self.accelerator)

@@ -19,9 +19,10 @@ from msgspec.structs import replace
 from reknit._utils import msgpack_codec
 from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.description import Description, Slice, StoredTensor, aligned, pieces_of
-from reknit.worker.state.tensors.tensor_bytes import checksums, uses_device_checksum
+from reknit.worker.device.checksums import checksums, uses_device_checksum
+from reknit.worker.device.copies import copy_pieces
 
-from .memory import BufferContents, SnapshotMemory, copy_pieces
+from .memory import BufferContents, SnapshotMemory
 from .parts import Part
 
 # All holders must divide a segment identically, even if their kernels have different page sizes.

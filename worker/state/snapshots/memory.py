@@ -1,4 +1,4 @@
-"""The host memory for snapshots, its budget, and the copies into it from the devices.
+"""The host memory for snapshots, and its budget.
 
 Nothing uses /dev/shm, because exceeding its limit (64 MB in many containers) kills the process.
 """
@@ -10,22 +10,18 @@ import mmap
 import os
 import tempfile
 import weakref
-from collections.abc import Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterable
 from contextlib import suppress
 
 import numpy as np
 import torch
 import xxhash
 
-from reknit._compat.torch_internals import copy_all
 from reknit._utils import log, memfd, msgpack_codec
 from reknit._utils.errors import StateError
 from reknit._utils.large_buffers import Buffer, anonymous
-from reknit.checkpoint.description import Piece
-from reknit.worker.process.accelerator import Downloads
+from reknit.worker.device.pinning import pin
 from reknit.worker.process.memory import free_memory
-from reknit.worker.state.tensors.tensor_bytes import on_device, raw
 
 from .parts import Part
 from .protocol import DATA_OFFSET, SEAL, allocated_bytes
@@ -33,11 +29,8 @@ from .protocol import DATA_OFFSET, SEAL, allocated_bytes
 MIB = 2**20
 _USABLE_MEMORY = 0.8  # The fraction of the free memory that snapshots may take by default.
 _RESERVE = 64 * MIB  # The memory that must remain free after a private allocation.
-_BYTES_PER_CALL = 64 * MIB  # CPU tensors are copied in batches, which each release the GIL once.
-_TEMPORARY_BYTES = 4 * MIB  # The part of a tensor that an accelerator makes contiguous at a time.
 _POPULATED_BYTES = 2 * MIB  # `mmap.madvise` holds the GIL, so other threads wait for each call.
 _MADV_POPULATE_WRITE = 23
-_PORTABLE = 1  # cudaHostRegisterPortable, which pins the memory for all CUDA contexts.
 _log = log.get("state")
 
 # Identifies the pieces that a buffer holds, so that the next snapshot can skip the unchanged ones.
@@ -81,7 +74,7 @@ class SnapshotFile:
         if len(self._data) < size:
             self._remap(size + headroom(size))
         if pin_for and size and not self._has_tried_pinning:
-            _pin(self._data, pin_for)
+            pin(self._data, pin_for)
             self._has_tried_pinning: bool = True
         return self._data[:size]
 
@@ -109,39 +102,6 @@ class SnapshotFile:
                 self.mapping.madvise(_MADV_POPULATE_WRITE, start, _POPULATED_BYTES)
         # Adding zero faults the remaining pages in. NumPy releases the GIL meanwhile.
         self._data[:: mmap.PAGESIZE] += 0
-
-
-def pinning_device(tensors: Iterable[torch.Tensor]) -> torch.device | None:
-    """Return a CUDA device that holds one of the tensors and thus has a context, or None."""
-    return next((tensor.device for tensor in tensors if tensor.is_cuda), None)
-
-
-def _pin(data: Buffer, device: torch.device) -> None:
-    """Page-lock an array until it is deleted. Without that, copies are merely slower.
-
-    Both CUDA calls would create a context on the current device, which is GPU 0 in a thread that
-    has not selected one.
-    """
-    runtime = torch.cuda.cudart()
-    address = data.ctypes.data
-    owner = os.getpid()
-    # CUDA keeps the last error for each thread. On the training thread, the next kernel launch
-    # would raise it.
-    with ThreadPoolExecutor(1, initializer=torch.cuda.set_device, initargs=(device,)) as thread:
-        error = thread.submit(runtime.cudaHostRegister, address, data.nbytes, _PORTABLE).result()
-    if int(error):
-        _log.warning(
-            "failed to pin the memory for snapshots", reason=runtime.cudaGetErrorString(error)
-        )
-        return
-
-    def unpin() -> None:
-        if os.getpid() == owner:  # A forked loader must not call CUDA.
-            # After a device fault, every CUDA call fails, and a finalizer cannot handle that.
-            with suppress(torch.AcceleratorError), torch.cuda.device(device):
-                runtime.cudaHostUnregister(address)
-
-    weakref.finalize(data, unpin).atexit = False
 
 
 class SnapshotMemory:
@@ -197,49 +157,3 @@ def _map_private(size: int) -> mmap.mmap:
         directory=tempfile.gettempdir(),
     )
     return mapped
-
-
-@torch.no_grad()
-def copy_pieces(tensors: Sequence[torch.Tensor], pieces: Iterable[Piece], buffer: Buffer) -> None:
-    """Copy pieces of tensors into a buffer, and synchronize each accelerator once.
-
-    The stagers of ``torch.distributed.checkpoint`` can only copy whole storages into their own
-    buffers. The offset of a whole tensor must be a multiple of its element size.
-    """
-    flat = torch.from_numpy(buffer)
-    downloads = Downloads()
-    targets: list[torch.Tensor] = []
-    sources: list[torch.Tensor] = []
-    batch_bytes = 0
-    for index, start, size, offset in pieces:
-        source = tensors[index].detach()
-        target = flat[offset : offset + size]
-        if not source.is_cpu:
-            _download(source, start, target, downloads)
-            continue
-        if size == source.nbytes:
-            # With a target of the same shape, a strided source needs no temporary copy.
-            target = target.view(source.dtype).view(source.shape)
-        else:
-            source = on_device(source, start, start + size)
-        targets.append(target)
-        sources.append(source)
-        batch_bytes += size
-        if batch_bytes >= _BYTES_PER_CALL:
-            copy_all(targets, sources)
-            targets, sources, batch_bytes = [], [], 0
-    if targets:
-        copy_all(targets, sources)
-    downloads.wait()
-
-
-def _download(source: torch.Tensor, start: int, target: torch.Tensor, downloads: Downloads) -> None:
-    """Start to fill ``target`` with the bytes of a tensor from the offset ``start``."""
-    position = start
-    try:
-        for chunk in (target,) if source.is_contiguous() else target.split(_TEMPORARY_BYTES):
-            downloads.start_into(chunk, on_device(source, position, position + len(chunk)))
-            position += len(chunk)
-    except torch.OutOfMemoryError:
-        # Downloads that have already started write the same bytes, so they are harmless.
-        target.copy_(torch.from_numpy(raw(source)[start : start + len(target)]))

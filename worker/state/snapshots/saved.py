@@ -31,6 +31,8 @@ from reknit.checkpoint.description import (
     pieces_of,
 )
 from reknit.config.child_process_env import RunContext
+from reknit.worker.device.checksums import RunningChecksum
+from reknit.worker.device.copies import raw
 from reknit.worker.state.group import report
 from reknit.worker.state.tensors.dtensors import (
     Block,
@@ -40,7 +42,6 @@ from reknit.worker.state.tensors.dtensors import (
     own_block,
     placeholder,
 )
-from reknit.worker.state.tensors.tensor_bytes import RunningChecksum, raw
 
 from . import protocol
 from .contents import WrittenPart, decode_shard_table, shard_paths_digest

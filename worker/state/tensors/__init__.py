@@ -1,7 +1,6 @@
 """Describes, copies and hashes tensors. No function here runs a collective.
 
 * ``dtensors`` has the geometry of shards, and locates a live tensor's data.
-* ``tensor_bytes`` reads, writes and hashes bytes with little device memory.
 * ``content_digest`` hashes samples of any type.
 * ``rounding`` compares results that may differ by rounding.
 """

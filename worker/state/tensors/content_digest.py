@@ -20,7 +20,7 @@ import numpy as np
 import torch
 import xxhash
 
-from . import tensor_bytes
+from reknit.worker.device.copies import on_device
 
 UNREADABLE = 0
 """The digest of a value whose content cannot be read. No other value has this digest."""
@@ -105,7 +105,7 @@ def _tensor_data(tensor: torch.Tensor) -> memoryview | bytes:
         return np.ascontiguousarray(tensor.numpy(force=True)).data
     if not tensor.numel():
         return b""
-    return tensor_bytes.on_device(tensor.cpu(), 0, tensor.nbytes).numpy().data
+    return on_device(tensor.cpu(), 0, tensor.nbytes).numpy().data
 
 
 def _attributes(value: Any) -> object:

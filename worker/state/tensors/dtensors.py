@@ -16,8 +16,8 @@ from reknit._utils.errors import StateError
 from reknit._utils.imports import class_if_imported
 from reknit.checkpoint.codec import has_plain_data, parse_dtype
 from reknit.checkpoint.description import ShardGrid, StoredTensor
-
-from . import tensor_bytes
+from reknit.worker.device.copies import upload
+from reknit.worker.device.inventory import device_count
 
 
 class Block(NamedTuple):
@@ -234,13 +234,13 @@ def copy_overlap(
 ) -> None:
     """Copy the elements that two blocks of one global tensor have in common, if any."""
     if target_block == source_block:
-        tensor_bytes.upload(target.detach(), source)
+        upload(target.detach(), source)
         return
 
     overlap = target_block.intersect(source_block)
     if overlap.numel:
         destination = target.detach()[overlap.within(target_block)]
-        tensor_bytes.upload(destination, source[overlap.within(source_block)])
+        upload(destination, source[overlap.within(source_block)])
 
 
 def device_offset(device: torch.device, accelerator: torch.device | None) -> int:
@@ -256,5 +256,5 @@ def resolve_device(stored: StoredTensor, accelerator: torch.device | None) -> to
         accelerator = torch.device(stored.device)
     if not stored.device_offset:
         return accelerator
-    count = max(1, torch.get_device_module(accelerator).device_count())
+    count = max(1, device_count(accelerator))
     return torch.device(accelerator.type, ((accelerator.index or 0) + stored.device_offset) % count)

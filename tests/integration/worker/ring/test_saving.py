@@ -36,7 +36,7 @@ from reknit.job.sampling.micro_batch_assignment import split
 from reknit.job.sampling.sample_order import schedule_of
 from reknit.worker.agent.snapshot_store import SnapshotStore
 from reknit.worker.process import agent_channel
-from reknit.worker.ring import node_snapshots, restore, saving
+from reknit.worker.ring import node_snapshots, restore, saving, shares
 from reknit.worker.ring.agreement import (
     Commit,
     Position,
@@ -289,7 +289,7 @@ def test_checkpoint_fails_when_a_writer_has_another_state(ring: Ring) -> None:
 @pytest.mark.parametrize("piece", [0, 1, -1])
 @pytest.mark.parametrize("name", ["a", "b"])
 def test_corrupted_copy_is_not_committed(ring: Ring, name: str, piece: int) -> None:
-    def corrupt(tensors, pieces, buffer, copy=memory.copy_pieces) -> None:
+    def corrupt(tensors, pieces, buffer, copy=shares.copy_pieces) -> None:
         copy(tensors, pieces, buffer)
         # Worker a copies a whole snapshot, but its share has only the last pieces.
         share = pieces[-3:] if name == "a" else pieces
@@ -300,7 +300,7 @@ def test_corrupted_copy_is_not_committed(ring: Ring, name: str, piece: int) -> N
     # Only one copy is corrupted. The first writer that fails removes the directory if it is empty,
     # so a slower one may fail for that reason instead.
     worker = ring.workers[name]
-    with mock.patch.object(contents if name == "a" else memory, "copy_pieces", corrupt):
+    with mock.patch.object(contents if name == "a" else shares, "copy_pieces", corrupt):
         worker.saving.begin_step(ring.step)
     ring.run(1)
     until(lambda: worker.failures() or ring.manifests(), "the end of the checkpoint")
@@ -824,13 +824,13 @@ def test_base_is_copied_once_for_each_snapshot_file(
     frozen: Ring, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     copied: list[int] = []
-    copy = memory.copy_pieces
+    copy = shares.copy_pieces
 
     def record(tensors: Any, pieces: Any, buffer: Any) -> None:
         copied.extend(piece.size for piece in pieces)
         copy(tensors, pieces, buffer)
 
-    monkeypatch.setattr(memory, "copy_pieces", record)
+    monkeypatch.setattr(shares, "copy_pieces", record)
     monkeypatch.setattr(contents, "copy_pieces", record)
     _, second = frozen.start("ab")
     assert second.saving._snapshots.try_to_lock()  # It must become the first writer.

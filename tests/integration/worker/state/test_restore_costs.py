@@ -12,6 +12,7 @@ from torch import nn
 
 from reknit._utils.errors import CheckpointError, StateError
 from reknit.checkpoint.description import Description, ShardGrid, Slice, StoredTensor
+from reknit.worker.device.checksums import RunningChecksum, device_checksums
 from reknit.worker.restart.snapshots.sharing import agree_on_part
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.capture import capture
@@ -22,7 +23,6 @@ from reknit.worker.state.snapshots.contents import append_metadata
 from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.snapshots.saved import SavedState
 from reknit.worker.state.tensors.dtensors import Block
-from reknit.worker.state.tensors.tensor_bytes import RunningChecksum, device_checksums
 
 PIECE_BYTES = 256
 

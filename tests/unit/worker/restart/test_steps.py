@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 
 from reknit._compat import torch_internals
-from reknit.worker.process.accelerator import invalidates_results
+from reknit.worker.process.collectives import invalidates_results
 from reknit.worker.process.metrics import recorder
 from reknit.worker.restart.steps import Steps
 

@@ -15,13 +15,13 @@ from transformers import TrainerCallback, TrainerControl
 
 from reknit._compat.torch_internals import next_hook_id
 from reknit._utils.assignment import assigned
+from reknit.worker.device.generators import preserve_rng
 from reknit.worker.integrations import ring_role
 from reknit.worker.integrations.ring_driver import Decisions
 from reknit.worker.integrations.stored_guards import StoredGuards
 from reknit.worker.integrations.transformers import _compat
 from reknit.worker.integrations.transformers.items import script_callbacks
 from reknit.worker.process.failure import Left
-from reknit.worker.process.global_generators import preserve_rng
 from reknit.worker.process.metrics import log_scalars
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring.trainer_ring import TrainerRing

@@ -22,10 +22,10 @@ from torch.utils.data import DataLoader
 from transformers.trainer_pt_utils import find_batch_size
 
 from reknit._utils.formatting import format_names
+from reknit.worker.device.generators import preserve_rng
 from reknit.worker.integrations.ring_driver import Decisions
 from reknit.worker.integrations.trainers import wrapped
 from reknit.worker.integrations.transformers import _compat
-from reknit.worker.process.global_generators import preserve_rng
 from reknit.worker.process.script_misuse import warn_once
 from reknit.worker.ring.attributes.appends import Appends
 from reknit.worker.ring.attributes.effects import name_places, refusal

@@ -24,6 +24,7 @@ from reknit._utils.assignment import assigned
 from reknit._utils.errors import StateError, UsageError
 from reknit.config.child_process_env import worker_context
 from reknit.worker.api import State
+from reknit.worker.device import selection
 from reknit.worker.integrations import ring_role
 from reknit.worker.integrations.ring_driver import Decisions, trainer_session, unsupported
 from reknit.worker.integrations.trainers import wrap, wrapped
@@ -39,7 +40,7 @@ from reknit.worker.integrations.transformers.items import (
     stateful_attributes,
 )
 from reknit.worker.integrations.transformers.settings import trainer_settings
-from reknit.worker.process import current_session, devices
+from reknit.worker.process import current_session
 from reknit.worker.process.failure import Left
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring.attributes.effects import BUFFERS
@@ -413,7 +414,7 @@ def _reject_unsupported(trainer: Any) -> None:
         "DeepSpeed": trainer.is_deepspeed_enabled,
         "tensor parallelism": trainer.get_tp_size() > 1,
         "a Trainer that sees several devices, instead of one for each worker": (
-            trainer.args.n_gpu > 1 or devices.is_ambiguous(trainer.args.device, workers)
+            trainer.args.n_gpu > 1 or selection.is_ambiguous(trainer.args.device, workers)
         ),
         "a script that initializes a process group": dist.is_available() and dist.is_initialized(),
         f"{optimizer}, which steps in the backward pass": optimizer.endswith(("lomo", "layerwise")),

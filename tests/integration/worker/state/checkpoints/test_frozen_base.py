@@ -26,6 +26,7 @@ from reknit.checkpoint.storage import ObjectPath, StoragePath, children, storage
 from reknit.events import History, HistoryRequest
 from reknit.services.checkpoint.app import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog
+from reknit.worker.device.checksums import checksums
 from reknit.worker.process import agent_channel
 from reknit.worker.restart.history_requests import HistoryRequests
 from reknit.worker.restart.snapshots.base_tracker import BaseTracker
@@ -42,7 +43,6 @@ from reknit.worker.state.items.restore import Restorer
 from reknit.worker.state.snapshots.contents import WrittenPart
 from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.snapshots.saved import SavedState
-from reknit.worker.state.tensors.tensor_bytes import checksums
 from support.checkpoints import JOB, RUN, run_context
 
 on_both_storages = pytest.mark.parametrize(

@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 from reknit._utils.errors import StateError, UsageError
+from reknit.worker.device.copies import raw
 from reknit.worker.restart.checks.flips import FlipCheck
 from reknit.worker.ring.structure import Structure
 from reknit.worker.ring.tracked import Tracked
@@ -17,7 +18,6 @@ from reknit.worker.state.checks.levels import Level, worst_level
 from reknit.worker.state.items.capture import capture
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.items.restore import Restorer
-from reknit.worker.state.tensors.tensor_bytes import raw
 from support.framework_jobs import require
 from support.worker.sent_state import digest, replica_of, send
 

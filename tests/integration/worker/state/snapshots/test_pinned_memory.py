@@ -6,7 +6,8 @@ import pytest
 import torch
 
 from reknit._utils import memfd
-from reknit.worker.state.snapshots.memory import SnapshotFile, pinning_device
+from reknit.worker.device.pinning import pinning_device
+from reknit.worker.state.snapshots.memory import SnapshotFile
 
 pytestmark = pytest.mark.slow
 

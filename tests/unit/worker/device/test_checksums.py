@@ -7,8 +7,9 @@ import itertools
 import pytest
 import torch
 
-from reknit.worker.state.tensors import tensor_bytes
-from reknit.worker.state.tensors.tensor_bytes import device_checksums, row_sums
+from reknit.worker.device import checksums as checksum_module
+from reknit.worker.device.checksums import device_checksums, row_sums
+from reknit.worker.device.copies import on_device
 
 SIZE = 4 * 4096  # Four rows of 32-bit words.
 
@@ -53,9 +54,7 @@ def test_any_byte_range_of_a_view_equals_that_of_numpy() -> None:
     ):
         expected = view.numpy(force=True).tobytes()
         for start, stop in itertools.combinations(range(len(expected) + 1), 2):
-            assert (
-                tensor_bytes.on_device(view, start, stop).numpy().tobytes() == expected[start:stop]
-            )
+            assert on_device(view, start, stop).numpy().tobytes() == expected[start:stop]
 
 
 @pytest.mark.parametrize("block_rows", [1, 3, 1024])
@@ -76,10 +75,10 @@ def test_checksum_depends_only_on_the_bytes_of_its_tensor(
         device_checksums([tensor.contiguous().reshape(-1).view(torch.uint8).clone()])[0]
         for tensor in tensors
     ]
-    monkeypatch.setattr(tensor_bytes, "_MIN_BLOCK_ROWS", block_rows)
+    monkeypatch.setattr(checksum_module, "_MIN_BLOCK_ROWS", block_rows)
     assert device_checksums(tensors) == alone
     tensors.append(torch.empty(0))
-    assert torch.equal(tensor_bytes._sum_on_device(tensors, 1), row_sums(*tensors))
+    assert torch.equal(checksum_module._sum_on_device(tensors, 1), row_sums(*tensors))
 
 
 def test_tensor_of_a_large_state_is_hashed_in_large_blocks() -> None:

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import reknit
-from reknit.worker.process import devices
+from reknit.worker.device import selection
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 
@@ -73,14 +73,14 @@ def test_leased_device_is_current_device_and_ring_device(
     gpus: Gpus, lease: int, index: int
 ) -> None:
     assert torch.cuda.is_available()
-    devices.make_current(lease)
+    selection.make_current(lease)
     assert gpus.current == index
     assert ring_device(lease) == torch.device("cuda", index)
 
 
 def test_ring_device_is_cpu_when_there_is_no_accelerator(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda **_: None)
-    devices.make_current(3)
+    selection.make_current(3)
     assert ring_device(3) == torch.device("cpu")
 
 
@@ -93,8 +93,8 @@ def test_other_gpus_are_hidden_without_initializing_cuda(
 ) -> None:
     if visible:
         os.environ[VISIBLE] = visible
-    devices.hide_other_gpus(lease)
-    devices.make_current(lease)
+    selection.hide_other_gpus(lease)
+    selection.make_current(lease)
     assert os.environ[VISIBLE] == expected
     assert not gpus.is_initialized()
     assert ring_device(lease) == torch.device("cuda", 0)
@@ -108,14 +108,14 @@ def test_gpus_of_other_vendors_are_hidden(gpus, monkeypatch, build, backend, var
     monkeypatch.setattr(torch.version, build, "1")
     monkeypatch.setenv(variable, "4,6")
     monkeypatch.setattr(backend, "device_count", lambda: len(os.environ[variable].split(",")))
-    devices.hide_other_gpus(1)
+    selection.hide_other_gpus(1)
     assert os.environ[variable] == "6"
 
 
 def test_device_is_ambiguous_only_while_several_workers_see_several_devices(gpus):
     gpu = torch.device("cuda", 0)
-    assert devices.is_ambiguous(gpu, 2)
-    assert not devices.is_ambiguous(gpu, 1)
-    assert not devices.is_ambiguous(torch.device("cpu"), 2)
-    devices.hide_other_gpus(1)
-    assert not devices.is_ambiguous(gpu, 2)
+    assert selection.is_ambiguous(gpu, 2)
+    assert not selection.is_ambiguous(gpu, 1)
+    assert not selection.is_ambiguous(torch.device("cpu"), 2)
+    selection.hide_other_gpus(1)
+    assert not selection.is_ambiguous(gpu, 2)

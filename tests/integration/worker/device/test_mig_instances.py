@@ -11,10 +11,10 @@ import pytest
 SCRIPT = """
 import sys
 import torch
-from reknit.worker.process import devices
+from reknit.worker.device import selection
 
-devices.hide_other_gpus(int(sys.argv[1]))
-devices.make_current(int(sys.argv[1]))
+selection.hide_other_gpus(int(sys.argv[1]))
+selection.make_current(int(sys.argv[1]))
 print(torch.cuda.get_device_properties(torch.cuda.current_device()).pci_bus_id)
 """
 

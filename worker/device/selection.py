@@ -1,4 +1,4 @@
-"""Selects the device and the stream of a process, without importing torch.
+"""Selects the device of a process, without importing torch.
 
 A ring worker's *lease* is an index into the visible devices. It wraps around if the node has more
 workers than devices.
@@ -72,13 +72,7 @@ def is_ambiguous(device: Any, local_workers: int) -> bool:
     return local_workers > 1 and device.type != "cpu" and torch.accelerator.device_count() > 1
 
 
-def current_stream(device: Any) -> Any:
-    """Return the current stream of an accelerator.
-
-    Deleting an event of a generic ``torch.Stream`` creates a CUDA context on the current device,
-    which is GPU 0 unless the script has selected one. The events of ``torch.cuda`` do not have that
-    effect.
-    """
-    torch = sys.modules["torch"]
-    module = torch.cuda if device.type == "cuda" else torch.accelerator
-    return module.current_stream(device)
+def has_initialized_cuda() -> bool:
+    """Return whether the script has used a GPU."""
+    is_initialized = getattr(sys.modules.get("torch.cuda"), "is_initialized", None)
+    return bool(is_initialized and is_initialized())

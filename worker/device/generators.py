@@ -52,6 +52,29 @@ def set_host_states(torch_state: torch.Tensor, numpy_state: Any, python_state: A
     random.setstate(python_state)
 
 
+def device_state(device: torch.device) -> torch.Tensor:
+    """Return the state of an accelerator's default generator, which is empty if it has none."""
+    read = getattr(torch.get_device_module(device), "get_rng_state", None)
+    return read(device) if read else torch.empty(0, dtype=torch.uint8, device="cpu")
+
+
+def set_device_state(device: torch.device, state: torch.Tensor) -> None:
+    """Restore a result of :func:`device_state`."""
+    if device.type == "cuda":
+        # Setting the generator itself would make torch seed cuDNN's dropout again, with a further
+        # draw. An alias shares only the seed and the offset. See `recurrent_dropout`.
+        torch.cuda.init()
+        alias = torch.cuda.default_generators[device.index].graphsafe_get_state()
+        alias.set_state(state)
+    else:
+        torch.get_device_module(device).set_rng_state(state, device)
+
+
+def reseed_recurrent_dropout(device: torch.device, state: torch.Tensor) -> None:
+    """Set a GPU's generator, so that the next recurrent layer seeds cuDNN's dropout from it."""
+    torch.cuda.set_rng_state(state, device)
+
+
 def _accelerator_module() -> Any:
     """Return the accelerator's module, such as ``torch.cuda``, or None without such a device."""
     accelerator = torch.accelerator.current_accelerator()

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 import torch
 
-from reknit.worker.process.global_generators import preserve_rng, seed_all
+from reknit.worker.device.generators import preserve_rng, seed_all
 
 
 class SeedOnlyModule:

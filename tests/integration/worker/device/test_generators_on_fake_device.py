@@ -14,7 +14,7 @@ from support.documentation import ROOT
 
 SCRIPT = """
 import torch
-from reknit.worker.process.global_generators import preserve_rng, seed_all
+from reknit.worker.device.generators import preserve_rng, seed_all
 
 seed_all(1)  # A worker is seeded before its script registers the device.
 import support.fake_device

@@ -1,7 +1,4 @@
-"""Views, copies and hashes the bytes of a tensor, with little or no device memory.
-
-Training may leave no device memory for a contiguous copy of a large tensor. All functions take
-dense tensors with any strides. For a DTensor, pass its local shard.
+"""Hashes the bytes of dense tensors with any strides, with little or no device memory.
 
 Snapshots omit a tensor if its checksum shows that it is a duplicate or unchanged, so the checksums
 must also detect regular changes, such as a negation or a permutation. CPU tensors are hashed with
@@ -24,7 +21,6 @@ from __future__ import annotations
 import collections
 import functools
 import math
-import types
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 
@@ -33,11 +29,8 @@ import numpy.typing as npt
 import torch
 import xxhash
 
-from reknit.worker.process.accelerator import HOST, Downloads
-
-# The largest temporary copy that `upload` causes on a device.
-_UPLOAD_BYTES = 1024 * 1024
-
+from .copies import Downloads, on_device, raw
+from .inventory import HOST
 
 _ROW_WORDS = 4096
 _ROW_BYTES = 4 * _ROW_WORDS
@@ -52,100 +45,21 @@ _POSITION_INCREMENT = np.uint64(0x9E3779B97F4A7C15)
 _MIX_MULTIPLIERS = np.array([0xBF58476D1CE4E5B9, 0x94D049BB133111EB], np.uint64)
 
 
-def on_device(tensor: torch.Tensor, start: int, stop: int) -> torch.Tensor:
-    """Return a nonempty range of a tensor's bytes as a ``uint8`` vector on the same device.
+def hash_bytes(parts: Iterable[torch.Tensor]) -> int:
+    """Return a nonzero hash of contiguous integer tensors.
 
-    The offsets refer to the elements in row-major order, regardless of the strides. The result is a
-    view if possible. Otherwise, as for a transposed matrix, only the rows that overlap the range
-    are copied, so the memory is proportional to the size of the range.
-
-    The caller must ensure that ``0 <= start < stop <= tensor.nbytes``.
+    Those on accelerators share one synchronization.
     """
-    if stop - start == tensor.nbytes:
-        return _flatten(tensor)
+    downloads = Downloads()
+    hasher = xxhash.xxh3_64()
 
-    # A row is one index of the first dimension, or a single element of a contiguous tensor.
-    rows = tensor.detach()
-    if rows.is_contiguous():
-        rows = rows.view(-1)
-    row_bytes = rows.nbytes // len(rows)
-    first = start // row_bytes
-    rows = rows[first : math.ceil(stop / row_bytes)]
-    # From here on, the offsets are relative to the first remaining row.
-    start -= first * row_bytes
-    stop -= first * row_bytes
-    if rows.dim() == 1 or row_bytes <= stop - start:
-        return _flatten(rows)[start:stop]
+    def update(part: torch.Tensor) -> None:
+        hasher.update(part.numpy().data)
 
-    # The range is shorter than a row, so it overlaps at most two rows. Recursing into them avoids
-    # a copy of a whole row.
-    if len(rows) == 1:
-        return on_device(rows[0], start, stop)
-    head = on_device(rows[0], start, row_bytes)
-    tail = on_device(rows[1], 0, stop - row_bytes)
-    return torch.cat([head, tail])
-
-
-def to_host(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a detached tensor on the CPU, which shares its memory if ``tensor`` is already there.
-
-    Unlike ``Tensor.cpu()``, this never makes a contiguous copy on the device first.
-    """
-    plain = tensor.detach()
-    if plain.is_cpu or plain.is_contiguous():
-        return plain.cpu()
-
-    # Download the storage from the first to the last element, including any gaps, and apply the
-    # strides on the host.
-    dimensions = zip(plain.shape, plain.stride(), strict=True)
-    last_offset = sum((size - 1) * stride for size, stride in dimensions)
-    memory = plain.as_strided((last_offset + 1,), (1,)).cpu()
-    return memory.as_strided(plain.shape, plain.stride())
-
-
-def upload(target: torch.Tensor, source: torch.Tensor) -> None:
-    """Copy the CPU tensor ``source`` into ``target``, which has the same shape, on any device.
-
-    For a target that is not contiguous, ``copy_()`` allocates a temporary tensor of the same size
-    on the device. This function halves such a target recursively to limit that memory.
-    """
-    if target.is_cpu or target.is_contiguous() or target.nbytes <= _UPLOAD_BYTES:
-        target.copy_(source)
-        return
-    longest = target.shape.index(max(target.shape))
-    halves = zip(target.chunk(2, longest), source.chunk(2, longest), strict=True)
-    for target_half, source_half in halves:
-        upload(target_half, source_half)
-
-
-def _flatten(tensor: torch.Tensor) -> torch.Tensor:
-    """Return all bytes of a tensor as a vector, with any lazy conjugation or negation applied."""
-    flat = tensor.detach().resolve_conj().resolve_neg().contiguous().view(-1)
-    # A tensor with one element can have any stride, which a view with another dtype would reject.
-    if flat.stride(0) != 1:
-        flat = flat.clone(memory_format=torch.contiguous_format)
-    return flat.view(torch.uint8)
-
-
-def raw(tensor: torch.Tensor) -> npt.NDArray[np.uint8]:
-    """Return the bytes of a tensor in row-major order, in host memory.
-
-    For a contiguous CPU tensor, the array points into the tensor's memory. It keeps the tensor
-    alive, but must not be used after the storage has been resized, which frees that memory.
-    """
-    plain = to_host(tensor).resolve_conj().resolve_neg().contiguous()
-    if plain.numel() == 0:
-        return np.empty(0, np.uint8)
-    # `Tensor.numpy()` would permanently mark the storage as not resizable, but FSDP frees memory by
-    # resizing it. NumPy's array interface has no such effect.
-    interface = {
-        "version": 3,
-        "data": (plain.data_ptr(), False),  # The address, and whether it is read-only.
-        "shape": (plain.nbytes,),
-        "typestr": "|u1",  # uint8
-    }
-    # The array references the namespace as its base, so `owner` keeps the memory allocated.
-    return np.asarray(types.SimpleNamespace(__array_interface__=interface, owner=plain))
+    for part in parts:
+        downloads.then(functools.partial(update, downloads.start(part)))
+    downloads.wait()
+    return hasher.intdigest() or 1
 
 
 def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
