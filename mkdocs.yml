@@ -80,9 +80,14 @@ nav:
       - reference/cli.md
       - reference/settings.md
       - reference/torchrun-flags.md
+      - reference/slurm.md
+      - reference/limits.md
+      - reference/resume-checks.md
+      - reference/messages.md
       - reference/events.md
       - reference/alerts.md
       - reference/metrics.md
+      - reference/traces.md
       - reference/report.md
       - reference/stored-formats.md
       - glossary.md

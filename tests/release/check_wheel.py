@@ -1,5 +1,7 @@
 """Installs the wheel in a new environment and follows docs/quickstart.md there.
 
+The quickstart's Trainer needs extras, so the script of the guide to `State` takes its place.
+
 `make test-wheel` runs this file.
 
 pytest does not collect this file by default, because it downloads all dependencies. WHEEL_PYTHON
@@ -28,7 +30,8 @@ from support.runs.probes import poll
 
 pytestmark = pytest.mark.timeout(3600)
 
-PAGE = "docs/quickstart.md"
+QUICKSTART = "docs/quickstart.md"
+STATE_GUIDE = "docs/how-to/resume-with-state.md"
 TIMEOUT = 600.0  # Only reached if the check fails.
 SAVE_REFERENCE = """
 if sampler.rank == 0:
@@ -38,6 +41,11 @@ import os
 os._exit(0)  # Under torchrun, gloo can abort a finalizing process, or block it in Python 3.14.
 """
 COMPARE_WITH_REFERENCE = """
+import torch
+from safetensors.torch import load_file
+
+model = torch.nn.Linear(16, 1)
+model.load_state_dict(load_file("model.safetensors"))
 torch.testing.assert_close(model.state_dict(), torch.load("reference.pt"), rtol=0, atol=0)
 """
 
@@ -82,12 +90,12 @@ def call(sandbox: Sandbox, *words: str) -> Command:
     return command
 
 
-def reknit_commands() -> list[list[str]]:
+def reknit_commands(page: str) -> list[list[str]]:
     """Return the words of the page's `reknit` commands, in order."""
     lines = [
         line
         for block in code_blocks("bash")
-        if block.page == PAGE
+        if block.page == page
         for line in block.code.splitlines()
     ]
     return [shlex.split(line, comments=True) for line in lines if line.startswith("reknit ")]
@@ -96,8 +104,10 @@ def reknit_commands() -> list[list[str]]:
 def test_quickstart_gives_the_weights_of_torchrun_after_a_kill_and_a_stop(
     installed: Sandbox,
 ) -> None:
-    doctor, run_state, status, report, dashboard, resume, export, *_ = reknit_commands()
-    installed.script("train.py", program(PAGE, "train.py").code)
+    doctor, _, status, report, dashboard, export = reknit_commands(QUICKSTART)
+    run_state, *_ = reknit_commands(STATE_GUIDE)
+    source = program(STATE_GUIDE, "train.py").code
+    installed.script("train.py", source)
     print(call(installed, *doctor).shown)
 
     job = start(installed, *run_state)
@@ -120,15 +130,12 @@ def test_quickstart_gives_the_weights_of_torchrun_after_a_kill_and_a_stop(
     poll(lambda: job.shown.count(": loss ") > epochs, "an epoch after the restart")
     job.signal(signal.SIGINT)
     assert job.wait(TIMEOUT) == 128 + signal.SIGINT, job.shown
-    assert "from checkpoint" in call(installed, *resume).shown
+    assert "from checkpoint" in call(installed, *run_state).shown
     call(installed, *export)
     installed.assert_no_processes()
 
-    without_sleep = re.sub(r"time\.sleep\(.*", "pass", program(PAGE, "train.py").code)
+    without_sleep = re.sub(r"time\.sleep\(.*", "pass", source)
     installed.script("reference.py", without_sleep + SAVE_REFERENCE)
     arguments = run_state[run_state.index("train.py") + 1 :]
     call(installed, "torchrun", "--standalone", "--nproc-per-node=2", "reference.py", *arguments)
-    [load_model] = [
-        block.code for block in code_blocks("python") if block.page == PAGE and not block.title
-    ]
-    call(installed, "python", "-c", load_model + COMPARE_WITH_REFERENCE)
+    call(installed, "python", "-c", COMPARE_WITH_REFERENCE)

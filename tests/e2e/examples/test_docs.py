@@ -19,14 +19,15 @@ from harness.state_directory import endpoint_file
 from harness.waiting import TIMEOUT, until
 from support.documentation import CodeBlock, code_blocks, program
 
-QUICKSTART = program("docs/quickstart.md", "train.py")
+TRAINING = program("docs/how-to/resume-with-state.md", "train.py")
 SUBSCRIBER = program("docs/how-to/monitor-a-job.md", "watch_alerts.py")
-# The secured job below runs the two programs above. A program that appears on several pages runs
-# only once. test_tutorial.py runs the quickstart's subscriber.
+NATS_CLIENT = program("docs/how-to/monitor-a-job.md", "subscribe.py")
+# The secured job below runs the first two programs, and test_tutorial.py runs the third. A program
+# that appears on several pages runs only once.
 OTHER_PROGRAMS = {
     block.code: block
     for block in code_blocks("python")
-    if block.title and block not in (QUICKSTART, SUBSCRIBER) and block.page != QUICKSTART.page
+    if block.title and block not in (TRAINING, SUBSCRIBER, NATS_CLIENT)
 }
 
 
@@ -76,14 +77,12 @@ def test_subscriber_receives_only_the_latest_run_without_credentials(cluster: Sa
         ) == bool(exit_code)
 
 
-def test_quickstart_script_recovers_and_alerts_a_subscriber_in_a_secured_cluster(
+def test_documented_script_recovers_and_alerts_a_subscriber_in_a_secured_cluster(
     sandbox: Sandbox,
 ) -> None:
-    """Follow the quickstart and the guides to secured clusters and alerts, with two nodes on one
-    host.
-    """
+    """Follow the guides to `State`, secured clusters and alerts, with two nodes on one host."""
     sandbox.env |= WITH_TORCH
-    sandbox.script(QUICKSTART.title, QUICKSTART.code)
+    sandbox.script(TRAINING.title, TRAINING.code)
     sandbox.call("secure", "init")
     sandbox.call("up")
     for arguments in (["lab"], ["viewer", "--job", "demo", "--role", "reader"]):

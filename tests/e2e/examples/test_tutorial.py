@@ -1,4 +1,4 @@
-"""Runs the services as docs/quickstart.md does, with a collector in place of Jaeger."""
+"""Runs the services as the guide on monitoring does, with a collector in place of Jaeger."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from harness.sandbox import Sandbox, until_or_exit
 from support.documentation import ROOT, code_blocks, program
 from support.servers.collector import Collector, collector
 
-PAGE = "docs/quickstart.md"
+PAGE = "docs/how-to/monitor-a-job.md"
 JAEGER = "http://127.0.0.1:4318"
 
 
@@ -48,7 +48,8 @@ def services_in_search_result(traces: Collector) -> set[str]:
 
 def test_killed_worker_appears_in_the_alerts_and_in_one_trace(sandbox: Sandbox) -> None:
     blocks = [block.code for block in code_blocks("bash") if block.page == PAGE]
-    *_, jaeger, train, status, kill, alerts, subscribe, clean_up = blocks
+    *_, jaeger, train, failure, subscribe, clean_up = blocks
+    status, kill, alerts = failure.splitlines()
     sandbox.script("subscribe.py", program(PAGE, "subscribe.py").code)
     (sandbox.directory / "examples").symlink_to(ROOT / "examples")
     traces = sandbox.cleanup.enter_context(collector())

@@ -132,7 +132,7 @@ def test_shared_control_plane_serves_job_and_documented_subscriber(
 ) -> None:
     a, b = hosts
     sandbox.env |= WITHOUT_TORCH
-    sandbox.script("subscribe.py", program("docs/quickstart.md", "subscribe.py").code)
+    sandbox.script("subscribe.py", program("docs/how-to/monitor-a-job.md", "subscribe.py").code)
     sandbox.script("fail.py", "raise SystemExit(1)")
     sandbox.script("train.py", "import os; print(os.environ['MASTER_ADDR'])")
     on_host(sandbox, a, f"up --foreground --host {a.address}")
