@@ -18,7 +18,7 @@ import mmap
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
@@ -40,7 +40,7 @@ from reknit.worker.state.checkpoints.frozen_base import FrozenBase, remove_chang
 from reknit.worker.state.checks.flips import Fingerprint
 from reknit.worker.state.checks.levels import Level, worst_level
 from reknit.worker.state.items.capture import capture
-from reknit.worker.state.items.optimizers import parameter_names
+from reknit.worker.state.items.optimizers import parameter_names, parameters_of
 from reknit.worker.state.items.parameter_groups import restore_groups
 from reknit.worker.state.items.restore import Restorer, RestoreSource
 from reknit.worker.state.snapshots.contents import CapturedState, digest
@@ -58,12 +58,21 @@ RING = "ring.steps"  # The item that holds what only ring mode needs in order to
 SKETCH_REGIONS = 8
 PIECE_BYTES = 2**20
 
-_ADAM_COPIES = 2
+_PIECES_PER_WAIT = 16
+_ADAM_MOMENTS = "exp_avg", "exp_avg_sq"
 _TRAINED = -1  # In place of the checksum of a parameter in the base that a step has trained.
 _REGION_BYTES = 64
 _SPREAD_PARTS = 7  # With a prime, the same tensor of several layers falls into different parts.
 _LARGEST_ELEMENT_BYTES = 16
 _NUMPY_DTYPES = (torch.float32, torch.int64, torch.bool)  # The common dtypes of buffers.
+
+
+class _Moments(NamedTuple):
+    """Tensors that will become an optimizer's state for one parameter."""
+
+    optimizer: torch.optim.Optimizer
+    weight: torch.Tensor
+    tensors: dict[str, torch.Tensor]
 
 
 class Replica:
@@ -98,6 +107,7 @@ class Replica:
         self.flipped: list[str] = []
         self.received: ReceivedState | None = None
         self._reserved: Buffer | None = None  # For the next state that is received.
+        self._reserved_moments: list[_Moments] = []
         self._version = (0, 0)  # That of the modules and the base, when `_parameters` was listed.
         self._parameters: list[torch.Tensor] = []  # Outside the base.
         # The results of `_on_host` for the digest in progress.
@@ -110,7 +120,7 @@ class Replica:
 
     def shrink_base(self, *, was_compared: bool) -> None:
         """After a commit, remove the parameters that a comparison has found to be changed."""
-        self._reserved = None  # This worker has needed no transfer.
+        self._release_memory()  # This worker has needed no transfer.
         if was_compared and self.base:
             remove_changed(self.base, self._base_checksums.items())
         for name in self.base.keys() & self._gradients.names:
@@ -291,7 +301,8 @@ class Replica:
 
         With ``is_repeated``, only the tensors that differ from the captured ones are replaced.
         """
-        self.received = self._reserved = None
+        self.received = None
+        self._release_memory()
         tracked = self.tracked
         description = saved.description
         if RING not in description.items:
@@ -340,7 +351,7 @@ class Replica:
         size += sum(buffer.nbytes for _, buffer in tracked.buffers())
         optimizers = tracked.optimizers().values()
         if any(isinstance(each, torch.optim.Adam | torch.optim.AdamW) for each in optimizers):
-            size += _ADAM_COPIES * sum(weight.nbytes for weight in trained)
+            size += len(_ADAM_MOMENTS) * sum(weight.nbytes for weight in trained)
         size += headroom(size) + PIECE_BYTES
         if 2 * size > free_memory():  # The estimate may be too high.
             return
@@ -348,9 +359,20 @@ class Replica:
             self._reserved = _allocate(size)
             self._reserved[:: mmap.PAGESIZE] = 0
         # The weights may be a private mapping of their file, whose pages a write copies.
-        for weight in trained:
-            if type(weight) is torch.nn.Parameter and weight.is_cpu and weight.is_contiguous():
-                raw(weight)[:: mmap.PAGESIZE] += 0
+        on_host = set(filter(_is_plain_on_host, trained))
+        for weight in on_host:
+            raw(weight)[:: mmap.PAGESIZE] += 0
+        self._reserved_moments = [
+            _Moments(optimizer, weight, {key: torch.zeros_like(weight) for key in _ADAM_MOMENTS})
+            for optimizer in optimizers
+            if type(optimizer) in (torch.optim.Adam, torch.optim.AdamW)
+            for weight in parameters_of(optimizer)
+            if weight in on_host and weight not in optimizer.state
+        ]
+
+    def _release_memory(self) -> None:
+        self._reserved = None
+        self._reserved_moments = []
 
     def _take_memory(self, size: int) -> Buffer:
         if self._reserved is not None and len(self._reserved) < size:
@@ -397,7 +419,7 @@ class Replica:
 
     def load_state(
         self,
-        receive: Callable[[], bytes],
+        receive: Callable[[], bytes | memoryview],
         omitted: Mapping[int, torch.Tensor] = {},
         *,
         compare: bool,
@@ -418,6 +440,9 @@ class Replica:
                 # Only scalars are not encoded as lists. Unlike two NaNs, their strings are equal.
                 if not isinstance(ours, list | bytes) and str(ours) != str(theirs):
                     differences.append(f"{path} is {ours} here and {theirs} there")
+        # A restore fills the tensors that an optimizer has, and drops those that were not saved.
+        for optimizer, weight, moments in self._reserved_moments:
+            optimizer.state.setdefault(weight, moments)
         self.load(received)
         if keep:
             self.received = received
@@ -487,9 +512,26 @@ def _pieces(captured: CapturedState, omitted: Collection[int]) -> Iterator[bytes
     yield msgpack_codec.encode(len(description))
     pairs = zip(captured.description.tensors, captured.tensors, strict=True)
     tensors = [live for stored, live in pairs if _key(stored) not in omitted]
-    for tensor in (torch.frombuffer(description, dtype=torch.uint8), *tensors):
-        for start in range(0, tensor.nbytes, PIECE_BYTES):
-            yield raw(on_device(tensor, start, min(start + PIECE_BYTES, tensor.nbytes))).data
+    pieces = (
+        on_device(tensor, start, min(start + PIECE_BYTES, tensor.nbytes))
+        for tensor in (torch.frombuffer(description, dtype=torch.uint8), *tensors)
+        for start in range(0, tensor.nbytes, PIECE_BYTES)
+    )
+    # An accelerator downloads the next pieces while the previous ones are sent.
+    downloads = Downloads()
+    started: list[torch.Tensor] = []
+    while True:
+        downloads.wait()
+        ready = started
+        started = list(map(downloads.start, itertools.islice(pieces, _PIECES_PER_WAIT)))
+        if not (ready or started):
+            return
+        for piece in ready:
+            yield raw(piece).data
+
+
+def _is_plain_on_host(weight: torch.Tensor) -> bool:
+    return type(weight) is torch.nn.Parameter and weight.is_cpu and weight.is_contiguous()
 
 
 def _key(stored: StoredTensor) -> int:

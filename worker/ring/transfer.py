@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any, cast
 
+from .replica import PIECE_BYTES
+
 if TYPE_CHECKING:
     from reknit.network.links.ring_links import RingLinks
 
@@ -26,6 +28,8 @@ class Transfer:
         self.forwards = links.world.members[(links.rank + 1) % links.size].worker not in sources
         self._job = job
         self._links = links
+        # New memory for each piece would take three times as long as receiving it.
+        self._buffer = bytearray(PIECE_BYTES)
         job.set_phase("user")
 
     def agree_on_omitted(self, held: Collection[int]) -> set[int]:
@@ -48,10 +52,10 @@ class Transfer:
         self._links.flush()
         self._job.set_phase("user")
 
-    def receive(self) -> bytes:
-        """Return the next piece, after forwarding it if necessary."""
+    def receive(self) -> memoryview:
+        """Return the next piece, which the one after it overwrites. Forward it if necessary."""
         self._job.set_phase("recover")
-        piece = self._links.receive()
+        piece = self._links.receive_into(self._buffer)
         if self.forwards:
             self.send(piece)
         self._job.set_phase("user")

@@ -234,16 +234,20 @@ class RingLinks:
 
     def receive(self) -> bytes:
         """Wait for the next message."""
+        return bytes(self.receive_into(bytearray()))
+
+    def receive_into(self, buffer: bytearray) -> memoryview:
+        """Wait for the next message, which is a view of `buffer` if it fits."""
         header = memoryview(bytearray(HEADER.size))
         self.read(header)
         length, length_check, checksum = HEADER.unpack(header)
         if length_check != zlib.crc32(MAGIC, length) or length > MAX_MESSAGE:
             raise LinkBroken("previous", "the header of a ring frame was corrupted in transit")
-        data = memoryview(bytearray(length))
+        data = memoryview(buffer if length <= len(buffer) else bytearray(length))[:length]
         self.read(data)
         if checksum != xxhash.xxh3_64_intdigest(data, next(self._received)):
             raise LinkBroken("previous", "a payload was corrupted in transit")
-        return bytes(data)
+        return data
 
     # Plain bytes, for a caller that knows their size and verifies them
 

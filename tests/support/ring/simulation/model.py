@@ -181,7 +181,7 @@ class Replica:
         self, receive: Callable[[], bytes], omitted: dict[int, Array], **_: bool
     ) -> list[str]:
         # Like the real replica, this one changes nothing until all pieces have arrived.
-        pieces = [receive() for _ in self._worker.state]
+        pieces = [bytes(receive()) for _ in self._worker.state]
         rows = [
             omitted.get(int.from_bytes(piece[:8]), np.frombuffer(piece[8:], np.float32))
             for piece in pieces

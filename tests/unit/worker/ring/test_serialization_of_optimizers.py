@@ -150,6 +150,28 @@ def test_reserved_memory_need_not_suffice(further_bytes: int) -> None:
     assert digest(receiver) == digest(donor)
 
 
+@pytest.mark.parametrize("steps", [0, 2])
+def test_moments_are_loaded_into_reserved_memory(steps: int) -> None:
+    """New pages would be faulted in while the ring waits. An unused parameter gets no state."""
+    models = small(1), small(2)
+    for model in models:
+        model[1].unused = nn.Parameter(torch.ones(3))
+    theirs, ours = map(two_groups, models)
+    train(models[0], theirs, steps)
+    donor, receiver = Tracked(m=models[0], o=theirs), Tracked(m=models[1], o=ours)
+    replica = replica_of(receiver)
+    replica.reserve_memory()
+    reserved = {weight: dict(tensors) for _, weight, tensors in replica._reserved_moments}
+    assert not ours.state
+
+    replica.load_state(iter(pieces_of(donor)).__next__, compare=False)
+    assert len(ours.state) == len(theirs.state)
+    assert all(ours.state[each]["exp_avg"] is reserved[each]["exp_avg"] for each in ours.state)
+    for model, optimizer in zip(models, (theirs, ours), strict=True):
+        train(model, optimizer, 1)
+    assert digest(receiver) == digest(donor)
+
+
 def test_optimizer_with_different_groups_is_rejected() -> None:
     donor, receiver = small(1), small(2)
     with pytest.raises(StateError, match="failed to restore o"):
