@@ -38,6 +38,7 @@ constexpr int NVML_NOT_SUPPORTED = 3;
 struct Block {
   size_t size;
   int device;
+  const char* start = nullptr;  // Only `find` sets it.
 };
 struct Device {
   std::atomic<CUstream_st*> stream;  // The default stream stands for the context.
@@ -199,6 +200,7 @@ std::optional<Block> find(std::map<const char*, Block>& map, const void* pointer
   if (item == map.begin()) return {};
   auto [start, block] = *std::prev(item);
   if (pointer >= start + block.size) return {};
+  block.start = start;
   return block;
 }
 int unsupported() { return cudaErrorNotSupported; }
@@ -353,11 +355,19 @@ cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* result, const void* 
 cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t size, cudaMemcpyKind, cudaStream_t stream) {
   TRY(resolve(stream));
   char *target = emu::host(to), *source = emu::host(from);
+  for (auto address : {(const char*)to, (const char*)from})  // A copy cannot extend beyond a pinned range.
+    if (auto block = find(pinned, address); block && address + size > block->start + block->size)
+      return last_error = cudaErrorInvalidValue;
   if (target == to) emu_counters.to_host += size;
   if (source == from) emu_counters.to_device += size;
   if (source == from && !find(pinned, from))
     return emu::launch(stream, [=, staged = std::string(source, size)] { memcpy(target, staged.data(), size); });
-  TRY(emu::launch(stream, [=] { memmove(target, source, size); }));
+  static long bytes_per_us = emu::setting("CUDA_EMULATOR_DOWNLOAD_MBPS", 0);
+  auto delay = std::chrono::microseconds(bytes_per_us && target == to ? size / bytes_per_us : 0);
+  TRY(emu::launch(stream, [=] {
+    std::this_thread::sleep_for(delay);
+    memmove(target, source, size);
+  }));
   return target == to && !find(pinned, to) ? await(stream->mark()) : cudaSuccess;
 }
 cudaError_t cudaMemcpy(void* to, const void* from, size_t size, cudaMemcpyKind kind) {
@@ -454,6 +464,7 @@ cudaError_t cudaGetDriverEntryPointByVersion(const char* name, void** function, 
   if (status) *status = cudaDriverEntryPointSuccess;
   return cudaSuccess;
 }
+int cuThreadExchangeStreamCaptureMode(int*) { return 0; }
 int cuInit(unsigned) { return driver(); }
 int cuDevicePrimaryCtxGetState(int device, unsigned* flags, int* active) {
   *flags = 0;

@@ -4,6 +4,7 @@
 * ``streams`` orders work on a device, and waits for it.
 * ``pinning`` page-locks host memory.
 * ``copies`` moves the bytes of tensors, and ``checksums`` hashes them.
+* ``side_stream`` downloads tensors while the training continues.
 * ``generators`` seeds, reads and restores the random number generators.
 
 Only ``selection`` can be imported without torch.

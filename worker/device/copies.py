@@ -20,6 +20,7 @@ from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.description import Piece
 
 from .inventory import HOST
+from .pinning import chunks
 from .streams import wait_for_stream
 
 _MIB = 2**20
@@ -181,13 +182,20 @@ def raw(tensor: torch.Tensor) -> npt.NDArray[np.uint8]:
     return np.asarray(types.SimpleNamespace(__array_interface__=interface, owner=plain))
 
 
-@torch.no_grad()
 def copy_pieces(tensors: Sequence[torch.Tensor], pieces: Iterable[Piece], buffer: Buffer) -> None:
     """Copy pieces of tensors into a buffer, and synchronize each accelerator once.
 
     The stagers of ``torch.distributed.checkpoint`` can only copy whole storages into their own
     buffers. The offset of a whole tensor must be a multiple of its element size.
     """
+    start_pieces(tensors, pieces, buffer).wait()
+
+
+@torch.no_grad()
+def start_pieces(
+    tensors: Sequence[torch.Tensor], pieces: Iterable[Piece], buffer: Buffer
+) -> Downloads:
+    """Like :func:`copy_pieces`, but only queue the downloads on the current streams."""
     flat = torch.from_numpy(buffer)
     downloads = Downloads()
     targets: list[torch.Tensor] = []
@@ -212,16 +220,18 @@ def copy_pieces(tensors: Sequence[torch.Tensor], pieces: Iterable[Piece], buffer
             targets, sources, batch_bytes = [], [], 0
     if targets:
         copy_all(targets, sources)
-    downloads.wait()
+    return downloads
 
 
 def _download(source: torch.Tensor, start: int, target: torch.Tensor, downloads: Downloads) -> None:
     """Start to fill ``target`` with the bytes of a tensor from the offset ``start``."""
     position = start
     try:
-        for chunk in (target,) if source.is_contiguous() else target.split(_TEMPORARY_BYTES):
-            downloads.start_into(chunk, on_device(source, position, position + len(chunk)))
-            position += len(chunk)
+        for chunk in chunks(target.data_ptr(), len(target)):
+            pinned = target[chunk]
+            for out in (pinned,) if source.is_contiguous() else pinned.split(_TEMPORARY_BYTES):
+                downloads.start_into(out, on_device(source, position, position + len(out)))
+                position += len(out)
     except torch.OutOfMemoryError:
         # Downloads that have already started write the same bytes, so they are harmless.
         target.copy_(torch.from_numpy(raw(source)[start : start + len(target)]))

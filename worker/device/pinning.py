@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import weakref
-from collections.abc import Iterable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
 import torch
@@ -15,6 +15,8 @@ from reknit._utils.large_buffers import Buffer
 
 from .inventory import HOST
 
+# The driver may delay other threads' kernel launches while it pins memory, so each call is short.
+CHUNK_BYTES = 64 * 2**20
 _PORTABLE = 1  # cudaHostRegisterPortable, which pins the memory for all CUDA contexts.
 _log = log.get("state")
 
@@ -29,24 +31,30 @@ def pinning_device(tensors: Iterable[torch.Tensor]) -> torch.device | None:
     return next((tensor.device for tensor in tensors if tensor.is_cuda), None)
 
 
-def pin(data: Buffer, device: torch.device) -> None:
-    """Page-lock an array until it is deleted. Without that, copies are merely slower.
+def chunks(address: int, size: int) -> Iterator[slice]:
+    """Divide the memory at an address where :func:`pin` does. No copy may cross these borders."""
+    borders = range(-address % CHUNK_BYTES or CHUNK_BYTES, size, CHUNK_BYTES)
+    return itertools.starmap(slice, itertools.pairwise([0, *borders, size]))
 
-    Both CUDA calls would create a context on the current device, which is GPU 0 in a thread that
-    has not selected one.
+
+def pin(data: Buffer, chunk: slice, device: torch.device) -> bool:
+    """Page-lock one of the :func:`chunks` of an array until the array is deleted.
+
+    Call this on a thread of ``streams.start_thread``. CUDA keeps the last error for each thread, so
+    on the training thread, the next kernel launch would raise it.
+
+    Returns:
+        Whether it has succeeded. If not, copies are merely slower.
     """
     runtime = torch.cuda.cudart()
-    address = data.ctypes.data
+    address = data.ctypes.data + chunk.start
     owner = os.getpid()
-    # CUDA keeps the last error for each thread. On the training thread, the next kernel launch
-    # would raise it.
-    with ThreadPoolExecutor(1, initializer=torch.cuda.set_device, initargs=(device,)) as thread:
-        error = thread.submit(runtime.cudaHostRegister, address, data.nbytes, _PORTABLE).result()
+    error = runtime.cudaHostRegister(address, chunk.stop - chunk.start, _PORTABLE)
     if int(error):
         _log.warning(
             "failed to pin the memory for snapshots", reason=runtime.cudaGetErrorString(error)
         )
-        return
+        return False
 
     def unpin() -> None:
         if os.getpid() == owner:  # A forked loader must not call CUDA.
@@ -55,3 +63,4 @@ def pin(data: Buffer, device: torch.device) -> None:
                 runtime.cudaHostUnregister(address)
 
     weakref.finalize(data, unpin).atexit = False
+    return True

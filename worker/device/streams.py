@@ -3,10 +3,18 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
-from typing import Any
+import ctypes
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, wait
+from typing import Any, TypeVar
 
 import torch
+
+from reknit._utils.background_writer import resolve
+
+T = TypeVar("T")
+_RELAXED_CAPTURE_MODE = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
 
 
 def current_stream(device: torch.device) -> Any:
@@ -46,11 +54,47 @@ def wait_for_stream(device: torch.device) -> None:
     current_stream(device).synchronize()
 
 
-def wait_for_device(device: torch.device) -> None:
-    """Wait until all streams of an accelerator are idle."""
-    torch.accelerator.synchronize(device)
+def wait_for_device(device: torch.device, timeout: float | None = None) -> bool:
+    """Wait until all streams of an accelerator are idle, and return False after a timeout."""
+    if timeout is None:
+        torch.accelerator.synchronize(device)
+        return True
+    idle = start_thread(lambda: torch.accelerator.synchronize(device), device, daemon=True)
+    if not wait([idle], timeout).done:
+        return False
+    idle.result()
+    return True
+
+
+def record_timed_event(device: torch.device) -> Any:
+    """Return an event that follows the work on the current stream, and has ``elapsed_time``."""
+    kind: Any = torch.cuda.Event if device.type == "cuda" else torch.Event
+    return current_stream(device).record_event(kind(enable_timing=True))
 
 
 def is_capturing(device: torch.device) -> bool:
     """Return whether the current stream records a CUDA graph, instead of running its kernels."""
     return device.type == "cuda" and torch.cuda.is_current_stream_capturing()
+
+
+def start_thread(
+    work: Callable[[], T], device: torch.device | None, *, daemon: bool = False
+) -> Future[T]:
+    """Run ``work`` on a new thread, which may call the API of ``device`` beside the script."""
+
+    def run() -> T:
+        if device is not None and device.type == "cuda":
+            # Any call would otherwise create a context on GPU 0.
+            torch.cuda.set_device(device)
+            if torch.version.cuda:
+                # In the default mode, a call fails while the script captures a CUDA graph, and
+                # makes that capture fail too.
+                mode = ctypes.c_int(_RELAXED_CAPTURE_MODE)
+                ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode(ctypes.byref(mode))
+        return work()
+
+    future: Future[T] = Future()
+    threading.Thread(
+        target=resolve, args=(future, run), name="reknit-device", daemon=daemon
+    ).start()
+    return future

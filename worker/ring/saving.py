@@ -39,11 +39,11 @@ from reknit.worker.state.checkpoints.committer import OUTAGE_TIMEOUT, Committer
 from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Stage
 from reknit.worker.state.checkpoints.step_record import RecordFile
 from reknit.worker.state.schedule import SaveSchedule
-from reknit.worker.state.snapshots import memory
 from reknit.worker.state.snapshots.contents import (
     PartContents,
 )
 from reknit.worker.state.snapshots.parts import Part, RingHeader
+from reknit.worker.state.snapshots.private_memory import SnapshotMemory
 from reknit.worker.state.snapshots.protocol import read_header
 
 from .agreement import Commit, SaveActivity, SaveStatus
@@ -98,7 +98,7 @@ class Saving:
         self._committer = Committer(
             context.worker, context, announce=self._announce, event_log=lambda: job.event_log
         )
-        self._memory = memory.SnapshotMemory()  # For a share that no snapshot provides.
+        self._memory = SnapshotMemory()  # For a share that no snapshot provides.
         intervals = CheckpointSchedule(
             context.checkpoint_every_steps, context.checkpoint_every_seconds
         )

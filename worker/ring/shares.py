@@ -15,8 +15,7 @@ from reknit._utils.errors import CheckpointError
 from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.description import Piece, Slice, aligned, pieces_of
 from reknit.checkpoint.manifest import INDEX_NUMBER
-from reknit.worker.device.checksums import RunningChecksum, checksums
-from reknit.worker.device.copies import copy_pieces, on_device
+from reknit.worker.device.copies import copy_pieces
 from reknit.worker.state.checkpoints.pending import Share
 from reknit.worker.state.checkpoints.writer import Writer
 from reknit.worker.state.snapshots import memory
@@ -30,6 +29,7 @@ from reknit.worker.state.snapshots.contents import (
     place,
 )
 from reknit.worker.state.snapshots.parts import Part
+from reknit.worker.state.snapshots.private_memory import SnapshotMemory
 
 _SHARE_ALIGNMENT = 4096  # Direct I/O needs it.
 
@@ -64,7 +64,7 @@ def copy_share(
     writer: Writer,
     *,
     file: memory.SnapshotFile | None,
-    private: memory.SnapshotMemory,
+    private: SnapshotMemory,
 ) -> list[Share]:
     """Return the files that a worker writes.
 
@@ -72,7 +72,7 @@ def copy_share(
     """
     part = contents.part
 
-    def read(wanted: Slice, own: memory.SnapshotMemory) -> tuple[memoryview, Callable[[], bool]]:
+    def read(wanted: Slice, own: SnapshotMemory) -> tuple[memoryview, Callable[[], bool]]:
         pieces = list(pieces_of(contents.description.tensors, [replace(wanted, offset=0)]))
         if file:
             buffer = file.allocate(part.size)[wanted.offset + wanted.start :][: wanted.size]
@@ -98,7 +98,7 @@ def copy_share(
         files[INDEX_NUMBER] = memoryview(msgpack_codec.encode([part]))
         # It also has the whole base, whose files must not depend on the number of writers.
         if part.base_size:
-            data, check = read(part.slices[0], memory.SnapshotMemory())
+            data, check = read(part.slices[0], SnapshotMemory())
             shares.append(Share({}, check, writer.split(data, 0)))
     return shares
 
@@ -108,22 +108,14 @@ def _make_check(
 ) -> Callable[[], bool]:
     """Return the `Share.is_finite` of a buffer that holds these pieces of the tensors."""
     description = contents.description
-    expected = [stored.checksum for stored in description.tensors]
-    for index, first, size, _ in pieces:
-        if size < description.tensors[index].size:  # The range cuts through at most two tensors.
-            (expected[index],) = checksums(
-                [on_device(contents.tensors[index], first, first + size)]
-            )
+    is_intact = contents.verifier(pieces, buffer)
 
     def check() -> bool:
-        for index, _, size, offset in pieces:
-            checksum = RunningChecksum(device_checksum=description.tensors[index].device_checksum)
-            checksum.update(buffer[offset : offset + size])
-            if checksum.value() != expected[index]:
-                raise CheckpointError(
-                    "a snapshot does not match the digest that the workers agreed on, which may "
-                    "indicate faulty memory"
-                )
+        if not all(map(is_intact, pieces)):
+            raise CheckpointError(
+                "a snapshot does not match the digest that the workers agreed on, which may "
+                "indicate faulty memory"
+            )
         return description.is_finite
 
     return check

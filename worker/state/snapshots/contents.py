@@ -9,7 +9,7 @@ import collections
 import dataclasses
 import math
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -18,12 +18,20 @@ from msgspec.structs import replace
 
 from reknit._utils import msgpack_codec
 from reknit._utils.large_buffers import Buffer
-from reknit.checkpoint.description import Description, Slice, StoredTensor, aligned, pieces_of
-from reknit.worker.device.checksums import checksums, uses_device_checksum
-from reknit.worker.device.copies import copy_pieces
+from reknit.checkpoint.description import (
+    Description,
+    Piece,
+    Slice,
+    StoredTensor,
+    aligned,
+    pieces_of,
+)
+from reknit.worker.device.checksums import RunningChecksum, checksums, uses_device_checksum
+from reknit.worker.device.copies import copy_pieces, on_device
 
-from .memory import BufferContents, SnapshotMemory
+from .memory import BufferContents
 from .parts import Part
+from .private_memory import SnapshotMemory
 
 # All holders must divide a segment identically, even if their kernels have different page sizes.
 _PAGE_BYTES = 4096
@@ -102,18 +110,45 @@ class PartContents:
 
     def write(self, buffer: Buffer, present: BufferContents) -> WrittenPart:
         """Fill a buffer of ``part.size`` bytes, except for what is ``present``, and update that."""
-        pieces = {}
+        missing = self.start_write(buffer, present)
+        copy_pieces(self.tensors, list(missing), buffer)
+        present.update(missing.values())
+        return WrittenPart(self.part, self.description, buffer)
+
+    def start_write(self, buffer: Buffer, present: BufferContents) -> dict[Piece, tuple[int, ...]]:
+        """Write all but the tensors, and remove from ``present`` what will be overwritten.
+
+        Returns:
+            The pieces that the buffer lacks, and the entry of each for ``present``.
+        """
+        keys = {}
         for piece in pieces_of(self.description.tensors, self.part.slices):
             stored = self.description.tensors[piece.tensor]
-            pieces[stored.checksum, stored.size, piece.start, piece.size, piece.offset] = piece
+            keys[piece] = stored.checksum, stored.size, piece.start, piece.size, piece.offset
             if stored.in_base:  # Its files are named by their hashes, which cover the padding.
                 buffer[piece.offset + piece.size : piece.offset + aligned(piece.size)] = 0
-        missing = [pieces[key] for key in pieces if key not in present]
-        present.clear()  # A failed write leaves the contents unknown.
-        copy_pieces(self.tensors, missing, buffer)
+        present.intersection_update(keys.values())
         buffer.data[self.part.description_offset :][: len(self.metadata)] = self.metadata
-        present.update(pieces)
-        return WrittenPart(self.part, self.description, buffer)
+        return {piece: key for piece, key in keys.items() if key not in present}
+
+    def verifier(self, pieces: Iterable[Piece], buffer: Buffer) -> Callable[[Piece], bool]:
+        """Return a test of whether a buffer has the current values of one of the pieces.
+
+        It runs on any thread, and does not refer to the tensors.
+        """
+        stored = self.description.tensors
+        # A slice cuts through at most two tensors, whose checksums do not apply to their pieces.
+        cut = [piece for piece in pieces if piece.size < stored[piece.tensor].size]
+        ranges = [on_device(self.tensors[i], start, start + size) for i, start, size, _ in cut]
+        expected = dict(zip(cut, checksums(ranges), strict=True))
+
+        def is_intact(piece: Piece) -> bool:
+            tensor = stored[piece.tensor]
+            checksum = RunningChecksum(device_checksum=tensor.device_checksum)
+            checksum.update(buffer[piece.offset : piece.offset + piece.size])
+            return checksum.value() == expected.get(piece, tensor.checksum)
+
+        return is_intact
 
 
 def digest(*values: object) -> int:

@@ -1,26 +1,25 @@
-"""The host memory for snapshots, and its budget.
+"""The files in host memory that hold snapshots, and their budget.
 
 Nothing uses /dev/shm, because exceeding its limit (64 MB in many containers) kills the process.
 """
 
 from __future__ import annotations
 
-import math
 import mmap
 import os
-import tempfile
+import threading
 import weakref
 from collections.abc import Iterable
-from contextlib import suppress
+from concurrent.futures import Future
 
 import numpy as np
 import torch
 import xxhash
 
-from reknit._utils import log, memfd, msgpack_codec
-from reknit._utils.errors import StateError
-from reknit._utils.large_buffers import Buffer, anonymous
-from reknit.worker.device.pinning import pin
+from reknit._utils import memfd, msgpack_codec
+from reknit._utils.large_buffers import Buffer
+from reknit.worker.device.pinning import chunks, pin
+from reknit.worker.device.streams import start_thread
 from reknit.worker.process.memory import free_memory
 
 from .parts import Part
@@ -28,10 +27,8 @@ from .protocol import DATA_OFFSET, SEAL, allocated_bytes
 
 MIB = 2**20
 _USABLE_MEMORY = 0.8  # The fraction of the free memory that snapshots may take by default.
-_RESERVE = 64 * MIB  # The memory that must remain free after a private allocation.
-_POPULATED_BYTES = 2 * MIB  # `mmap.madvise` holds the GIL, so other threads wait for each call.
-_MADV_POPULATE_WRITE = 23
-_log = log.get("state")
+_SMALL_BYTES = 16 * MIB  # Waiting for this much memory is cheaper than postponing a snapshot.
+_REGROWTH_SHARE = 8  # A file that has become too small gets an eighth more than it needs.
 
 # Identifies the pieces that a buffer holds, so that the next snapshot can skip the unchanged ones.
 BufferContents = set[tuple[int, ...]]
@@ -67,15 +64,44 @@ class SnapshotFile:
         self.descriptor = descriptor
         self.present: BufferContents = set()
         weakref.finalize(self, os.close, descriptor).atexit = False
-        self._remap(0)
+        self._preparation: Future[None] | None = None
+        self._has_tried_pinning = False
+        self._map(0)
+
+    @property
+    def is_preparing(self) -> bool:
+        """Whether the work that :meth:`prepare` has started is still running."""
+        return self._preparation is not None and not self._preparation.done()
+
+    @property
+    def capacity(self) -> int:
+        """The bytes of data that the file has room for, even if they are not mapped yet."""
+        return os.fstat(self.descriptor).st_size - DATA_OFFSET
+
+    def prepare(self, size: int, *, pin_for: torch.device | None = None) -> bool:
+        """Return whether :meth:`allocate` would return at once. If not, work toward that.
+
+        A thread maps, faults in and pins the memory, and leaves its contents unchanged. Only for a
+        small size does this method wait for it.
+
+        Raises:
+            OSError: If that work has failed.
+        """
+        if self.is_preparing:
+            return False
+        self._finish_preparation()
+        if len(self._data) >= size and (self._has_tried_pinning or not (pin_for and size)):
+            return True
+        self._preparation = start_thread(lambda: self._prepare(size, pin_for), pin_for)
+        if size <= _SMALL_BYTES:
+            self._finish_preparation()
+            return True
+        return False
 
     def allocate(self, size: int, *, pin_for: torch.device | None = None) -> Buffer:
-        """Return the first ``size`` bytes of the data unchanged. Earlier results remain valid."""
-        if len(self._data) < size:
-            self._remap(size + headroom(size))
-        if pin_for and size and not self._has_tried_pinning:
-            pin(self._data, pin_for)
-            self._has_tried_pinning: bool = True
+        """Wait for the first ``size`` bytes of the data. Earlier results remain valid."""
+        while not self.prepare(size, pin_for=pin_for):
+            self._finish_preparation()
         return self._data[:size]
 
     def invalidate(self) -> None:
@@ -90,70 +116,34 @@ class SnapshotFile:
         SEAL.pack_into(self.mapping, 0, offset, len(header), xxhash.xxh3_64_intdigest(header))
         return header
 
-    def _remap(self, capacity: int) -> None:
+    def _finish_preparation(self) -> None:
+        preparation, self._preparation = self._preparation, None
+        if preparation:
+            preparation.result()
+
+    def _prepare(self, size: int, pin_for: torch.device | None) -> None:
+        if len(self._data) < size:
+            if self.capacity >= size:
+                self._map(self.capacity)
+            elif len(self._data):  # A state that keeps growing must not stay ahead of its files.
+                self._map(size + max(headroom(size), size // _REGROWTH_SHARE))
+            else:
+                self._map(size + headroom(size))
+
+        data = self._data
+        self._has_tried_pinning = pin_for is not None
+        for chunk in chunks(data.ctypes.data, len(data)):
+            if not threading.main_thread().is_alive():  # The exit would wait for this thread.
+                return
+            # Reading a page of the file allocates it. Unlike `madvise`, this holds neither the GIL
+            # nor the lock of the address space, which the script's allocations need.
+            data[chunk][:: mmap.PAGESIZE].max()
+            if pin_for and not pin(data, chunk, pin_for):
+                pin_for = None
+
+    def _map(self, capacity: int) -> None:
         # Unlike `ftruncate`, this cannot shrink a shared file.
         os.posix_fallocate(self.descriptor, DATA_OFFSET + capacity - 1, 1)
         self.mapping = mmap.mmap(self.descriptor, DATA_OFFSET + capacity)
         # This unpins the previous array, unless a view of it remains.
-        self._data = np.frombuffer(self.mapping, np.uint8, capacity, DATA_OFFSET)
-        self._has_tried_pinning = False
-        with suppress(OSError):  # It needs Linux 5.14, and only saves the cost of single faults.
-            for start in range(0, len(self.mapping), _POPULATED_BYTES):
-                self.mapping.madvise(_MADV_POPULATE_WRITE, start, _POPULATED_BYTES)
-        # Adding zero faults the remaining pages in. NumPy releases the GIL meanwhile.
-        self._data[:: mmap.PAGESIZE] += 0
-
-
-class SnapshotMemory:
-    """Private memory for one snapshot, or an unlinked temporary file if too little is free.
-
-    A fork never duplicates the pages: a child gets zeros in place of anonymous memory, and shares
-    the pages of a file.
-    """
-
-    def __init__(self) -> None:
-        self.drop()
-
-    def drop(self) -> None:
-        """Release the memory. It is unmapped when the last view of it is deleted."""
-        self._map: mmap.mmap | None = None
-        self.size = 0
-
-    def reserve(self, size: int) -> Buffer:
-        """Return ``size`` bytes, which earlier results share unless the memory has to grow."""
-        if self._map is None or self.size < size:
-            self.drop()  # Free the old mapping before allocating the larger one.
-            self._map = _map_private(max(1, math.ceil(size / mmap.PAGESIZE)) * mmap.PAGESIZE)
-            # torch releases the GIL while it fills the pages, but `mmap.madvise` would not.
-            torch.frombuffer(self._map, dtype=torch.uint8).zero_()
-            self.size = len(self._map)
-        return np.frombuffer(self._map, np.uint8)[:size]
-
-
-def _map_private(size: int) -> mmap.mmap:
-    free = free_memory()
-    if size + _RESERVE <= free:
-        with suppress(OSError):
-            return anonymous(size)
-        free = 0  # The address space is limited by RLIMIT_AS.
-
-    needed_mb = math.ceil(size / 1e6)
-    free_mb = math.ceil(free / 1e6)
-    try:
-        with tempfile.TemporaryFile(prefix="reknit-snapshot-") as file:
-            # Writing to a sparse file on a full disk would raise SIGBUS.
-            os.posix_fallocate(file.fileno(), 0, size)
-            mapped = mmap.mmap(file.fileno(), size)
-    except OSError as error:
-        raise StateError(
-            f"a snapshot needs {needed_mb} MB, but only {free_mb} MB of memory are free, "
-            f"and {tempfile.gettempdir()} has no space either ({error.strerror})",
-            hint="give the process more memory, or set TMPDIR to a directory on a larger disk",
-        ) from error
-    _log.warning(
-        "too little free memory; the snapshot is stored in a file",
-        needed_mb=needed_mb,
-        free_mb=free_mb,
-        directory=tempfile.gettempdir(),
-    )
-    return mapped
+        self._data: Buffer = np.frombuffer(self.mapping, np.uint8, capacity, DATA_OFFSET)

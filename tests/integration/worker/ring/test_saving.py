@@ -52,7 +52,7 @@ from reknit.worker.state.checkpoints import claim, committer
 from reknit.worker.state.checkpoints.writer import Writer
 from reknit.worker.state.save_requests import GroupSave, SaverGroup
 from reknit.worker.state.saver import save_with_group
-from reknit.worker.state.snapshots import contents, memory
+from reknit.worker.state.snapshots import contents, memory, private_memory
 from reknit.worker.state.snapshots.protocol import DATA_OFFSET
 from support.checkpoints import JOB, RUN, TERMS
 
@@ -238,7 +238,7 @@ def test_writers_share_a_checkpoint_that_the_next_step_confirms(ring: Ring, name
 
 def test_worker_with_snapshots_needs_no_further_copy(ring: Ring) -> None:
     ring.start("a", every=2)
-    with mock.patch.object(memory.SnapshotMemory, "reserve", side_effect=AssertionError):
+    with mock.patch.object(private_memory.SnapshotMemory, "reserve", side_effect=AssertionError):
         ring.run(3)
         until(ring.manifests, "the commit")
         assert ring.assert_resumes(2).memory
@@ -325,7 +325,7 @@ def test_checkpoint_fails_without_memory_and_the_next_one_succeeds(ring: Ring) -
     (a,) = ring.start("a", every=2, memory=())
     with (
         mock.patch.object(tempfile, "tempdir", str(ring.root / "missing")),
-        mock.patch.object(memory, "free_memory", int),
+        mock.patch.object(private_memory, "free_memory", int),
     ):
         ring.run(3)
     assert "MB of memory are free" in a.failures()[0]
@@ -408,7 +408,7 @@ def test_writer_without_memory_for_the_final_checkpoint_lets_no_peer_wait(ring: 
     ring.run(1)
     with (
         mock.patch.object(tempfile, "tempdir", str(ring.root / "missing")),
-        mock.patch.object(memory, "free_memory", int),
+        mock.patch.object(private_memory, "free_memory", int),
     ):
         assert "MB of memory are free" in a.saving.save_final(1, CHAIN, 1, "ab", bool)
         with pytest.raises(StateError, match="MB of memory are free"):

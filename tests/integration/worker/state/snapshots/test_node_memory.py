@@ -9,7 +9,8 @@ import pytest
 
 from reknit._utils import memfd
 from reknit.worker.process.memory import free_memory, total_memory
-from reknit.worker.state.snapshots.memory import SnapshotFile, SnapshotMemory, memory_budget
+from reknit.worker.state.snapshots.memory import SnapshotFile, memory_budget
+from reknit.worker.state.snapshots.private_memory import SnapshotMemory
 
 SIZE = 3_000_000
 
@@ -33,7 +34,7 @@ def test_snapshot_spills_to_file_when_memory_is_low(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    monkeypatch.setattr("reknit.worker.state.snapshots.memory.free_memory", lambda: 0)
+    monkeypatch.setattr("reknit.worker.state.snapshots.private_memory.free_memory", lambda: 0)
     memory = SnapshotMemory()
     array = memory.reserve(100_000)
     assert str(tmp_path) in Path("/proc/self/maps").read_text()

@@ -1,0 +1,75 @@
+"""Memory for a copy of the state that no agent holds, from which a checkpoint is written."""
+
+from __future__ import annotations
+
+import math
+import mmap
+import os
+import tempfile
+from contextlib import suppress
+
+import numpy as np
+import torch
+
+from reknit._utils import log
+from reknit._utils.errors import StateError
+from reknit._utils.large_buffers import Buffer, anonymous
+from reknit.worker.process.memory import free_memory
+
+_RESERVE = 64 * 2**20  # The memory that must remain free after an allocation.
+_log = log.get("state")
+
+
+class SnapshotMemory:
+    """Private memory for one snapshot, or an unlinked temporary file if too little is free.
+
+    A fork never duplicates the pages: a child gets zeros in place of anonymous memory, and shares
+    the pages of a file.
+    """
+
+    def __init__(self) -> None:
+        self.drop()
+
+    def drop(self) -> None:
+        """Release the memory. It is unmapped when the last view of it is deleted."""
+        self._map: mmap.mmap | None = None
+        self.size = 0
+
+    def reserve(self, size: int) -> Buffer:
+        """Return ``size`` bytes, which earlier results share unless the memory has to grow."""
+        if self._map is None or self.size < size:
+            self.drop()  # Free the old mapping before allocating the larger one.
+            self._map = _map_private(max(1, math.ceil(size / mmap.PAGESIZE)) * mmap.PAGESIZE)
+            # torch releases the GIL while it fills the pages, but `mmap.madvise` would not.
+            torch.frombuffer(self._map, dtype=torch.uint8).zero_()
+            self.size = len(self._map)
+        return np.frombuffer(self._map, np.uint8)[:size]
+
+
+def _map_private(size: int) -> mmap.mmap:
+    free = free_memory()
+    if size + _RESERVE <= free:
+        with suppress(OSError):
+            return anonymous(size)
+        free = 0  # The address space is limited by RLIMIT_AS.
+
+    needed_mb = math.ceil(size / 1e6)
+    free_mb = math.ceil(free / 1e6)
+    try:
+        with tempfile.TemporaryFile(prefix="reknit-snapshot-") as file:
+            # Writing to a sparse file on a full disk would raise SIGBUS.
+            os.posix_fallocate(file.fileno(), 0, size)
+            mapped = mmap.mmap(file.fileno(), size)
+    except OSError as error:
+        raise StateError(
+            f"a snapshot needs {needed_mb} MB, but only {free_mb} MB of memory are free, "
+            f"and {tempfile.gettempdir()} has no space either ({error.strerror})",
+            hint="give the process more memory, or set TMPDIR to a directory on a larger disk",
+        ) from error
+    _log.warning(
+        "too little free memory; the snapshot is stored in a file",
+        needed_mb=needed_mb,
+        free_mb=free_mb,
+        directory=tempfile.gettempdir(),
+    )
+    return mapped
