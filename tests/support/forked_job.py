@@ -241,6 +241,7 @@ class ForkedJob:
         self._history = History()
         self._latest_checkpoint: tuple[int, int] | None = None
         self._reached_step = 0
+        self._verifies_first = False
         self._resume_tests: dict[int, channel.ResumeTestProgress] = {}
 
     def lose(self, names: str) -> None:
@@ -328,6 +329,7 @@ class ForkedJob:
                     history=self._history,
                     latest_checkpoint=self._latest_checkpoint,
                     reached_step=self._reached_step,
+                    verifies_first=self._verifies_first,
                     resume_tests=self._resume_tests.get(number, channel.ResumeTestProgress()),
                     **self.settings | settings,
                 )
@@ -372,6 +374,9 @@ class ForkedJob:
                     del running[descriptor]
                 else:
                     self._handle(process, processes.index(process), message, descriptors)
+                    if isinstance(message, channel.RestoreAborted):
+                        for other in processes:
+                            os.kill(other.pid, signal.SIGKILL)
 
     def _handle(
         self, process: _Process, rank: int, message: channel.Message, descriptors: list[int]
@@ -391,6 +396,8 @@ class ForkedJob:
                 os.kill(process.pid, signal.SIGTERM)
                 with contextlib.suppress(OSError):
                     channel.send(process.agent_end, channel.SignalSent())
+            case channel.RestoreAborted():
+                self._verifies_first = True
             case channel.ResizeAllowed():
                 channel.send(process.agent_end, stop_request())
             case channel.ResumeTestProgress():

@@ -102,6 +102,7 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
     events.MilestoneReached(
         run="r1", generation=3, milestone="restore", step=40, repeated_steps=2, saving_seconds=0.5
     ),
+    events.RestoreFailed("r1", 3, "the saved copy of model.bias is damaged"),
     events.TrainerOutput("r1", "n1", "/out", best_checkpoint="/out/checkpoint-24"),
     events.LastStepReported("r1", 3, 42, idle_seconds=1.5, saving_before=0.5, saving_after=0.25),
     events.NumericalFaultReported(

@@ -21,7 +21,7 @@ import sys
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, Literal
+from typing import Any, Literal, NoReturn
 
 import msgspec
 from msgspec.structs import replace
@@ -221,6 +221,8 @@ class Attached(_Tagged, frozen=True):
     # The name and the address of each node that runs no ranks, but may hold parts of a snapshot.
     snapshot_spares: tuple[tuple[str, str], ...] = ()
     setup_seed: str = ""
+    # Whether to verify a whole state before it is loaded, because the latest restore has failed.
+    verifies_first: bool = False
 
     def with_history(self, history: History) -> Attached:
         """Return a copy with a new history of rollbacks and skipped steps.
@@ -243,6 +245,12 @@ class EventLogReplaced(_Tagged, frozen=True):
     """From the agent: the new value of ``Attached.event_log``."""
 
     event_log: str
+
+
+class RestoreAborted(_Tagged, frozen=True):
+    """To the agent: publish ``RestoreFailed``. The rank waits to be killed."""
+
+    reason: str
 
 
 class ResumeCompared(_Tagged, frozen=True):
@@ -449,6 +457,7 @@ ToAgent = (
     | CheckpointEnded
     | Looping
     | ReadyToStop
+    | RestoreAborted
     | ResumeCompared
     | ResumeTestProgress
     | MilestonePassed
@@ -563,6 +572,17 @@ def flush_output() -> None:
             stream.flush()
 
 
+def end_attempt(agent: socket.socket, message: RestoreAborted | SizesRestricted) -> NoReturn:
+    """Send a message after which the agent kills this rank, and wait for that.
+
+    An exception would let the script use or save a state that has not been restored.
+    """
+    flush_output()
+    notify(agent, message)  # If the agent has exited, the kernel kills this rank.
+    while True:
+        threading.Event().wait()
+
+
 def restrict_sizes(source: str, usable: UsableSizes | None, *, world_size: int) -> None:
     """Restrict the job to some world sizes.
 
@@ -588,11 +608,7 @@ def restrict_sizes(source: str, usable: UsableSizes | None, *, world_size: int) 
                 describe_unusable(usable, world_size),
                 hint="start the job with a usable number of ranks",
             )
-        flush_output()
-        send(agent, SizesRestricted(source, usable, ends_attempt=True))
-        # The agent kills this rank. An exception would let the script save a state that has not
-        # been restored.
-        threading.Event().wait()
+        end_attempt(agent, SizesRestricted(source, usable, ends_attempt=True))
 
     is_repeated = source in _reported_sizes and _reported_sizes[source] == usable
     if agent is not None and not is_repeated:

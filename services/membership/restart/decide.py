@@ -47,6 +47,7 @@ from reknit.events import (
     NodeUnhealthy,
     NumericalFaultReported,
     ResizePlanned,
+    RestoreFailed,
     SizeLimited,
     WorkerExited,
     WorkerFailed,
@@ -446,6 +447,8 @@ def _record(state: MembershipState[RestartState], event: Event, seq: int) -> boo
             retries.record_requested_restart(log_state, attempt, event.reason)
         case NumericalFaultReported() if attempt:
             retries.record_fault(log_state, attempt, event)
+        case RestoreFailed() if attempt and event.generation == attempt.generation:
+            attempt.excuse_exits(event.reason)
         case HistoryChanged():
             # An operator has changed the steps that led to the latest fault or failure.
             log_state.reset_rollbacks(replace(log_state.numerical_checks, replay=None))

@@ -123,6 +123,7 @@ from .state import (
     NumericalChecks,
     NumericalFault,
     NumericalFaultReported,
+    RestoreFailed,
     ResumeChecked,
     ResumeVerdict,
     RollbackPoint,

@@ -79,6 +79,18 @@ class CheckpointRestored(Event, frozen=True, tag="checkpoint.restored"):
         return self.counted if self.counted >= 0 else self.step
 
 
+class RestoreFailed(Event, frozen=True, tag="job.restore_failed"):
+    """A worker found a saved state unreadable after it had begun to overwrite the script's tensors.
+
+    The worker is replaced, which is no failure of the script. The next restore verifies each state
+    before it changes anything, so it can fall back to an older one.
+    """
+
+    run: str
+    generation: int
+    reason: str
+
+
 class CheckpointDeleted(Event, frozen=True, tag="checkpoint.deleted"):
     """The retention policy deleted one of the job's checkpoints."""
 
