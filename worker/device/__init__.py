@@ -5,6 +5,7 @@
 * ``pinning`` page-locks host memory.
 * ``copies`` moves the bytes of tensors, and ``checksums`` hashes them.
 * ``side_stream`` downloads tensors while the training continues.
+* ``uploads`` lets several threads fill tensors from pinned memory.
 * ``generators`` seeds, reads and restores the random number generators.
 
 Only ``selection`` can be imported without torch.

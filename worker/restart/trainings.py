@@ -8,24 +8,27 @@ the trained model. Training 3 resumes from the latest state. See docs/design/sta
 from __future__ import annotations
 
 import itertools
+import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, NoReturn
 
 import torch
 
 from reknit._utils.errors import CheckpointError, StateError, UsageError
 from reknit.checkpoint.storage import storage_path
 from reknit.config.child_process_env import RunContext
-from reknit.worker.process.agent_channel import Attached
+from reknit.worker.process import agent_channel
+from reknit.worker.process.failure import rank_error
 from reknit.worker.process.script_misuse import advise
 from reknit.worker.state.checkpoints.finder import CheckpointFinder, CheckpointSource
 from reknit.worker.state.checkpoints.frozen_base import live_weights
-from reknit.worker.state.group import Group
+from reknit.worker.state.group import Group, report
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.snapshots.parts import Part, PartCopy, complete_snapshots, restore_order
-from reknit.worker.state.snapshots.saved import PartSource, SavedState
+from reknit.worker.state.snapshots.saved import SavedState
+from reknit.worker.state.snapshots.sources import PartSource
 
 from .call_site import PLACE, call_site
 from .checks.step_digests import of_value
@@ -40,7 +43,7 @@ _EPOCH_REMEDY = (
 
 
 class FoundState(NamedTuple):
-    """A verified state, with the directory of its checkpoint or the parts of its snapshot."""
+    """A state to load, with the directory of its checkpoint or the parts of its snapshot."""
 
     saved: SavedState
     directory: str | None = None
@@ -59,7 +62,7 @@ class Trainings:
         self,
         group: Group,
         context: RunContext,
-        attached: Attached,
+        attached: agent_channel.Attached,
         memory: ReplicatedSnapshots,
         finder: CheckpointFinder,
     ) -> None:
@@ -69,6 +72,7 @@ class Trainings:
         self._finder = finder
         # The step of the run's latest checkpoint in the event log, which the storage may lack.
         self._announced_step = attached.latest_checkpoint[1] if attached.latest_checkpoint else None
+        self._verifies_first = attached.verifies_first
         self.final_checkpoints: list[str | None] = []
         self.is_skipped = False
         self.labels = TrainingLabels()
@@ -132,7 +136,8 @@ class Trainings:
         """Return the state of the current training, and mark it as skipped if it had finished.
 
         Snapshots come first, unless a checkpoint is newer. If any rank cannot read one, all ranks
-        try the next. The flags limit the steps that are repeated to verify the resume.
+        try the next. Only the load reads a large state, unless an earlier restore has failed. The
+        flags limit the steps that are repeated to verify the resume.
 
         Raises:
             CheckpointError: If a checkpoint is needed but unreadable.
@@ -241,15 +246,38 @@ class Trainings:
         return saved
 
     def _read(self, source: PartSource, items: Items) -> SavedState:
-        """Open a state, and verify its tensors if it belongs to the current training."""
+        """Open a state, and prepare its load if it belongs to the current training."""
         try:
             saved = SavedState(source, self._group.rank, self._group.size)
             if saved.header.training == self.number:
-                saved.verify(lambda: dict(items.sharded_tensors()), lambda: live_weights(items))
+                saved.verify(
+                    lambda: dict(items.sharded_tensors()),
+                    lambda: live_weights(items),
+                    only_cached=not self._verifies_first,
+                )
+                saved.on_failed_load = partial(self._end_process, saved.step)
         except BaseException:
             source.close()
             raise
         return saved
+
+    def _end_process(self, step: int, error: CheckpointError) -> NoReturn:
+        """Give up a partly loaded state, without an exception that the script could catch."""
+        agent = agent_channel.to_agent()
+        assert agent is not None
+        problem = f"rank {self._group.rank} failed to load step {step}: {error}"
+        if not self._verifies_first:
+            report(f"warning: {problem}; the ranks restart, and look for an intact state")
+            agent_channel.end_attempt(agent, agent_channel.RestoreAborted(problem))
+        # Further restarts for free might never end.
+        failure = CheckpointError(
+            f"{problem}, although it had just been verified",
+            hint="check the memory, the device and the storage of this node",
+        )
+        report(f"error: {failure}; {failure.hint}")
+        agent_channel.flush_output()
+        agent_channel.notify(agent, agent_channel.Raised(rank_error(failure)))
+        os._exit(1)
 
 
 class TrainingLabels:

@@ -58,7 +58,8 @@ from reknit.worker.state.snapshots.journal import parse_journal
 from reknit.worker.state.snapshots.memory import SnapshotFile
 from reknit.worker.state.snapshots.parts import Part, PartCopy, Trace, position_in, restore_order
 from reknit.worker.state.snapshots.protocol import DATA_OFFSET, read_header
-from reknit.worker.state.snapshots.saved import MemorySource, SavedState
+from reknit.worker.state.snapshots.saved import SavedState
+from reknit.worker.state.snapshots.sources import MemorySource
 
 from .resume_check import ResumeCheck, StepRecord
 from .tracked import Contents

@@ -77,11 +77,8 @@ class RestoreSource(Protocol):
     description: Description
     resized: bool  # Whether it was saved with another world size.
 
-    def read_into(self, stored: StoredTensor, target: torch.Tensor) -> None:
-        """Copy a saved tensor into a tensor of the same global shape, on any device."""
-
     def read_all(self, targets: Iterable[tuple[StoredTensor, torch.Tensor]]) -> None:
-        """Like ``read_into``, but possibly concurrently. The targets must not share memory."""
+        """Copy saved tensors into tensors of the same global shapes, which share no memory."""
 
 
 class _LoadedModule(NamedTuple):
@@ -324,21 +321,29 @@ class Restorer:
                 parameter.grad = torch.sparse_coo_tensor(
                     indices, values, parameter.shape, device="cpu", check_invariants=True
                 ).to(parameter.device)
-            index = extras["grad"].get(name)
-            if index is None:
-                continue
+
+        def read(name: str, parameter: nn.Parameter) -> torch.Tensor:
+            index = extras["grad"][name]
             view = reader.bucket_views.get(parameter)
             if name in in_buckets and view is not None and reader.has_layout(view, index):
-                parameter.grad = reader.fill(index, view, earlier=view)
-            elif not is_dtensor(parameter) and not parameter.is_contiguous():
-                # Autograd expects a gradient to have the strides of its parameter.
-                target = spare = reader.spares.pop(index, None)
-                if target is None or target not in reader.kept:
-                    dtype = parse_dtype(reader.stored[index].dtype)
-                    target = torch.empty_like(parameter, dtype=dtype)
-                parameter.grad = reader.fill(index, target, spare)
-            else:
-                parameter.grad = reader.read(index, loaded.buffers.get(index), parameter.device)
+                return reader.fill(index, view, earlier=view)
+            if is_dtensor(parameter) or parameter.is_contiguous():
+                return reader.read(index, loaded.buffers.get(index), parameter.device)
+            # Autograd expects a gradient to have the strides of its parameter.
+            target = spare = reader.spares.pop(index, None)
+            if target is None or target not in reader.kept:
+                dtype = parse_dtype(reader.stored[index].dtype)
+                target = torch.empty_like(parameter, dtype=dtype)
+            return reader.fill(index, target, spare)
+
+        with reader.together():
+            gradients = [
+                (parameter, read(name, parameter))
+                for name, parameter in loaded.module.named_parameters()
+                if extras["grad"].get(name) is not None
+            ]
+        for parameter, gradient in gradients:
+            parameter.grad = gradient
 
     def _load_plain_value(self, name: str) -> None:
         items = self._items
@@ -364,7 +369,8 @@ class Restorer:
                 if isinstance(container, MUTABLE_CONTAINERS):
                     container.clear()
         target = original if isinstance(original, torch.Tensor) else None
-        saved = decode(state, functools.cache(lambda index: reader.read(index, target)))
+        read = reader.read_ahead(tensor_indices([state]), lambda index: reader.read(index, target))
+        saved = decode(state, read)
         value = _update_in_place(original, _refill(saved, (name,), containers))
         items.replace(name, value)
         # Workers in ring mode must save equal origins, even if their initial values differed.
@@ -532,6 +538,8 @@ class _Reader:
         self._records = records
         self._templates: dict[str, Any] = {}
         self._earlier: _ByIndex = {}
+        # Within `together`, the index and the target of each postponed read, by its storage.
+        self._pending: dict[Any, tuple[int, torch.Tensor]] | None = None
         self.checksums = known
         self.stored = saved.description.tensors
         self.accelerator = items.device()
@@ -580,13 +588,10 @@ class _Reader:
         return {index: one for index, one in usable.items() if index in intact or one in self.kept}
 
     def decode(self, encoded: Any, targets: _ByIndex) -> Any:
-        new = {
-            index: self._allocate(index, HOST)
-            for index in self._unread(_indices_by_path(encoded).values())
-            if index not in targets and self.stored[index].device == "cpu"
-        }
-        read = self._read_ahead(new, lambda index: self.read(index, targets.get(index)))
-        return decode(encoded, read)
+        def read(index: int) -> torch.Tensor:
+            return self.read(index, targets.get(index))
+
+        return decode(encoded, self.read_ahead(tensor_indices([encoded]), read))
 
     def weight_reader(self, targets: _ByIndex, kept: set[int]) -> Callable[[int], torch.Tensor]:
         """Return a reader for a receiver that copies all but the ``kept`` tensors from the host."""
@@ -598,26 +603,41 @@ class _Reader:
 
         users = collections.Counter(map(storage_of, targets.values()))
         separate = [index for index in targets if users[storage_of(targets[index])] == 1]
-        return self._read_ahead({index: targets[index] for index in self._unread(separate)}, read)
+        return self.read_ahead(separate, read)
 
-    def _unread(self, indices: Iterable[int]) -> list[int]:
-        """Return the indices for which :meth:`read` has no tensor to reuse or to free."""
-        return sorted(set(indices).difference(self.checksums, self.contained, self.spares))
-
-    def _read_ahead(
-        self, tensors: _ByIndex, read_other: Callable[[int], torch.Tensor]
+    def read_ahead(
+        self, indices: Iterable[int], read: Callable[[int], torch.Tensor]
     ) -> Callable[[int], torch.Tensor]:
-        """Fill ``tensors`` concurrently, and return a reader for these and all others."""
-        self._saved.read_all((self.stored[index], tensor) for index, tensor in tensors.items())
+        """Read some tensors :meth:`together`, and return a reader for these and all others."""
+        read = functools.cache(read)  # Tied tensors have the same index, and must remain one.
+        with self.together():
+            for index in indices:
+                read(index)
+        return read
+
+    @contextmanager
+    def together(self) -> Iterator[None]:
+        """Postpone the enclosed reads, and run them concurrently. Their results are valid then."""
+        self._pending = {}
+        try:
+            yield
+            self._read_pending()
+        finally:
+            self._pending = None
+
+    def _read_pending(self) -> None:
+        if self._pending:
+            self._read_now(list(self._pending.values()))
+            self._pending.clear()
+
+    def _read_now(self, targets: Sequence[tuple[int, torch.Tensor]]) -> None:
+        self._saved.read_all((self.stored[index], target) for index, target in targets)
         if self._records:
-            self.record(tensors)
-        # Tied tensors have the same index, and must remain one tensor.
-        return functools.cache(
-            lambda index: tensors[index] if index in tensors else read_other(index)
-        )
+            self.record(dict(targets))
 
     def copy_of_weights(self, encoded: Any) -> Any:
-        return decode(encoded, self.weight_reader({}, _extra_state(encoded)))
+        read = self.weight_reader({}, _extra_state(encoded))
+        return decode(encoded, self.read_ahead(tensor_indices([encoded]), read))
 
     def read(
         self,
@@ -632,8 +652,9 @@ class _Reader:
         if target is not None:
             if self.has_layout(target, index):
                 return self.fill(index, target, earlier=target)
-            copy = self._allocate(index, HOST, may_pin=False)
-            _update_in_place(target, self.fill(index, copy, None))
+            copy = self.fill(index, self._allocate(index, HOST, may_pin=False), None)
+            self._read_pending()
+            _update_in_place(target, copy)
             return target
         is_temporary = device is not None and not reuses
         device = device or self.device(index)
@@ -650,12 +671,16 @@ class _Reader:
 
     def fill(self, index: int, target: torch.Tensor, earlier: torch.Tensor | None) -> torch.Tensor:
         """Give ``target`` the values of ``earlier`` if that is intact, or else read them."""
-        if earlier is None or not self.intact({index: earlier}):
-            self._saved.read_into(self.stored[index], target)
-            if self._records:
-                self.record({index: target})
-        elif earlier is not target:
-            local(target).detach().copy_(local(earlier).detach())
+        pending = self._pending
+        if pending and storage_of(target) in pending:  # Views of one buffer may overlap.
+            self._read_pending()
+        if earlier is not None and self.intact({index: earlier}):
+            if earlier is not target:
+                local(target).detach().copy_(local(earlier).detach())
+        elif pending is None:
+            self._read_now([(index, target)])
+        else:
+            pending[storage_of(target)] = index, target
         return target
 
     def as_buffer(self, index: int, values: torch.Tensor, is_new: bool) -> torch.Tensor:
@@ -682,7 +707,7 @@ class _Reader:
         """
         changed = targets.keys() - self.intact(targets)
         for index in changed:
-            self._saved.read_into(self.stored[index], targets[index])
+            self._saved.read_all([(self.stored[index], targets[index])])
         return bool(changed)
 
     def record(self, tensors: _ByIndex) -> None:

@@ -19,6 +19,7 @@ The interface:
 * ``background.BackgroundCopier`` writes such a part without blocking a GPU.
 * ``inherited.InheritedSnapshots`` finds the snapshots of earlier attempts.
 * ``parts`` defines the header of a part, and selects the snapshot to resume from.
-* ``saved.SavedState`` reads a snapshot or a checkpoint at any world size.
+* ``saved.SavedState`` reads a snapshot or a checkpoint at any world size, from one of the
+  ``sources``, and through ``tensor_reads``.
 * ``protocol`` is what an agent needs to hold the files.
 """

@@ -24,7 +24,7 @@ from . import protocol
 from .journal import parse_journal
 from .parts import Part, PartCopy, SnapshotId, StepDigests
 from .protocol import DATA_OFFSET, read_header
-from .saved import MemorySource
+from .sources import MemorySource
 
 
 class _Inventory(NamedTuple):

@@ -23,7 +23,7 @@ from reknit.worker.state.snapshots.contents import WrittenPart
 from reknit.worker.state.snapshots.journal import Journal
 from reknit.worker.state.snapshots.memory import SnapshotFile
 from reknit.worker.state.snapshots.parts import Part, PartCopy, SnapshotId, StepDigests
-from reknit.worker.state.snapshots.saved import MemorySource
+from reknit.worker.state.snapshots.sources import MemorySource
 
 
 @pytest.fixture

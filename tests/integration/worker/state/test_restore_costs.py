@@ -19,6 +19,7 @@ from reknit.worker.state.items.capture import capture
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.items.restore import Restorer
 from reknit.worker.state.snapshots import saved as saved_module
+from reknit.worker.state.snapshots import tensor_reads
 from reknit.worker.state.snapshots.contents import append_metadata
 from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.snapshots.saved import SavedState
@@ -56,22 +57,25 @@ def snapshot_of(**values: Any) -> Buffers:
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(saved_module, "_PIECE_BYTES", PIECE_BYTES)
+    monkeypatch.setattr(tensor_reads, "_PIECE_BYTES", PIECE_BYTES)
     monkeypatch.setattr(saved_module, "_CACHE_BYTES", PIECE_BYTES)
 
 
-def test_weights_are_read_in_pieces_into_the_tensors_of_their_module() -> None:
+@pytest.mark.parametrize(("only_cached", "passes"), [(True, 1), (False, 2)])
+def test_weights_are_read_in_pieces_into_the_tensors_of_their_module(
+    only_cached: bool, passes: int
+) -> None:
     original, model = (nn.Conv2d(8, 8, 3).to(memory_format=torch.channels_last) for _ in range(2))
     received = {}
     model.register_load_state_dict_pre_hook(lambda _, state, *__: received.update(state))
     source = snapshot_of(model=original)
     saved = SavedState(source, 0, 1)
     source.reads.clear()
-    saved.verify(dict)
+    saved.verify(dict, only_cached=only_cached)
     Restorer(Items({"model": model}), saved).restore(["model"], is_true_on_all=bool)
     sizes = [size for _, size in source.reads]
     assert max(sizes) <= PIECE_BYTES
-    assert sum(sizes) == 2 * model.weight.nbytes + model.bias.nbytes
+    assert sum(sizes) == passes * model.weight.nbytes + model.bias.nbytes
     assert received["weight"].data_ptr() == model.weight.data_ptr()
     assert torch.equal(model.weight, original.weight)
 
@@ -81,7 +85,9 @@ def test_cpu_tensors_are_read_concurrently(
     inference_mode: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def create() -> dict[str, Any]:
-        return {"model": nn.Linear(4, 4), "average": [torch.rand(4), torch.rand(4)]}
+        model = nn.Linear(4, 4)
+        model.weight.grad, model.bias.grad = torch.rand(4, 4), torch.rand(4)
+        return {"model": model, "average": [torch.rand(4), torch.rand(4)]}
 
     def read_in_pairs(*args: Any) -> None:
         barrier.wait()
@@ -97,6 +103,7 @@ def test_cpu_tensors_are_read_concurrently(
         loaded = values["model"].state_dict(), restorer.decode_item("average")
     expected = original["model"].state_dict(), original["average"]
     torch.testing.assert_close(loaded, expected, rtol=0, atol=0)
+    assert torch.equal(values["model"].weight.grad, original["model"].weight.grad)
 
 
 def snapshot_with_shards(paths_by_rank: list[list[str]]) -> Buffers:
@@ -285,13 +292,13 @@ def test_resize_reads_the_tables_of_overlapping_shards(is_grid_right: bool) -> N
 
 
 @pytest.mark.parametrize("form", ["detach", "t", "conj", "cdouble"])
-def test_read_into_has_the_effect_of_copy(form: str) -> None:
+def test_read_has_the_effect_of_copy(form: str) -> None:
     """Only the first form can receive the saved bytes directly."""
     original = torch.rand(16, 16, dtype=torch.cfloat)
     target = getattr(torch.zeros_like(original), form)()
     stale = (target * torch.ones(1, requires_grad=True)).real.sum()
     saved = SavedState(snapshot_of(value=original), 0, 1)
-    saved.read_into(saved.description.tensors[0], target)
+    saved.read_all([(saved.description.tensors[0], target)])
     assert torch.equal(target.cfloat(), original)
     with pytest.raises(RuntimeError, match="modified by an inplace operation"):
         stale.backward()

@@ -14,14 +14,14 @@ from reknit._utils.errors import CheckpointError
 from reknit.config.child_process_env import Endpoint, RunContext
 from reknit.network.links import peer_connection
 from reknit.network.links.listener import Identity, Listener
-from reknit.worker.state.snapshots import protocol, saved
+from reknit.worker.state.snapshots import protocol, sources
 from reknit.worker.state.snapshots.parts import Part, PartCopy
 
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("reknit.network.links.listener.IDLE_TIMEOUT", 0.2)
-    monkeypatch.setattr(saved, "_RETRY_PAUSES", (0.0,) * 4)
+    monkeypatch.setattr(sources, "_RETRY_PAUSES", (0.0,) * 4)
     monkeypatch.setattr(protocol, "_UNRESPONSIVE_PAUSE", 0.0)
 
 
@@ -37,7 +37,7 @@ def read(address: str, timeout: float) -> bytes:
     copy = PartCopy(
         part=Part(step=1, rank=0, world_size=1), name="f", node="b", address=address, last_step=1
     )
-    with contextlib.closing(saved.MemorySource([copy], {}, context)) as source:
+    with contextlib.closing(sources.MemorySource([copy], {}, context)) as source:
         data = np.empty(4, np.uint8)
         source.read_into(0, 0, data, 0)
         return bytes(data)
@@ -50,7 +50,7 @@ def test_missing_part_raises_checkpoint_error(ranks: tuple[int, ...]) -> None:
     parts = [Part(step=1, rank=rank, world_size=2) for rank in ranks]
     copies = [PartCopy(part=part, name="f", node="b", address="", last_step=1) for part in parts]
     with pytest.raises(CheckpointError, match="node a cannot read"):
-        saved.MemorySource(copies, {}, context)
+        sources.MemorySource(copies, {}, context)
 
 
 def test_read_outlasts_more_timeouts_than_it_has_retries() -> None:
