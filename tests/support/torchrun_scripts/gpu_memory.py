@@ -3,6 +3,7 @@
     fsdp2        Use FSDP2, and save the optimizer as torchtitan does. The default is DDP with bucket views.
     spread       Spread an unwrapped model over two GPUs, and keep the optimizer's state on the CPU.
     limit=BYTES  Limit the memory that the allocator may reserve.
+    large        Enlarge the state so that a restore cannot keep it in host memory.
     fill         Occupy all remaining memory between two steps, in the second epoch of the first attempt.
 
 Only the option `fsdp2` selects a current device.
@@ -21,6 +22,7 @@ from torch.distributed.checkpoint import state_dict as dcp
 from torch.distributed.fsdp import fully_shard
 
 WIDTH = 512
+ROWS = 40_000 if option("large") else 6000
 device = torch.device("cuda", LOCAL_RANK + bool(option("spread")))
 last_device = torch.device("cuda", device.index + bool(option("spread")))
 
@@ -64,7 +66,7 @@ class FlattenedOptimizer:
 
 class Bank:
     def __init__(self):
-        self.rows = torch.zeros(6000, WIDTH, device=device)
+        self.rows = torch.zeros(ROWS, WIDTH, device=device)
 
     def state_dict(self):
         return {"rows": self.rows}
@@ -100,7 +102,7 @@ else:
     optimizer = saved_optimizer = torch.optim.AdamW(model.parameters(), fused=True)
 
 bank = Bank()
-strided = torch.zeros(WIDTH, 6000, device=device)[:, ::2].T
+strided = torch.zeros(WIDTH, ROWS, device=device)[:, ::2].T
 items = {"model": model, "optimizer": saved_optimizer, "bank": bank, "strided": strided}
 state = types.SimpleNamespace(loop=iter)
 if WITH_REKNIT:

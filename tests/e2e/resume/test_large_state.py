@@ -1,0 +1,93 @@
+"""A large state is verified only while it is loaded, so new processes fall back after damage."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from harness.checkpoints import saved_checkpoints
+from harness.job import reknit_run
+from harness.sandbox import REKNIT, WITH_TORCH, Sandbox
+from harness.snapshots import damage_snapshots
+from harness.waiting import TIMEOUT, until
+from support.launcher_comparison import run, start
+
+JOB = "large"
+SCRIPT = "large_state"
+FLAGS = f"--job={JOB}", "--checkpoint-dir=checkpoints", "--keep=9", "--max-restarts=0"
+
+
+def flip_bit(file: Path) -> None:
+    with file.open("r+b") as opened:
+        middle = file.stat().st_size // 2
+        (value,) = os.pread(opened.fileno(), 1, middle)
+        os.pwrite(opened.fileno(), bytes([value ^ 1]), middle)
+
+
+def damage_checkpoint(sandbox: Sandbox, step: int, rank: int) -> None:
+    checkpoints = saved_checkpoints(sandbox.directory / "checkpoints", JOB)
+    (path,) = (checkpoint.path for checkpoint in checkpoints if checkpoint.step == step)
+    flip_bit(min(path.glob(f"chunk-*-rank{rank}.*")))
+
+
+@pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
+def test_damaged_snapshot_costs_no_further_restart(sandbox: Sandbox, device: str) -> None:
+    launcher = reknit_run(1, "--max-restarts=1")
+    job = start(sandbox, launcher, SCRIPT, "", STEPS="9", PAUSE_AT="7", DEVICE=device, **WITH_TORCH)
+    until((sandbox.directory / "pid-0").exists, "the rank to pause", TIMEOUT)
+    pid = int((sandbox.directory / "pid-0").read_text())
+    damage_snapshots(pid, {6})
+    sandbox.open("resumed")
+    os.kill(pid, signal.SIGKILL)
+
+    assert job.wait(TIMEOUT) == 0, job.shown
+    assert "rank 0 failed to load step 6: the saved copy of model.0 is damaged" in job.shown
+    assert "resuming after step 4 from memory" in job.shown
+    assert job.out == ["rank 0 is exact"], job.shown
+
+
+def test_nodes_fall_back_at_their_first_start_until_no_checkpoint_is_left(sandbox: Sandbox) -> None:
+    def run_nodes(steps: int, *flags: str, code: int = 0) -> str:
+        launcher = [*REKNIT, "run", "--nnodes=2", *FLAGS, *flags]
+        nodes = [
+            start(
+                sandbox, [*launcher, f"--node={node}"], SCRIPT, "", STEPS=str(steps), **WITH_TORCH
+            )
+            for node in "ab"
+        ]
+        codes = [node.wait(TIMEOUT) for node in nodes]
+        shown = "\n".join(node.shown for node in nodes)
+        assert codes == [code] * 2, shown
+        assert "is wrong" not in shown
+        return shown
+
+    run_nodes(4, "--checkpoint-every-steps=2")
+    damage_checkpoint(sandbox, step=4, rank=1)
+    shown = run_nodes(5, "--resume=latest")
+    assert "rank 1 failed to load step 4" in shown
+    assert "resuming after step 2 from checkpoint" in shown
+    assert shown.count("is exact") == 2
+
+    damage_checkpoint(sandbox, step=5, rank=0)
+    damage_checkpoint(sandbox, step=2, rank=0)
+    shown = run_nodes(6, "--resume=latest", code=1)
+    assert "has no usable checkpoint" in shown
+    assert "is exact" not in shown
+
+
+def test_new_process_provides_the_frozen_weights_that_the_load_has_overwritten(
+    sandbox: Sandbox,
+) -> None:
+    variables = {"FROZEN": "1", **WITH_TORCH}
+    run(sandbox, reknit_run(1, *FLAGS), SCRIPT, "", STEPS="4", **variables)
+    flip_bit(min((sandbox.directory / "checkpoints" / JOB / "base").iterdir()))
+
+    job = run(sandbox, reknit_run(1, *FLAGS, "--resume=latest"), SCRIPT, "", STEPS="5", **variables)
+
+    assert "failed to load step 4" in job.shown
+    assert "uses the script's frozen weights" in job.shown
+    assert "skipped" not in job.shown
+    assert job.out == ["rank 0 is exact"], job.shown
