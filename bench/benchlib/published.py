@@ -61,6 +61,7 @@ BENCHMARKS = {
     "checkpoint": Benchmark(
         "checkpoint.py --saves 6 --only reknit reknit_restart dcp", tables.checkpoint
     ),
+    "large_state": Benchmark("large_state.py", tables.large_state),
     "goodput": Benchmark("goodput.py --quick", tables.goodput),
     "disturbances": Benchmark("disturbances.py", tables.disturbances_in_brief, is_long=True),
     "slurm_lost_nodes": Benchmark(

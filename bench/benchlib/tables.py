@@ -182,6 +182,29 @@ def checkpoint(report: Report) -> Rows:
         }
 
 
+def large_state(report: Report) -> Rows:
+    ours, plain = report["reknit"], report["torchrun"]
+    systems = {
+        "Restart mode": (ours, ours["interval_s"], ours["repeated_s"], ""),
+        "torchrun with `torch.save`": (
+            plain,
+            plain["derived_interval_s"],
+            plain["derived_repeated_s"],
+            " (derived)",
+        ),
+    }
+    for name, (result, interval, repeated, label) in systems.items():
+        restart = result["restart_s"]
+        yield {
+            f"{report['gigabytes']:g} GB at an overhead of {ours['overhead']:.1%}": name,
+            "Longest pause (s)": f"{result['longest_pause_s']:.1f}",
+            "Interval (s)": f"{interval:.0f}{label}",
+            "Kill (s) = restart + repeated steps": (
+                f"{restart + repeated:.1f} = {restart:.1f} + {repeated:.1f}{label}"
+            ),
+        }
+
+
 def goodput(report: Report) -> Rows:
     heading = f"Goodput in {report['trace']['seconds']:g} s (at most {report['upper_bound']:.0%})"
     for system, result in report["systems"].items():
