@@ -108,6 +108,14 @@ def flip_data_bit(checkpoint: Path) -> None:
     file.write_bytes(content)
 
 
+def flip_tensor_bit(directory: Path, writer: str = "") -> None:
+    """Flip a bit in the middle of the first data file, or of the first one of a writer."""
+    file = min(directory.glob(f"*{writer}.safetensors"))
+    content = bytearray(file.read_bytes())
+    content[len(content) // 2] ^= 1
+    file.write_bytes(content)
+
+
 def overwrite_data_file(root: Path, job: str, step: int) -> None:
     next(root.glob(f"{job}/step-{step:08}-*/chunk-00000-*")).write_bytes(b"damaged")
 

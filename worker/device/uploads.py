@@ -13,7 +13,7 @@ import torch
 from reknit._utils.large_buffers import Buffer, anonymous
 
 from .pinning import pin, pinning_device
-from .streams import current_stream, using
+from .streams import current_stream, start_thread, using
 
 
 class StagingBuffers:
@@ -36,7 +36,7 @@ class StagingBuffers:
         except IndexError:
             buffer = np.frombuffer(anonymous(self.size), np.uint8)
             if device:
-                pin(buffer, device)
+                start_thread(lambda: pin(buffer, slice(0, self.size), device), device).result()
         try:
             yield buffer
         finally:

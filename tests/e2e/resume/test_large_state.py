@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import os
 import signal
-from pathlib import Path
 
 import pytest
 
-from harness.checkpoints import saved_checkpoints
+from harness.checkpoints import flip_tensor_bit, saved_checkpoints
 from harness.job import reknit_run
 from harness.sandbox import REKNIT, WITH_TORCH, Sandbox
 from harness.snapshots import damage_snapshots
@@ -20,17 +19,10 @@ SCRIPT = "large_state"
 FLAGS = f"--job={JOB}", "--checkpoint-dir=checkpoints", "--keep=9", "--max-restarts=0"
 
 
-def flip_bit(file: Path) -> None:
-    with file.open("r+b") as opened:
-        middle = file.stat().st_size // 2
-        (value,) = os.pread(opened.fileno(), 1, middle)
-        os.pwrite(opened.fileno(), bytes([value ^ 1]), middle)
-
-
 def damage_checkpoint(sandbox: Sandbox, step: int, rank: int) -> None:
     checkpoints = saved_checkpoints(sandbox.directory / "checkpoints", JOB)
     (path,) = (checkpoint.path for checkpoint in checkpoints if checkpoint.step == step)
-    flip_bit(min(path.glob(f"chunk-*-rank{rank}.*")))
+    flip_tensor_bit(path, f"rank{rank}")
 
 
 @pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)])
@@ -83,7 +75,7 @@ def test_new_process_provides_the_frozen_weights_that_the_load_has_overwritten(
 ) -> None:
     variables = {"FROZEN": "1", **WITH_TORCH}
     run(sandbox, reknit_run(1, *FLAGS), SCRIPT, "", STEPS="4", **variables)
-    flip_bit(min((sandbox.directory / "checkpoints" / JOB / "base").iterdir()))
+    flip_tensor_bit(sandbox.directory / "checkpoints" / JOB / "base")
 
     job = run(sandbox, reknit_run(1, *FLAGS, "--resume=latest"), SCRIPT, "", STEPS="5", **variables)
 
