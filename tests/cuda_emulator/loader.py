@@ -34,6 +34,11 @@ def disconnect() -> None:
     _load("libcuda.so.1").emu_disconnect()
 
 
+def hold_downloads(holds: bool) -> int:
+    """Pause or continue the downloads of at least 128 KiB, and return how many were unfinished."""
+    return _load("libcuda.so.1").emu_hold_downloads(holds)
+
+
 def busy(seconds: float) -> None:
     """Launch a kernel that occupies the current stream."""
     _load("kernels.so", os.RTLD_LOCAL).emu_busy(ctypes.c_long(int(seconds * 1e6)))

@@ -31,6 +31,7 @@ namespace {
 // Device pointers lie in an inaccessible range of this size. The memory behind them lies in the range that follows it.
 constexpr size_t ARENA = 1ul << 38;
 constexpr size_t PAGE = 4096;
+constexpr size_t LARGE_DOWNLOAD = 128 << 10;
 constexpr size_t QUEUE_LENGTH = 1024;
 constexpr int NCCL_INTERNAL_ERROR = 3;
 constexpr int NVML_NOT_SUPPORTED = 3;
@@ -55,6 +56,8 @@ Device devices[16];
 char *arena, *next_address;
 std::atomic<pid_t> owner;         // The process that has initialized the driver.
 std::atomic<cudaError_t> sticky;  // An error that every later call returns.
+std::atomic<bool> holds_downloads;
+std::atomic<int> large_downloads;  // Those that are queued or running.
 thread_local int current;
 thread_local cudaError_t last_error;
 }  // namespace
@@ -351,6 +354,11 @@ cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* result, const void* 
   if (auto block = find(pinned, pointer)) *result = {cudaMemoryTypeHost, block->device, (void*)pointer, (void*)pointer};
   return cudaSuccess;
 }
+int emu_hold_downloads(bool holds) {
+  int waiting = large_downloads;
+  holds_downloads = holds;
+  return waiting;
+}
 // A pageable source is read immediately, and a pageable target makes the copy synchronous.
 cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t size, cudaMemcpyKind, cudaStream_t stream) {
   TRY(resolve(stream));
@@ -364,9 +372,13 @@ cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t size, cudaMemcpyK
     return emu::launch(stream, [=, staged = std::string(source, size)] { memcpy(target, staged.data(), size); });
   static long bytes_per_us = emu::setting("CUDA_EMULATOR_DOWNLOAD_MBPS", 0);
   auto delay = std::chrono::microseconds(bytes_per_us && target == to ? size / bytes_per_us : 0);
+  bool is_large = target == to && size >= LARGE_DOWNLOAD;
+  large_downloads += is_large;
   TRY(emu::launch(stream, [=] {
+    while (is_large && holds_downloads) usleep(1000);
     std::this_thread::sleep_for(delay);
     memmove(target, source, size);
+    large_downloads -= is_large;
   }));
   return target == to && !find(pinned, to) ? await(stream->mark()) : cudaSuccess;
 }

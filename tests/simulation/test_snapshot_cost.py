@@ -33,7 +33,7 @@ def snapshot_times(cost: float) -> Times:
         measured.uptime = now - schedule.stable_since
         plan = schedule.plan(measured)
         if plan.snapshot:
-            schedule.record_snapshot(step, now, cost)
+            schedule.record_snapshot(step, now)
             times.append(now)
         if plan.checkpoint:
             schedule.record_checkpoint(step, now)

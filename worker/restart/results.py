@@ -103,6 +103,7 @@ class Results:
         unfinished_step = session.step + 1
         try:
             session.steps.check_collectives()  # Reading a tensor would hang after a failure.
+            session.wait_for_state()
             session.guard.scan_tensors(cached_checksums={})
             if not on_all_ranks:
                 session.guard.roll_back_if_locally_faulty(unfinished_step)
@@ -156,7 +157,7 @@ class Results:
         """Write a final checkpoint. If the storage stalls, it continues in the background."""
         session = self._session
         checkpoints = session.checkpoints
-        session.steps.wait_for_current_stream()
+        session.wait_for_state()
         checkpoints.continue_training()
         measured = session.measure(postpone=True)
         if measured.resume_mismatch:

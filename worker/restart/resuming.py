@@ -13,6 +13,7 @@ from . import resizing
 from .results import Results
 from .session import Session
 from .snapshots.base_tracker import BaseTracker
+from .snapshots.cost import SnapshotCost
 from .trainings import FoundState
 
 
@@ -34,7 +35,7 @@ def start_training(
     session.trainings.start_next(items, options.max_trainings)
     session.guard.start_training(items, replicas_may_differ=options.replicas_may_differ)
     session.schedule.start_training(options.snapshot_every or session.attached.snapshot_steps)
-    session.memory.replication_seconds = 0.0
+    session.cost = SnapshotCost()
     session.steps.reset_timer(time.monotonic())
 
     saved = None

@@ -6,7 +6,6 @@ no I/O and reads no clock.
 
 from __future__ import annotations
 
-import collections
 import dataclasses
 import enum
 import math
@@ -58,7 +57,7 @@ class Measurements:
 
     # Timings, in seconds.
     step_seconds: float = 0.0  # To run one step.
-    snapshot_seconds: float = 0.0  # To take and replicate a snapshot, or 0 before the first one.
+    snapshot_seconds: float = 0.0  # The delay that a snapshot causes, or 0 before the first one.
     digest_seconds: float = 0.0  # To hash the weights, with which a resume is verified.
     since_snapshot: float = 0.0
     since_checkpoint: float = 0.0
@@ -67,6 +66,8 @@ class Measurements:
     # Obstacles to a save.
     must_postpone_save: bool = False  # The script could not resume from this point.
     is_snapshot_pinned: bool = False  # A check may have to restart from the latest snapshot.
+    is_copying: bool = False  # The latest snapshot is being downloaded, verified or replicated.
+    is_allocating: bool = False  # The memory for the next snapshot is not ready.
     incomplete_update: bool = False  # An optimizer step may have had too few samples.
 
     # Stops.
@@ -144,6 +145,7 @@ class SavePlan(NamedTuple):
     checkpoint: bool = False  # This implies `snapshot`.
     stop: bool = False  # Without `snapshot`, the steps since the previous one are lost.
     starts_test: bool = False  # The ranks take the snapshot from which `--test-resume` restarts.
+    can_postpone: bool = False  # Only time has made the save due, so it does not wait for memory.
 
 
 @dataclasses.dataclass(slots=True)
@@ -179,27 +181,28 @@ class Schedule(SaveSchedule):
         """Forget the previous training. Without ``snapshot_steps``, the cost sets the interval."""
         self.snapshot_steps = snapshot_steps
         self.next_point = 0
-        self._durations: collections.deque[float] = collections.deque(maxlen=2)
+        self._snapshot_count = 0
+        self._must_repeat = False
         self._wait: _UpdateWait | None = None
         self._expired_step = -1  # The latest step at which a save has stopped waiting.
         self._non_finite_step = -1  # The step at which an overflow first postponed a snapshot.
 
-    def record_snapshot(self, step: int, now: float, seconds: float) -> None:
+    def record_snapshot(self, step: int, now: float) -> None:
         """Record a snapshot, also if it did not fit into memory."""
         self.snapshot_step = step
         self.snapshot_time = now
         self.trainer_saved = False
-        self._durations.append(seconds)
+        self._snapshot_count += 1
+        self._must_repeat = False
+
+    def repeat_snapshot(self) -> None:
+        """Make a snapshot due, because the copy of the latest one is wrong."""
+        self._must_repeat = True
 
     @property
     def has_snapshot(self) -> bool:
         """Whether this process has taken a snapshot of the current training."""
-        return bool(self._durations)
-
-    @property
-    def snapshot_seconds(self) -> float:
-        """The shorter of the last two durations, so that one delay cannot set a long interval."""
-        return min(self._durations, default=0.0)
+        return self._snapshot_count > 0
 
     @property
     def awaits_update(self) -> bool:
@@ -216,6 +219,7 @@ class Schedule(SaveSchedule):
 
     def plan(self, measured: Measurements, *, is_test_due: bool = False) -> SavePlan:
         """Decide what the ranks do now, and set :attr:`next_point`."""
+        can_postpone = False
         if measured.incomplete_update:
             snapshot = checkpoint = False
         elif measured.is_stopping:
@@ -230,6 +234,9 @@ class Schedule(SaveSchedule):
                 measured.step, measured.since_checkpoint, measured.requested_step
             )
             snapshot = checkpoint or self._is_snapshot_due(measured)
+            can_postpone = not is_test_due and not self._is_step_required(measured, checkpoint)
+            if can_postpone and (measured.is_copying or measured.is_allocating):
+                snapshot = checkpoint = False
 
         self._advance_wait(measured, is_due=snapshot or is_test_due)
         if measured.must_postpone_save or self.awaits_update:
@@ -240,7 +247,7 @@ class Schedule(SaveSchedule):
         if _abandons_accumulation(measured):
             snapshot = checkpoint = False
         starts_test = is_test_due and not measured.incomplete_update
-        return SavePlan(snapshot, checkpoint, measured.is_stopping, starts_test)
+        return SavePlan(snapshot, checkpoint, measured.is_stopping, starts_test, can_postpone)
 
     def plan_for_non_finite_gradients(self, plan: SavePlan, measured: Measurements) -> SavePlan:
         """Drop a plan's save until an optimizer has stepped, as after an overflow in fp16.
@@ -254,14 +261,22 @@ class Schedule(SaveSchedule):
             return plan
         return plan._replace(snapshot=False, checkpoint=False)
 
+    def _is_step_required(self, measured: Measurements, checkpoint: bool) -> bool:
+        """Return whether the user has scheduled or requested a save of this step."""
+        step = measured.step
+        if checkpoint and self.is_checkpoint_due(step, 0.0, measured.requested_step):
+            return True
+        interval = self.snapshot_steps or 0
+        return measured.trainer_saved or passed_multiple(step, self.snapshot_step, interval)
+
     def _is_snapshot_due(self, measured: Measurements) -> bool:
         if not self.in_memory:
             return False
-        if measured.trainer_saved or not self.has_snapshot:
+        if measured.trainer_saved or self._must_repeat or not self.has_snapshot:
             return True
         if self.snapshot_steps:
             return passed_multiple(measured.step, self.snapshot_step, self.snapshot_steps)
-        if len(self._durations) == 1:
+        if self._snapshot_count == 1:
             return True  # The first snapshot has one-time costs, so it must not set the interval.
         return measured.since_snapshot >= self._snapshot_interval(measured)
 

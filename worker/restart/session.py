@@ -22,6 +22,7 @@ from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import worker_context
 from reknit.events import Milestone, MilestoneReached, TrainerOutput
 from reknit.worker.device.checksums import checksums
+from reknit.worker.device.pinning import pinning_device
 from reknit.worker.process import agent_channel, script_runner, step_counter
 from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints, Wait
 from reknit.worker.state.checkpoints.step_record import CheckpointRecord
@@ -29,7 +30,7 @@ from reknit.worker.state.group import Group
 from reknit.worker.state.items.capture import capture, describe_stale, describe_unsaved
 from reknit.worker.state.items.items import Items, OptimizerSteps
 from reknit.worker.state.items.modules import BucketOrders
-from reknit.worker.state.snapshots.contents import CapturedState
+from reknit.worker.state.snapshots.contents import CapturedState, PartContents, WrittenPart
 from reknit.worker.state.snapshots.parts import Part
 
 from . import resizing
@@ -41,6 +42,7 @@ from .history_requests import HistoryRequests
 from .resizing import BatchWatcher
 from .schedule import Measurements, ResizeWindow, SavePlan, Schedule
 from .snapshots.base_tracker import BaseTracker
+from .snapshots.cost import SnapshotCost
 from .snapshots.replicated import ReplicatedSnapshots
 from .steps import Steps
 from .stopping import AgentLink
@@ -103,6 +105,8 @@ class Session:
             announced=attached.latest_checkpoint,
             setup_seed=attached.setup_seed,
         )
+        self.cost = SnapshotCost()
+        self._steps_before_snapshot = 0, 0  # To restore if the latest snapshot turns out wrong.
         self.base = BaseTracker(group)
         finder = self.checkpoints.finder
         self.trainings = Trainings(group, context, attached, self.memory, finder)
@@ -132,7 +136,7 @@ class Session:
         self._reports_stale_gradients = attached.reached_step == 0
         self.losses = LossWatcher(group, agent, context.run, finder.latest_step_up_to)
         self.resume_check = ResumeCheck(
-            group, agent, attached, context, before_restart=self.stops.wait_for_saves
+            group, agent, attached, context, before_restart=self._before_restart
         )
         self.recorder = StepRecorder(self.resume_check, self.memory, self.steps)
         self.guard = NumericalGuard(
@@ -180,6 +184,7 @@ class Session:
         """Record that the loops have returned to their saved position."""
         if self.restored_step is None and not self.trainings.is_skipped:
             self.restored_step = self.step
+            self.memory.reuse_files(pinning_device(self.items.parameters()))
             self._report_milestone("restore", self.step, max(0, self.reached_step - self.step))
 
     def set_looping(self, *, looping: bool) -> None:
@@ -271,12 +276,14 @@ class Session:
         """Make a snapshot due, because a Trainer has saved its own checkpoint."""
         self.schedule.trainer_saved = True
 
-    def _on_device_completed(self, step: int) -> None:
+    def _on_device_completed(self, step: int, seconds: float | None) -> None:
+        if seconds is not None:
+            self.cost.record_step(seconds, is_copying=self.memory.is_copying)
         if step - 1 == self.restored_step:
             self._report_milestone("first_step", step)
         if step == self.reached_step:
             self._report_milestone("repeated_steps", step)
-        self.memory.journal.record(step, digests=None)
+        self.memory.record_step(step, digests=None)
 
     def _report_milestone(self, milestone: Milestone, step: int, repeated_steps: int = 0) -> None:
         """Report the end of a phase of the restart, whose duration ``reknit report`` shows."""
@@ -334,13 +341,15 @@ class Session:
             step=step,
             lowest_step=step,
             step_seconds=self.steps.seconds_per_step(now),
-            snapshot_seconds=schedule.snapshot_seconds + self.memory.replication_seconds,
+            snapshot_seconds=self.cost.seconds(self.memory.background_seconds),
             digest_seconds=self.recorder.seconds,
             since_snapshot=now - schedule.snapshot_time,
             since_checkpoint=now - schedule.checkpoint_time,
             uptime=now - schedule.stable_since,
             must_postpone_save=postpone or has_unreduced_gradients,
             is_snapshot_pinned=self.resume_check.pins_snapshot or self.guard.is_replaying(step),
+            is_copying=self.memory.is_copying,
+            is_allocating=self.memory.is_allocating,
             incomplete_update=self.batches.meter.is_unconfirmed,
             stop_requested=agent.stop is not None,
             signaled=agent.signals.pending is not None,
@@ -374,6 +383,8 @@ class Session:
 
     def _coordinate(self, locate: Locate, measured: Measurements) -> None:
         """Decide whether to save or stop, and do so."""
+        if not measured.is_copying or measured.non_finite_loss:
+            self._confirm_snapshot()
         if measured.resume_mismatch:
             self.resume_check.conclude()
         if self.epoch_restriction.advance(measured):
@@ -393,7 +404,7 @@ class Session:
         if plan.snapshot or plan.starts_test:
             # If the step hangs here, no final save has been announced yet, so the agent can still
             # write the previous snapshot to storage.
-            self.steps.wait_for_current_stream()
+            self.wait_for_state()
         if plan.stop:
             self._stop(locate, measured, plan)
         else:
@@ -431,6 +442,12 @@ class Session:
 
     # Snapshots
 
+    def wait_for_state(self) -> None:
+        """Wait until no kernel changes the state anymore, so that it can be captured."""
+        with self.saving():
+            self.memory.wait_for_copy()
+        self.steps.wait_for_device(has_peers=self.group.size > 1)
+
     def _save(self, locate: Locate, measured: Measurements, plan: SavePlan) -> None:
         """Take the snapshot that a plan contains, if any."""
         if not plan.snapshot and not plan.starts_test:
@@ -441,6 +458,7 @@ class Session:
                 measured,
                 checkpoint=plan.checkpoint,
                 planned=plan.stop or plan.starts_test or measured.trainer_saved,
+                can_postpone=plan.can_postpone,
             )
         if plan.starts_test and not self.schedule.in_memory:
             raise UsageError(
@@ -459,24 +477,20 @@ class Session:
         checkpoint: bool,
         planned: bool,
         is_result: bool = False,
+        can_postpone: bool = False,
     ) -> None:
         """Copy the state to host memory. Its replica and checkpoint follow in the background.
 
-        A restart may return to the previous snapshot, unless this one is ``planned``.
+        A restart may return to the previous snapshot, unless this one is ``planned``. Any other one
+        without a checkpoint is downloaded from a GPU during the next step. With ``can_postpone``,
+        nothing is saved while the memory is not ready.
         """
         step = self.step
         schedule = self.schedule
+        self._confirm_snapshot()
         self.checkpoints.drop_superseded()  # Each queued checkpoint holds a snapshot in memory.
         start_time = time.monotonic()
         captured, position = read(measured)
-        is_first = not is_result and not schedule.has_snapshot
-        if (
-            is_first
-            and self.group.rank == 0
-            and (warning := describe_unsaved(self.items, captured))
-        ):
-            self.group.report(warning)
-
         header = Part(
             step=step,
             rank=self.group.rank,
@@ -489,6 +503,57 @@ class Session:
             is_result=is_result,
             losses=self.losses.history_to_save(),
         )
+        contents = self._divide(captured, position, header)
+
+        # After a failed collective, including one in a `state_dict()`, tensors have wrong values.
+        # The check must follow the read, and precede the write, which replaces a good snapshot.
+        self.steps.check_collectives()
+        file = None
+        schedule.in_memory = self.memory.place(contents.part.size, leaving=self.agent.is_leaving)
+        if schedule.in_memory:
+            allocation_start = time.monotonic()
+            in_use = self.checkpoints.snapshots_in_use
+            file = self.memory.reserve(contents, in_use=in_use, can_postpone=can_postpone)
+            if file is None:
+                return
+            # Later snapshots reuse the memory, so its allocation does not predict their cost.
+            start_time += time.monotonic() - allocation_start
+
+        reports_unsaved = not is_result and not schedule.has_snapshot and self.group.rank == 0
+        if reports_unsaved and (warning := describe_unsaved(self.items, captured)):
+            self.group.report(warning)
+        # The agent must know the usable world sizes before a restart can find this snapshot.
+        resizing.restrict_for_snapshot(contents.part, self.items, self.group)
+        is_last = measured.is_stopping or is_result
+        if not self.context.checkpoints:
+            if checkpoint:
+                schedule.record_checkpoint(step, start_time)  # It would otherwise stay due.
+            checkpoint = False
+        elif not is_last:
+            checkpoint |= self.base.is_due(self.checkpoints, can_wait=schedule.in_memory)
+
+        written = None
+        blocks = checkpoint or planned or is_result or not measured.has_accelerator
+        if file:
+            written = self.memory.write(contents, file, blocks=blocks)
+            if not is_last:
+                self.memory.prepare_second_file(contents)
+        elif checkpoint:
+            # The snapshot exceeds the memory budget, but a checkpoint needs a temporary copy. The
+            # earlier checkpoints finish first, because two copies may not fit into memory.
+            self.checkpoints.commit_and_wait()
+            written = contents.copy()
+
+        now = time.monotonic()
+        schedule.record_snapshot(step, now)
+        self.cost.record_snapshot(now - start_time)
+        _log.debug("snapshot taken", step=step, rank=self.group.rank, seconds=now - start_time)
+        self.recorder.snapshot_step = step
+        if written is not None:
+            self._count_as_saved(written, measured, checkpoint=checkpoint, is_complete=blocks)
+
+    def _divide(self, captured: CapturedState, position: bytes, header: Part) -> PartContents:
+        """Add what describes the run to a state, and return this rank's part of it."""
         if self.group.rank == 0:
             header = replace(
                 header,
@@ -498,44 +563,30 @@ class Session:
             )
         description = self.base.mark(self.guard.annotate(captured.description))
         captured.description = replace(description, conditions=self.resume_check.conditions())
-        contents = self.memory.divide(captured, position, header)
+        return self.memory.divide(captured, position, header)
 
-        # After a failed collective, including one in a `state_dict()`, tensors have wrong values.
-        # The check must follow the read, and precede the write, which replaces a good snapshot.
-        self.steps.check_collectives()
-        # The agent must know the usable world sizes before a restart can find this snapshot.
-        resizing.restrict_for_snapshot(contents.part, self.items, self.group)
-        written = self.memory.store(
-            contents, leaving=self.agent.is_leaving, in_use=self.checkpoints.snapshots_in_use
-        )
-        schedule.in_memory = self.memory.fits
-        if schedule.in_memory:
-            self.steps.counter.store_snapshot_step(step)
-        if checkpoint and not self.context.checkpoints:
-            schedule.record_checkpoint(step, start_time)  # It would otherwise stay due.
-            checkpoint = False
-        if self.context.checkpoints and not measured.is_stopping and not is_result:
-            checkpoint |= self.base.is_due(self.checkpoints, can_wait=schedule.in_memory)
-        if checkpoint and written is None:
-            # The snapshot exceeds the memory budget, but a checkpoint needs a temporary copy. The
-            # earlier checkpoints finish first, because two copies may not fit into memory.
-            self.checkpoints.commit_and_wait()
-            written = contents.copy()
-
-        now = time.monotonic()
-        # Later snapshots reuse the memory, so its allocation does not predict their cost.
-        schedule.record_snapshot(step, now, now - start_time - self.memory.allocation_seconds)
-        _log.debug(
-            "snapshot taken", step=step, rank=self.group.rank, seconds=schedule.snapshot_seconds
-        )
-        self.recorder.snapshot_step = step
-        if written is None:
-            return
-        self.guard.good_step = self.resume_check.saved_step = step
+    def _count_as_saved(
+        self, written: WrittenPart, measured: Measurements, *, checkpoint: bool, is_complete: bool
+    ) -> None:
+        # A restart may use the snapshot before the ranks have confirmed it.
+        self._steps_before_snapshot = self.guard.good_step, self.resume_check.saved_step
+        self.guard.good_step = self.resume_check.saved_step = self.step
+        if is_complete:
+            self._confirm_snapshot()
         if checkpoint:
             self.checkpoints.start([written], is_stopping=measured.is_stopping)
-            schedule.record_checkpoint(step, now)
+            self.schedule.record_checkpoint(self.step, self.schedule.snapshot_time)
             self.recorder.record = CheckpointRecord(self.group, *self.checkpoints.watch_newest())
+
+    def _confirm_snapshot(self) -> None:
+        """Wait for the verification of a snapshot in progress, and repeat it if that has failed."""
+        if not self.memory.is_unconfirmed:
+            return
+        if (step := self.memory.confirm()) is not None:
+            self.steps.counter.store_snapshot_step(step)
+        else:
+            self.guard.good_step, self.resume_check.saved_step = self._steps_before_snapshot
+            self.schedule.repeat_snapshot()
 
     def capture(self, locate: Locate) -> RankState:
         """Serialize the items and the position of the loops, without copying any tensor."""
@@ -560,9 +611,13 @@ class Session:
 
     # Interruptions and the end of a training
 
+    def _before_restart(self) -> None:
+        self._confirm_snapshot()
+        self.stops.wait_for_saves()
+
     def _before_rollback(self) -> None:
         """Secure the latest good state, and discard the digests of the suspect steps after it."""
-        self.memory.journal.discard_digests()
+        self.memory.discard_digests()
         with self.saving():
             self.memory.wait_for_replication()
             self.checkpoints.wait(Wait.UNTIL_STALLED)

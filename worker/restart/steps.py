@@ -3,15 +3,24 @@
 from __future__ import annotations
 
 import collections
+import time
 from collections.abc import Callable
 
 import torch
 
 from reknit.worker.device.inventory import is_unused
-from reknit.worker.device.streams import current_stream, wait_for_stream
+from reknit.worker.device.streams import (
+    current_stream,
+    record_timed_event,
+    wait_for_device,
+    wait_for_stream,
+)
 from reknit.worker.process.collectives import check_process_groups
 from reknit.worker.process.metrics import recorder
 from reknit.worker.process.step_counter import StepCounter
+
+# Seconds after which the other streams are assumed to wait for a later step of another rank.
+_OTHER_STREAMS_TIMEOUT = 5.0
 
 
 class Steps:
@@ -21,16 +30,19 @@ class Steps:
     too, and no collective has failed. Without an accelerator, the two coincide.
 
     No thread watches the device. The methods that advance, poll or wait call ``on_completed`` with
-    each completed step, and raise ``DistBackendError`` after a failed collective.
+    each completed step and the seconds since the end of the previous one, if they are known. They
+    raise ``DistBackendError`` after a failed collective.
     """
 
-    def __init__(self, on_completed: Callable[[int], None]) -> None:
+    def __init__(self, on_completed: Callable[[int, float | None], None]) -> None:
         self.launched = 0
         self.counter = StepCounter()  # The agent reads the rank's progress from here.
         self.device: torch.device | None = None
         self._on_completed = on_completed
         # The event that follows the kernels of each incomplete step, oldest first.
         self._events: collections.deque[torch.Event] = collections.deque()
+        self._previous_end: torch.Event | float | None = None  # An event, or the host's time.
+        self._waits_for_all_streams = True
         self.reset_timer(0.0)
 
     @property
@@ -46,6 +58,7 @@ class Steps:
         if is_unused(device):
             return
         self.device = device
+        self._previous_end = None
 
     def skip_to(self, step: int) -> None:
         """Pass the steps of a skipped training, without reporting them as progress."""
@@ -65,13 +78,13 @@ class Steps:
         recorder.step = self.launched
         recorder.poll()
         if self.device is None:
-            self._publish()
+            self._publish(time.monotonic())
             return self.launched
 
         stream = current_stream(self.device)
         # Even an idle stream takes a moment to complete a new event, so `poll` would miss the step.
         is_idle = stream.query()
-        self._events.append(stream.record_event())
+        self._events.append(record_timed_event(self.device))
         if is_idle:
             self._complete(len(self._events))
         else:
@@ -94,16 +107,20 @@ class Steps:
             self._events[count - 1].synchronize()
             self._complete(count)
 
-    def wait_for_current_stream(self) -> None:
-        """Complete all steps, and wait for any later work on the current stream.
+    def wait_for_device(self, *, has_peers: bool) -> None:
+        """Complete all steps, and wait for all streams, on which the script may update its state.
 
-        Waiting for the whole device could deadlock, because an ``irecv`` may need the next step of
-        another rank.
+        An ``irecv`` may need the next step of a peer. If the other streams do not become idle, this
+        and all later calls therefore wait only for the current one.
         """
-        if self.device is not None:
-            self.wait()
-            wait_for_stream(self.device)
-            self.check_collectives()
+        if self.device is None:
+            return
+        self.wait()
+        wait_for_stream(self.device)
+        if self._waits_for_all_streams:
+            timeout = _OTHER_STREAMS_TIMEOUT if has_peers else None
+            self._waits_for_all_streams = wait_for_device(self.device, timeout)
+        self.check_collectives()
 
     def check_collectives(self) -> None:
         """Raise an error if a collective has failed, since tensors may then have wrong values."""
@@ -112,12 +129,17 @@ class Steps:
     def _complete(self, count: int) -> None:
         self.check_collectives()  # An aborted collective also lets its event complete.
         for _ in range(count):
-            self._events.popleft()
-            self._publish()
+            self._publish(self._events.popleft())
 
-    def _publish(self) -> None:
+    def _publish(self, end: torch.Event | float) -> None:
+        previous, self._previous_end = self._previous_end, end
+        seconds = None
+        if isinstance(previous, float):
+            seconds = end - previous if isinstance(end, float) else None
+        elif previous is not None and not isinstance(end, float):
+            seconds = previous.elapsed_time(end) / 1000
         self.counter.store(self.completed)
-        self._on_completed(self.completed)
+        self._on_completed(self.completed, seconds)
 
     def reset_timer(self, now: float) -> None:
         """Discard the estimate of a step's duration."""

@@ -162,7 +162,7 @@ def _run_rank(store: str, size: int, rank: int) -> _Counts:
                 holders = agree_on_holders(
                     _buckets(rank, shards, step), holders, group, number=step
                 )
-                assert memory.prepare(shards * 10**7 + step * rank, leaving=False)
+                assert memory.place(shards * 10**7 + step * rank, leaving=False)
             assert {one.rank_count for one in holders.values()} == {1, size // shards}
     with meter.counting("to agree on an error of 1 kB", target=2000):
         group.first("e" * 1000 if rank else None, str)

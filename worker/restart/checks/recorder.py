@@ -108,7 +108,7 @@ class StepRecorder:
         # another rank can reach this rank through a second process group. Unconfirmed digests could
         # then describe corrupt weights. On CPUs, the other rank raises first.
         if not self.has_accelerator:
-            self._memory.journal.record(step, digests)
+            self._memory.record_step(step, digests)
             if self.record is None or self.record.is_complete:
                 return None
         return digests if self._is_due(step) else None
@@ -116,7 +116,7 @@ class StepRecorder:
     def store_confirmed(self, step: int, digests: StepDigests) -> None:
         """Store the digests of a step that all ranks have completed. This is collective."""
         if self.has_accelerator:
-            self._memory.journal.record(step, digests)
+            self._memory.record_step(step, digests)
         if self.record and not self.record.is_complete:
             self.record.add(step, digests)
 
@@ -143,7 +143,7 @@ class StepRecorder:
 
     def _store_after_stop(self, step: int, digests: StepDigests) -> None:
         if self._memory.fits:  # Otherwise, the journal belongs to an earlier snapshot.
-            self._memory.journal.record(step, digests)
+            self._memory.record_step(step, digests)
         if self.record:
             self.record.add_and_wait(step, digests)
 

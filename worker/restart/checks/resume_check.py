@@ -393,6 +393,7 @@ class ResumeCheck:
 
     def _confirm(self, earlier: list[Trace], perturbation: int) -> NoReturn:
         """Restart the ranks to replay the differing steps again."""
+        self._before_restart()  # This decides whether a snapshot in progress is the saved step.
         is_same_start = self.saved_step == self._resumed_step
         # Lost state depends on where a replay starts, so all replays must start at the same step.
         steps = [step for step in self._current if is_same_start or step > self.saved_step]

@@ -3,29 +3,28 @@
 from __future__ import annotations
 
 import collections
-import dataclasses
 import functools
 import socket
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
+from typing import NamedTuple
 
+import torch
 from msgspec.structs import replace
 
-from reknit._utils import memfd
 from reknit.config.child_process_env import RunContext
 from reknit.worker.device.pinning import pinning_device
 from reknit.worker.process.agent_channel import (
     Attached,
-    HoldFile,
     Peers,
-    ReleaseFile,
     ReplicationChanged,
     send,
 )
 from reknit.worker.state.group import Group, report
 from reknit.worker.state.snapshots import protocol
+from reknit.worker.state.snapshots.background import BackgroundCopier
 from reknit.worker.state.snapshots.contents import (
     CapturedState,
     Holders,
@@ -40,42 +39,41 @@ from reknit.worker.state.snapshots.memory import (
     headroom,
     memory_budget,
 )
-from reknit.worker.state.snapshots.parts import Part, SnapshotId
+from reknit.worker.state.snapshots.parts import Part, SnapshotId, StepDigests
 from reknit.worker.state.snapshots.protocol import (
     DATA_OFFSET,
-    FILE_NUMBERS,
-    file_name,
+    SEAL,
 )
 
+from .files import RankFiles
 from .placement import NodeDemand, place_replicas
 from .sharing import agree_on_part
 
 
-@dataclasses.dataclass
-class _Slot:
-    """One of the two files between which a rank alternates."""
+class _Unconfirmed(NamedTuple):
+    """A snapshot that some rank may still be copying or verifying."""
 
-    name: str
-    file: SnapshotFile | None = None
-    snapshot: SnapshotId | None = None
+    part: Part
+    is_right: Future[bool]  # This rank's result.
+    journal: Journal
 
 
 class ReplicatedSnapshots:
     """Writes one rank's snapshots to shared memory, and replicates them to another node.
 
-    A rank overwrites snapshot ``n - 1`` only after every rank has written and replicated snapshot
+    A rank overwrites snapshot ``n - 1`` only after every rank has verified and replicated snapshot
     ``n``, so one complete snapshot survives the loss of any rank. It also survives the loss of one
     node, unless no other node can hold the replicas or their transfer has failed.
+
+    A snapshot passes through :meth:`divide`, :meth:`reserve`, :meth:`write` and :meth:`confirm`. A
+    rank seals its part as soon as it is verified, so a restart can use it before the confirmation.
 
     The constructor is collective. This class is not thread-safe.
 
     Attributes:
-        inherited: The snapshots of earlier attempts, which the first two writes release.
-        latest: The snapshot that was last written or resumed from, whose files are kept.
+        inherited: The snapshots of earlier attempts, which the first two snapshots release.
+        latest: The snapshot that was last confirmed or resumed from, whose files are kept.
         fits: Whether all snapshots so far have fit into the budget of every node.
-        journal: The journal of the snapshot that was last written.
-        allocation_seconds: The time that the latest snapshot spent on new memory.
-        replication_seconds: An estimate of the CPU time to send and receive the latest replica.
     """
 
     def __init__(
@@ -88,20 +86,20 @@ class ReplicatedSnapshots:
         self.inherited = InheritedSnapshots(group, agent, attached, context)
         self.latest: SnapshotId | None = None
         self.fits = True
-        self.journal = Journal(bytearray(DATA_OFFSET), 0)  # Without a snapshot, it is never read.
-        self.allocation_seconds = 0.0
-        self.replication_seconds = 0.0
+        self._journal: Journal | None = None  # That of the latest snapshot of this attempt.
+        self._unconfirmed: _Unconfirmed | None = None
         self._count = 0
         self._holders: dict[int, Holders] = {}
-        self._older, self._newer = (
-            _Slot(file_name(attached.generation, group.rank, number)) for number in FILE_NUMBERS
-        )
+        self._files = RankFiles(agent, attached.generation, group.rank)
+        self._copier = BackgroundCopier()
+        self._has_reported_peers = not attached.snapshot_spares
 
         self._peer: str | None = None  # The node that receives the replicas.
         self._placed_sizes = range(0)  # The sizes of this rank's part for which `_peer` is valid.
         self._placed_leaving = False
         self._sender = ThreadPoolExecutor(1, "reknit-replicate")
         self._replication: Future[None] | None = None
+        self._replication_seconds = 0.0
         self._is_failing = False  # The sender owns this while `_replication` runs.
 
     @property
@@ -111,8 +109,53 @@ class ReplicatedSnapshots:
         Spares are included until this attempt has taken a snapshot. If the job stops before that,
         the agents save an inherited snapshot as a checkpoint, and may need the parts on the spares.
         """
-        copies = [] if self._newer.snapshot else self.inherited.copies
+        copies = [] if self._journal else self.inherited.copies
         return {entry.node: entry.address for entry in copies + self.inherited.inventories}
+
+    @property
+    def is_unconfirmed(self) -> bool:
+        """Whether :meth:`confirm` must precede the next snapshot. This is equal on all ranks."""
+        return self._unconfirmed is not None
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether this rank is still downloading, verifying or replicating its part."""
+        if self._unconfirmed and not self._unconfirmed.is_right.done():
+            return True
+        return self._replication is not None and not self._replication.done()
+
+    @property
+    def is_allocating(self) -> bool:
+        """Whether this rank is preparing memory for snapshots."""
+        return self._files.is_preparing
+
+    @property
+    def background_seconds(self) -> float:
+        """The longest delay that the background work of the latest snapshot can have caused."""
+        return self._copier.seconds + self._replication_seconds
+
+    def reuse_files(self, pin_for: torch.device | None) -> None:
+        """Start to map the files of the attempt from whose snapshot this one has resumed."""
+        # After a resize, the parts have other sizes.
+        sizes = {copy.part.world_size for copy in self.inherited.copies}
+        if self.latest and sizes == {self._group.size}:
+            self._files.adopt(self.inherited, self.latest, pin_for)
+
+    def record_step(self, step: int, digests: StepDigests | None) -> None:
+        """Record a completed step with each snapshot from which a restart could repeat it."""
+        for journal in self._journals():
+            journal.record(step, digests)
+
+    def discard_digests(self) -> None:
+        """Keep a resume from comparing the steps so far."""
+        for journal in self._journals():
+            journal.discard_digests()
+
+    def _journals(self) -> Iterator[Journal]:
+        if self._journal:
+            yield self._journal
+        if self._unconfirmed:
+            yield self._unconfirmed.journal
 
     def divide(self, captured: CapturedState, position: bytes, header: Part) -> PartContents:
         """Number the next snapshot, and return this rank's part of it. This is collective."""
@@ -124,26 +167,84 @@ class ReplicatedSnapshots:
         self._holders = contents.holders
         return contents
 
-    def store(
-        self,
-        contents: PartContents,
-        *,
-        leaving: bool,
-        in_use: Collection[SnapshotId],
-    ) -> WrittenPart | None:
-        """Copy a part to shared memory, unless it exceeds the budget. This is collective.
+    def reserve(
+        self, contents: PartContents, *, in_use: Collection[SnapshotId], can_postpone: bool
+    ) -> SnapshotFile | None:
+        """Return the file for a part, or None to postpone its snapshot. This is collective.
 
         Args:
-            contents: The result of :meth:`divide`.
-            leaving: Whether this node is leaving the job, so that it must not be given replicas.
+            contents: The result of :meth:`divide`, for which :meth:`place` has returned True.
             in_use: The snapshots that checkpoints are reading, which must not be overwritten.
+            can_postpone: Whether to return None instead of waiting for memory on any rank.
         """
-        self.allocation_seconds = 0.0
-        self.fits = self.fits and self.prepare(contents.part.size, leaving=leaving)
-        return self._write(contents, in_use) if self.fits else None
+        self.inherited.release(keep=self.latest)
+        file = self._files.select({*in_use, self.latest} if self.latest else in_use)
+        size = contents.part.size
+        pin_for = pinning_device(contents.tensors)
+        if can_postpone and not self._group.is_true_on_all(file.prepare(size, pin_for=pin_for)):
+            return None
+        file.allocate(size, pin_for=pin_for)
+        return file
 
-    def prepare(self, size: int, *, leaving: bool) -> bool:
-        """Place the replicas, and return whether all ranks' parts fit. This is collective."""
+    def write(self, contents: PartContents, file: SnapshotFile, *, blocks: bool) -> WrittenPart:
+        """Start to copy a part to its file, and then to the peer.
+
+        Unless the call ``blocks``, the result may be unfinished or wrong until :meth:`confirm`.
+        """
+        part = contents.part
+        if self._journal and not self._has_reported_peers:  # The spares' snapshot is released.
+            self._has_reported_peers = True
+            send(self._agent, Peers(self._attached.generation, self.addresses))
+        self._files.start_write(file, part.snapshot)
+        buffer = file.allocate(part.size)
+        journal = Journal(file.mapping, part.step)
+        # The replica must not receive later entries of the journal, which a rollback may discard.
+        head = bytearray(file.mapping[:DATA_OFFSET])
+        name = self._files.next_name
+
+        def seal_and_replicate() -> None:
+            header = file.seal(part)
+            if self._peer:
+                head[: SEAL.size] = file.mapping[: SEAL.size]
+                data = memoryview(head), buffer.data, header
+                self._replication = self._sender.submit(self._replicate, self._peer, name, data)
+
+        self._copier.must_block |= blocks
+        is_right = self._copier.start(contents, buffer, file.present, seal_and_replicate)
+        self._unconfirmed = _Unconfirmed(part, is_right, journal)
+        return WrittenPart(part, contents.description, buffer)
+
+    def prepare_second_file(self, contents: PartContents) -> None:
+        """After the first write, start to allocate the memory for the next snapshot."""
+        if self._journal is None:
+            file = self._files.select({contents.part.snapshot})
+            file.prepare(contents.part.size, pin_for=pinning_device(contents.tensors))
+
+    def confirm(self) -> int | None:
+        """Make the written snapshot the latest one and return its step, if no rank's copy is wrong.
+
+        This is collective.
+        """
+        assert self._unconfirmed
+        part, is_right, journal = self._unconfirmed
+        is_confirmed = self._group.is_true_on_all(is_right.result())
+        self._unconfirmed = None
+        if not is_confirmed:
+            self._copier.must_block = True  # Otherwise, another rank could fail next.
+            return None
+        self.latest = part.snapshot
+        self._journal = journal
+        self._files.alternate()
+        return part.step
+
+    def place(self, size: int, *, leaving: bool) -> bool:
+        """Place the replicas, and return whether all ranks' parts fit. This is collective.
+
+        Args:
+            leaving: Whether this node is leaving the job, so that it must not be given replicas.
+        """
+        if not self.fits:
+            return False
         self.wait_for_replication()
         # This is also the barrier after which no rank is still sending its replica.
         if self._group.is_true_on_all(
@@ -164,45 +265,23 @@ class ReplicatedSnapshots:
         for node in nodes:
             if needed[node.name] > node.budget:
                 self._handle_shortage(describe_shortage(node.name, needed[node.name], node.budget))
+                self.fits = False
                 return False
         self._peer = peers.get(self._context.node)
         self._placed_sizes = range(size - headroom(size), size + headroom(size))
         self._placed_leaving = leaving
         return True
 
+    def wait_for_copy(self) -> None:
+        """Wait until this rank has verified its part."""
+        if self._unconfirmed:
+            self._unconfirmed.is_right.result()
+
     def wait_for_replication(self) -> None:
         """Wait until the latest replica has been sent. A failed transfer only causes a warning."""
+        self.wait_for_copy()
         if self._replication:
             self._replication.result()
-
-    def _write(self, contents: PartContents, in_use: Collection[SnapshotId]) -> WrittenPart:
-        """Overwrite the older file, and start to replicate it."""
-        start_time = time.monotonic()
-        part = contents.part
-        slot = self._older
-        if not slot.file:
-            # The first write keeps the snapshot that the ranks have resumed from. The second one
-            # releases it, after which the agents no longer need the spares.
-            self.inherited.release(keep=self.latest)
-            if self._attached.snapshot_spares:
-                send(self._agent, Peers(self._attached.generation, self.addresses))
-        if not slot.file or slot.snapshot in in_use:  # A checkpoint keeps the old pages alive.
-            slot.file = SnapshotFile(memfd.create(f"reknit-snapshot-{slot.name}"))
-            send(self._agent, HoldFile(slot.name), [slot.file.descriptor])
-        file = slot.file
-        file.invalidate()
-        buffer = file.allocate(part.size, pin_for=pinning_device(contents.tensors))
-        self.allocation_seconds = time.monotonic() - start_time
-
-        written = contents.write(buffer, file.present)
-        self.journal = Journal(file.mapping, part.step)
-        header = file.seal(part)
-        self.latest = slot.snapshot = part.snapshot
-        self._older, self._newer = self._newer, slot
-        if self._peer:
-            data = file.mapping[:DATA_OFFSET], buffer.data, header
-            self._replication = self._sender.submit(self._replicate, self._peer, slot.name, data)
-        return written
 
     @functools.cached_property
     def _budget(self) -> int:
@@ -215,8 +294,7 @@ class ReplicatedSnapshots:
             f"warning: {shortage}, so a failure costs all steps since the latest checkpoint"
         )
         self.inherited.release(keep=self.latest)
-        self._older.file = None
-        send(self._agent, ReleaseFile(self._older.name))
+        self._files.release_older()
         self._report_replication(None)
 
     def _replicate(self, peer: str, name: str, data: Sequence[bytes | memoryview]) -> None:
@@ -230,7 +308,7 @@ class ReplicatedSnapshots:
             problem = f"rank {self._group.rank} failed to copy its snapshot to node {peer}: {error}"
         self._report_replication(problem)
         # This node also receives a replica, which is assumed to cost as much as sending one.
-        self.replication_seconds = 2 * (time.thread_time() - start_time)
+        self._replication_seconds = 2 * (time.thread_time() - start_time)
 
     def _report_replication(self, problem: str | None) -> None:
         """Report the first of consecutive failures, and the recovery from them."""

@@ -75,6 +75,7 @@ class BackgroundCopier:
             else:
                 late.append(piece)
         self.must_block = False
+        self.seconds = 0.0
 
         copy_pieces(tensors, blocking, buffer)
         present.update(missing[piece] for piece in blocking)

@@ -65,7 +65,7 @@ def test_digests_are_read_from_another_node_while_it_is_available(
 
 def test_budget_applies_when_a_part_grows_slowly(memory: ReplicatedSnapshots) -> None:
     rejected = next(
-        size for size in range(2**19, 2**21, 1000) if not memory.prepare(size, leaving=False)
+        size for size in range(2**19, 2**21, 1000) if not memory.place(size, leaving=False)
     )
     assert 2**20 < rejected < 1.03 * 2**20
 
@@ -91,7 +91,12 @@ def take(
     values = {"weight": torch.full((size,), step, dtype=torch.uint8)}
     header = Part(step=step, rank=0, world_size=1)
     contents = memory.divide(capture(Items(values), values), b"", header)
-    return memory.store(contents, leaving=False, in_use=in_use)
+    if not memory.place(contents.part.size, leaving=False):
+        return None
+    file = memory.reserve(contents, in_use=in_use, can_postpone=False)
+    written = memory.write(contents, file, blocks=True)
+    assert memory.confirm() == step
+    return written
 
 
 def test_older_snapshot_is_overwritten_unless_it_is_in_use(memory: ReplicatedSnapshots) -> None:
@@ -100,12 +105,17 @@ def test_older_snapshot_is_overwritten_unless_it_is_in_use(memory: ReplicatedSna
     assert [one.part.previous for one in written] == [None, (1, 1), (1, 2), (1, 3)]
 
 
+def test_further_slow_checkpoints_need_no_further_file(memory: ReplicatedSnapshots) -> None:
+    """Each checkpoint reads its snapshot until the next one starts."""
+    written = [take(memory, step, in_use=[(1, step - step % 3)]) for step in range(1, 13)]
+    assert len({one.data.ctypes.data for one in written}) == 3
+
+
 def test_no_snapshot_is_stored_once_the_budget_is_exceeded(memory: ReplicatedSnapshots) -> None:
     take(memory, 1)
     assert take(memory, 2, 2**21) is None
     assert take(memory, 3) is None
     assert (memory.latest, memory.fits) == ((1, 1), False)
-    assert memory.allocation_seconds == 0  # Otherwise, the snapshot's cost would be negative.
 
 
 def test_saver_replaces_a_copy_with_damaged_metadata(memory: ReplicatedSnapshots) -> None:

@@ -27,7 +27,7 @@ def create(
     schedule = Schedule(CheckpointSchedule(checkpoint_steps), now=0.0)
     schedule.start_training(snapshot_steps)
     for step in taken:
-        schedule.record_snapshot(step, now=0.0, seconds=1.0)
+        schedule.record_snapshot(step, now=0.0)
     return schedule
 
 
@@ -43,10 +43,30 @@ def test_snapshot_is_due_when_its_cost_is_within_the_budget() -> None:
 def test_cost_of_the_first_snapshot_does_not_set_the_interval() -> None:
     schedule = create(taken=())
     assert planned(schedule, step=1).snapshot
-    schedule.record_snapshot(1, now=0.0, seconds=60.0)
-    assert planned(schedule, snapshot_seconds=schedule.snapshot_seconds).snapshot
-    schedule.record_snapshot(7, now=0.0, seconds=0.01)
-    assert planned(schedule, step=9, snapshot_seconds=schedule.snapshot_seconds).snapshot
+    schedule.record_snapshot(1, now=0.0)
+    assert planned(schedule, snapshot_seconds=60.0).snapshot
+    schedule.record_snapshot(7, now=0.0)
+    assert not planned(schedule, step=9, snapshot_seconds=60.0).snapshot
+
+
+@pytest.mark.parametrize("obstacle", ["is_copying", "is_allocating"])
+def test_only_a_save_that_is_due_by_time_is_postponed(obstacle: str) -> None:
+    busy = {obstacle: True}
+    assert planned(create(), since_snapshot=NEVER, since_checkpoint=NEVER).can_postpone
+    assert not planned(create(), since_snapshot=NEVER, since_checkpoint=NEVER, **busy).snapshot
+    assert planned(create(snapshot_steps=7), **busy) == SavePlan(snapshot=True)
+    assert planned(create(), trainer_saved=True, **busy) == SavePlan(snapshot=True)
+    assert planned(create(checkpoint_steps=7), **busy) == SavePlan(True, checkpoint=True)
+    assert planned(create(), requested_step=7, **busy) == SavePlan(True, checkpoint=True)
+    assert planned(create(), stop_requested=True, **busy) == SavePlan(True, True, stop=True)
+
+
+def test_wrong_copy_is_repeated_at_once() -> None:
+    schedule = create(snapshot_steps=100)
+    schedule.repeat_snapshot()
+    assert planned(schedule).snapshot
+    schedule.record_snapshot(7, now=0.0)
+    assert not planned(schedule, step=8).snapshot
 
 
 def test_checkpoint_is_due_after_the_default_interval_or_a_request() -> None:
@@ -159,7 +179,7 @@ def test_non_finite_gradients_of_idle_optimizer_do_not_prevent_saves() -> None:
     for step in range(1, 14):
         measured = Measurements(step=step, update_step=step - step % 4)
         if schedule.plan_for_non_finite_gradients(SavePlan(snapshot=True), measured).snapshot:
-            schedule.record_snapshot(step, now=0.0, seconds=1.0)
+            schedule.record_snapshot(step, now=0.0)
             saved.append(step)
     assert saved == [4, 8, 12]
 

@@ -23,7 +23,7 @@ class Device:
         self.error_during_wait = "SUCCESS"
         self._error = "SUCCESS"
         self.completed: list[int] = []
-        self.steps = Steps(self.completed.append)
+        self.steps = Steps(lambda step, _: self.completed.append(step))
         self.steps.use(torch.device("meta"))
 
     def query(self) -> bool:
@@ -33,14 +33,16 @@ class Device:
         self._error = self.error_during_wait
         self.finished = self.launched
 
-    def record_event(self) -> object:
+    def record_event(self, _event: object) -> object:
         step = self.launched
 
         def synchronize() -> None:
             self._error = self.error_during_wait
             self.finished = step
 
-        return types.SimpleNamespace(query=lambda: self.finished >= step, synchronize=synchronize)
+        return types.SimpleNamespace(
+            query=lambda: self.finished >= step, synchronize=synchronize, elapsed_time=lambda _: 1
+        )
 
     def get_error(self) -> object:
         return types.SimpleNamespace(name=self._error)
@@ -56,6 +58,7 @@ def device(monkeypatch: pytest.MonkeyPatch) -> Device:
     device = Device()
     monkeypatch.setattr(recorder, "step", recorder.step)
     monkeypatch.setattr(torch.accelerator, "current_stream", lambda _: device)
+    monkeypatch.setattr(torch.accelerator, "synchronize", lambda _: device.synchronize())
     monkeypatch.setattr(torch_internals, "accelerator_backends", lambda: [("0", device)])
     return device
 
@@ -102,7 +105,7 @@ def test_step_time_ignores_steps_that_were_only_launched(device: Device) -> None
 def test_failure_after_the_last_step_is_found_on_the_current_stream(device: Device) -> None:
     device.error_during_wait = "TIMEOUT"
     with pytest.raises(dist.DistBackendError):
-        device.steps.wait_for_current_stream()
+        device.steps.wait_for_device(has_peers=False)
 
 
 def test_allocator_needs_no_statistics(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,7 +15,7 @@ import reknit
 from reknit.worker.process import agent_channel as channel
 from reknit.worker.restart import session
 from reknit.worker.restart.snapshots import sharing
-from reknit.worker.state.snapshots import contents, protocol
+from reknit.worker.state.snapshots import background, protocol
 from support.forked_job import Attempt, ForkedJob, Rank, stop_request
 from support.forked_training import (
     finish,
@@ -84,7 +84,9 @@ class LazySender:
 
     def submit(self, send: Callable[..., None], *arguments: object) -> Any:
         sent: Future[None] = Future()
-        return SimpleNamespace(result=lambda: sent.done() or sent.set_result(send(*arguments)))
+        return SimpleNamespace(
+            result=lambda: sent.done() or sent.set_result(send(*arguments)), done=sent.done
+        )
 
 
 def slow_network(rank: Rank) -> None:
@@ -159,13 +161,13 @@ def test_failed_replication_is_reported_and_training_continues(job: ForkedJob) -
 
 def test_kill_during_a_snapshot_leaves_the_latest_complete_one(job: ForkedJob) -> None:
     def kill_after_the_next_copy(rank: Rank) -> None:
-        copy_pieces = contents.copy_pieces
+        copy_pieces = background.copy_pieces
 
         def copy_and_kill(*arguments: Any) -> None:
             copy_pieces(*arguments)
             rank.kill()
 
-        rank.patch.setattr(contents, "copy_pieces", copy_and_kill)
+        rank.patch.setattr(background, "copy_pieces", copy_and_kill)
 
     # The second attempt is killed in its first snapshot, which must keep the inherited one.
     for _ in range(2):
