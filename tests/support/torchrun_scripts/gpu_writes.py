@@ -12,6 +12,7 @@
 
 import copy
 import types
+from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -37,7 +38,8 @@ if WITH_REKNIT:
 
     interval = {"snapshot_every": int(option("every"))} if option("every") else {}
     state = reknit.State(model=parallel, average=average, optimizer=optimizer, **interval)
-holds = option("hold") and WITH_REKNIT
+# A checkpoint follows the restart, and is copied before the next step.
+holds = option("hold") and WITH_REKNIT and not any(Path().glob("fault-*"))
 
 
 @torch.no_grad()
