@@ -22,6 +22,7 @@ import collections
 import functools
 import math
 from collections.abc import Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import numpy as np
@@ -39,6 +40,8 @@ _ROW_BYTES = 4 * _ROW_WORDS
 _MIN_BLOCK_ROWS = 64
 _MAX_BLOCK_ROWS = 1024
 _PREFERRED_BLOCKS = 128
+_THREADS = 8
+_THREADED_BYTES = 2**20  # A smaller tensor is hashed faster than it is passed to a thread.
 # The constants of SplitMix64. Checkpoints store checksums, so a change of these constants, of the
 # row size or of the keys would make existing checkpoints appear damaged.
 _POSITION_INCREMENT = np.uint64(0x9E3779B97F4A7C15)
@@ -70,6 +73,28 @@ def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
         if uses_device_checksum(tensor)
         else xxhash.xxh3_64_intdigest(raw(tensor).data)
         for tensor in tensors
+    ]
+
+
+def checksums_on_threads(tensors: Sequence[torch.Tensor]) -> list[int]:
+    """Like :func:`checksums`, but use several cores for large CPU tensors, as no step runs."""
+
+    def hash_on_host(data: npt.NDArray[np.uint8]) -> int:
+        hasher = xxhash.xxh3_64()
+        hasher.update(data.data)  # This releases the GIL.
+        return hasher.intdigest()
+
+    # A strided tensor needs a temporary copy, of which only one should exist at a time.
+    large = {
+        index: raw(tensor)
+        for index, tensor in enumerate(tensors)
+        if tensor.is_cpu and tensor.is_contiguous() and tensor.nbytes >= _THREADED_BYTES
+    }
+    with ThreadPoolExecutor(_THREADS, "reknit-hash") as pool:
+        futures = {index: pool.submit(hash_on_host, data) for index, data in large.items()}
+        others = iter(checksums([one for index, one in enumerate(tensors) if index not in large]))
+    return [
+        futures[index].result() if index in large else next(others) for index in range(len(tensors))
     ]
 
 

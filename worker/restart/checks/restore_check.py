@@ -14,7 +14,12 @@ from reknit._utils.file_digests import text_digest
 from reknit._utils.formatting import format_names
 from reknit.checkpoint.codec import leaves, tensor_index
 from reknit.checkpoint.description import Condition, Description, StoredTensor
-from reknit.worker.device.checksums import checksums, device_checksums, uses_device_checksum
+from reknit.worker.device.checksums import (
+    checksums,
+    checksums_on_threads,
+    device_checksums,
+    uses_device_checksum,
+)
 from reknit.worker.process import script_snapshot
 from reknit.worker.process.script_misuse import advise
 from reknit.worker.state.group import Group
@@ -48,7 +53,7 @@ def check_restored(items: Items, saved: SavedState, names: Collection[str], grou
             checked[name] = with_saved_names(item, encoded) if saved.resized else item
     live = capture(items, checked)
     # One call for all tensors synchronizes each device only once.
-    live_checksums = [] if saved.resized else checksums(live.tensors)
+    live_checksums = [] if saved.resized else checksums_on_threads(live.tensors)
 
     errors: dict[str, str] = {}
     warnings: dict[str, str] = {}

@@ -12,7 +12,12 @@ from torch import nn
 
 from reknit._utils.errors import CheckpointError, StateError
 from reknit.checkpoint.description import Description, ShardGrid, Slice, StoredTensor
-from reknit.worker.device.checksums import RunningChecksum, device_checksums
+from reknit.worker.device.checksums import (
+    RunningChecksum,
+    checksums,
+    checksums_on_threads,
+    device_checksums,
+)
 from reknit.worker.restart.snapshots.sharing import agree_on_part
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.capture import capture
@@ -269,6 +274,12 @@ def test_device_checksum_does_not_depend_on_the_pieces(piece: int) -> None:
     for one in data.split(piece):
         checksum.update(one.numpy())
     assert [checksum.value()] == device_checksums([data])
+
+
+def test_threads_compute_the_same_checksums() -> None:
+    large = torch.rand(1024, 512)
+    tensors = [large, torch.rand(3), large.T, torch.empty(0), large + 1]
+    assert checksums_on_threads(tensors) == checksums(tensors)
 
 
 @pytest.mark.parametrize("is_grid_right", [True, False])
