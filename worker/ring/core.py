@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from reknit._utils.errors import ReknitError, StateError
+from reknit.events import WorldChanged
 from reknit.network.links.ring_links import LinkBroken, RingLinks
 from reknit.worker.process.failure import Left
 from reknit.worker.process.script_misuse import print_notice
@@ -31,6 +32,7 @@ from .audits import Audit
 from .divergence import Judge
 from .final_save import save_final_state
 from .local_state import LocalState
+from .restore import PartlyLoaded
 from .resume_check import mismatch_error
 
 if TYPE_CHECKING:
@@ -453,8 +455,7 @@ class RingCore:
         if not any(report.is_up_to_date for report in reports):
             if agreement.restorer(reports).worker == self.job.worker:
                 self._judge.check_missed_rollback()
-                if self.state.restore(links.world, activity):
-                    self._on_state_replaced(activity)
+                self._restore(links.world, activity)
             reports = links.all_gather(Report, self._report(activity))
         membership.on_handshake(agreement.succession(reports))
 
@@ -464,6 +465,14 @@ class RingCore:
             self._voted = None
             self._repair(links, reports)
         return reports
+
+    def _restore(self, world: WorldChanged, activity: Activity) -> None:
+        try:
+            if self.state.restore(world, activity):
+                self._on_state_replaced(activity)
+        except PartlyLoaded as error:
+            print_notice(f"warning: {error}; this worker restarts, and looks for an intact state")
+            self.membership.leave_now(str(error), restarts=True)
 
     def _repair(self, links: RingLinks, reports: list[Report]) -> None:
         """Repair the first difference. After an early return, another handshake follows."""

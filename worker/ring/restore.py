@@ -40,6 +40,7 @@ from reknit.events import (
     CheckpointRestored,
     HistoryChanged,
     HistoryRequest,
+    RestoreFailed,
     RunConfiguration,
     StepRanges,
     WorkerRolledBack,
@@ -58,7 +59,7 @@ from reknit.worker.state.snapshots.journal import parse_journal
 from reknit.worker.state.snapshots.memory import SnapshotFile
 from reknit.worker.state.snapshots.parts import Part, PartCopy, Trace, position_in, restore_order
 from reknit.worker.state.snapshots.protocol import DATA_OFFSET, read_header
-from reknit.worker.state.snapshots.saved import SavedState
+from reknit.worker.state.snapshots.saved import CACHE_BYTES, SavedState
 from reknit.worker.state.snapshots.sources import MemorySource
 
 from .resume_check import ResumeCheck, StepRecord
@@ -79,6 +80,10 @@ _RETRY_PAUSE = 10.0
 _log = log.get("checkpoint")
 
 
+class PartlyLoaded(Exception):
+    """A state has proved unreadable while it overwrote the script's, so this worker restarts."""
+
+
 @dataclasses.dataclass
 class SavedStates:
     """The snapshots and checkpoints from which this worker can resume the run."""
@@ -91,6 +96,7 @@ class SavedStates:
     preloaded_steps: int
 
     def __post_init__(self) -> None:
+        self._verifies_first = True
         if self.job.bus:  # The hash is slow on purpose, and must not delay the first snapshot.
             in_background(lambda: self._command)
 
@@ -114,6 +120,9 @@ class SavedStates:
 
         Returns that event, the uptime that a planned stop has passed on, and the check of the steps
         that had followed the state.
+
+        Raises:
+            PartlyLoaded: If a large state is damaged. The next restore then finds that beforehand.
         """
         context = self.job.context
         if inside_step is not None and self.latest_step() >= 0:
@@ -150,6 +159,7 @@ class SavedStates:
             return event
 
         manifest, store_error = _latest_manifest(context)
+        self._verifies_first = self._must_verify_first()
         for part, file in self._snapshots(manifest):
             if part.step >= preloaded_steps and (saved := self._load_snapshot(part, file, skipped)):
                 assert part.ring
@@ -165,14 +175,16 @@ class SavedStates:
                 lambda: read_latest(
                     context.checkpoint_dir,
                     context.job,
-                    lambda path: open_checkpoint(path, self.replica.tracked.items),
+                    lambda path: open_checkpoint(
+                        path, self.replica.tracked.items, verifies_first=self._verifies_first
+                    ),
                     RunSelection.of(context),
                 )
             )
             skipped += damaged
             if opened and (step := self._resume_step(opened[0])) >= preloaded_steps:
                 manifest, state = opened
-                self._through_outages(lambda: self.replica.load(state))
+                self._through_outages(lambda: self._load(state))
                 self._check_schedulers(manifest, step)
                 self._warn_about_rounding(manifest)
                 position, _ = msgpack_codec.unpack(state.description.position)
@@ -197,6 +209,26 @@ class SavedStates:
                 "checkpoints to avoid this",
             )
         return resume(preloaded_steps, None), 0.0, ResumeCheck()
+
+    def _must_verify_first(self) -> bool:
+        """Return whether no new process could fall back, or one of this run already had to."""
+        if not self.job.bus:
+            return True
+        try:
+            failed = self.job.latest(RestoreFailed, _LOOKUP_TIMEOUT)
+        except ControlPlaneUnreachable:
+            return True
+        return failed is not None and failed.run == self.job.context.run
+
+    def _load(self, saved: SavedState) -> None:
+        try:
+            self.replica.load(saved)
+        except CheckpointError as error:
+            if self._verifies_first:
+                raise
+            reason = f"failed to load step {saved.step}: {error}"
+            self.job.post(RestoreFailed(self.job.context.run, self.job.generation, reason))
+            raise PartlyLoaded(reason) from error
 
     @property
     def conditions(self) -> dict[str, str]:
@@ -314,13 +346,13 @@ class SavedStates:
     def _load_snapshot(
         self, part: Part, file: SnapshotFile, skipped: list[str]
     ) -> SavedState | None:
-        """Load a snapshot, or change no object and record why it is unusable."""
+        """Load a snapshot, or if its verification fails, change no object and record why."""
         context = self.job.context
         copy = PartCopy(part, "shared", context.node, address="", last_step=part.step)
         with closing(MemorySource([copy], {copy.name: file.descriptor}, context)) as source:
             try:
                 saved = SavedState(source, rank=0, current_world_size=1)
-                saved.verify(templates=dict)
+                saved.verify(templates=dict, only_cached=not self._verifies_first)
                 if not saved.description.is_finite:
                     raise CheckpointError("it contains NaN or Inf weights")
             except CheckpointError as error:
@@ -328,7 +360,7 @@ class SavedStates:
                 file.invalidate()  # The next snapshot must not overwrite the only intact one.
                 return None
             try:
-                self.replica.load(saved)
+                self._load(saved)
             except StateError:  # The next worker then resumes from a checkpoint.
                 for other in self.files:
                     other.invalidate()
@@ -476,13 +508,17 @@ def _latest_manifest(context: WorkerContext) -> tuple[Manifest | None, str | Non
         return None, str(error)
 
 
-def open_checkpoint(path: Path, items: Items | None = None) -> tuple[Manifest, SavedState]:
-    """Verify a checkpoint, so that damage is found before any object changes.
+def open_checkpoint(
+    path: Path, items: Items | None = None, *, verifies_first: bool = True
+) -> tuple[Manifest, SavedState]:
+    """Open a checkpoint. Without ``verifies_first``, only its load reveals damage in a large one.
 
     All checkpoints share their frozen base, so the weights of ``items`` can replace a damaged one.
     """
     source = CheckpointSource(path)
     saved = SavedState(source, rank=0, current_world_size=1)
+    if not verifies_first and source.manifest.bytes > CACHE_BYTES:
+        return source.manifest, saved
     if items is None or not source.manifest.base_files:
         return verify(path), saved
     saved.verify(dict, lambda: live_weights(items))

@@ -34,7 +34,7 @@ from .parts import is_reshardable, loss_history_of
 from .sources import PartSource, read_description, read_metadata
 from .tensor_reads import Read, TensorReader
 
-_CACHE_BYTES = 128 * 2**20
+CACHE_BYTES = 128 * 2**20
 # Of a larger state, the cache keeps tensors up to this size, whose requests cost more than a copy.
 _SMALL_TENSOR_BYTES = 64 * 2**10
 _log = log.get("state")
@@ -293,10 +293,10 @@ def _copy_as(stored: StoredTensor, live: torch.Tensor) -> tuple[torch.Tensor, in
 
 def _allocate_cache(needed: Sequence[StoredTensor]) -> dict[StoredTensor, torch.Tensor]:
     """Return memory for the smallest tensors, because keeping those saves the most requests."""
-    if sum(aligned(stored.size) for stored in needed) > _CACHE_BYTES:
+    if sum(aligned(stored.size) for stored in needed) > CACHE_BYTES:
         needed = [stored for stored in needed if stored.size <= _SMALL_TENSOR_BYTES]
     # NumPy requests huge pages for a large array, whereas each page of a new tensor would fault.
-    size = min(_CACHE_BYTES, sum(aligned(stored.size) for stored in needed))
+    size = min(CACHE_BYTES, sum(aligned(stored.size) for stored in needed))
     free = torch.from_numpy(np.empty(size, np.uint8))
     cache = {}
     for stored in sorted(needed, key=lambda stored: stored.size):

@@ -63,7 +63,7 @@ def snapshot_of(**values: Any) -> Buffers:
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tensor_reads, "_PIECE_BYTES", PIECE_BYTES)
-    monkeypatch.setattr(saved_module, "_CACHE_BYTES", PIECE_BYTES)
+    monkeypatch.setattr(saved_module, "CACHE_BYTES", PIECE_BYTES)
 
 
 @pytest.mark.parametrize(("only_cached", "passes"), [(True, 1), (False, 2)])

@@ -66,7 +66,7 @@ def test_ranks_try_the_replica_the_previous_snapshot_and_then_the_checkpoints(
 @pytest.fixture
 def large_state(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let no tensor fit into the cache, so that only its load reveals damage."""
-    monkeypatch.setattr(saved, "_CACHE_BYTES", 0)
+    monkeypatch.setattr(saved, "CACHE_BYTES", 0)
 
 
 def train_and_ignore_errors(rank: Rank) -> None:
