@@ -140,10 +140,14 @@ class SaveStatus(msgspec.Struct, frozen=True, array_like=True):
     delays_snapshot: bool = False  # All nodes pause for a snapshot together, when none delays it.
     uptime: float = 0.0  # Seconds since the latest failure that needed a restore.
     base_writer: str = ""  # The first worker whose snapshots contain a frozen base, if any.
+    is_wanted: bool = False  # Like `is_due`, but it waits until no writer `lacks_memory`.
+    lacks_memory: bool = False
 
     def merge(self, other: SaveStatus) -> SaveStatus:
         """Combine two statuses. A worker that has missed a checkpoint cannot make the next due."""
-        taken, is_due = max((self.taken, self.is_due), (other.taken, other.is_due))
+        taken, is_due, is_wanted = max(
+            (self.taken, self.is_due, self.is_wanted), (other.taken, other.is_due, other.is_wanted)
+        )
         return SaveStatus(
             taken,
             max(self.saved, other.saved),
@@ -153,6 +157,8 @@ class SaveStatus(msgspec.Struct, frozen=True, array_like=True):
             self.delays_snapshot or other.delays_snapshot,
             max(self.uptime, other.uptime),
             self.base_writer or other.base_writer,
+            is_wanted,
+            self.lacks_memory or other.lacks_memory,
         )
 
 
@@ -302,7 +308,7 @@ def decide(
         commit.accumulates = sum(lane.ended for _, lane in proposal.lanes) < slots
 
     saving = proposal.saving
-    is_due = saving.is_due
+    is_due = saving.is_due or (saving.is_wanted and not saving.lacks_memory)
     if proposal.leaving:
         staying = [member for member in members if member.worker not in proposal.leaving]
         will_pause = len({member.node for member in staying}) < min_nodes

@@ -164,6 +164,7 @@ class RingCore:
         while not membership.has_finished and (self.position.is_at_end or not can_continue):
             with self._surviving_failures():
                 self.gradients.begin_step(self.position.step, 0)
+                self.state.replica.wait_for_devices()
                 digests, _ = self._hash_state(with_optimizer=True, with_base=True)
                 reports = self._recover("end", digests=digests)
                 if self._is_settled:

@@ -529,6 +529,8 @@ class StepLoop:
     def _perturbing(self, amount: int) -> Iterator[None]:
         """Let the script compute with weights that round differently, unless ``amount`` is 0."""
         parameters = list(self._gradients.parameters) if amount else []
+        if amount:  # A snapshot's download would otherwise read the perturbed weights.
+            self._saving.wait_for_download()
         perturb(parameters, amount)
         try:
             yield

@@ -33,6 +33,7 @@ from reknit.checkpoint.description import Description, StoredTensor, aligned
 from reknit.worker.device.checksums import checksums, download_row_sums
 from reknit.worker.device.copies import Downloads, on_device, raw, upload
 from reknit.worker.device.generators import preserve_rng
+from reknit.worker.device.streams import wait_for_device
 from reknit.worker.process import script_misuse
 from reknit.worker.process.failure import one_line
 from reknit.worker.process.memory import free_memory
@@ -267,9 +268,18 @@ class Replica:
         masks += [buffer for _, buffer in tracked.buffers()]
         return worst_level(weights.values()) is Level.FINITE and worst_level(masks) < Level.NAN
 
-    def capture(self) -> CapturedState:
-        """Describe and checksum the state, or raise `StateError` if it cannot be saved."""
+    def wait_for_devices(self) -> None:
+        """Wait for all streams, because the script may update its state on any of them."""
+        items = self.tracked.items
+        for device in {items.device(), *(weight.device for weight in items.parameters())}:
+            if device and device.type not in ("cpu", "meta"):
+                wait_for_device(device)
+
+    def capture(self, *, with_checksums: bool = True) -> CapturedState:
+        """Describe the state, or raise `StateError` if it cannot be saved."""
         tracked = self.tracked
+        if with_checksums:
+            self.wait_for_devices()
         tracked.check_optimizer_parameters()
         if tracked.unresumable_reason:
             raise StateError(tracked.unresumable_reason)
@@ -289,10 +299,8 @@ class Replica:
         }
         captured = capture(tracked.items, values, gradients=False)
         base = {captured.indices.get(shard_identity(each)) for each in self._select(in_base=True)}
-        tensors = tuple(
-            replace(stored, in_base=index in base)
-            for index, stored in enumerate(captured.with_checksums())
-        )
+        entries = captured.with_checksums() if with_checksums else captured.description.tensors
+        tensors = tuple(replace(each, in_base=index in base) for index, each in enumerate(entries))
         captured.description = replace(captured.description, tensors=tensors)
         return captured
 

@@ -1,11 +1,12 @@
 """Decides when a ring saves, and follows each save. See "Ring mode" in docs/design/checkpoints.md.
 
-A checkpoint or a snapshot is copied between two steps. The copy becomes usable when the next step
-commits, because the members have then compared that state.
+A checkpoint is copied between two steps. A snapshot starts there too, but a GPU downloads it during
+the next step. No copy is usable before that step commits, which compares the members' states.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import os
 import time
@@ -18,7 +19,6 @@ from msgspec.structs import replace
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import StateError
-from reknit.checkpoint.chunks import MIN_CHUNK_BYTES
 from reknit.checkpoint.manifest import checkpoint_id, run_of
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.events import (
@@ -32,7 +32,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.run.stopping import pending_checkpoint_timeout
-from reknit.worker.device.streams import wait_for_stream
+from reknit.worker.device.pinning import pinning_device
 from reknit.worker.process.failure import Left
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.state.checkpoints.committer import OUTAGE_TIMEOUT, Committer
@@ -43,14 +43,14 @@ from reknit.worker.state.snapshots.contents import (
     PartContents,
 )
 from reknit.worker.state.snapshots.parts import Part, RingHeader
-from reknit.worker.state.snapshots.private_memory import SnapshotMemory
 from reknit.worker.state.snapshots.protocol import read_header
 
-from .agreement import Commit, SaveActivity, SaveStatus
+from .agreement import Commit, Owners, SaveActivity, SaveStatus
 from .node_snapshots import NodeSnapshots
 from .restore import SavedStates
 from .resume_check import ResumeCheck, StepRecord
-from .shares import copy_share, lay_out
+from .shares import Division, ShareMemory, copy_share, lay_out
+from .step_delay import StepDelay
 
 if TYPE_CHECKING:
     from .data.batches import Batches
@@ -67,6 +67,18 @@ _POLL_INTERVAL = 0.05
 # Seconds without progress until a final save that can be retried gives up. A writer looks at the
 # progress of its peers only every 30 s.
 _RETRY_AFTER = 40.0
+# Seconds for which a checkpoint waits for memory. New writers could otherwise delay it forever.
+_MAX_POSTPONEMENT = 300.0
+
+
+@dataclasses.dataclass
+class _Plan:
+    """The size and the possible writers of a checkpoint that waits for memory."""
+
+    since: float
+    division: Division | None = None  # None if the state cannot be saved.
+    device: torch.device | None = None
+    candidates: Sequence[str] = ()
 
 
 class Saving:
@@ -98,7 +110,7 @@ class Saving:
         self._committer = Committer(
             context.worker, context, announce=self._announce, event_log=lambda: job.event_log
         )
-        self._memory = SnapshotMemory()  # For a share that no snapshot provides.
+        self._memory = ShareMemory()
         intervals = CheckpointSchedule(
             context.checkpoint_every_steps, context.checkpoint_every_seconds
         )
@@ -112,13 +124,18 @@ class Saving:
         self.resume_check = ResumeCheck()
         self._record: RecordFile | None = None  # That of the latest periodic checkpoint.
         self._copied_step = -1  # The step before which this worker has made its latest copy.
-        # A preemption may leave no time to write the frozen base, so an early checkpoint does that.
-        self._requested_steps = preloaded_steps + 1 if replica.base else 0
+        self._requested_steps = 0
+        # Like a request, but that checkpoint waits for its memory. A preemption may leave no time
+        # to write the frozen base, so an early checkpoint does that.
+        self._wanted_steps = preloaded_steps + 1 if replica.base else 0
+        self._plan: _Plan | None = None
         self._previous: Commit | None = None  # The latest step, until `begin_step` has seen it.
         self._in_progress: Commit | None = None  # The step after which a checkpoint was taken.
         self._periodic: PendingCheckpoint | None = None  # The latest one that this worker started.
         self._checkpoint_seconds: float | None = None
         self._snapshot_due_at = 0.0
+        self._snapshot_cost = 0.0  # The time for which the latest snapshot has blocked this thread.
+        self._delay = StepDelay()
         self._writes_checkpoints = context.checkpoints and bool(context.checkpoint_dir)
         self._leaving_since = math.inf
         self._awaited_steps: int | None = None  # What a leaving worker needs to have saved.
@@ -153,7 +170,8 @@ class Saving:
     ) -> tuple[int, int]:
         """Load a saved state because no member has the state, and return its step and chain."""
         self._drop_unconfirmed()
-        self._record = self._snapshots.journal = None
+        self._snapshots.forget()
+        self._record = None
         restored, uptime, self.resume_check = self._sources.restore(
             world, has_initial_weights=has_initial_weights, inside_step=inside_step
         )
@@ -168,13 +186,22 @@ class Saving:
 
     def begin_step(self, step: int) -> None:
         """Make the copy on which the previous step has decided, if any."""
+        self._snapshots.settle()
         previous, self._previous = self._previous, None
         if previous is None or previous.step + 1 != step:
             return
         if previous.checkpoint:
             self._take_checkpoint(previous)
-        elif not previous.proposal.saving.delays_snapshot:
+            return
+        if previous.proposal.saving.is_wanted:
+            self._plan_checkpoint(previous)
+        if not previous.proposal.saving.delays_snapshot:
             self._take_snapshot(previous)
+
+    def wait_for_download(self) -> None:
+        """Let a snapshot finish reading the state, before a write outside an optimizer."""
+        if self._snapshots.is_copying:
+            self._replica.wait_for_devices()
 
     def follows_copy(self, first_round: int) -> bool:
         """Return whether this worker has saved the state before or inside the current step."""
@@ -183,8 +210,7 @@ class Saving:
     def record_step(self, step: int, record: StepRecord) -> None:
         """Keep the outcome of a step with the latest saved states, for a resume that repeats it."""
         digests = record.encode()
-        if journal := self._snapshots.journal:
-            journal.record(step, digests)
+        self._snapshots.record_step(step, digests)
         if (file := self._record) and not file.is_complete:
             file.steps = file.steps | {step: {0: msgpack_codec.encode(digests)}}
             if len(file.steps).bit_count() == 1:  # Each write is a request to the storage.
@@ -196,7 +222,9 @@ class Saving:
         schedule = self._schedule
         uptime = max(0.0, now - schedule.stable_since)
         # A copy delays the whole ring, so all nodes take their snapshots before the same step.
-        delays_snapshot = now < self._snapshot_due_at or self.resume_check.is_open
+        delays_snapshot = (
+            now < self._snapshot_due_at or self._delay.is_measuring or self.resume_check.is_open
+        )
         if not self._writes_checkpoints:
             return SaveStatus(delays_snapshot=delays_snapshot, uptime=uptime)
 
@@ -210,13 +238,19 @@ class Saving:
         if unfinished := self._committer.unfinished:
             is_writing = any(pending.stage < Stage.REPORTED for pending in unfinished)
             activity = SaveActivity.WRITING if is_writing else SaveActivity.COMMITTING
+        plan = self._plan
+        # During a checkpoint, a writer could not use its snapshots and would allocate in vain.
+        has_memory = plan is not None and not unfinished and self._prepare_memory(plan)
+        is_overdue = plan is not None and now - plan.since > _MAX_POSTPONEMENT
         return SaveStatus(
             taken=schedule.checkpoint_step,
             saved=self.saved_steps,
             awaited=self._awaited_steps if self._awaited_steps and self._seconds_left() > 0 else 0,
-            is_due=schedule.is_checkpoint_due(
-                step + 1, now - schedule.checkpoint_time, self._requested_steps
+            is_due=schedule.is_checkpoint_due(step + 1, 0.0, self._requested_steps) or is_overdue,
+            is_wanted=schedule.is_checkpoint_due(
+                step + 1, now - schedule.checkpoint_time, self._wanted_steps
             ),
+            lacks_memory=not has_memory,
             activity=activity,
             delays_snapshot=delays_snapshot,
             uptime=uptime,
@@ -230,8 +264,12 @@ class Saving:
         now = time.monotonic()
         schedule = self._schedule
         schedule.stable_since = min(schedule.stable_since, now - status.uptime)
-        if self._snapshots.unconfirmed:
-            self._snapshots.confirm()
+        self._snapshots.confirm()
+        self._delay.on_commit(now)
+        if self._delay.is_measuring and not self._snapshots.is_copying:
+            copier = self._snapshots.copier
+            cost = self._snapshot_cost + self._delay.finish(copier.seconds)
+            self._schedule_snapshot(0.0 if copier.must_block else cost)  # Repeat a wrong copy.
         for pending in self._committer.unfinished:
             if pending.awaits_verification:
                 self._committer.mark_verified(pending)
@@ -243,6 +281,10 @@ class Saving:
             start, self._in_progress = self._in_progress, None
             if self.saved_steps <= start.step:
                 self._handle_failure(start, commit)
+        if commit.checkpoint or not status.is_wanted:
+            self._plan = None
+        elif self._plan and status.activity is not SaveActivity.IDLE:
+            self._plan.since = now  # It waits for the previous checkpoint, and not for memory.
         if commit.checkpoint:
             self._in_progress = commit
             schedule.record_checkpoint(commit.step + 1, now)
@@ -326,14 +368,14 @@ class Saving:
         self.good_step = None
         self._drop_unconfirmed()  # The script has left its loop in the step that would confirm it.
         try:
-            contents, common_size = self._capture(step, chain, generation, is_planned=True)
+            contents, division = self._capture(step, chain, generation, is_planned=True)
         except StateError:
             if is_first:  # It reports the error, which all writers have.
                 raise
             return None
-        pending = self._copy_share(contents, common_size, writers)
+        pending = self._copy_share(contents, division, writers)
         if pending is not None:
-            self._snapshots.unconfirmed = None  # No step follows that could confirm it.
+            self._snapshots.drop_unsealed()  # No step follows that could confirm it.
             pending.checkpoint += suffix
             pending.retries_errors = True
             self._committer.start(pending)
@@ -379,7 +421,7 @@ class Saving:
 
     def delete_snapshots(self) -> None:
         """Keep all workers from restoring this node's snapshots."""
-        self._snapshots.unconfirmed = self._snapshots.journal = None
+        self._snapshots.forget()
         for file in self._snapshots.files:
             file.invalidate()
 
@@ -399,6 +441,7 @@ class Saving:
         """Stop writing checkpoints."""
         for pending in self._committer.unfinished:
             self._committer.cancel(pending)
+        self._snapshots.settle(wait=True)  # The lock ends with the files, and no write may follow.
         self._memory.drop()
 
     def _uptime(self) -> float:
@@ -408,7 +451,7 @@ class Saving:
         """Replace a checkpoint that may have lost a writer. Otherwise the storage is at fault."""
         steps = start.step + 1
         if start.generation != end.generation:
-            self._requested_steps = max(self._requested_steps, steps + 1)
+            self._wanted_steps = max(self._wanted_steps, steps + 1)
         elif steps >= (self._awaited_steps or 0):
             self._awaited_steps = None
 
@@ -429,28 +472,35 @@ class Saving:
 
     def _drop_unconfirmed(self) -> None:
         self._previous = None
-        self._snapshots.unconfirmed = None
+        self._snapshots.settle(wait=True)
+        self._snapshots.drop_unsealed()
         if self._periodic and self._periodic.awaits_verification:
             self._committer.discard(self._periodic)
 
     def _start_timer(self) -> float:
         # CUDA spins while it waits, so the previous step's kernels would count as CPU time.
-        if device := self._replica.tracked.items.device():
-            wait_for_stream(device)
+        self._replica.wait_for_devices()
         return time.thread_time()
 
     def _capture(
-        self, step: int, chain: int, generation: int, *, is_planned: bool = False
-    ) -> tuple[PartContents, int]:
-        """Lay out the state, and return how many bytes after the base are equal on all members."""
-        captured = self._replica.capture()
+        self,
+        step: int,
+        chain: int,
+        generation: int,
+        *,
+        is_planned: bool = False,
+        only_size: bool = False,
+    ) -> tuple[PartContents, Division]:
+        """Lay out the state. With ``only_size``, this reads no tensor, and cannot be saved."""
+        captured = self._replica.capture(with_checksums=not only_size)
         captured.description = replace(
             captured.description,
             position=msgpack_codec.pack([self._batches.export(), self._ledger.export()]),
-            is_finite=self._replica.is_finite(),
+            is_finite=only_size or self._replica.is_finite(),
             conditions=self._sources.conditions,
         )
-        self._copied_step = step
+        if not only_size:
+            self._copied_step = step
         is_recorded = self._ledger.covers(self.saved_steps, step)
         header = Part(
             step=step,
@@ -463,17 +513,22 @@ class Saving:
         return lay_out(captured, header)
 
     def _take_snapshot(self, after: Commit) -> None:
-        cost = 0.0
+        snapshots = self._snapshots
+        self._snapshot_cost = 0.0
         if self._leaves_snapshots_to_peer():
-            self._snapshots.unlock()
-        elif self._snapshots.try_to_lock():
+            snapshots.unlock()
+        elif snapshots.try_to_lock() and not snapshots.is_allocating():
             started = self._start_timer()
+            blocked_since = time.monotonic()
             # `ScriptChecks` reports an unserializable state. Checksums need device memory.
             with suppress(StateError, torch.OutOfMemoryError):
                 contents, _ = self._capture(after.step + 1, after.chain, after.generation)
-                started += self._snapshots.write(contents)
-            cost = time.thread_time() - started
-        self._schedule_snapshot(cost)
+                if not snapshots.start(contents) and snapshots.is_allocating():
+                    return  # The snapshot stays due.
+            self._snapshot_cost = time.thread_time() - started
+            if snapshots.is_copying:
+                self._delay.start(blocked=time.monotonic() - blocked_since)
+        self._schedule_snapshot(self._snapshot_cost)
 
     def _leaves_snapshots_to_peer(self) -> bool:
         first, context = self.first_writer, self._context
@@ -493,22 +548,60 @@ class Saving:
         interval = self._schedule.intervals.snapshot_interval(cost, self._uptime())
         self._snapshot_due_at = time.monotonic() + max(interval, _MIN_SNAPSHOT_INTERVAL)
 
+    def _candidates(self, owners: Owners, commit: Commit) -> list[str]:
+        """Return the members that may write a periodic checkpoint, in order."""
+        workers = [owner.worker for owner in owners if owner.worker not in commit.released]
+        first = self.first_writer and self.first_writer.worker
+        if first and first not in (*workers, *commit.released):
+            workers.append(first)
+        base_writer = commit.proposal.saving.base_writer
+        return sorted(workers, key=lambda worker: (worker != first, worker != base_writer))
+
+    def _plan_checkpoint(self, after: Commit) -> None:
+        """Find out which memory this worker needs for the checkpoint that the ring wants."""
+        if self._plan is None:
+            self._plan = _Plan(time.monotonic())
+            with suppress(StateError, RuntimeError):  # The checkpoint reports the error.
+                contents, self._plan.division = self._capture(
+                    after.step + 1, after.chain, after.generation, only_size=True
+                )
+                self._plan.device = pinning_device(contents.tensors)
+        self._plan.candidates = self._candidates(after.next_owners, after)
+
+    def _prepare_memory(self, plan: _Plan) -> bool:
+        """Return whether `_copy_share` would not wait, and otherwise work toward that."""
+        snapshots, worker = self._snapshots, self._context.worker
+        if plan.division is None:
+            return True
+        writers = plan.division.select_writers(plan.candidates)
+        if worker not in writers:
+            return True
+        if snapshots.is_copying:
+            return False
+        if self._can_write_from_snapshot():
+            is_ready = snapshots.prepare(plan.division.part.size, plan.device)
+            if snapshots.is_writer:  # Otherwise the node has too little memory for snapshots.
+                return is_ready
+        return self._memory.prepare(plan.division, writers, worker)
+
+    def _can_write_from_snapshot(self) -> bool:
+        if self._leaves_snapshots_to_peer():
+            return False
+        return self._snapshots.try_to_lock() and not self._snapshots.is_being_read
+
     def _take_checkpoint(self, after: Commit) -> None:
         worker = self._context.worker
-        owners = [owner.worker for owner in after.owners if owner.worker not in after.released]
-        if self.first_writer and self.first_writer.worker not in (*owners, *after.released):
-            owners.append(self.first_writer.worker)
+        owners = self._candidates(after.owners, after)
         if worker not in owners:
             return
-        owners.sort(key=lambda owner: owner != after.proposal.saving.base_writer)
         owners = self._order_writers(owners)
         step = after.step + 1
         started = self._start_timer()
         try:
-            contents, common_size = self._capture(
+            contents, division = self._capture(
                 step, after.chain, after.generation, is_planned=bool(after.proposal.leaving)
             )
-            pending = self._copy_share(contents, common_size, owners)
+            pending = self._copy_share(contents, division, owners)
         except (StateError, RuntimeError) as error:  # For example, the device has no free memory.
             name = checkpoint_id(self._context.run, after.generation, step)
             self._announce(
@@ -525,12 +618,12 @@ class Saving:
             self._record = RecordFile(*self._committer.watch(pending))
 
     def _copy_share(
-        self, contents: PartContents, common_size: int, candidates: Sequence[str]
+        self, contents: PartContents, division: Division, candidates: Sequence[str]
     ) -> PendingCheckpoint | None:
         """Return this worker's share of a checkpoint, unless the state needs fewer writers."""
         context = self._context
         part = contents.part
-        writers = candidates[: math.ceil(common_size / MIN_CHUNK_BYTES) or 1]
+        writers = division.select_writers(candidates)
         if context.worker not in writers:
             return None
 
@@ -545,14 +638,14 @@ class Saving:
             is_urgent=self._leaving_since < math.inf,
         )
         file = None
-        if not self._leaves_snapshots_to_peer():
+        if self._can_write_from_snapshot():
             file = self._snapshots.write_for(pending, contents)
         # An earlier checkpoint may still need the pages.
         if file or self._committer.unfinished:
             self._memory.drop()
         pending.shares = copy_share(
             contents,
-            common_size,
+            division,
             writers,
             context.worker,
             self._committer.writer,

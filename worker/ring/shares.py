@@ -6,13 +6,16 @@ may differ between them. The layout does not depend on the number of writers.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import CheckpointError
 from reknit._utils.large_buffers import Buffer
+from reknit.checkpoint.chunks import MIN_CHUNK_BYTES
 from reknit.checkpoint.description import Piece, Slice, aligned, pieces_of
 from reknit.checkpoint.manifest import INDEX_NUMBER
 from reknit.worker.device.copies import copy_pieces
@@ -34,8 +37,49 @@ from reknit.worker.state.snapshots.private_memory import SnapshotMemory
 _SHARE_ALIGNMENT = 4096  # Direct I/O needs it.
 
 
-def lay_out(captured: CapturedState, header: Part) -> tuple[PartContents, int]:
-    """Return the part, and how many of its bytes after the base are equal on all members."""
+class Division(NamedTuple):
+    """A part, and how many of its bytes after the base are equal on all members."""
+
+    part: Part
+    common_size: int
+
+    def select_writers(self, candidates: Sequence[str]) -> Sequence[str]:
+        """Return the first candidates. A small state needs only few writers."""
+        return candidates[: math.ceil(self.common_size / MIN_CHUNK_BYTES) or 1]
+
+    def share_size(self, writers: Sequence[str]) -> int:
+        """Return the bytes of each writer except the first."""
+        return self.common_size // len(writers) // _SHARE_ALIGNMENT * _SHARE_ALIGNMENT
+
+    def share_of(self, writers: Sequence[str], worker: str) -> Slice:
+        """The first writer has the last share, which extends over the values that may differ."""
+        rest = self.part.slices[-1]
+        size = self.share_size(writers)
+        start = writers[::-1].index(worker) * size
+        return replace(rest, start=start, size=rest.size - start if worker == writers[0] else size)
+
+
+class ShareMemory:
+    """The private memory for what a writer cannot read from a snapshot."""
+
+    def __init__(self) -> None:
+        self.share = SnapshotMemory()
+        self.base = SnapshotMemory()
+
+    def prepare(self, division: Division, writers: Sequence[str], worker: str) -> bool:
+        """Return whether `copy_share` would allocate nothing, and otherwise work toward that."""
+        base_size = division.part.base_size if worker == writers[0] else 0
+        has_share = self.share.prepare(division.share_of(writers, worker).size)
+        return has_share and (not base_size or self.base.prepare(base_size))
+
+    def drop(self) -> None:
+        """Release all of it, once no checkpoint reads it."""
+        self.share.drop()
+        self.base.drop()
+
+
+def lay_out(captured: CapturedState, header: Part) -> tuple[PartContents, Division]:
+    """Arrange a state as one part."""
     stored = list(captured.description.tensors)
     common = {*captured.description.parameters, *captured.optimizer_tensors}
     order = sorted(range(len(stored)), key=lambda i: (i not in common, stored[i].path))
@@ -53,18 +97,18 @@ def lay_out(captured: CapturedState, header: Part) -> tuple[PartContents, int]:
     )
     part, metadata = append_metadata(header, slices, description)
     contents = PartContents(part, holders, captured.tensors, description, metadata)
-    return contents, sum(aligned(entry.size) for entry in leading) - part.base_size
+    return contents, Division(part, sum(aligned(entry.size) for entry in leading) - part.base_size)
 
 
 def copy_share(
     contents: PartContents,
-    common_size: int,
+    division: Division,
     writers: Sequence[str],
     worker: str,
     writer: Writer,
     *,
     file: memory.SnapshotFile | None,
-    private: SnapshotMemory,
+    private: ShareMemory,
 ) -> list[Share]:
     """Return the files that a worker writes.
 
@@ -81,24 +125,19 @@ def copy_share(
             copy_pieces(contents.tensors, pieces, buffer)
         return buffer.data, _make_check(contents, pieces, buffer)
 
-    # The first writer has the last share, which extends over the values that may differ.
-    is_first = worker == writers[0]
-    number = writers[::-1].index(worker)
-    share_size = common_size // len(writers) // _SHARE_ALIGNMENT * _SHARE_ALIGNMENT
-    rest = part.slices[-1]
-    start = number * share_size
-    size = rest.size - start if is_first else share_size
-    data, check = read(replace(rest, start=start, size=size), private)
-    first_number = writer.count_chunks(part.base_size) + number * writer.count_chunks(share_size)
-    files = writer.split(data, first_number)
+    share = division.share_of(writers, worker)
+    data, check = read(share, private.share)
+    earlier_chunks = writers[::-1].index(worker) * writer.count_chunks(division.share_size(writers))
+    files = writer.split(data, writer.count_chunks(part.base_size) + earlier_chunks)
     shares = [Share(files, check)]
-    if is_first:
+    if worker == writers[0]:
         metadata = contents.metadata
-        data[part.description_offset - rest.offset - start :][: len(metadata)] = metadata
+        data[part.description_offset - share.offset - share.start :][: len(metadata)] = metadata
         files[INDEX_NUMBER] = memoryview(msgpack_codec.encode([part]))
         # It also has the whole base, whose files must not depend on the number of writers.
         if part.base_size:
-            data, check = read(part.slices[0], SnapshotMemory())
+            data, check = read(part.slices[0], private.base)
+            private.base.drop()  # It is too large to keep until the next checkpoint.
             shares.append(Share({}, check, writer.split(data, 0)))
     return shares
 

@@ -6,17 +6,23 @@ import math
 import mmap
 import os
 import tempfile
+import threading
+from concurrent.futures import Future
 from contextlib import suppress
 
 import numpy as np
-import torch
 
 from reknit._utils import log
 from reknit._utils.errors import StateError
 from reknit._utils.large_buffers import Buffer, anonymous
+from reknit.worker.device.pinning import chunks
+from reknit.worker.device.streams import start_thread
 from reknit.worker.process.memory import free_memory
 
+from .memory import headroom
+
 _RESERVE = 64 * 2**20  # The memory that must remain free after an allocation.
+_SMALL_BYTES = 16 * 2**20  # Waiting for this much is cheaper than postponing a checkpoint.
 _log = log.get("state")
 
 
@@ -32,18 +38,37 @@ class SnapshotMemory:
 
     def drop(self) -> None:
         """Release the memory. It is unmapped when the last view of it is deleted."""
-        self._map: mmap.mmap | None = None
+        self._allocation: Future[Buffer] | None = None
         self.size = 0
+
+    def prepare(self, size: int) -> bool:
+        """Return whether :meth:`reserve` would end at once. If not, allocate in the background."""
+        if self._allocation is None or self.size < size:
+            self.drop()  # Free the old mapping before allocating the larger one.
+            self.size = capacity = (
+                math.ceil((size + headroom(size)) / mmap.PAGESIZE) * mmap.PAGESIZE
+            )
+            self._allocation = start_thread(lambda: _allocate(capacity), None)
+        return self._allocation.done() or size <= _SMALL_BYTES
 
     def reserve(self, size: int) -> Buffer:
         """Return ``size`` bytes, which earlier results share unless the memory has to grow."""
-        if self._map is None or self.size < size:
-            self.drop()  # Free the old mapping before allocating the larger one.
-            self._map = _map_private(max(1, math.ceil(size / mmap.PAGESIZE)) * mmap.PAGESIZE)
-            # torch releases the GIL while it fills the pages, but `mmap.madvise` would not.
-            torch.frombuffer(self._map, dtype=torch.uint8).zero_()
-            self.size = len(self._map)
-        return np.frombuffer(self._map, np.uint8)[:size]
+        self.prepare(size)
+        assert self._allocation
+        try:
+            return self._allocation.result()[:size]
+        except StateError:
+            self.drop()  # More memory may be free at the next attempt.
+            raise
+
+
+def _allocate(size: int) -> Buffer:
+    data = np.frombuffer(_map_private(size), np.uint8)
+    for chunk in chunks(data.ctypes.data, size):
+        if threading.main_thread().is_alive():  # The exit would wait for this thread.
+            # NumPy releases the GIL while it faults the pages in, but `mmap.madvise` would not.
+            data[chunk][:: mmap.PAGESIZE] = 0
+    return data
 
 
 def _map_private(size: int) -> mmap.mmap:

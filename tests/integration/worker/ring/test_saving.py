@@ -10,7 +10,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
@@ -36,7 +36,7 @@ from reknit.job.sampling.micro_batch_assignment import split
 from reknit.job.sampling.sample_order import schedule_of
 from reknit.worker.agent.snapshot_store import SnapshotStore
 from reknit.worker.process import agent_channel
-from reknit.worker.ring import node_snapshots, restore, saving, shares
+from reknit.worker.ring import restore, saving, shares
 from reknit.worker.ring.agreement import (
     Commit,
     Position,
@@ -47,12 +47,14 @@ from reknit.worker.ring.agreement import (
 )
 from reknit.worker.ring.ledger import Ledger
 from reknit.worker.ring.replica import Replica
+from reknit.worker.ring.resume_check import StepRecord
 from reknit.worker.ring.tracked import Tracked
 from reknit.worker.state.checkpoints import claim, committer
 from reknit.worker.state.checkpoints.writer import Writer
 from reknit.worker.state.save_requests import GroupSave, SaverGroup
 from reknit.worker.state.saver import save_with_group
-from reknit.worker.state.snapshots import contents, memory, private_memory
+from reknit.worker.state.snapshots import background, contents, memory, private_memory
+from reknit.worker.state.snapshots.journal import parse_journal
 from reknit.worker.state.snapshots.protocol import DATA_OFFSET
 from support.checkpoints import JOB, RUN, TERMS
 
@@ -124,6 +126,7 @@ class Ring:
         self.has_base = False
         self.step = 0
         self.now = time.monotonic()
+        self.awaits_memory = False
         self.generation = 1
         self.leaving: tuple[str, ...] = ()
         self.digests: dict[int, int] = {}
@@ -150,10 +153,11 @@ class Ring:
         """Return the checkpoints that were taken. An `activity` replaces the real writes."""
         taken = []
         for _ in range(steps):
-            if activity is None:
+            if activity is None or self.awaits_memory:
                 self.begin_step()
             self.now += 1
             self.last = self.decide(activity or SaveActivity.IDLE)
+            self.awaits_memory = self.last.proposal.saving.is_wanted and not self.last.checkpoint
             self.step += 1
             for worker in self.workers.values():
                 worker.saving.commit(self.last)
@@ -212,8 +216,7 @@ def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ring]:
         ring.now = float(int(ring.now))
         clock = SimpleNamespace(monotonic=lambda: ring.now, thread_time=float, sleep=time.sleep)
         monkeypatch.setattr(saving, "time", clock)
-        monkeypatch.setattr(node_snapshots, "time", clock)
-        monkeypatch.setattr(saving, "MIN_CHUNK_BYTES", 8192)
+        monkeypatch.setattr(shares, "MIN_CHUNK_BYTES", 8192)
         monkeypatch.setattr("reknit.worker.state.checkpoints.writer.MIN_CHUNK_BYTES", 8192)
         yield ring
 
@@ -494,7 +497,7 @@ def test_restore_waits_for_the_store_but_reports_damage(ring: Ring, monkeypatch)
 # The schedule
 
 
-@pytest.mark.parametrize(("every", "taken"), [(0, [300, 600]), (350, [350, 700])])
+@pytest.mark.parametrize(("every", "taken"), [(0, [301, 602]), (350, [350, 700])])
 def test_default_interval_applies_unless_another_is_set(ring: Ring, every: int, taken) -> None:
     ring.start("ab", every)
     assert ring.run(700, SaveActivity.IDLE) == taken
@@ -513,7 +516,7 @@ def test_request_causes_one_checkpoint_even_if_a_worker_receives_it_late(ring: R
         assert ring.run(9, SaveActivity.IDLE) == taken
 
 
-@pytest.mark.parametrize(("saved", "taken"), [(10, [20]), (0, [13, 20])])
+@pytest.mark.parametrize(("saved", "taken"), [(10, [20]), (0, [14, 20])])
 def test_checkpoint_is_repeated_only_if_it_has_lost_a_writer(ring: Ring, saved: int, taken) -> None:
     a, _ = ring.start("ab", every=10)
     ring.run(10, SaveActivity.IDLE)
@@ -638,7 +641,7 @@ def test_only_a_restore_after_a_failure_resets_the_uptime(ring: Ring, event, exp
     if event == "stop":
         ring.finish()
     else:
-        ring.run(1)
+        ring.run(1 if event == "drain" else 2)
     until(ring.manifests, "the commit")
     ring.leaving = ()
 
@@ -773,6 +776,217 @@ def test_saver_waits_while_another_renews_its_claim(ring: Ring, monkeypatch, suc
         assert not list(ring.root.rglob("*.saving-*"))
 
 
+# Memory that is not ready
+
+
+@pytest.fixture
+def slow_memory(ring: Ring, monkeypatch: pytest.MonkeyPatch) -> threading.Event:
+    """Let all memory for copies count as large, and its allocation wait for the result."""
+    is_released = threading.Event()
+    ring.cleanup.callback(is_released.set)
+
+    def start_late(work: Any, device: Any, start=memory.start_thread) -> Any:
+        return start(lambda: is_released.wait() and work(), device)
+
+    for module in (memory, private_memory):
+        monkeypatch.setattr(module, "_SMALL_BYTES", 0)
+        monkeypatch.setattr(module, "start_thread", start_late)
+    return is_released
+
+
+def run_until(ring: Ring, condition: Any, name: str) -> None:
+    until(lambda: ring.run(1) is not None and condition(), name)
+
+
+def test_snapshots_are_postponed_until_their_memory_is_ready(ring: Ring, slow_memory) -> None:
+    (a,) = ring.start("a")
+    with mock.patch.object(a.replica, "capture", wraps=a.replica.capture) as capture:
+        ring.run(5)
+    assert (ring.store.latest(), capture.call_count) == (None, 1)
+    slow_memory.set()
+    run_until(ring, ring.store.latest, "a snapshot")
+    ring.assert_resumes(ring.step - 1)
+
+
+def test_restarted_worker_keeps_the_snapshots_while_it_maps_them(ring: Ring, slow_memory) -> None:
+    slow_memory.set()
+    (old,) = ring.start("a")
+    run_until(ring, lambda: len(ring.store.parts()) == 2, "two snapshots")
+    old.saving._snapshots.unlock()
+    slow_memory.clear()
+    (new,) = ring.start("a")
+    ring.step = restored = new.restore()
+    ring.run(5)
+    assert ring.store.latest().step == restored
+    slow_memory.set()
+    run_until(ring, lambda: ring.store.latest().step > restored, "a new snapshot")
+
+
+@pytest.mark.parametrize("settings", [{}, {"memory": ()}], ids=["snapshots", "private"])
+@pytest.mark.parametrize("has_base", [False, True])
+def test_checkpoint_waits_for_the_memory_of_all_writers(
+    frozen: Ring, slow_memory, settings: dict[str, Any], has_base: bool
+) -> None:
+    """It is due because of its interval, or because the frozen base must be written early."""
+    frozen.has_base = has_base
+    frozen.start("ab", checkpoint_every_seconds=1000 if has_base else 3, **settings)
+    assert frozen.run(10) == []
+    slow_memory.set()
+    run_until(frozen, lambda: frozen.last.checkpoint, "the decision")
+    step = frozen.step
+    with mock.patch.object(private_memory, "start_thread", side_effect=AssertionError):
+        frozen.run(1)
+    until(lambda: any(frozen.manifests()), "the commit")
+    frozen.assert_resumes(step, memory=())
+
+
+@pytest.mark.parametrize("cause", ["steps", "request", "drain", "patience"])
+def test_checkpoint_gets_its_step_without_ready_memory(ring: Ring, slow_memory, cause: str) -> None:
+    a, b = ring.start("ab", every=3 if cause == "steps" else 0, checkpoint_every_seconds=1)
+    assert ring.run(2) == []
+    if cause == "request":
+        a.saving.on_event(CheckpointRequested(at_step=3))
+    elif cause == "drain":
+        ring.leaving = ("b",)
+        b.saving.request_leave(2)
+    elif cause == "patience":
+        ring.now += saving._MAX_POSTPONEMENT
+    assert ring.run(1) == [3]
+    slow_memory.set()
+    ring.run(1)
+    until(lambda: any(ring.manifests()), "the commit")
+    ring.assert_resumes(3, memory=())
+
+
+def test_slow_checkpoint_causes_no_allocation(ring: Ring, monkeypatch) -> None:
+    responds = threading.Event()
+    ring.cleanup.callback(responds.set)
+
+    def stall(*args: Any, write=Writer.write) -> Any:
+        responds.wait()
+        return write(*args)
+
+    monkeypatch.setattr(Writer, "write", stall)
+    ring.start("ab", checkpoint_every_seconds=2)
+    assert ring.run(4) == [3]
+    for module in (memory, private_memory):
+        monkeypatch.setattr(module, "start_thread", mock.Mock(side_effect=AssertionError))
+    ring.now += 2 * saving._MAX_POSTPONEMENT
+    assert ring.run(5) == []
+    responds.set()
+    run_until(ring, lambda: ring.last.checkpoint, "the next checkpoint")
+    ring.run(1)
+    until(lambda: len(list(filter(None, ring.manifests()))) == 2, "its commit")
+
+
+# Copies in the background
+
+
+class SlowCopies:
+    """Lets the test end each copy of a worker, as a GPU would. Until then, its file is wrong."""
+
+    def __init__(self, worker: Worker) -> None:
+        self.copier = worker.saving._snapshots.copier
+        self.copier.start = self._start
+        self.started: list[int] = []
+
+    def _start(self, part: contents.PartContents, buffer: Any, present: Any) -> Future[bool]:
+        self._data, self._buffer = part.copy().data, buffer
+        self._future: Future[bool] = Future()
+        self.copier.must_block = False
+        self.started.append(part.part.step)
+        present.clear()
+        buffer[:] = 0
+        return self._future
+
+    def end(self, *, is_right: bool = True, seconds: float = 0.0) -> None:
+        if not self._future.done():
+            self._buffer[:] = self._data if is_right else 1
+            self.copier.must_block, self.copier.seconds = not is_right, seconds
+            self._future.set_result(is_right)
+
+
+@pytest.fixture
+def copies(ring: Ring) -> SlowCopies:
+    """The worker has snapshots of the steps 1 and 2, and has started that of step 3."""
+    (a,) = ring.start("a")
+    ring.run(3)
+    copies = SlowCopies(a)
+    ring.cleanup.callback(copies.end)
+    ring.begin_step()
+    return copies
+
+
+def snapshot_steps(ring: Ring) -> set[int]:
+    return {part.step for part in ring.store.parts().values()}
+
+
+def test_previous_snapshot_stays_whole_until_the_copy_is_verified(ring: Ring, copies) -> None:
+    for step in (3, 4, 5):
+        ring.run(1)
+        ring.workers["a"].saving.record_step(step, StepRecord(step, 0, 0.0))
+    assert (copies.started, snapshot_steps(ring)) == ([3], {2})
+    ring.assert_resumes(2)
+    copies.end()
+    ring.begin_step()
+    ring.assert_resumes(3)
+    files = ring.workers["a"].saving._snapshots.files
+    assert [list(parse_journal(file.mapping[:DATA_OFFSET])[1]) for file in files] == [[3, 4, 5]] * 2
+
+
+def test_verified_copy_waits_for_the_commit(ring: Ring, copies) -> None:
+    copies.end()
+    ring.begin_step()
+    assert snapshot_steps(ring) == {2}
+    ring.run(1)
+    assert snapshot_steps(ring) == {2, 3}
+
+
+def test_wrong_copy_is_repeated_at_once_in_the_same_file(ring: Ring, copies) -> None:
+    ring.now += 10
+    copies.end(is_right=False, seconds=10)
+    ring.run(3)
+    assert (copies.started, snapshot_steps(ring)) == ([3, 5], {2})
+
+
+def test_copy_of_a_discarded_state_is_never_sealed(ring: Ring, copies) -> None:
+    ring.run(1)
+    ring.workers["a"].saving.discard()
+    copies.end()
+    ring.run(1)
+    assert not snapshot_steps(ring)
+
+
+def test_lock_is_kept_during_a_copy(ring: Ring, copies) -> None:
+    own, other = ring.workers["a"].saving._snapshots, ring.new_worker().saving._snapshots
+    own.unlock()
+    assert not other.try_to_lock()
+    copies.end()
+    own.unlock()
+    assert other.try_to_lock()
+
+
+def test_scheduled_checkpoint_follows_a_running_copy(ring: Ring, copies) -> None:
+    ring.workers["a"].saving.on_event(CheckpointRequested(at_step=4))
+    assert ring.run(1) == [4]
+    threading.Timer(0.1, copies.end).start()
+    ring.run(1)
+    until(lambda: any(ring.manifests()), "the commit")
+    assert snapshot_steps(ring) == {3, 4}
+    ring.assert_resumes(4, memory=())
+
+
+@pytest.mark.parametrize(("slower", "seconds", "cost"), [(0, 3, 0), (2, 3, 2), (60, 3, 3)])
+def test_interval_follows_the_delay_of_the_steps(ring: Ring, copies, slower, seconds, cost) -> None:
+    """A copy that the steps hide costs nothing, and an evaluation is not its cost either."""
+    with mock.patch.object(CheckpointSchedule, "snapshot_interval", return_value=0) as interval:
+        ring.run(2)
+        ring.now += slower
+        copies.end(seconds=seconds)
+        ring.run(1)
+    assert interval.call_args.args[0] == cost
+
+
 # A frozen base
 
 
@@ -802,7 +1016,7 @@ def base_files(ring: Ring) -> dict[str, int]:
 
 def test_base_is_written_early(frozen: Ring) -> None:
     frozen.start("ab")
-    assert frozen.run(3, SaveActivity.IDLE) == [1]
+    assert frozen.run(3, SaveActivity.IDLE) == [2]
 
 
 @pytest.mark.parametrize("has_snapshots", [True, False])
@@ -830,8 +1044,8 @@ def test_base_is_copied_once_for_each_snapshot_file(
         copied.extend(piece.size for piece in pieces)
         copy(tensors, pieces, buffer)
 
-    monkeypatch.setattr(shares, "copy_pieces", record)
-    monkeypatch.setattr(contents, "copy_pieces", record)
+    for module in (shares, contents, background):
+        monkeypatch.setattr(module, "copy_pieces", record)
     _, second = frozen.start("ab")
     assert second.saving._snapshots.try_to_lock()  # It must become the first writer.
     save_next_step(frozen)

@@ -151,6 +151,9 @@ class Replica:
     def held_tensors(self) -> dict[int, Array]:
         return {digest(row.tobytes(), n): row.copy() for n, row in enumerate(self._worker.state)}
 
+    def wait_for_devices(self) -> None:
+        pass
+
     def start_digest(self) -> None:
         self._weights = self._worker.state[0].tobytes()
 
