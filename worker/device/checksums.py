@@ -41,6 +41,7 @@ _MIN_BLOCK_ROWS = 64
 _MAX_BLOCK_ROWS = 1024
 _PREFERRED_BLOCKS = 128
 _THREADS = 8
+_POOL_BYTES = 2**27  # Less is hashed too quickly to be worth starting threads.
 _THREADED_BYTES = 2**20  # A smaller tensor is hashed faster than it is passed to a thread.
 # The constants of SplitMix64. Checkpoints store checksums, so a change of these constants, of the
 # row size or of the keys would make existing checkpoints appear damaged.
@@ -68,34 +69,33 @@ def hash_bytes(parts: Iterable[torch.Tensor]) -> int:
 def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
     """Return the checksum of each tensor's bytes. Each accelerator is synchronized once."""
     on_devices = iter(device_checksums(list(filter(uses_device_checksum, tensors))))
-    return [
-        next(on_devices)
-        if uses_device_checksum(tensor)
-        else xxhash.xxh3_64_intdigest(raw(tensor).data)
-        for tensor in tensors
-    ]
+    on_host = iter(_host_checksums([one for one in tensors if not uses_device_checksum(one)]))
+    return [next(on_devices if uses_device_checksum(one) else on_host) for one in tensors]
 
 
-def checksums_on_threads(tensors: Sequence[torch.Tensor]) -> list[int]:
-    """Like :func:`checksums`, but use several cores for large CPU tensors, as no step runs."""
-
-    def hash_on_host(data: npt.NDArray[np.uint8]) -> int:
-        hasher = xxhash.xxh3_64()
-        hasher.update(data.data)  # This releases the GIL.
-        return hasher.intdigest()
-
+def _host_checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
+    """Apply XXH3, on several cores if there is much data."""
     # A strided tensor needs a temporary copy, of which only one should exist at a time.
     large = {
-        index: raw(tensor)
+        index: tensor
         for index, tensor in enumerate(tensors)
-        if tensor.is_cpu and tensor.is_contiguous() and tensor.nbytes >= _THREADED_BYTES
+        if tensor.nbytes >= _THREADED_BYTES and tensor.is_contiguous()
     }
-    with ThreadPoolExecutor(_THREADS, "reknit-hash") as pool:
-        futures = {index: pool.submit(hash_on_host, data) for index, data in large.items()}
-        others = iter(checksums([one for index, one in enumerate(tensors) if index not in large]))
+    hashed = {}
+    if sum(tensor.nbytes for tensor in large.values()) >= _POOL_BYTES:
+        with ThreadPoolExecutor(_THREADS, "reknit-hash") as pool:
+            results = pool.map(_hash_without_gil, map(raw, large.values()))
+            hashed = dict(zip(large, results, strict=True))
     return [
-        futures[index].result() if index in large else next(others) for index in range(len(tensors))
+        hashed[index] if index in hashed else xxhash.xxh3_64_intdigest(raw(tensor).data)
+        for index, tensor in enumerate(tensors)
     ]
+
+
+def _hash_without_gil(data: npt.NDArray[np.uint8]) -> int:
+    hasher = xxhash.xxh3_64()
+    hasher.update(data.data)
+    return hasher.intdigest()
 
 
 def uses_device_checksum(tensor: torch.Tensor) -> bool:

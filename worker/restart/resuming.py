@@ -101,6 +101,9 @@ def _resume(session: Session, found: FoundState) -> None:
         # If the interval counted from the restart, frequent failures would prevent checkpoints.
         step, age = session.checkpoints.finder.latest_step_and_age()
         session.schedule.record_checkpoint(step, time.monotonic() - age)
+        cost = saved.header.cost_seconds
+        if not saved.resized and session.schedule.keep_interval(cost, time.monotonic()):
+            session.cost = SnapshotCost(cost)
         session.reached_step = max(session.reached_step, inherited.last_step_since(snapshot))
         repeated = format_count(session.reached_step - saved.step, "completed step")
         session.group.report(f"resuming after step {saved.step} from memory, repeating {repeated}")

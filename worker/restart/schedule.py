@@ -24,6 +24,8 @@ _MIN_STEP_SECONDS = 1e-9
 _COORDINATION_SECONDS = 1.0
 # Limits that delay if the steps become much slower than the measured ones.
 _MAX_COORDINATION_STEPS = 200
+# From this cost on, a restart does not measure a snapshot again.
+_EXPENSIVE_SECONDS = 0.25
 # A save waits for an update for at least this many steps, but usually for at most this long.
 MIN_WAIT_STEPS = 32
 MAX_WAIT_SECONDS = 120.0
@@ -194,6 +196,24 @@ class Schedule(SaveSchedule):
         self.trainer_saved = False
         self._snapshot_count += 1
         self._must_repeat = False
+
+    def keep_interval(self, cost: float, now: float) -> bool:
+        """After a resume from memory, skip the two first snapshots if they are expensive.
+
+        They would only measure the ``cost`` again, and save almost the state that is in memory. An
+        overdue checkpoint then waits for the next snapshot too.
+
+        Returns:
+            Whether they are skipped.
+        """
+        if self.snapshot_steps or cost < _EXPENSIVE_SECONDS:
+            return False
+        self._snapshot_count = 2
+        self.snapshot_time = now
+        due_time = now + self.intervals.snapshot_interval(cost, uptime=0.0)
+        earliest = min(now, due_time - self.intervals.seconds)
+        self.checkpoint_time = max(self.checkpoint_time, earliest)
+        return True
 
     def repeat_snapshot(self) -> None:
         """Make a snapshot due, because the copy of the latest one is wrong."""

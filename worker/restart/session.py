@@ -496,6 +496,7 @@ class Session:
             rank=self.group.rank,
             world_size=self.group.size,
             seconds_since_previous=start_time - schedule.snapshot_time,
+            cost_seconds=measured.snapshot_seconds,
             uptime=measured.uptime if measured.is_stopping else 0.0,
             inside_accumulation=measured.accumulating,
             planned=planned,

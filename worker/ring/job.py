@@ -13,9 +13,8 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NoReturn, TypeVar
 
-import psutil
-
 from reknit import telemetry
+from reknit._utils import procfs
 from reknit._utils.errors import RefusedByJob
 from reknit.bus.bus import Bus, FollowFrom, Received
 from reknit.bus.bus_thread import BusThread
@@ -409,7 +408,7 @@ class Job:
             slots=self.slots,
             loss=loss if is_finite else None,
             loss_finite=is_finite,
-            rss=psutil.Process().memory_info().rss,
+            rss=procfs.resident_bytes(os.getpid()),
             current=self.is_up_to_date,
             cpu_seconds=time.process_time(),
             store_error=self.store_error or "",

@@ -107,9 +107,12 @@ def status(pid: int, *names: str) -> list[str]:
 
 
 def resident_bytes(pid: int) -> int:
-    """Return the resident memory of a process, or 0 if it has exited."""
-    fields = read(f"/proc/{pid}/statm").split()
-    return int(fields[1]) * os.sysconf("SC_PAGE_SIZE") if fields else 0
+    """Return the resident memory of a process, or 0 if it has exited.
+
+    It excludes shared memory, whose growth would otherwise make new snapshots look like a leak.
+    """
+    status = read(f"/proc/{pid}/status")
+    return 1024 * (int(word_after(status, "VmRSS:")) - int(word_after(status, "RssShmem:")))
 
 
 def word_after(text: str, label: str) -> str:

@@ -156,7 +156,7 @@ class WorkerHeartbeat(Heartbeat, frozen=True, tag="worker"):
     loss: float | None = None
     # False if that loss was NaN or infinite.
     loss_finite: bool = True
-    # Resident memory of the process, in bytes.
+    # Resident memory of the process without shared memory, such as snapshots, in bytes.
     rss: int = 0
     # Whether the worker's state is up to date. False while it is syncing.
     current: bool = False

@@ -16,7 +16,6 @@ from reknit.checkpoint.codec import leaves, tensor_index
 from reknit.checkpoint.description import Condition, Description, StoredTensor
 from reknit.worker.device.checksums import (
     checksums,
-    checksums_on_threads,
     device_checksums,
     uses_device_checksum,
 )
@@ -53,7 +52,7 @@ def check_restored(items: Items, saved: SavedState, names: Collection[str], grou
             checked[name] = with_saved_names(item, encoded) if saved.resized else item
     live = capture(items, checked)
     # One call for all tensors synchronizes each device only once.
-    live_checksums = [] if saved.resized else checksums_on_threads(live.tensors)
+    live_checksums = [] if saved.resized else checksums(live.tensors)
 
     errors: dict[str, str] = {}
     warnings: dict[str, str] = {}

@@ -14,10 +14,13 @@ class SnapshotCost:
 
     That work can delay a step in many ways: an optimizer waits for the download, or the script
     shares a core, the GIL or a network link with it. The measurement covers all of them.
+
+    Args:
+        earlier: The result of an earlier attempt, if that applies.
     """
 
-    def __init__(self) -> None:
-        self._blocking: collections.deque[float] = collections.deque(maxlen=2)
+    def __init__(self, earlier: float = 0.0) -> None:
+        self._blocking = collections.deque([earlier] if earlier else [], maxlen=2)
         self._usual: collections.deque[float] = collections.deque(maxlen=_USUAL_STEPS)
         # The durations of the steps that each of the latest snapshots has overlapped.
         self._overlapped: collections.deque[list[float]] = collections.deque(maxlen=_DELAYS)

@@ -39,7 +39,7 @@ from reknit.checkpoint.codec import (
     tensor_indices,
 )
 from reknit.checkpoint.description import Description, StoredTensor
-from reknit.worker.device.checksums import checksums_on_threads, device_checksums
+from reknit.worker.device.checksums import checksums, device_checksums
 from reknit.worker.device.copies import upload
 from reknit.worker.device.inventory import HOST, available_accelerator
 from reknit.worker.process.failure import is_communication_error
@@ -727,7 +727,7 @@ class _Reader:
 
     def _hash(self, tensors: _ByIndex, indices: Collection[int]) -> Iterator[tuple[int, int]]:
         # A tensor that was saved from an accelerator keeps its algorithm, which runs anywhere.
-        for from_device, algorithm in ((True, device_checksums), (False, checksums_on_threads)):
+        for from_device, algorithm in ((True, device_checksums), (False, checksums)):
             if group := [
                 index for index in indices if self.stored[index].device_checksum == from_device
             ]:

@@ -135,8 +135,9 @@ class SnapshotFile:
         for chunk in chunks(data.ctypes.data, len(data)):
             if not threading.main_thread().is_alive():  # The exit would wait for this thread.
                 return
-            # Reading a page of the file allocates it. Unlike `madvise`, this holds neither the GIL
-            # nor the lock of the address space, which the script's allocations need.
+            # Unlike `madvise`, these two calls hold neither the GIL nor the lock of the address
+            # space, which the script's allocations need. The read maps the pages.
+            os.posix_fallocate(self.descriptor, DATA_OFFSET + chunk.start, len(data[chunk]))
             data[chunk][:: mmap.PAGESIZE].max()
             if pin_for and not pin(data, chunk, pin_for):
                 pin_for = None

@@ -57,6 +57,7 @@ class Part(StoredPart, frozen=True, kw_only=True):
     snapshot: SnapshotId = (0, 0)
     previous: SnapshotId | None = None  # The one that the ranks had last written or resumed from.
     seconds_since_previous: float = 0.0
+    cost_seconds: float = 0.0  # The delay that each of the earlier snapshots has caused.
     uptime: float = 0.0  # The seconds without a failure. Only a planned stop passes them on.
 
     shard_table_size: int = 0  # The table follows the description.

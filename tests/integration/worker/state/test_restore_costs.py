@@ -15,7 +15,6 @@ from reknit.checkpoint.description import Description, ShardGrid, Slice, StoredT
 from reknit.worker.device.checksums import (
     RunningChecksum,
     checksums,
-    checksums_on_threads,
     device_checksums,
 )
 from reknit.worker.restart.snapshots.sharing import agree_on_part
@@ -276,10 +275,12 @@ def test_device_checksum_does_not_depend_on_the_pieces(piece: int) -> None:
     assert [checksum.value()] == device_checksums([data])
 
 
-def test_threads_compute_the_same_checksums() -> None:
+def test_threads_compute_the_same_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
     large = torch.rand(1024, 512)
     tensors = [large, torch.rand(3), large.T, torch.empty(0), large + 1]
-    assert checksums_on_threads(tensors) == checksums(tensors)
+    expected = checksums(tensors)
+    monkeypatch.setattr("reknit.worker.device.checksums._POOL_BYTES", 0)
+    assert checksums(tensors) == expected
 
 
 @pytest.mark.parametrize("is_grid_right", [True, False])

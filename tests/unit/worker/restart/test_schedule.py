@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 
 import pytest
 
@@ -59,6 +60,22 @@ def test_only_a_save_that_is_due_by_time_is_postponed(obstacle: str) -> None:
     assert planned(create(checkpoint_steps=7), **busy) == SavePlan(True, checkpoint=True)
     assert planned(create(), requested_step=7, **busy) == SavePlan(True, checkpoint=True)
     assert planned(create(), stop_requested=True, **busy) == SavePlan(True, True, stop=True)
+
+
+def test_expensive_state_is_not_saved_again_directly_after_a_resume() -> None:
+    cheap, fixed, expensive = create(taken=()), create(100, taken=()), create(taken=())
+    assert not cheap.keep_interval(0.01, now=0.0)
+    assert not fixed.keep_interval(1.0, now=0.0)
+    expensive.record_checkpoint(0, -math.inf)
+    assert expensive.keep_interval(1.0, now=0.0)
+
+    def at(now: float) -> SavePlan:
+        return planned(
+            expensive, since_snapshot=now, since_checkpoint=now - expensive.checkpoint_time
+        )
+
+    assert not at(0.99 / SNAPSHOT_SHARE).snapshot
+    assert at(1.01 / SNAPSHOT_SHARE).checkpoint
 
 
 def test_wrong_copy_is_repeated_at_once() -> None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
 from pathlib import Path
 
 import pytest
 
-from reknit._utils import memfd
+from reknit._utils import memfd, procfs
 from reknit.worker.process.memory import free_memory, total_memory
 from reknit.worker.state.snapshots.memory import SnapshotFile, memory_budget
 from reknit.worker.state.snapshots.private_memory import SnapshotMemory
@@ -58,3 +59,10 @@ def test_total_memory_is_limited_by_parent_cgroup(
     (tmp_path / "pod/memory.max").write_text("1000000\n")
     (tmp_path / "pod/worker/memory.max").write_text("max\n")
     assert total_memory() == 1_000_000
+
+
+def test_snapshot_does_not_look_like_a_leak_of_the_process() -> None:
+    before = procfs.resident_bytes(os.getpid())
+    file = SnapshotFile(memfd.create("snapshot"))
+    file.allocate(50 * SIZE)[:] = 1
+    assert 0 < procfs.resident_bytes(os.getpid()) < before + 25 * SIZE
