@@ -43,8 +43,8 @@ STALL, DURABLE, OVERHEAD = 1.0, 0.75, 3.0
 """Targets: the maximum stall and time to durability relative to DCP, and the maximum throughput
 loss in percent.
 """
-RESTORE = 2.4
-"""The maximum duration of a restore relative to DCP. reknit reads twice, to verify and to load."""
+RESTORE = 1.8
+"""The maximum duration of a restore relative to DCP. Only reknit computes checksums."""
 LIMITS = (
     ("reknit", "stall_ms", STALL),
     ("reknit", "durable_ms", DURABLE),

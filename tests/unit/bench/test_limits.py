@@ -73,8 +73,8 @@ def test_restart_mode_is_limited_by_torchrun(slowness: float, factor: int, misse
     assert len(restart_comparison.misses(report)) == misses
 
 
-@pytest.mark.parametrize(("seconds", "misses"), [(2.0, 0), (3.0, 1)])
-def test_restore_detects_a_third_pass(seconds: float, misses: int) -> None:
+@pytest.mark.parametrize(("seconds", "misses"), [(1.5, 0), (2.0, 1)])
+def test_restore_detects_a_second_pass(seconds: float, misses: int) -> None:
     report = {
         "reknit_restart": {"stall_ms": 0, "restore_s": seconds},
         "dcp": {"stall_ms": 1, "restore_s": 1.0},
