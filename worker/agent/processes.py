@@ -368,7 +368,7 @@ class Processes:
     def available_memory(self) -> int:
         """Return the bytes that the workers can still use. It is never 0, which means unknown."""
         if limit := self._context.memory_bytes:
-            used = sum(map(procfs.resident_bytes, self._pids()))
+            used = sum(procfs.resident_bytes(pid, with_shared=True) for pid in self._pids())
             return min(free_memory(), max(limit - used, 1))
         return free_memory()
 

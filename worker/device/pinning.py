@@ -51,9 +51,7 @@ def pin(data: Buffer, chunk: slice, device: torch.device) -> bool:
     owner = os.getpid()
     error = runtime.cudaHostRegister(address, chunk.stop - chunk.start, _PORTABLE)
     if int(error):
-        _log.warning(
-            "failed to pin the memory for snapshots", reason=runtime.cudaGetErrorString(error)
-        )
+        _log.warning("failed to pin host memory", reason=runtime.cudaGetErrorString(error))
         return False
 
     def unpin() -> None:

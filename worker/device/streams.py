@@ -56,6 +56,9 @@ def wait_for_stream(device: torch.device) -> None:
 
 def wait_for_device(device: torch.device, timeout: float | None = None) -> bool:
     """Wait until all streams of an accelerator are idle, and return False after a timeout."""
+    if device.type not in ("cuda", "xpu"):  # Other backends need not support that.
+        wait_for_stream(device)
+        return True
     if timeout is None:
         torch.accelerator.synchronize(device)
         return True
@@ -66,10 +69,15 @@ def wait_for_device(device: torch.device, timeout: float | None = None) -> bool:
     return True
 
 
-def record_timed_event(device: torch.device) -> Any:
-    """Return an event that follows the work on the current stream, and has ``elapsed_time``."""
-    kind: Any = torch.cuda.Event if device.type == "cuda" else torch.Event
-    return current_stream(device).record_event(kind(enable_timing=True))
+def has_timed_events(device: torch.device | None) -> bool:
+    """Return whether the results of :func:`record_event` support ``elapsed_time``."""
+    return device is not None and device.type == "cuda"
+
+
+def record_event(device: torch.device) -> Any:
+    """Return an event that follows the work on the current stream."""
+    event = torch.cuda.Event(enable_timing=True) if device.type == "cuda" else None
+    return current_stream(device).record_event(event)
 
 
 def is_capturing(device: torch.device) -> bool:

@@ -7,13 +7,13 @@ import time
 from reknit._utils.formatting import format_count
 from reknit.worker.state.checkpoints.step_record import read_trace
 from reknit.worker.state.items.items import Items, Options
+from reknit.worker.state.snapshots.cost import SnapshotCost
 from reknit.worker.state.snapshots.saved import SavedState
 
 from . import resizing
 from .results import Results
 from .session import Session
 from .snapshots.base_tracker import BaseTracker
-from .snapshots.cost import SnapshotCost
 from .trainings import FoundState
 
 
@@ -102,7 +102,10 @@ def _resume(session: Session, found: FoundState) -> None:
         step, age = session.checkpoints.finder.latest_step_and_age()
         session.schedule.record_checkpoint(step, time.monotonic() - age)
         cost = saved.header.cost_seconds
-        if not saved.resized and session.schedule.keep_interval(cost, time.monotonic()):
+        # Repeated failures must not prevent all saves, and a lost replica must be replaced.
+        is_first_resume = saved.header.generation == session.attached.generation - 1
+        can_wait = is_first_resume and not saved.resized and inherited.is_replicated(snapshot)
+        if can_wait and session.schedule.keep_interval(cost, time.monotonic()):
             session.cost = SnapshotCost(cost)
         session.reached_step = max(session.reached_step, inherited.last_step_since(snapshot))
         repeated = format_count(session.reached_step - saved.step, "completed step")

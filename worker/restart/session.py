@@ -31,6 +31,7 @@ from reknit.worker.state.items.capture import capture, describe_stale, describe_
 from reknit.worker.state.items.items import Items, OptimizerSteps
 from reknit.worker.state.items.modules import BucketOrders
 from reknit.worker.state.snapshots.contents import CapturedState, PartContents, WrittenPart
+from reknit.worker.state.snapshots.cost import SnapshotCost
 from reknit.worker.state.snapshots.parts import Part
 
 from . import resizing
@@ -42,7 +43,6 @@ from .history_requests import HistoryRequests
 from .resizing import BatchWatcher
 from .schedule import Measurements, ResizeWindow, SavePlan, Schedule
 from .snapshots.base_tracker import BaseTracker
-from .snapshots.cost import SnapshotCost
 from .snapshots.replicated import ReplicatedSnapshots
 from .steps import Steps
 from .stopping import AgentLink
@@ -83,7 +83,7 @@ class Session:
         self.context = context = worker_context()
         self.group = group = Group(context.host)
         self.socket = agent
-        self.steps = Steps(self._on_device_completed)
+        self.steps = Steps(self._on_device_completed, self._on_step_timed)
         self.saving = self.steps.counter.saving  # Counts a block's time as saving.
         self.step_work: float | None = None  # The loops set this before the first step.
         self.restored_step: int | None = None
@@ -276,9 +276,10 @@ class Session:
         """Make a snapshot due, because a Trainer has saved its own checkpoint."""
         self.schedule.trainer_saved = True
 
-    def _on_device_completed(self, step: int, seconds: float | None) -> None:
-        if seconds is not None:
-            self.cost.record_step(seconds, is_copying=self.memory.is_copying)
+    def _on_step_timed(self, seconds: float) -> None:
+        self.cost.record_step(seconds, is_copying=self.memory.is_copying)
+
+    def _on_device_completed(self, step: int) -> None:
         if step - 1 == self.restored_step:
             self._report_milestone("first_step", step)
         if step == self.reached_step:
@@ -510,6 +511,7 @@ class Session:
         # The check must follow the read, and precede the write, which replaces a good snapshot.
         self.steps.check_collectives()
         file = None
+        writes_checkpoint = checkpoint and self.context.checkpoints
         schedule.in_memory = self.memory.place(contents.part.size, leaving=self.agent.is_leaving)
         if schedule.in_memory:
             allocation_start = time.monotonic()
@@ -519,6 +521,8 @@ class Session:
                 return
             # Later snapshots reuse the memory, so its allocation does not predict their cost.
             start_time += time.monotonic() - allocation_start
+        elif can_postpone and writes_checkpoint and not self.memory.prepare_private_copy(contents):
+            return
 
         reports_unsaved = not is_result and not schedule.has_snapshot and self.group.rank == 0
         if reports_unsaved and (warning := describe_unsaved(self.items, captured)):
@@ -526,12 +530,7 @@ class Session:
         # The agent must know the usable world sizes before a restart can find this snapshot.
         resizing.restrict_for_snapshot(contents.part, self.items, self.group)
         is_last = measured.is_stopping or is_result
-        if not self.context.checkpoints:
-            if checkpoint:
-                schedule.record_checkpoint(step, start_time)  # It would otherwise stay due.
-            checkpoint = False
-        elif not is_last:
-            checkpoint |= self.base.is_due(self.checkpoints, can_wait=schedule.in_memory)
+        checkpoint = self._decide_checkpoint(is_planned=checkpoint, is_last=is_last)
 
         written = None
         blocks = checkpoint or planned or is_result or not measured.has_accelerator
@@ -543,15 +542,24 @@ class Session:
             # The snapshot exceeds the memory budget, but a checkpoint needs a temporary copy. The
             # earlier checkpoints finish first, because two copies may not fit into memory.
             self.checkpoints.commit_and_wait()
-            written = contents.copy()
+            written = self.memory.copy_privately(contents)
 
         now = time.monotonic()
         schedule.record_snapshot(step, now)
-        self.cost.record_snapshot(now - start_time)
+        self.cost.record_snapshot(now - start_time, is_copying=self.memory.is_copying)
         _log.debug("snapshot taken", step=step, rank=self.group.rank, seconds=now - start_time)
         self.recorder.snapshot_step = step
         if written is not None:
             self._count_as_saved(written, measured, checkpoint=checkpoint, is_complete=blocks)
+
+    def _decide_checkpoint(self, *, is_planned: bool, is_last: bool) -> bool:
+        """Return whether a snapshot becomes a checkpoint, for which the base can be a reason."""
+        if not self.context.checkpoints:
+            if is_planned:  # It would otherwise stay due.
+                self.schedule.record_checkpoint(self.step, time.monotonic())
+            return False
+        can_wait = self.schedule.in_memory
+        return (not is_last and self.base.is_due(self.checkpoints, can_wait=can_wait)) or is_planned
 
     def _divide(self, captured: CapturedState, position: bytes, header: Part) -> PartContents:
         """Add what describes the run to a state, and return this rank's part of it."""

@@ -5,13 +5,15 @@ from __future__ import annotations
 import collections
 import time
 from collections.abc import Callable
+from typing import Any
 
 import torch
 
 from reknit.worker.device.inventory import is_unused
 from reknit.worker.device.streams import (
     current_stream,
-    record_timed_event,
+    has_timed_events,
+    record_event,
     wait_for_device,
     wait_for_stream,
 )
@@ -30,18 +32,22 @@ class Steps:
     too, and no collective has failed. Without an accelerator, the two coincide.
 
     No thread watches the device. The methods that advance, poll or wait call ``on_completed`` with
-    each completed step and the seconds since the end of the previous one, if they are known. They
-    raise ``DistBackendError`` after a failed collective.
+    each completed step, and raise ``DistBackendError`` after a failed collective. ``on_timed``
+    receives the seconds between the ends of two steps, possibly one step later.
     """
 
-    def __init__(self, on_completed: Callable[[int, float | None], None]) -> None:
+    def __init__(
+        self, on_completed: Callable[[int], None], on_timed: Callable[[float], None]
+    ) -> None:
         self.launched = 0
         self.counter = StepCounter()  # The agent reads the rank's progress from here.
         self.device: torch.device | None = None
         self._on_completed = on_completed
+        self._on_timed = on_timed
         # The event that follows the kernels of each incomplete step, oldest first.
         self._events: collections.deque[torch.Event] = collections.deque()
-        self._previous_end: torch.Event | float | None = None  # An event, or the host's time.
+        # The ends of the latest timed step and of later completed ones, as events or host times.
+        self._ends: collections.deque[Any] = collections.deque()
         self._waits_for_all_streams = True
         self.reset_timer(0.0)
 
@@ -58,7 +64,7 @@ class Steps:
         if is_unused(device):
             return
         self.device = device
-        self._previous_end = None
+        self._ends.clear()
 
     def skip_to(self, step: int) -> None:
         """Pass the steps of a skipped training, without reporting them as progress."""
@@ -78,13 +84,13 @@ class Steps:
         recorder.step = self.launched
         recorder.poll()
         if self.device is None:
-            self._publish(time.monotonic())
+            self._publish(None)
             return self.launched
 
         stream = current_stream(self.device)
         # Even an idle stream takes a moment to complete a new event, so `poll` would miss the step.
         is_idle = stream.query()
-        self._events.append(record_timed_event(self.device))
+        self._events.append(record_event(self.device))
         if is_idle:
             self._complete(len(self._events))
         else:
@@ -120,6 +126,7 @@ class Steps:
         if self._waits_for_all_streams:
             timeout = _OTHER_STREAMS_TIMEOUT if has_peers else None
             self._waits_for_all_streams = wait_for_device(self.device, timeout)
+        self._report_durations()
         self.check_collectives()
 
     def check_collectives(self) -> None:
@@ -131,15 +138,19 @@ class Steps:
         for _ in range(count):
             self._publish(self._events.popleft())
 
-    def _publish(self, end: torch.Event | float) -> None:
-        previous, self._previous_end = self._previous_end, end
-        seconds = None
-        if isinstance(previous, float):
-            seconds = end - previous if isinstance(end, float) else None
-        elif previous is not None and not isinstance(end, float):
-            seconds = previous.elapsed_time(end) / 1000
+    def _publish(self, event: torch.Event | None) -> None:
+        self._ends.append(event if has_timed_events(self.device) else time.monotonic())
+        self._report_durations()
         self.counter.store(self.completed)
-        self._on_completed(self.completed, seconds)
+        self._on_completed(self.completed)
+
+    def _report_durations(self) -> None:
+        ends = self._ends
+        are_events = has_timed_events(self.device)
+        # The event on an idle stream may still be pending, and then has no time yet.
+        while len(ends) > 1 and (not are_events or ends[1].query()):
+            start = ends.popleft()
+            self._on_timed(start.elapsed_time(ends[0]) / 1000 if are_events else ends[0] - start)
 
     def reset_timer(self, now: float) -> None:
         """Discard the estimate of a step's duration."""

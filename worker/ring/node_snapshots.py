@@ -144,9 +144,8 @@ class NodeSnapshots:
         if not self.prepare(contents.part.size, pinning_device(contents.tensors), wait=True):
             return None
         file = self._claim_file(contents.part)
-        contents.write(file.allocate(contents.part.size), file.present)
-        self._copy = futures.Future()
-        self._copy.set_result(True)
+        buffer = file.allocate(contents.part.size)
+        self._copy = self.copier.start(contents, buffer, file.present, blocks=True)
         self._reader, self._file_of_reader = reader, file
         return file
 

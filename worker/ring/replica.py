@@ -493,7 +493,7 @@ class ReceivedState:
     def _bytes_of(self, stored: StoredTensor) -> Buffer:
         return self._memory[stored.offset : stored.offset + stored.size]
 
-    def read_into(self, stored: StoredTensor, target: torch.Tensor) -> None:
+    def _read_into(self, stored: StoredTensor, target: torch.Tensor) -> None:
         """Copy a received tensor into one of the same shape."""
         if (own := self._in_place.get(stored.path)) is not None:
             # For example, a hook of `load_state_dict` or a Trainer's callback may overwrite it.
@@ -511,7 +511,7 @@ class ReceivedState:
     def read_all(self, targets: Iterable[tuple[StoredTensor, torch.Tensor]]) -> None:
         """Copy several received tensors."""
         for stored, target in targets:
-            self.read_into(stored, target)
+            self._read_into(stored, target)
 
 
 def _pieces(captured: CapturedState, omitted: Collection[int]) -> Iterator[bytes | memoryview]:

@@ -42,6 +42,7 @@ from reknit.worker.state.schedule import SaveSchedule
 from reknit.worker.state.snapshots.contents import (
     PartContents,
 )
+from reknit.worker.state.snapshots.cost import SnapshotCost
 from reknit.worker.state.snapshots.parts import Part, RingHeader
 from reknit.worker.state.snapshots.protocol import read_header
 
@@ -50,7 +51,6 @@ from .node_snapshots import NodeSnapshots
 from .restore import SavedStates
 from .resume_check import ResumeCheck, StepRecord
 from .shares import Division, ShareMemory, copy_share, lay_out
-from .step_delay import StepDelay
 
 if TYPE_CHECKING:
     from .data.batches import Batches
@@ -134,8 +134,8 @@ class Saving:
         self._periodic: PendingCheckpoint | None = None  # The latest one that this worker started.
         self._checkpoint_seconds: float | None = None
         self._snapshot_due_at = 0.0
-        self._snapshot_cost = 0.0  # The time for which the latest snapshot has blocked this thread.
-        self._delay = StepDelay()
+        self._cost = SnapshotCost()
+        self._committed_at: float | None = None
         self._writes_checkpoints = context.checkpoints and bool(context.checkpoint_dir)
         self._leaving_since = math.inf
         self._awaited_steps: int | None = None  # What a leaving worker needs to have saved.
@@ -223,7 +223,7 @@ class Saving:
         uptime = max(0.0, now - schedule.stable_since)
         # A copy delays the whole ring, so all nodes take their snapshots before the same step.
         delays_snapshot = (
-            now < self._snapshot_due_at or self._delay.is_measuring or self.resume_check.is_open
+            now < self._snapshot_due_at or self._cost.is_measuring or self.resume_check.is_open
         )
         if not self._writes_checkpoints:
             return SaveStatus(delays_snapshot=delays_snapshot, uptime=uptime)
@@ -265,11 +265,7 @@ class Saving:
         schedule = self._schedule
         schedule.stable_since = min(schedule.stable_since, now - status.uptime)
         self._snapshots.confirm()
-        self._delay.on_commit(now)
-        if self._delay.is_measuring and not self._snapshots.is_copying:
-            copier = self._snapshots.copier
-            cost = self._snapshot_cost + self._delay.finish(copier.seconds)
-            self._schedule_snapshot(0.0 if copier.must_block else cost)  # Repeat a wrong copy.
+        self._measure_step(now)
         for pending in self._committer.unfinished:
             if pending.awaits_verification:
                 self._committer.mark_verified(pending)
@@ -478,9 +474,8 @@ class Saving:
             self._committer.discard(self._periodic)
 
     def _start_timer(self) -> float:
-        # CUDA spins while it waits, so the previous step's kernels would count as CPU time.
-        self._replica.wait_for_devices()
-        return time.thread_time()
+        self._replica.wait_for_devices()  # The previous step's kernels are no cost of the copy.
+        return time.monotonic()
 
     def _capture(
         self,
@@ -514,21 +509,29 @@ class Saving:
 
     def _take_snapshot(self, after: Commit) -> None:
         snapshots = self._snapshots
-        self._snapshot_cost = 0.0
         if self._leaves_snapshots_to_peer():
             snapshots.unlock()
         elif snapshots.try_to_lock() and not snapshots.is_allocating():
             started = self._start_timer()
-            blocked_since = time.monotonic()
             # `ScriptChecks` reports an unserializable state. Checksums need device memory.
             with suppress(StateError, torch.OutOfMemoryError):
                 contents, _ = self._capture(after.step + 1, after.chain, after.generation)
                 if not snapshots.start(contents) and snapshots.is_allocating():
                     return  # The snapshot stays due.
-            self._snapshot_cost = time.thread_time() - started
-            if snapshots.is_copying:
-                self._delay.start(blocked=time.monotonic() - blocked_since)
-        self._schedule_snapshot(self._snapshot_cost)
+            self._cost.record_snapshot(time.monotonic() - started, is_copying=snapshots.is_copying)
+        self._schedule_snapshot(self._cost.seconds(0.0) if snapshots.is_writer else 0.0)
+
+    def _measure_step(self, now: float) -> None:
+        """Schedule the next snapshot once the steps have shown the cost of the latest one."""
+        previous, self._committed_at = self._committed_at, now
+        if previous is None:
+            return
+        was_measuring = self._cost.is_measuring
+        self._cost.record_step(now - previous, is_copying=self._snapshots.is_copying)
+        if was_measuring and not self._cost.is_measuring:
+            copier = self._snapshots.copier
+            is_wrong = copier.has_failed  # Such a copy is repeated at once.
+            self._schedule_snapshot(0.0 if is_wrong else self._cost.seconds(copier.seconds))
 
     def _leaves_snapshots_to_peer(self) -> bool:
         first, context = self.first_writer, self._context
@@ -609,7 +612,7 @@ class Saving:
             )
             return
         if pending:
-            pending.cost = time.thread_time() - started
+            pending.cost = time.monotonic() - started
             if self._snapshots.is_being_read:
                 self._schedule_snapshot(pending.cost)
             pending.awaits_verification = True

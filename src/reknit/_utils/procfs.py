@@ -106,13 +106,14 @@ def status(pid: int, *names: str) -> list[str]:
     return [word_after(text, f"\n{name}:") for name in names]
 
 
-def resident_bytes(pid: int) -> int:
+def resident_bytes(pid: int, *, with_shared: bool = False) -> int:
     """Return the resident memory of a process, or 0 if it has exited.
 
-    It excludes shared memory, whose growth would otherwise make new snapshots look like a leak.
+    By default, it excludes shared memory, whose growth would make new snapshots look like a leak.
     """
     status = read(f"/proc/{pid}/status")
-    return 1024 * (int(word_after(status, "VmRSS:")) - int(word_after(status, "RssShmem:")))
+    excluded = 0 if with_shared else int(word_after(status, "RssShmem:"))
+    return 1024 * (int(word_after(status, "VmRSS:")) - excluded)
 
 
 def word_after(text: str, label: str) -> str:

@@ -64,7 +64,7 @@ class CheckpointSchedule:
         """Return the seconds between snapshots, which is Young's interval (Young, 1974).
 
         Args:
-            cost: The seconds for which a snapshot blocks training.
+            cost: The seconds by which a snapshot delays the training.
             uptime: The seconds of training since the latest failure. They estimate the time between
                 failures. Unlike a mean, they adapt immediately if a job becomes unstable.
         """

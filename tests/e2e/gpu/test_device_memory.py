@@ -35,7 +35,7 @@ def test_fsdp1_is_rejected_before_the_first_step(gpu_jobs: GpuJobs) -> None:
 
 
 @pytest.mark.gpu
-@pytest.mark.parametrize("options", ["ddp fill", "fsdp2", "large ddp", "large fsdp2"])
+@pytest.mark.parametrize("options", ["ddp fill", "fsdp2", "large ddp fill", "large fsdp2"])
 def test_job_resumes_within_the_memory_that_it_needs_under_torchrun(
     gpu_jobs: GpuJobs, options: str
 ) -> None:

@@ -14,11 +14,7 @@ from reknit._utils.file_digests import text_digest
 from reknit._utils.formatting import format_names
 from reknit.checkpoint.codec import leaves, tensor_index
 from reknit.checkpoint.description import Condition, Description, StoredTensor
-from reknit.worker.device.checksums import (
-    checksums,
-    device_checksums,
-    uses_device_checksum,
-)
+from reknit.worker.device.checksums import checksums, device_checksums, uses_device_checksum
 from reknit.worker.process import script_snapshot
 from reknit.worker.process.script_misuse import advise
 from reknit.worker.state.group import Group

@@ -40,6 +40,7 @@ from reknit.worker.state.snapshots.memory import (
     memory_budget,
 )
 from reknit.worker.state.snapshots.parts import Part, SnapshotId, StepDigests
+from reknit.worker.state.snapshots.private_memory import SnapshotMemory
 from reknit.worker.state.snapshots.protocol import (
     DATA_OFFSET,
     SEAL,
@@ -88,10 +89,12 @@ class ReplicatedSnapshots:
         self.fits = True
         self._journal: Journal | None = None  # That of the latest snapshot of this attempt.
         self._unconfirmed: _Unconfirmed | None = None
+        self._has_failed = False  # If so, all ranks block next, or another one could fail.
         self._count = 0
         self._holders: dict[int, Holders] = {}
         self._files = RankFiles(agent, attached.generation, group.rank)
         self._copier = BackgroundCopier()
+        self._private = SnapshotMemory()  # For a checkpoint of a part that exceeds the budget.
         self._has_reported_peers = not attached.snapshot_spares
 
         self._peer: str | None = None  # The node that receives the replicas.
@@ -127,7 +130,7 @@ class ReplicatedSnapshots:
     @property
     def is_allocating(self) -> bool:
         """Whether this rank is preparing memory for snapshots."""
-        return self._files.is_preparing
+        return self._files.is_preparing or self._private.is_preparing
 
     @property
     def background_seconds(self) -> float:
@@ -209,8 +212,9 @@ class ReplicatedSnapshots:
                 data = memoryview(head), buffer.data, header
                 self._replication = self._sender.submit(self._replicate, self._peer, name, data)
 
-        self._copier.must_block |= blocks
-        is_right = self._copier.start(contents, buffer, file.present, seal_and_replicate)
+        is_right = self._copier.start(
+            contents, buffer, file.present, seal_and_replicate, blocks=blocks or self._has_failed
+        )
         self._unconfirmed = _Unconfirmed(part, is_right, journal)
         return WrittenPart(part, contents.description, buffer)
 
@@ -219,6 +223,15 @@ class ReplicatedSnapshots:
         if self._journal is None:
             file = self._files.select({contents.part.snapshot})
             file.prepare(contents.part.size, pin_for=pinning_device(contents.tensors))
+
+    def prepare_private_copy(self, contents: PartContents) -> bool:
+        """Return whether no rank would wait for memory in :meth:`copy_privately`. Collective."""
+        return self._group.is_true_on_all(self._private.prepare(contents.part.size))
+
+    def copy_privately(self, contents: PartContents) -> WrittenPart:
+        """Write a part that exceeds the budget to memory that is freed together with the result."""
+        memory, self._private = self._private, SnapshotMemory()
+        return contents.copy(memory)
 
     def confirm(self) -> int | None:
         """Make the written snapshot the latest one and return its step, if no rank's copy is wrong.
@@ -229,8 +242,8 @@ class ReplicatedSnapshots:
         part, is_right, journal = self._unconfirmed
         is_confirmed = self._group.is_true_on_all(is_right.result())
         self._unconfirmed = None
+        self._has_failed = not is_confirmed
         if not is_confirmed:
-            self._copier.must_block = True  # Otherwise, another rank could fail next.
             return None
         self.latest = part.snapshot
         self._journal = journal

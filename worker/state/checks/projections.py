@@ -15,7 +15,7 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
-from reknit.worker.device.copies import on_device
+from reknit.worker.device.copies import on_device, to_host
 from reknit.worker.device.inventory import HOST
 from reknit.worker.state.items._bitsandbytes_compat import is_packed
 from reknit.worker.state.tensors.rounding import PROJECTION, SUMS
@@ -62,13 +62,20 @@ def project(tensors: Iterable[Tensor | None], *, sampled: bool = False) -> Sums:
             if piece.device not in totals:
                 totals[piece.device] = _new_total(piece.device)
             target = totals[piece.device].narrow(0, index % _OFFSETS, len(piece))
-            target.add_(piece.to(target.device), alpha=sign * math.sqrt(stride))
+            target.add_(_moved(piece, target.device), alpha=sign * math.sqrt(stride))
 
     sums = np.zeros(SUMS)
     with np.errstate(invalid="ignore"):  # Infinities of both signs may meet.
         for total in totals.values():
             sums += _fold(total).numpy()
     return sums
+
+
+def _moved(piece: Tensor, device: torch.device) -> Tensor:
+    try:
+        return piece.to(device)
+    except torch.OutOfMemoryError:  # A strided piece is made contiguous on its device first.
+        return to_host(piece)
 
 
 def encode(sums: Sums) -> bytes:

@@ -17,6 +17,7 @@ The interface:
 * ``contents.PartContents`` is a part that has yet to be written. Each mode divides the state and
   fills the files, in ``restart/snapshots/``, and in ``ring/shares.py`` and ``node_snapshots.py``.
 * ``background.BackgroundCopier`` writes such a part without blocking a GPU.
+* ``cost.SnapshotCost`` measures the delay that this causes.
 * ``inherited.InheritedSnapshots`` finds the snapshots of earlier attempts.
 * ``parts`` defines the header of a part, and selects the snapshot to resume from.
 * ``saved.SavedState`` reads a snapshot or a checkpoint at any world size, from one of the

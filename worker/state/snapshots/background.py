@@ -31,13 +31,12 @@ class BackgroundCopier:
     differed is copied before the next step from then on.
 
     Attributes:
-        must_block: Whether the next copy is complete when :meth:`start` returns. A failed copy
-            sets this, so that two in a row never fail.
+        has_failed: Whether the latest copy is wrong. The next one then blocks, so it cannot fail.
         seconds: For how long the latest copy has run in the background.
     """
 
     def __init__(self) -> None:
-        self.must_block = False
+        self.has_failed = False
         self.seconds = 0.0
         self._early_paths: set[str] = set()
         hook_optimizers()
@@ -48,13 +47,17 @@ class BackgroundCopier:
         buffer: Buffer,
         present: BufferContents,
         on_verified: Callable[[], None] = lambda: None,
+        *,
+        blocks: bool = False,
     ) -> Future[bool]:
-        """Like ``contents.write``, but do not wait for a GPU. The tensors may change afterward.
+        """Write what a buffer lacks of a part, without waiting for a GPU, and update ``present``.
 
-        The caller must not use ``buffer`` or ``present`` until the future is done.
+        The tensors may change afterward. The caller must not use ``buffer`` or ``present`` until
+        the future is done.
 
         Args:
             on_verified: Is called on any thread if the copy is right, before the future is done.
+            blocks: Whether to complete the copy in this call.
 
         Returns:
             A future for whether the copy is right.
@@ -68,13 +71,13 @@ class BackgroundCopier:
             # To verify a part of a strided tensor, the device would need memory for a copy of it.
             can_verify = tensor.is_contiguous() or piece.size == tensor.nbytes
             changes_early = stored[piece.tensor].path in self._early_paths
-            if self.must_block or not tensor.is_cuda or not can_verify:
+            if blocks or self.has_failed or not tensor.is_cuda or not can_verify:
                 blocking.append(piece)
             elif changes_early or piece.size <= _EARLY_BYTES or not tensor.is_contiguous():
                 early.append(piece)
             else:
                 late.append(piece)
-        self.must_block = False
+        self.has_failed = False
         self.seconds = 0.0
 
         copy_pieces(tensors, blocking, buffer)
@@ -100,7 +103,7 @@ class BackgroundCopier:
             if changed := {stored[piece.tensor].path for piece in queued if not results[piece]}:
                 _log.debug("tensors changed during their copy", step=step, paths=sorted(changed))
                 self._early_paths |= changed
-                self.must_block = True
+                self.has_failed = True
                 return False
             on_verified()
             return True

@@ -104,9 +104,9 @@ class PartContents:
     description: Description
     metadata: bytes
 
-    def copy(self) -> WrittenPart:
-        """Write the part to new private memory."""
-        return self.write(SnapshotMemory().reserve(self.part.size), set())
+    def copy(self, memory: SnapshotMemory | None = None) -> WrittenPart:
+        """Write the part to private memory, which is new by default."""
+        return self.write((memory or SnapshotMemory()).reserve(self.part.size), set())
 
     def write(self, buffer: Buffer, present: BufferContents) -> WrittenPart:
         """Fill a buffer of ``part.size`` bytes, except for what is ``present``, and update that."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import functools
 import os
 import socket
@@ -94,6 +95,13 @@ class InheritedSnapshots:
     def last_step_since(self, snapshot: SnapshotId) -> int:
         """Return the highest step that a rank had completed since a snapshot."""
         return max(copy.last_step for copy in self.copies if copy.part.snapshot >= snapshot)
+
+    def is_replicated(self, snapshot: SnapshotId) -> bool:
+        """Return whether each part is on two nodes of this attempt, or on its only node."""
+        nodes = {inventory.node for inventory in self.inventories}
+        copies = [copy for copy in self.copies if copy.part.snapshot == snapshot]
+        counts = collections.Counter(copy.part.rank for copy in copies if copy.node in nodes)
+        return all(counts[copy.part.rank] >= min(2, len(nodes)) for copy in copies)
 
     def read_digests(self, copy: PartCopy) -> dict[int, StepDigests]:
         """Return the digests in the journal of a copy by step, or none if they are unavailable."""

@@ -27,7 +27,7 @@ from .protocol import DATA_OFFSET, SEAL, allocated_bytes
 
 MIB = 2**20
 _USABLE_MEMORY = 0.8  # The fraction of the free memory that snapshots may take by default.
-_SMALL_BYTES = 16 * MIB  # Waiting for this much memory is cheaper than postponing a snapshot.
+SMALL_BYTES = 16 * MIB  # Waiting for this much memory is cheaper than postponing a save.
 _REGROWTH_SHARE = 8  # A file that has become too small gets an eighth more than it needs.
 
 # Identifies the pieces that a buffer holds, so that the next snapshot can skip the unchanged ones.
@@ -93,7 +93,7 @@ class SnapshotFile:
         if len(self._data) >= size and (self._has_tried_pinning or not (pin_for and size)):
             return True
         self._preparation = start_thread(lambda: self._prepare(size, pin_for), pin_for)
-        if size <= _SMALL_BYTES:
+        if size <= SMALL_BYTES:
             self._finish_preparation()
             return True
         return False
@@ -118,8 +118,9 @@ class SnapshotFile:
 
     def _finish_preparation(self) -> None:
         preparation, self._preparation = self._preparation, None
-        if preparation:
-            preparation.result()
+        if preparation and (error := preparation.exception()):
+            self._map(0)  # Some pages are missing, so the memory must not count as ready.
+            raise error
 
     def _prepare(self, size: int, pin_for: torch.device | None) -> None:
         if len(self._data) < size:

@@ -19,10 +19,10 @@ from reknit.worker.device.pinning import chunks
 from reknit.worker.device.streams import start_thread
 from reknit.worker.process.memory import free_memory
 
+from . import memory
 from .memory import headroom
 
 _RESERVE = 64 * 2**20  # The memory that must remain free after an allocation.
-_SMALL_BYTES = 16 * 2**20  # Waiting for this much is cheaper than postponing a checkpoint.
 _log = log.get("state")
 
 
@@ -35,6 +35,11 @@ class SnapshotMemory:
 
     def __init__(self) -> None:
         self.drop()
+
+    @property
+    def is_preparing(self) -> bool:
+        """Whether the allocation that :meth:`prepare` has started is still running."""
+        return self._allocation is not None and not self._allocation.done()
 
     def drop(self) -> None:
         """Release the memory. It is unmapped when the last view of it is deleted."""
@@ -49,7 +54,7 @@ class SnapshotMemory:
                 math.ceil((size + headroom(size)) / mmap.PAGESIZE) * mmap.PAGESIZE
             )
             self._allocation = start_thread(lambda: _allocate(capacity), None)
-        return self._allocation.done() or size <= _SMALL_BYTES
+        return self._allocation.done() or size <= memory.SMALL_BYTES
 
     def reserve(self, size: int) -> Buffer:
         """Return ``size`` bytes, which earlier results share unless the memory has to grow."""

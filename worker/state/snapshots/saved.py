@@ -43,9 +43,9 @@ _log = log.get("state")
 class SavedState:
     """Reads one rank's state from a snapshot or checkpoint of any world size.
 
-    :meth:`verify` finds damage before any object is changed, and keeps a bounded amount of data in
-    a cache. The remaining tensors are read and verified whenever they are loaded. The constructor
-    and each read raise ``CheckpointError`` if no copy of their data is intact.
+    :meth:`verify` checks some or all tensors before any object is changed, and keeps a bounded
+    amount of them in a cache. The others are read and verified whenever they are loaded. The
+    constructor and each read raise ``CheckpointError`` if no copy of their data is intact.
 
     :meth:`close` also closes ``source``. If the constructor raises, the caller must do that.
 

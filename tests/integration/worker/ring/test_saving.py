@@ -214,7 +214,7 @@ def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ring]:
     with ExitStack() as cleanup:
         ring = Ring(tmp_path, cleanup)
         ring.now = float(int(ring.now))
-        clock = SimpleNamespace(monotonic=lambda: ring.now, thread_time=float, sleep=time.sleep)
+        clock = SimpleNamespace(monotonic=lambda: ring.now, sleep=time.sleep)
         monkeypatch.setattr(saving, "time", clock)
         monkeypatch.setattr(shares, "MIN_CHUNK_BYTES", 8192)
         monkeypatch.setattr("reknit.worker.state.checkpoints.writer.MIN_CHUNK_BYTES", 8192)
@@ -303,7 +303,7 @@ def test_corrupted_copy_is_not_committed(ring: Ring, name: str, piece: int) -> N
     # Only one copy is corrupted. The first writer that fails removes the directory if it is empty,
     # so a slower one may fail for that reason instead.
     worker = ring.workers[name]
-    with mock.patch.object(contents if name == "a" else shares, "copy_pieces", corrupt):
+    with mock.patch.object(background if name == "a" else shares, "copy_pieces", corrupt):
         worker.saving.begin_step(ring.step)
     ring.run(1)
     until(lambda: worker.failures() or ring.manifests(), "the end of the checkpoint")
@@ -788,8 +788,8 @@ def slow_memory(ring: Ring, monkeypatch: pytest.MonkeyPatch) -> threading.Event:
     def start_late(work: Any, device: Any, start=memory.start_thread) -> Any:
         return start(lambda: is_released.wait() and work(), device)
 
+    monkeypatch.setattr(memory, "SMALL_BYTES", 0)
     for module in (memory, private_memory):
-        monkeypatch.setattr(module, "_SMALL_BYTES", 0)
         monkeypatch.setattr(module, "start_thread", start_late)
     return is_released
 
@@ -890,10 +890,14 @@ class SlowCopies:
         self.copier.start = self._start
         self.started: list[int] = []
 
-    def _start(self, part: contents.PartContents, buffer: Any, present: Any) -> Future[bool]:
+    def _start(
+        self, part: contents.PartContents, buffer: Any, present: Any, **options: bool
+    ) -> Future[bool]:
+        if options:  # The copy for a checkpoint blocks.
+            return background.BackgroundCopier().start(part, buffer, present, **options)
         self._data, self._buffer = part.copy().data, buffer
         self._future: Future[bool] = Future()
-        self.copier.must_block = False
+        self.copier.has_failed = False
         self.started.append(part.part.step)
         present.clear()
         buffer[:] = 0
@@ -902,7 +906,7 @@ class SlowCopies:
     def end(self, *, is_right: bool = True, seconds: float = 0.0) -> None:
         if not self._future.done():
             self._buffer[:] = self._data if is_right else 1
-            self.copier.must_block, self.copier.seconds = not is_right, seconds
+            self.copier.has_failed, self.copier.seconds = not is_right, seconds
             self._future.set_result(is_right)
 
 

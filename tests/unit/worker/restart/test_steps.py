@@ -23,11 +23,13 @@ class Device:
         self.error_during_wait = "SUCCESS"
         self._error = "SUCCESS"
         self.completed: list[int] = []
-        self.steps = Steps(lambda step, _: self.completed.append(step))
+        self.durations: list[float] = []
+        self.is_idle = False  # Whether the stream seems idle, although its new event is pending.
+        self.steps = Steps(self.completed.append, self.durations.append)
         self.steps.use(torch.device("meta"))
 
     def query(self) -> bool:
-        return self.finished == self.launched
+        return self.is_idle or self.finished == self.launched
 
     def synchronize(self) -> None:
         self._error = self.error_during_wait
@@ -40,8 +42,12 @@ class Device:
             self._error = self.error_during_wait
             self.finished = step
 
+        def elapsed_time(end: types.SimpleNamespace) -> float:
+            assert end.query(), "CUDA knows the time only of a completed event"
+            return 250.0
+
         return types.SimpleNamespace(
-            query=lambda: self.finished >= step, synchronize=synchronize, elapsed_time=lambda _: 1
+            query=lambda: self.finished >= step, synchronize=synchronize, elapsed_time=elapsed_time
         )
 
     def get_error(self) -> object:
@@ -57,8 +63,8 @@ class Device:
 def device(monkeypatch: pytest.MonkeyPatch) -> Device:
     device = Device()
     monkeypatch.setattr(recorder, "step", recorder.step)
+    monkeypatch.setattr("reknit.worker.restart.steps.has_timed_events", bool)
     monkeypatch.setattr(torch.accelerator, "current_stream", lambda _: device)
-    monkeypatch.setattr(torch.accelerator, "synchronize", lambda _: device.synchronize())
     monkeypatch.setattr(torch_internals, "accelerator_backends", lambda: [("0", device)])
     return device
 
@@ -72,6 +78,14 @@ def test_steps_are_counted_when_the_device_has_finished_them(device: Device) -> 
     device.steps.wait(remaining=1)
     assert device.completed == [1, 2, 3, 4]
     assert device.finished == 4
+
+
+def test_step_on_an_idle_stream_is_timed_once_its_event_has_completed(device: Device) -> None:
+    device.is_idle = True
+    device.launch(2)
+    assert (device.completed, device.durations) == ([1, 2], [])
+    device.steps.wait_for_device(has_peers=False)
+    assert device.durations == [0.25]
 
 
 def test_steps_that_an_abort_has_released_are_not_counted(device: Device) -> None:

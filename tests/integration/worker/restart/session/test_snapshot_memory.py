@@ -10,17 +10,18 @@ import pytest
 import torch
 
 import reknit
-from reknit.worker.state.snapshots import memory
+from reknit.worker.state.snapshots import memory, private_memory
+from reknit.worker.state.snapshots.cost import SnapshotCost
 from support.forked_job import ForkedJob, Rank, stop_request
 
 STEPS = 12
 
 
-def large_loop(rank: Rank, **options: int):
+def large_loop(rank: Rank, size: int = 100_000, **options: int):
     """Yield the steps of a training whose snapshots count as large."""
-    rank.patch.setattr(memory, "_SMALL_BYTES", 0)
+    rank.patch.setattr(memory, "SMALL_BYTES", 0)
     rank.patch.setattr("reknit.worker.restart.schedule._COORDINATION_SECONDS", 0)
-    weights = torch.zeros(100_000)
+    weights = torch.zeros(size)
     state = reknit.State(weights=weights, **options)
     for step in state.loop(range(STEPS)):
         weights[step] += 1
@@ -118,7 +119,7 @@ def test_restart_reuses_the_files_of_the_agent(job: ForkedJob) -> None:
 def test_state_that_grows_in_every_step_gets_snapshots(job: ForkedJob) -> None:
     def script(rank: Rank) -> None:
         history = [torch.ones(100_000)]
-        rank.patch.setattr(memory, "_SMALL_BYTES", 0)
+        rank.patch.setattr(memory, "SMALL_BYTES", 0)
         rank.patch.setattr("reknit.worker.restart.schedule._COORDINATION_SECONDS", 0)
         for step in reknit.State(history=history).loop(range(STEPS)):
             history.append(torch.ones(5000))
@@ -129,3 +130,46 @@ def test_state_that_grows_in_every_step_gets_snapshots(job: ForkedJob) -> None:
     job.run(script)
 
     assert len(job.nodes["a"].parts) == 2
+
+
+@pytest.mark.parametrize(("nodes", "expected"), [("ab", [2, 3]), ("ac", [3, 3])])
+def test_expensive_snapshot_waits_only_after_one_failure_and_with_replicas(
+    job: ForkedJob, nodes: str, expected: list[int]
+) -> None:
+    """The first attempt takes the snapshots of steps 1 and 2, and each later one runs one step."""
+
+    def script(rank: Rank) -> None:
+        rank.patch.setattr(SnapshotCost, "seconds", lambda *_: 100.0)
+        rank.patch.setattr("reknit.worker.restart.schedule._COORDINATION_SECONDS", 0)
+        for count, _ in enumerate(reknit.State(weights=torch.ones(9999)).loop(range(STEPS))):
+            rank.session.finish_saving()
+            if count == (1 if rank.session.restored_step else 3):
+                rank.crash()
+
+    job.run(script, "ab")
+    steps = []
+    for _ in range(2):
+        job.run(script, nodes)
+        steps.append(max(job.nodes["a"].parts)[0])
+
+    assert steps == expected
+
+
+def test_checkpoint_by_time_waits_for_memory_beyond_the_budget(job: ForkedJob) -> None:
+    def script(rank: Rank) -> None:
+        released = threading.Event()
+        allocate = private_memory._allocate
+        rank.patch.setattr(
+            private_memory, "_allocate", lambda size: released.wait() and allocate(size)
+        )
+        for step in large_loop(rank, size=200_000):
+            if step == 3:
+                released.set()
+                wait_for_allocations()
+            if step == 4:
+                rank.crash()
+
+    job.context["snapshot_memory"] = 1
+    job.run(script, checkpoint_seconds=1e-9)
+
+    assert job.checkpoint_steps == [4]

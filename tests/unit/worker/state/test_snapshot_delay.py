@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.worker.restart.snapshots.cost import SnapshotCost
+from reknit.worker.state.snapshots.cost import SnapshotCost
 
 BLOCKING = 0.1
 
 
 def measure(overlapped: list[float], usual: list[float], background: float) -> float:
     cost = SnapshotCost()
-    cost.record_snapshot(BLOCKING)
+    cost.record_snapshot(BLOCKING, is_copying=True)
     for index, seconds in enumerate(overlapped, 1):
         cost.record_step(seconds, is_copying=index < len(overlapped))
     for seconds in usual:
@@ -38,5 +38,5 @@ def test_one_slow_snapshot_does_not_set_the_cost() -> None:
     cost = SnapshotCost()
     assert cost.seconds(0.0) == 0
     for seconds in (60.0, 0.01):
-        cost.record_snapshot(seconds)
+        cost.record_snapshot(seconds, is_copying=False)
     assert cost.seconds(0.0) == 0.01

@@ -17,6 +17,9 @@ class SnapshotCost:
 
     Args:
         earlier: The result of an earlier attempt, if that applies.
+
+    Attributes:
+        is_measuring: Whether the latest snapshot may still delay a step.
     """
 
     def __init__(self, earlier: float = 0.0) -> None:
@@ -24,19 +27,20 @@ class SnapshotCost:
         self._usual: collections.deque[float] = collections.deque(maxlen=_USUAL_STEPS)
         # The durations of the steps that each of the latest snapshots has overlapped.
         self._overlapped: collections.deque[list[float]] = collections.deque(maxlen=_DELAYS)
-        self._is_open = False  # Whether the latest snapshot may still delay a step.
+        self.is_measuring = False
 
-    def record_snapshot(self, blocking_seconds: float) -> None:
-        """Record the time that a snapshot has taken on the training thread."""
+    def record_snapshot(self, blocking_seconds: float, *, is_copying: bool) -> None:
+        """Record a snapshot's time on the training thread, and whether its work continues."""
         self._blocking.append(blocking_seconds)
-        self._overlapped.append([])
-        self._is_open = True
+        self.is_measuring = is_copying
+        if is_copying:
+            self._overlapped.append([])
 
     def record_step(self, seconds: float, *, is_copying: bool) -> None:
         """Record the time between the ends of two steps, and whether the work continues."""
-        if self._is_open:
+        if self.is_measuring:
             self._overlapped[-1].append(seconds)
-            self._is_open = is_copying
+            self.is_measuring = is_copying
         else:
             self._usual.append(seconds)
 
@@ -49,7 +53,7 @@ class SnapshotCost:
         # The shorter of two durations counts, so that one delay cannot set a long interval.
         least = min(self._blocking, default=0.0)
         most = least + background_seconds
-        ended = list(self._overlapped)[: -1 if self._is_open else None]
+        ended = list(self._overlapped)[: -1 if self.is_measuring else None]
         if not self._usual or not ended:
             return most
         usual = statistics.median(self._usual)
