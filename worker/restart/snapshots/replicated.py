@@ -50,6 +50,9 @@ from .files import RankFiles
 from .placement import NodeDemand, place_replicas
 from .sharing import agree_on_part
 
+# A state that grows quickly could be larger each time its memory is ready.
+_MAX_POSTPONEMENTS = 2
+
 
 class _Unconfirmed(NamedTuple):
     """A snapshot that some rank may still be copying or verifying."""
@@ -90,6 +93,7 @@ class ReplicatedSnapshots:
         self._journal: Journal | None = None  # That of the latest snapshot of this attempt.
         self._unconfirmed: _Unconfirmed | None = None
         self._has_failed = False  # If so, all ranks block next, or another one could fail.
+        self._postponements = 0
         self._count = 0
         self._holders: dict[int, Holders] = {}
         self._files = RankFiles(agent, attached.generation, group.rank)
@@ -184,8 +188,11 @@ class ReplicatedSnapshots:
         file = self._files.select({*in_use, self.latest} if self.latest else in_use)
         size = contents.part.size
         pin_for = pinning_device(contents.tensors)
-        if can_postpone and not self._group.is_true_on_all(file.prepare(size, pin_for=pin_for)):
-            return None
+        if can_postpone and self._postponements < _MAX_POSTPONEMENTS:
+            self._postponements += 1
+            if not self._group.is_true_on_all(file.prepare(size, pin_for=pin_for)):
+                return None
+        self._postponements = 0
         file.allocate(size, pin_for=pin_for)
         return file
 

@@ -116,13 +116,14 @@ def test_restart_reuses_the_files_of_the_agent(job: ForkedJob) -> None:
     assert job.run(lambda rank: list(large_loop(rank)), "aa").exit_codes == [0, 0]
 
 
-def test_state_that_grows_in_every_step_gets_snapshots(job: ForkedJob) -> None:
+@pytest.mark.parametrize("growth", [5000, 100_000])
+def test_state_that_grows_in_every_step_gets_snapshots(job: ForkedJob, growth: int) -> None:
     def script(rank: Rank) -> None:
         history = [torch.ones(100_000)]
         rank.patch.setattr(memory, "SMALL_BYTES", 0)
         rank.patch.setattr("reknit.worker.restart.schedule._COORDINATION_SECONDS", 0)
         for step in reknit.State(history=history).loop(range(STEPS)):
-            history.append(torch.ones(5000))
+            history.append(torch.ones(growth))
             wait_for_allocations()
             if step == 8:
                 rank.crash()
