@@ -69,8 +69,8 @@ def test_ordinary_step_adds_no_synchronization(
     reference = gpu_jobs.reference(f"{options} gpu=0.01")
     recorded = {int(step) for step in re.findall(r"step recorded.*step=(\d+)", job.shown)}
     before_recorded_batch = {step - 1 for step in recorded}
-    first_of_epoch = {1, 8, 15}
-    ordinary = set(range(1, 21)) - recorded - before_recorded_batch - first_of_epoch
+    around_epoch_start = {1, 7, 8, 14, 15}  # An inner loop samples the weights when it starts.
+    ordinary = set(range(1, 21)) - recorded - before_recorded_batch - around_epoch_start
     assert ordinary, job.shown
     for counter, allowed in [("launches", 0), ("syncs", allowed_waits)]:
         actual = counts_after_step(job, counter)
