@@ -13,10 +13,12 @@ from torch.utils.data import BatchSampler
 
 from reknit._utils.errors import UsageError
 from reknit.events import TrainerOutput
+from reknit.job.sampling.sample_order import require_positive
 from reknit.worker.process import current_session
 from reknit.worker.process.failure import Left
 
 from .api import Ring
+from .data.live import LiveBatches
 from .data.script_loader import ScriptLoader
 from .restore import is_state_available, saved_micro_batch
 from .session import RingSession
@@ -50,9 +52,17 @@ class TrainerRing(Ring):
         return declared.values
 
     def start(
-        self, loader: ScriptLoader, *, claims_main: bool, stops_early: bool, **schedule: Any
+        self,
+        loader: ScriptLoader,
+        *,
+        claims_main: bool,
+        stops_early: bool,
+        slots: int,
+        seed: int,
+        steps: int,
+        done: int,
     ) -> None:
-        """Wait until this worker has the run's state. ``schedule`` is passed to `Ring.steps`.
+        """Wait until this worker has the run's state. `Ring.steps` describes the numbers.
 
         A Trainer that ``stops_early`` needs more audits, because its last step is not known.
         """
@@ -63,10 +73,13 @@ class TrainerRing(Ring):
         self._create_loop = functools.partial(
             TrainerLoop, claims_main=claims_main, has_sparse_audits=not stops_early
         )
-        steps = self.steps(loader, **schedule)
+        slots = self.context.slots or slots
+        require_positive("steps", steps)
+        batches = LiveBatches(loader, loader.schedule(slots, seed, steps))
+        iterator = self.steps(batches, slots=slots, done=done)
         assert isinstance(self._session.loop, TrainerLoop)
         self.loop = self._session.loop
-        self.loop.start(steps)
+        self.loop.start(iterator)
 
     @property
     def is_main_process(self) -> bool:

@@ -36,8 +36,6 @@ from reknit.worker.device.generators import seed_all
 from reknit.worker.process.object_walker import walk
 from reknit.worker.state.tensors import content_digest
 
-from .data_attributes import watch_counters
-
 if TYPE_CHECKING:
     from reknit.worker.ring.tracked import Tracked
 
@@ -286,12 +284,13 @@ class Seeder:
     """Seeds the global generators, those that ``roots`` refer to, and the `declared` ones.
 
     Attributes:
-        counts_once: Whether `load` undoes what its repeated call would count twice in the roots.
+        watch_roots: Given the roots, returns a function that undoes what a repeated call in `load`
+            would count twice.
     """
 
     def __init__(self, **roots: Any) -> None:
         self.declared: dict[str, Any] = {}
-        self.counts_once = False
+        self.watch_roots: Callable[[Mapping[str, Any]], Callable[[], None]] | None = None
         self._roots = roots
         self._reachable: list[Any] | None = None
         self.has_loaded = False
@@ -321,7 +320,7 @@ class Seeder:
         if self.has_loaded:
             return load()
         known = self.generators()
-        undo_counting = watch_counters(self._roots) if self.counts_once else lambda: None
+        undo_counting = self.watch_roots(self._roots) if self.watch_roots else lambda: None
         result = load()
         self.has_loaded = True
         self.search_again()

@@ -26,10 +26,8 @@ from reknit.job.sampling.sample_order import (
 )
 
 from .batches import SEED_MASK, Batches, Collate
-from .live import LiveBatches
 from .loader import LoaderBatches, custom_collate
 from .sampler_order import SamplerBatches
-from .script_loader import ScriptLoader
 from .stream import StreamBatches
 
 
@@ -62,9 +60,8 @@ def batches_of(
             )
         return Batches(None, IndexedSchedule(steps * slots, 1, slots, 1, seed, Order.GENERATED))
 
-    if isinstance(data, ScriptLoader):
-        assert steps is not None
-        return LiveBatches(data, _trainer_schedule(data, slots, seed, steps))
+    if isinstance(data, Batches):
+        return data
     if isinstance(data, DataLoader):
         if has_batching_options:
             raise UsageError(
@@ -90,7 +87,7 @@ def batches_of(
         return StreamBatches(data, schedule)
 
     length = length_of(data.dataset)
-    seed = _seed_of(data, seed)
+    seed = seed_of(data, seed)
     if size is None or not _has_default_sampling(data, length):
         return SamplerBatches(data, length, slots, epochs, seed, steps=steps)
     order = Order.SHUFFLED if type(data.sampler) is RandomSampler else Order.SEQUENTIAL
@@ -99,24 +96,12 @@ def batches_of(
     return LoaderBatches(data, indexed.of_steps(steps))
 
 
-def _seed_of(loader: DataLoader[Any], seed: int) -> int:
+def seed_of(loader: DataLoader[Any], seed: int) -> int:
+    """Return the seed of the loader's generator, unless the script has passed another seed."""
     generator = loader.generator or getattr(loader.sampler, "generator", None)
     if seed == 0 and isinstance(generator, torch.Generator):  # 0 is the default of `ring.steps`.
         return generator.initial_seed() & SEED_MASK
     return seed
-
-
-def _trainer_schedule(script: ScriptLoader, slots: int, seed: int, steps: int) -> SampleSchedule:
-    loader = script.loader
-    if script.is_stream:
-        size = loader.batch_size or 1
-        return SampleSchedule(1, size, slots, 1, seed, Order.STREAM, batches=steps * slots)
-    samples = length_of(loader.dataset)
-    size = min(script.batch_size, samples)
-    batches = script.length or -(-samples // size)
-    seed = _seed_of(loader, seed)
-    schedule = SampleSchedule(samples, size, slots, 1, seed, Order.CUSTOM_SAMPLER, batches=batches)
-    return schedule.of_steps(steps)
 
 
 def resolve_eval_inputs(

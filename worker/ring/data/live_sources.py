@@ -35,6 +35,7 @@ from reknit.worker.state.loaders import index_sampler
 from reknit.worker.state.tensors import content_digest
 
 from .batches import Fetched, derive_seed
+from .data_attributes import watch_counters
 from .live_loads import Demand, Drawn, Prefetcher, Response, WatchingSeeder, read_watched
 from .loader import custom_collate, key_reader
 from .loader_processes import Responses, internal_loader, original_iter
@@ -97,7 +98,7 @@ class LiveSource:
         # The generators of a stream determine its order, so they are not seeded.
         self.seeded_dataset = None if self.is_stream else loader.dataset
         self.seeder = WatchingSeeder(dataset=self.seeded_dataset, collate=custom_collate(loader))
-        self.seeder.counts_once = not loader.num_workers
+        self.seeder.watch_roots = None if loader.num_workers else watch_counters
         self._seed = seed
         self._slots = slots
         self._epoch = multiprocessing.RawValue("q")  # Persistent processes must see it.

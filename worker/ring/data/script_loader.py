@@ -12,11 +12,14 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from reknit._compat.datasets_internals import is_from_datasets
 from reknit._utils.errors import StateError
+from reknit.events.common import Order
+from reknit.job.sampling.sample_order import SampleSchedule
 from reknit.worker.process.script_misuse import warn_once
 from reknit.worker.state.items.items import has_state_dict
 from reknit.worker.state.loaders import index_sampler
 
 from .data_attributes import DataAttributes
+from .inputs import length_of, seed_of
 from .live_position import EpochPosition
 
 
@@ -54,6 +57,19 @@ class ScriptLoader:
     def is_stream(self) -> bool:
         """Whether the dataset is iterable."""
         return isinstance(self.loader.dataset, IterableDataset)
+
+    def schedule(self, slots: int, seed: int, steps: int) -> SampleSchedule:
+        """Return the nominal schedule of a training with this loader."""
+        loader = self.loader
+        if self.is_stream:
+            size = loader.batch_size or 1
+            return SampleSchedule(1, size, slots, 1, seed, Order.STREAM, batches=steps * slots)
+        samples = length_of(loader.dataset)
+        size = min(self.batch_size, samples)
+        batches = self.length or -(-samples // size)
+        seed = seed_of(loader, seed)
+        epoch = SampleSchedule(samples, size, slots, 1, seed, Order.CUSTOM_SAMPLER, batches=batches)
+        return epoch.of_steps(steps)
 
     def find_attributes(self) -> DataAttributes:
         """Start to watch the attributes of the data objects."""

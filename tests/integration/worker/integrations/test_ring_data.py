@@ -14,7 +14,7 @@ import pytest
 import torch
 
 from reknit._utils.errors import StateError
-from reknit.worker.ring.data.inputs import batches_of
+from reknit.worker.ring.data.live import LiveBatches
 from reknit.worker.state.attributes.item import ChangedAttributes
 
 pytestmark = pytest.mark.slow  # Importing transformers takes several seconds.
@@ -97,7 +97,7 @@ class Worker:
         trainer.state.max_steps = case.steps
         self.case = case
         loader = script_loader(trainer, accepts_other_data=case.accepts_other_data)
-        self.data: Any = batches_of(loader, slots=3, epochs=1, seed=42, steps=case.steps)
+        self.data: Any = LiveBatches(loader, loader.schedule(slots=3, seed=42, steps=case.steps))
         self.data.fingerprint(0.01)
         self.own, self.read = own, read
         if own:
