@@ -24,8 +24,8 @@ from .state.loaders import Resizable, check_declaration
 
 if TYPE_CHECKING:
     from .restart.loops.nested_loops import Loops
-    from .ring.api import Ring
-    from .ring.session import RingSession
+    from .ring.script.api import Ring
+    from .ring.script.session import RingSession
 
 T = TypeVar("T")
 
@@ -320,14 +320,14 @@ def join(state: State | None = None) -> Ring:
                     step.backward(F.cross_entropy(model(x), y))
                 optimizer.step()
     """
-    from .ring.api import Ring  # noqa: PLC0415
+    from .ring.script.api import Ring  # noqa: PLC0415
 
     return Ring(open_ring_session(state))
 
 
 def open_ring_session(state: State | None) -> RingSession:
     """Connect this process to its job in ring mode. `join` describes the errors."""
-    from .ring import session  # noqa: PLC0415
+    from .ring.script import session  # noqa: PLC0415
 
     context = session.check_join()
     return session.open_session(context, None if state is None else _enter_ring_mode(state))

@@ -46,9 +46,9 @@ _LAZY_IMPORTS = {
     "load": "reknit.checkpoint.export",
     "log": "reknit.worker.process.metrics",
     "open": "reknit.worker.leases.file_cache",
-    "Ring": "reknit.worker.ring.api",
+    "Ring": "reknit.worker.ring.script.api",
     "State": "reknit.worker.api",
-    "Step": "reknit.worker.ring.step",
+    "Step": "reknit.worker.ring.script.step",
     "subscribe": "reknit.launcher.subscription",
 }
 

@@ -21,7 +21,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from reknit.network.links.ring_links import RingLinks
-from reknit.worker.ring.replica import Replica
+from reknit.worker.ring.replica.replica import Replica
 from reknit.worker.ring.transports import tcp
 
 example = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "diloco.py"))

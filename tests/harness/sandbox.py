@@ -24,7 +24,7 @@ from harness.waiting import TIMEOUT, WaitFailed, until
 REKNIT = [sys.executable, "-m", "reknit.cli"]
 PRELOAD_VARIABLE = "REKNIT_PRELOAD_MODULES"
 """The comma-separated modules that the agent imports once for all of its workers."""
-WITHOUT_TORCH = {PRELOAD_VARIABLE: "reknit.worker.ring.process"}
+WITHOUT_TORCH = {PRELOAD_VARIABLE: "reknit.worker.ring.job.process"}
 """Environment for scripts that do not need torch.
 
 The agent starts three times faster without preloading it.
@@ -41,7 +41,7 @@ WITHOUT_OPTIMIZER = {
     PRELOAD_VARIABLE: WITH_TORCH["REKNIT_PRELOAD_MODULES"].replace("torch._dynamo,", "")
 }
 """Like `WITH_TORCH`, but without `torch._dynamo`, which optimizers and DDP import."""
-RING_MODULES = ["reknit", "reknit.worker.api", "reknit.worker.ring.api"]
+RING_MODULES = ["reknit", "reknit.worker.api", "reknit.worker.ring.script.api"]
 """The modules that `reknit.join` needs."""
 SCRIPT_MODULES = Path(__file__).parent / "script_modules"
 """The part of the harness that training scripts can import."""

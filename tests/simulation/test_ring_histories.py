@@ -11,7 +11,7 @@ import pytest
 
 from reknit.events import RingBroken, WorldChanged
 from reknit.worker.ring import agreement, audits
-from reknit.worker.ring.ledger import Ledger
+from reknit.worker.ring.job.ledger import Ledger
 from support.ring.simulation import model
 from support.ring.simulation.links import Links
 from support.ring.simulation.run import Action, Run, join, restart, stop

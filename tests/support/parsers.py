@@ -60,9 +60,10 @@ with (
     from reknit.security import authority, key_file
     from reknit.services.monitor.dashboard import routes
     from reknit.worker.leases import value_bytes
-    from reknit.worker.ring import agreement, ledger
+    from reknit.worker.ring import agreement
     from reknit.worker.ring.gradients import layout
-    from reknit.worker.ring.replica import Replica
+    from reknit.worker.ring.job import ledger
+    from reknit.worker.ring.replica.replica import Replica
     from reknit.worker.ring.tracked import Tracked
     from support.samples import SAMPLES
 

@@ -34,8 +34,8 @@ RING_MODULES = (
     "reknit",
     "reknit.bus.bus_thread",
     "reknit.worker.api",
-    "reknit.worker.ring.api",
-    "reknit.worker.ring.process",
+    "reknit.worker.ring.script.api",
+    "reknit.worker.ring.job.process",
 )
 # A script may set environment variables before it imports torch, so the first ranks import it.
 RESTART_MODULES = ("reknit.worker.restart.rank_process",)

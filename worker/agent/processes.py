@@ -37,7 +37,7 @@ from reknit.worker.process.memory import free_memory, oom_kills
 from reknit.worker.process.preloading.record import TORCH
 from reknit.worker.process.script_runner import WorkerSpec
 from reknit.worker.restart import rank_process
-from reknit.worker.ring import process as ring_process
+from reknit.worker.ring.job import process as ring_process
 
 from .decision.actions import Fork
 from .decision.inputs import Dying, Exited, ProcessSample

@@ -2,8 +2,8 @@
 
 - `transformers` and `lightning` attach a Trainer to ``State``. Each offers ``attach`` to scripts,
   and ``train_attached`` to ``--attach``. `trainers` has what they share.
-- `ring_setup` adapts a script's setup to ring mode. `ring_role` and `process_index` make its guards
-  hold on one worker.
+- `ring_setup` adapts a script's setup to ring mode. `ring_role` makes its guards hold on one
+  worker. ``worker.trainer`` has what a ring needs for the Trainer of any framework.
 - `horovod` and `horovod_elastic` implement Horovod's API.
 - `accelerate_config` is a program that reads a configuration of ``accelerate launch``.
 

@@ -21,9 +21,8 @@ from reknit._utils.assignment import assigned
 from reknit._utils.errors import ReknitError
 from reknit.config.child_process_env import worker_context
 from reknit.worker.process import current_session, input_record
-from reknit.worker.ring.setup_role import SetupRole
-
-from .process_index import Index, Role, Size, is_library
+from reknit.worker.trainer.roles.process_index import Index, Role, Size, is_library
+from reknit.worker.trainer.roles.setup_role import SetupRole
 
 # A single process runs the function of each of these decorators, for any index.
 _DECORATORS = ("on_main_process", "on_last_process", "on_process")

@@ -1,7 +1,7 @@
 """Ring mode: data-parallel training that continues in place when workers fail, join or leave.
 
 Start with `core`, which runs the protocol of a step, and `agreement`, which makes its decisions.
-`loop` connects the protocol to the script's two loops, and `api` and `step` are what a script uses.
+`script` connects the protocol to a training loop, `replica` has the state, and `job` the events.
 docs/design/ring.md has the invariants.
 
 * A *slot* is the index of a micro-batch within its step. Its *owner* computes it.
@@ -11,6 +11,6 @@ docs/design/ring.md has the invariants.
 * In a *handshake*, the members all-gather their reports, and derive the same repair from them.
 * In an *audit*, two workers compute the same slot, to detect silent data corruption.
 
-With gradient accumulation, the script's step consists of several *rounds*. Only `loop` knows that:
-elsewhere, each round is a step.
+With gradient accumulation, the script's step consists of several *rounds*. Only `script` knows
+that: elsewhere, each round is a step.
 """

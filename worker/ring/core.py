@@ -8,7 +8,7 @@ exchange by passing a proposal around the ring. Unless all members propose the s
 same digests, or wait with the same key, a handshake follows. Each handshake repairs one kind of
 difference. When no difference remains, the ring is *settled*.
 
-`local_state` restores and transfers the state, and `divergence` responds to wrong results.
+`replica` restores and transfers the state, and `divergence` responds to wrong results.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ from . import agreement
 from .agreement import Activity, Commit, Contribution, Digests, Position, Proposal, Report, SlotNote
 from .audits import Audit
 from .divergence import Judge
-from .final_save import save_final_state
-from .local_state import LocalState
-from .restore import PartlyLoaded
-from .resume_check import mismatch_error
+from .replica.final_save import save_final_state
+from .replica.local_state import LocalState
+from .replica.restore import PartlyLoaded
+from .replica.resume_check import mismatch_error
 
 if TYPE_CHECKING:
     from .gradients.layout import Sum

@@ -17,7 +17,7 @@ from reknit.network.links.ring_links import LinkBroken
 from . import agreement, audits
 from .agreement import DIVERGENCE_HINT, Diverged, Mismatch, Report, Rollback
 from .audits import Audit, Cause
-from .local_state import LocalState
+from .replica.local_state import LocalState
 
 _FLIP_HINT = (
     "under `reknit run --ring`, such steps are repeated; if the script edits that tensor, do so "

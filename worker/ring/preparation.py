@@ -16,7 +16,7 @@ from reknit.events import StepsCommitted, WorkerLeaving, WorldChanged
 
 if TYPE_CHECKING:
     from .core import RingCore
-    from .job import E, Job
+    from .job.job import E, Job
 
 _CHECK_INTERVAL = 1.0  # Seconds between checks whether the ring still trains.
 _ROUNDS = 2  # The second one draws the epochs that the ring has completed during the first.

@@ -10,7 +10,7 @@ import signal
 import time
 from pathlib import Path
 
-from reknit.worker.ring.process import once
+from reknit.worker.ring.job.process import once
 
 
 def prepare(directory: str, run_id: str) -> None:

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from reknit.worker.device.copies import Downloads
-from reknit.worker.ring.replica import Replica
+from reknit.worker.ring.replica.replica import Replica
 from reknit.worker.ring.tracked import Tracked
 
 

@@ -15,7 +15,7 @@ file that the rank has written, or its *replica* on another node. Checkpoints st
 The interface:
 
 * ``contents.PartContents`` is a part that has yet to be written. Each mode divides the state and
-  fills the files, in ``restart/snapshots/``, and in ``ring/shares.py`` and ``node_snapshots.py``.
+  fills the files, in ``restart/snapshots/`` and in ``ring/replica/``.
 * ``background.BackgroundCopier`` writes such a part without blocking a GPU.
 * ``cost.SnapshotCost`` measures the delay that this causes.
 * ``inherited.InheritedSnapshots`` finds the snapshots of earlier attempts.

@@ -161,7 +161,7 @@ def test_loader_processes_exit_with_their_worker(make_agent: Make) -> None:
     agent = (
         make_agent(LOADER)
         .submit()
-        .start({"REKNIT_PRELOAD_MODULES": "numpy,torch,reknit.worker.ring.process"})
+        .start({"REKNIT_PRELOAD_MODULES": "numpy,torch,reknit.worker.ring.job.process"})
     )
     kills = 3  # The restart backoff grows with each kill.
     for i in range(kills):

@@ -14,8 +14,8 @@ import pytest
 import torch
 
 from reknit._utils.errors import StateError
-from reknit.worker.ring.data.live import LiveBatches
 from reknit.worker.state.attributes.item import ChangedAttributes
+from reknit.worker.trainer.data.live import LiveBatches
 
 pytestmark = pytest.mark.slow  # Importing transformers takes several seconds.
 

@@ -16,8 +16,9 @@ import torch
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, to_env
 from reknit.worker.process import current_session
-from reknit.worker.ring import session, trainer_loop, trainer_ring
-from reknit.worker.ring.attributes.slots import SlotEffects
+from reknit.worker.ring.script import session
+from reknit.worker.trainer import trainer_loop, trainer_ring
+from reknit.worker.trainer.effects.slots import SlotEffects
 
 pytestmark = pytest.mark.slow  # Importing transformers takes several seconds.
 

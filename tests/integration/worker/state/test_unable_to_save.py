@@ -8,7 +8,7 @@ from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, to_env
 from reknit.worker.api import State
 from reknit.worker.integrations.trainer_handle import TrainerHandle
-from reknit.worker.ring.session import RingSession
+from reknit.worker.ring.script.session import RingSession
 from reknit.worker.state.items.items import Items
 
 

@@ -17,7 +17,7 @@ from reknit.events import WorkerRolledBack, WorldChanged
 from reknit.network.reduction.block_sum import Blocks
 from reknit.worker.ring.agreement import Commit, SaveActivity, SaveStatus
 from reknit.worker.ring.gradients.layout import Section, Shape, SlotSum, Sum
-from reknit.worker.ring.resume_check import ResumeCheck
+from reknit.worker.ring.replica.resume_check import ResumeCheck
 
 if TYPE_CHECKING:
     from .worker import Worker

@@ -24,8 +24,8 @@ from reknit.events import (
     WorkerRolledBack,
     WorldChanged,
 )
-from reknit.worker.ring import ledger
 from reknit.worker.ring.agreement import Commit
+from reknit.worker.ring.job import ledger
 
 from . import model
 from .links import Pipe

@@ -23,12 +23,12 @@ from reknit.worker.ring.audits import Audit
 from reknit.worker.ring.between_steps import follow_main, share
 from reknit.worker.ring.core import RingCore
 from reknit.worker.ring.gradients.layout import Sum
-from reknit.worker.ring.job import Job
-from reknit.worker.ring.ledger import Ledger
-from reknit.worker.ring.local_state import LocalState
-from reknit.worker.ring.membership import Membership
-from reknit.worker.ring.ordered_work import OrderedWork
+from reknit.worker.ring.job.job import Job
+from reknit.worker.ring.job.ledger import Ledger
+from reknit.worker.ring.job.membership import Membership
+from reknit.worker.ring.replica.local_state import LocalState
 from reknit.worker.ring.transports import Transport, tcp
+from reknit.worker.trainer.ordered_work import OrderedWork
 
 from . import model
 from .links import Links

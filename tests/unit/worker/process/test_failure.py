@@ -12,8 +12,8 @@ import pytest
 from reknit._utils.errors import ControlPlaneUnreachable, RefusedByJob
 from reknit.events import WorkerFailed
 from reknit.worker.process.failure import Interrupted, is_script_error, one_line
-from reknit.worker.ring.api import Ring
-from reknit.worker.ring.session import RingSession
+from reknit.worker.ring.script.api import Ring
+from reknit.worker.ring.script.session import RingSession
 
 
 class FakeLoop:

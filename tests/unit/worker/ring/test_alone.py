@@ -315,7 +315,7 @@ def test_session_leaves_no_threads():
 def test_second_join_raises_with_cross_validation_hint(monkeypatch):
     """Otherwise only the first fold would be trained (Lightning-AI/pytorch-lightning#2940)."""
     through_reknit(nn.Linear(8, 2), adamw, data())
-    monkeypatch.setattr("reknit.worker.ring.session._is_interactive", lambda: False)
+    monkeypatch.setattr("reknit.worker.ring.script.session._is_interactive", lambda: False)
     with pytest.raises(UsageError, match="again after training") as error:
         reknit.join()
     assert "reknit run --ring --job fold$fold" in error.value.hint

@@ -21,9 +21,6 @@ from reknit.worker.integrations.transformers.items import (
     script_callbacks,
 )
 from reknit.worker.process.script_misuse import warn_once
-from reknit.worker.ring.attributes.effects import BUFFERS
-from reknit.worker.ring.attributes.sharing import SharedAttributes
-from reknit.worker.ring.attributes.slots import SlotEffects
 from reknit.worker.state.attributes.descriptions import Place
 from reknit.worker.state.attributes.hooks import ChangedHooks
 from reknit.worker.state.attributes.item import ChangedAttributes
@@ -31,6 +28,9 @@ from reknit.worker.state.attributes.modules import is_module
 from reknit.worker.state.attributes.owners import Root, is_helper
 from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.held_modules import HeldModules
+from reknit.worker.trainer.effects.effects import BUFFERS
+from reknit.worker.trainer.effects.sharing import SharedAttributes
+from reknit.worker.trainer.effects.slots import SlotEffects
 
 
 class Additions:

@@ -11,9 +11,9 @@ import torch
 from accelerate.utils import send_to_device
 
 from reknit.checkpoint.codec import dtype_name, parse_dtype
-from reknit.worker.integrations.ring_driver import Decisions, unsupported
 from reknit.worker.integrations.transformers import _compat
-from reknit.worker.ring.trainer_loop import TrainerLoop
+from reknit.worker.trainer.driver import Decisions, unsupported
+from reknit.worker.trainer.trainer_loop import TrainerLoop
 
 
 class _Counts(NamedTuple):

@@ -17,15 +17,15 @@ from reknit._compat.torch_internals import next_hook_id
 from reknit._utils.assignment import assigned
 from reknit.worker.device.generators import preserve_rng
 from reknit.worker.integrations import ring_role
-from reknit.worker.integrations.ring_driver import Decisions
-from reknit.worker.integrations.stored_guards import StoredGuards
 from reknit.worker.integrations.transformers import _compat
 from reknit.worker.integrations.transformers.items import script_callbacks
 from reknit.worker.process.failure import Left
 from reknit.worker.process.metrics import log_scalars
 from reknit.worker.process.script_misuse import print_notice
-from reknit.worker.ring.trainer_ring import TrainerRing
 from reknit.worker.state.attributes.classification import Section
+from reknit.worker.trainer.driver import Decisions
+from reknit.worker.trainer.roles.stored_guards import StoredGuards
+from reknit.worker.trainer.trainer_ring import TrainerRing
 
 from .additions import Additions
 from .shared_directory import SharedDirectory

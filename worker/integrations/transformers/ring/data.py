@@ -14,9 +14,9 @@ from transformers.trainer_pt_utils import LengthGroupedSampler
 from transformers.trainer_utils import has_length, seed_worker
 
 from reknit._utils.assignment import assigned
-from reknit.worker.integrations.ring_driver import unsupported
-from reknit.worker.ring.data.script_loader import ScriptLoader
 from reknit.worker.state.loaders import WithIterator, base_loader, is_indexed, is_prepared
+from reknit.worker.trainer.data.script_loader import ScriptLoader
+from reknit.worker.trainer.driver import unsupported
 
 
 def script_loader(trainer: Any, *, accepts_other_data: bool) -> ScriptLoader:

@@ -23,18 +23,11 @@ from transformers.trainer_pt_utils import find_batch_size
 
 from reknit._utils.formatting import format_names
 from reknit.worker.device.generators import preserve_rng
-from reknit.worker.integrations.ring_driver import Decisions
 from reknit.worker.integrations.trainers import wrapped
 from reknit.worker.integrations.transformers import _compat
 from reknit.worker.process.script_misuse import warn_once
-from reknit.worker.ring.attributes.appends import Appends
-from reknit.worker.ring.attributes.effects import name_places, refusal
-from reknit.worker.ring.attributes.sharing import sample_digest
 from reknit.worker.ring.between_steps import meet
 from reknit.worker.ring.data.batches import Seeder, derive_seed
-from reknit.worker.ring.data.live_sources import Item, LiveSource, Plan
-from reknit.worker.ring.ordered_work import OrderedWork
-from reknit.worker.ring.trainer_loop import TrainerLoop
 from reknit.worker.state.attributes.descriptions import Place, pack, unpack
 from reknit.worker.state.attributes.item import ChangedAttributes
 from reknit.worker.state.attributes.variables import ScriptVariables, name_variables
@@ -47,6 +40,13 @@ from reknit.worker.state.loaders import (
     reading_from,
 )
 from reknit.worker.state.tensors import content_digest
+from reknit.worker.trainer.data.live_sources import Item, LiveSource, Plan
+from reknit.worker.trainer.driver import Decisions
+from reknit.worker.trainer.effects.appends import Appends
+from reknit.worker.trainer.effects.effects import name_places, refusal
+from reknit.worker.trainer.effects.sharing import sample_digest
+from reknit.worker.trainer.ordered_work import OrderedWork
+from reknit.worker.trainer.trainer_loop import TrainerLoop
 
 from .callbacks import RingCallbacks
 

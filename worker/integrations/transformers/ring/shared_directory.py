@@ -10,14 +10,14 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from reknit.worker.integrations.ring_driver import Decisions
 from reknit.worker.integrations.transformers.output_location import (
     OutputLocation,
     describe_unshared,
     is_unshared,
 )
 from reknit.worker.process.script_misuse import warn_once
-from reknit.worker.ring.trainer_ring import TrainerRing
+from reknit.worker.trainer.driver import Decisions
+from reknit.worker.trainer.trainer_ring import TrainerRing
 
 _PREFIX = ".reknit-shared-"
 _VISIBILITY_TIMEOUT = 5.0  # A network file system may show a new file late.

@@ -10,7 +10,7 @@ import wrapt
 
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import worker_context
-from reknit.worker.ring.restore import saved_slots
+from reknit.worker.ring.replica.restore import saved_slots
 
 _replaced: list[int] = []  # The script's own values that the slots have replaced.
 

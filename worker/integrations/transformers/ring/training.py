@@ -26,7 +26,6 @@ from reknit.config.child_process_env import worker_context
 from reknit.worker.api import State
 from reknit.worker.device import selection
 from reknit.worker.integrations import ring_role
-from reknit.worker.integrations.ring_driver import Decisions, trainer_session, unsupported
 from reknit.worker.integrations.trainers import wrap, wrapped
 from reknit.worker.integrations.transformers import _compat
 from reknit.worker.integrations.transformers.checkpoint_files import (
@@ -43,10 +42,11 @@ from reknit.worker.integrations.transformers.settings import trainer_settings
 from reknit.worker.process import current_session
 from reknit.worker.process.failure import Left
 from reknit.worker.process.script_misuse import print_notice
-from reknit.worker.ring.attributes.effects import BUFFERS
-from reknit.worker.ring.trainer_ring import TrainerRing
 from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.optimizers import parameters_of
+from reknit.worker.trainer.driver import Decisions, trainer_session, unsupported
+from reknit.worker.trainer.effects.effects import BUFFERS
+from reknit.worker.trainer.trainer_ring import TrainerRing
 
 from . import slots as ring_slots
 from .additions import Additions, warn

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 
 from reknit.worker.ring.data.batches import Batches
 from reknit.worker.ring.data.inputs import batches_of
-from reknit.worker.ring.data.live_sources import LiveSource, Plan
+from reknit.worker.trainer.data.live_sources import LiveSource, Plan
 from support.loader_datasets import START_METHODS, Noisy, raise_level
 
 

@@ -11,7 +11,7 @@ from torch import nn
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.device.copies import raw
 from reknit.worker.restart.checks.flips import FlipCheck
-from reknit.worker.ring.structure import Structure
+from reknit.worker.ring.script.structure import Structure
 from reknit.worker.ring.tracked import Tracked
 from reknit.worker.state.checkpoints import frozen_base
 from reknit.worker.state.checks.levels import Level, worst_level

@@ -1,0 +1,1 @@
+"""Which worker is a Trainer's main process, and what its script sees of that role."""

@@ -1,0 +1,317 @@
+"""The steps of a framework's Trainer in a ring.
+
+A Trainer differs from a hand-written loop in four ways. It scales each loss for the whole step, so
+the gradients are summed. It needs the counts of all micro-batches for that. Its main process
+makes the decisions for all workers. And only the main process runs the script after the training.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, NoReturn
+
+import torch
+from msgspec.structs import replace
+
+from reknit._utils.errors import StateError, UsageError
+from reknit.events import Event, WorkerFinished
+from reknit.worker.process import current_session
+from reknit.worker.process.failure import Interrupted, Left, is_successful_exit, one_line
+from reknit.worker.ring.agreement import Commit
+from reknit.worker.ring.between_steps import follow_main, share
+from reknit.worker.ring.gradients.layout import Sum, as_real
+from reknit.worker.ring.script.loop import StepLoop
+from reknit.worker.ring.script.step import SlotRecorder, Step
+from reknit.worker.state.items.parameter_groups import repeating_additions
+
+from .data.live import LiveBatches
+from .effects.sharing import SharedAttributes
+from .effects.slots import FollowMain, SlotEffects
+from .roles.fence import Fence
+
+Compute = Callable[[int, Any], tuple[torch.Tensor, dict[str, Any]]]
+"""Runs the passes of a slot and its micro-batch, and returns its loss and further metrics."""
+
+
+class TrainerLoop(StepLoop):
+    """A loop whose steps are the optimizer steps of a Trainer.
+
+    Call `start`, then `load_step` and `compute_step` for each step, and then `finish`.
+    """
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs, is_trainer=True)
+        self._has_captured = False
+        self._has_loaded = False
+        self._batches.expected_slots = self.core.expected_slots
+        self.fence = Fence(self._job, self._membership)
+
+    def _on_event(self, event: Event) -> None:
+        super()._on_event(event)
+        self.fence.enforce()
+
+    def start(self, steps: Iterator[Step]) -> None:
+        """Wait until this worker has the run's state. ``steps`` is the result of `steps`."""
+        self._steps = steps
+        self.current = next(steps, None)
+
+    def use_attributes(self, effects: SlotEffects, sharing: SharedAttributes) -> None:
+        """Name what keeps the script's attributes equal. Call it before the first `load_step`."""
+        self._effects = effects
+        self._sharing = sharing
+
+    def _restrict_saving(self) -> None:
+        """Keep a partial state from being saved."""
+        if self._sharing.has_large_values:
+            main = self._membership.succession[0]
+            self._saving.first_writer = main if main in self._membership.members else None
+        self._saving.is_partial = bool(self._sharing.missing)
+
+    @property
+    def outlasts_training(self) -> bool:
+        """Whether the training is complete, and the peers wait for the end of this script."""
+        return self._membership.has_finished and not self.core.position.is_interrupted
+
+    @property
+    def step_generation(self) -> int:
+        """The generation that has committed the latest step, which is equal on all members."""
+        assert self.current is not None
+        return self.current.generation
+
+    def refuse(self, reason: str, *, hint: str) -> NoReturn:
+        """End this worker without a replacement, and let the run continue."""
+        self._job.refuse(reason, hint)
+
+    def end_setup(self) -> None:
+        """Accept the schedules that the hooks at the start have replaced, in each process."""
+        self.tracked.schedule_functions.accept(added=False)
+
+    @property
+    def data(self) -> LiveBatches:
+        """The Trainer's micro-batches, which also determine where its epochs end."""
+        assert isinstance(self._batches, LiveBatches)
+        return self._batches
+
+    def load_step(self) -> int:
+        """Start the next step, and return the number of its slots.
+
+        Raises:
+            Interrupted: If the run has stopped before this step.
+            UsageError: If the previous step has left a state that cannot be saved.
+        """
+        self._replica.received = None  # A new run has nothing to undo.
+        if self.current is not None and self.current.complete:
+            self._restrict_saving()
+            self.current = next(self._steps, None)
+            self._check_savable()
+        if self.current is None:  # The script's SIGINT handler has returned.
+            raise Interrupted("the run was stopped")
+        self._job.set_phase("evaluate")  # Loading has the same limit as a micro-batch.
+        return self.data.load(self.current.index)
+
+    def share_slots(self, used: int, inspect: Callable[[Any], Any]) -> list[Any]:
+        """After `load_step`, return a small result for each micro-batch, or None for an empty one.
+
+        ``inspect`` runs on the worker that loads the micro-batch, and must not modify it.
+        """
+        assert self.current is not None
+        index, data = self.current.index, self.data
+        if not used:  # The next epoch will load this step.
+            return []
+
+        def compute(slot: int) -> tuple[tuple[str, int] | None, Any]:
+            self._job.set_phase("evaluate")
+            if (fetched := data.inspect(index, slot)) is None:
+                return None, None
+            manner = data.loads.mode, data.samples_digest()
+            return manner, inspect(fetched.batch) if fetched.size else None
+
+        own = self.core.position.slots_of(self._job.worker, used)
+        parts = share(self.core, f"{index}/counts", used, compute, own)
+        manners = {manner and tuple(manner) for manner, _ in parts}
+        # Loading has had effects, or the samples of a stream differ until they are collated.
+        if None in manners or len(manners) > 1:
+            self._job.set_phase("evaluate")
+            data.load_in_order()
+            parts = share(self.core, f"{index}/counts in order", used, compute, own)
+        self._job.set_phase("evaluate")
+        if not self._has_loaded:  # What a first load creates must not count for a slot.
+            self._has_loaded = True
+            data.fetch(index, 0)
+        data.start(index)
+        return [result for _, result in parts]
+
+    def _check_savable(self) -> None:
+        """Fail now instead of at the next failure, which the run could not survive."""
+        if self._has_captured and not self.checks.unsavable:
+            return
+        self._has_captured = True
+        try:
+            self._replica.capture()
+        except StateError as error:  # A `UsageError` is not retried.
+            raise UsageError(str(error), hint=error.hint) from error
+
+    def compute_step(self, compute: Compute) -> Step:
+        """Write the sum of all slots' gradients to ``.grad``, and return the complete step.
+
+        ``compute`` is called for each slot of this worker. The step has the means of its results.
+        """
+        step = self.current
+        assert step is not None
+        self.tracked.schedule_functions.check()
+        self._effects.begin_step(step.index)
+        for batch in step:
+            recorder = step.recorder
+            assert recorder is not None
+            with self._effects.recording(recorder.slot, is_main=self.is_main_process):
+                loss, metrics = compute(recorder.slot, batch)
+            recorder.note.effect = self._effects.latest
+            step.log(**{name: (value, 1) for name, value in metrics.items()})
+            # With the weight of a full micro-batch, the ring does not scale the gradient.
+            recorder.add_loss(loss, self._batches.schedule.micro_batch)
+        return step
+
+    def _fetch(self, step: Step, slot: int) -> tuple[Any, SlotRecorder]:
+        # An augmentation may be unseeded.
+        if slot == self.core.position.contested_slot or self.core.is_repeating:
+            self.data.forget(slot)
+        return super()._fetch(step, slot)
+
+    def _apply(self, step: Step, commit: Commit, work: Sum) -> None:
+        super()._apply(step, commit, work)
+        self._committed_effects = dict(commit.proposal.effects)
+
+    def apply_effects(self, slots: Sequence[int], compute: Compute, follow: FollowMain) -> bool:
+        """After `compute_step`, update the script's attributes. See `SlotEffects.apply`."""
+        assert self.current is not None
+        index = self.current.index
+
+        def repeat(slot: int) -> torch.Tensor:
+            self._job.set_phase("evaluate")
+            gradients = [(parameter, parameter.grad) for parameter in self._gradients.parameters]
+            self._gradients.drop_gradients()
+            loss, _ = compute(slot, self._batches.fetch(index, slot).batch)
+            summary = _summarize(
+                loss, [each.grad for each, _ in gradients if each.grad is not None]
+            )
+            for parameter, gradient in gradients:
+                parameter.grad = gradient
+            self._batches.seed_after_micro_batches(index)
+            self._job.set_phase("user")
+            return summary
+
+        return self._effects.apply(self._committed_effects, slots, repeat, follow)
+
+    def after_backward(self) -> None:
+        """Record the gradients, in order to notice if the slot modifies them later."""
+        self.checks.after_backward(self._job.step, None)
+
+    def allow_long_pause(self) -> None:
+        """Suspend the default of ``--stuck-after`` until this worker next waits or computes."""
+        self._job.set_phase("trainer")
+
+    def follow_main(self, key: str, decide: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+        """Return the main process's result of ``decide``. See `between_steps.follow_main`."""
+
+        def decide_slowly() -> dict[str, Any]:
+            self.allow_long_pause()
+            return decide()
+
+        result = follow_main(self.core, key, decide_slowly)
+        self.allow_long_pause()
+        return result
+
+    def confirm_role(self) -> None:
+        """Within a decision, return only if the peers still follow this main process.
+
+        Unlike the `Fence`, this also stops a process that is cut off from the broker.
+        """
+        self.follow_main("confirmation", dict)
+
+    @contextmanager
+    def undoing_changes(self) -> Iterator[None]:
+        """Restore the declared state at the end of this context, from a copy in host memory.
+
+        Raises:
+            StateError: If the frozen base has changed, which is too large to copy.
+        """
+        replica = self._replica
+        saved = replica.received or replica.copy_state()
+        replica.received = None
+        with repeating_additions():
+            yield
+        replica.load(saved, is_repeated=True)
+
+    def finish(self) -> None:
+        """Save the final state, and return only on the main process or on its successor.
+
+        Raises:
+            Left: On the other workers, once the script of the main process has ended.
+            Interrupted: If all workers must leave, so that the rest of the script has no time.
+        """
+        core = self.core
+        self._restrict_saving()
+        if core.position.is_at_end and next(self._steps, None) is not None:
+            raise Left("the run was rolled back after its last step", os.EX_TEMPFAIL)
+        self.leave()  # This ends the run if a callback has stopped the training.
+        if core.position.is_interrupted:
+            raise Interrupted("the run was stopped")
+        if not self._membership.has_finished:
+            raise self._membership.error or Left("the run continues without this worker")
+        self.checks.close()
+        self._batches.close()
+        if self.file_server:  # The main process exits without closing its loop.
+            self.file_server.close()
+        self.allow_long_pause()
+        self.fence.wait_for_predecessors()
+
+    def _publish_result(self, result: WorkerFinished) -> None:
+        """Publish the result of a complete training only with the outcome of the script."""
+        job = self._job
+
+        def publish(event: WorkerFinished) -> None:
+            self.fence.close()
+            job.post(event)
+
+        if result.interrupted:
+            publish(result)
+            return
+        wait_for_save = None
+        if result.save_error:  # A storage outage must not keep the script from saving its model.
+            position = self.core.position
+            wait_for_save = self._saving.retry_final(position.step, position.chain, job.generation)
+
+        def on_script_end(_kind: object, error: BaseException | None, _trace: object) -> None:
+            session = current_session.current()
+            if session is None:  # This is a fork of the script.
+                return
+            if error is not None and session.leave_reason is not None:
+                # SIGTERM may have cut the script short, so a successor or a resume runs it again.
+                self.fence.close()
+                return
+            event = replace(result, ends_script=True)
+            if wait_for_save:
+                job.set_phase("finish")
+                event = replace(event, save_error=wait_for_save())
+            if error is None or is_successful_exit(error):
+                atexit.register(publish, event)  # Python first waits for the script's threads.
+            else:
+                publish(replace(event, script_error=one_line(error)))
+
+        current_session.at_script_end.push(on_script_end)
+
+
+def _summarize(loss: torch.Tensor, gradients: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Return a few numbers that change with the scale or the direction of any gradient."""
+    dense = [as_real(gradient.to_dense()) for gradient in gradients]
+    norms = [
+        torch.linalg.vector_norm(each, dtype=torch.promote_types(each.dtype, torch.float32))
+        for each in dense
+    ]
+    sums = [each.sum(dtype=norm.dtype) for each, norm in zip(dense, norms, strict=True)]
+    return torch.stack(
+        [each.detach().to(loss.device, torch.float32) for each in (loss, *norms, *sums)]
+    ).cpu()
