@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 import operator
 import weakref
-from collections.abc import Iterator, Mapping
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack
 from typing import Any, Literal, NamedTuple
 
@@ -26,6 +28,7 @@ ACCUMULATION_KEY = "reknit_rounds"  # The item that holds the schedule of gradie
 
 TensorKind = Literal["parameter", "buffer", "transient"]  # The last has `persistent=False`.
 
+_KEYS = operator.methodcaller("keys")
 _VALUES = operator.methodcaller("values")
 
 
@@ -130,39 +133,43 @@ class Tracked:
         """Return the items that are saved in addition to the modules."""
         return self.non_modules | self.items.plain_values()
 
-    def rescan_modules(self) -> int:
-        """Return a version that increases when modules or parameters are added or removed."""
-        children = self._list_children()
-        if len(children) != len(self._children) or any(
-            map(operator.is_not, children, self._children)
-        ):
-            self._scan_modules()
-        return self._version
-
     def _scan_modules(self) -> None:
-        self.layers = self.submodules()  # As of the latest `rescan_modules`.
-        self._children = self._list_children()
-        self._ever_tracked.update({id(weight): weight for _, weight in self.parameters()})
-        self._version += 1
-
-    def _list_children(self) -> list[object]:
-        # This avoids Python loops, because it runs several times per step.
-        layers = self.layers.values()
-        owned = *map(own_modules, layers), *map(own_parameters, layers)
-        return list(itertools.chain.from_iterable(map(_VALUES, filter(None, owned))))
-
-    def buffer_count(self) -> int:
-        """Return the number of buffers in the modules that `rescan_modules` last found."""
-        owned = filter(None, map(own_buffers, self.layers.values()))
-        return sum(buffer is not None for buffers in owned for buffer in buffers.values())
-
-    def submodules(self) -> dict[str, nn.Module]:
-        """Return the modules and all their submodules, keyed by name."""
-        return {
+        self.layers = {  # As of the latest `rescan_modules`.
             path: module
             for name, root in self.modules.items()
             for path, module in root.named_modules(prefix=name)
         }
+        self._tables = _Tables(self.layers.values())
+        self._children = self._tables.children()
+        self._parameters = _distinct(self.layers, own_parameters)
+        self._ever_tracked.update({id(weight): weight for _, weight in self._with_scales()})
+        self._version += 1
+
+    def rescan_modules(self, *, quickly: bool = False) -> int:
+        """Return a version that increases when modules or parameters are added or removed.
+
+        A scan that runs ``quickly`` takes a third of the time. It misses only a renaming, and a
+        replacement of the private dictionaries in which a module keeps its members.
+        """
+        tables = self._tables if quickly else _Tables(self.layers.values())
+        is_renamed = tables is not self._tables and tables.names != self._tables.names
+        children = tables.children()
+        is_resized = len(children) != len(self._children)
+        if is_renamed or is_resized or any(map(operator.is_not, children, self._children)):
+            self._scan_modules()
+        else:
+            self._tables = tables
+        return self._version
+
+    def buffer_count(self) -> int:
+        """Return the number of buffers in the modules that `rescan_modules` last found."""
+        owned = filter(None, self._tables.buffers)
+        return sum(buffer is not None for buffers in owned for buffer in buffers.values())
+
+    def submodules(self) -> dict[str, nn.Module]:
+        """Return the modules and all their submodules, keyed by name."""
+        self.rescan_modules()
+        return self.layers
 
     def owner(self, name: str) -> tuple[nn.Module, str]:
         """Return the module that owns a parameter or buffer, and the attribute's name."""
@@ -181,23 +188,20 @@ class Tracked:
                 kind: TensorKind = "buffer" if is_persistent(module, name) else "transient"
                 yield TensorLocation(f"{path}.{name}", kind, module, name, buffer)
 
-    def _distinct(self, *kinds: TensorKind) -> list[tuple[str, Any]]:
-        first: dict[int, tuple[str, Any]] = {}
-        for name, kind, _, _, tensor in self.tensor_locations():
-            if kind in kinds and tensor is not None:
-                first.setdefault(id(tensor), (name, tensor))
-        return list(first.values())
-
     def parameters(self) -> list[tuple[str, nn.Parameter]]:
         """Return the distinct parameters with their names, and the scales of quantized ones."""
-        parameters = self._distinct("parameter")
+        self.rescan_modules()
+        return self._with_scales()
+
+    def _with_scales(self) -> list[tuple[str, nn.Parameter]]:
+        parameters = self._parameters.copy()
         for name, module in self.modules.items():
             parameters += quantized.named_scales(module, name)
         return parameters
 
     def buffers(self) -> list[tuple[str, torch.Tensor]]:
         """Return the distinct buffers with their names, including the non-persistent ones."""
-        return self._distinct("buffer", "transient")
+        return _distinct(self.submodules(), own_buffers)
 
     def trained_or_frozen(self) -> list[tuple[str, nn.Parameter]]:
         """Return the real parameters, except for averaged copies, which keep ``requires_grad``."""
@@ -205,7 +209,7 @@ class Tracked:
         for module in self.submodules().values():
             if isinstance(module, torch.optim.swa_utils.AveragedModel):
                 averaged.update(module.parameters())
-        return [each for each in self._distinct("parameter") if each[1] not in averaged]
+        return [each for each in self._parameters if each[1] not in averaged]
 
     def trained(self) -> list[tuple[str, nn.Parameter]]:
         """Return those of `trained_or_frozen` that require a gradient."""
@@ -232,7 +236,6 @@ class Tracked:
 
     def check_optimizer_parameters(self) -> None:
         """Reject an optimizer that updates an untracked tensor, which would differ by worker."""
-        self.rescan_modules()
         known = {id(buffer) for _, buffer in self.buffers()}.union(self._ever_tracked)
         for name, optimizer in self.optimizers().items():
             for number, group in enumerate(optimizer.param_groups):
@@ -243,6 +246,40 @@ class Tracked:
                             f"group {number}, index {index}, {_form(tensor)}",
                             hint="declare the module that owns it in the State too",
                         )
+
+
+class _Tables:
+    """The live dictionaries in which some modules keep their members.
+
+    This avoids Python loops, because it runs several times per step for thousands of modules.
+    """
+
+    def __init__(self, layers: Collection[nn.Module]) -> None:
+        self.buffers = list(map(own_buffers, layers))
+        tables: list[Mapping[str, Any]] = [*map(own_modules, layers), *map(own_parameters, layers)]
+        keys = itertools.chain.from_iterable(map(_KEYS, filter(None, tables)))
+        self.names = list(map(len, tables)), list(keys)
+        self._tables = tables
+        # TorchScript, for example, has wrappers instead of dictionaries.
+        self._are_plain = set(map(type, tables)) <= {dict, OrderedDict}
+
+    def children(self) -> list[object]:
+        """Return objects that stay identical for as long as the submodules and parameters do."""
+        if self._are_plain:
+            return gc.get_referents(*self._tables)
+        return list(itertools.chain.from_iterable(map(_VALUES, filter(None, self._tables))))
+
+
+def _distinct(
+    layers: Mapping[str, nn.Module], table_of: Callable[[nn.Module], Mapping[str, Any]]
+) -> list[tuple[str, Any]]:
+    """Return each tensor with the first of its names."""
+    first: dict[int, tuple[str, Any]] = {}
+    for path, layer in layers.items():
+        for name, tensor in table_of(layer).items():
+            if tensor is not None:
+                first.setdefault(id(tensor), (f"{path}.{name}", tensor))
+    return list(first.values())
 
 
 def _form(tensor: torch.Tensor) -> str:

@@ -169,7 +169,7 @@ class StepGradients:
                     hint="call optimizer.step() and make any other change to the weights after "
                     "that loop, once per step",
                 )
-        self._rescan()
+        self._rescan(quickly=True)
 
         # A frozen parameter with a gradient is trained too, because a GAN freezes its discriminator
         # after that one's backward pass. A slot that the script has skipped does not show this.
@@ -201,9 +201,9 @@ class StepGradients:
 
     # The layout
 
-    def _rescan(self) -> None:
+    def _rescan(self, *, quickly: bool = False) -> None:
         """Follow the tracked modules. Any change of their structure increases `buffers.version`."""
-        structure = self._tracked.rescan_modules()
+        structure = self._tracked.rescan_modules(quickly=quickly)
         if structure != self._structure:
             self._structure = structure
             previous = set(self._trainable.values())
@@ -500,6 +500,7 @@ class StepGradients:
         divisors = {part.dtype: part.new_full((), divisor) for part in values}
         if accumulator:
             accumulator.record_norm(part / divisors[part.dtype] for part in values)
+        targets, sources = [], []
         for parameter, total, count in zip(reversed(self.parameters), totals, counts, strict=True):
             if not count:
                 continue
@@ -508,10 +509,15 @@ class StepGradients:
             parameter.grad = grad = torch.empty_like(parameter)
             if grad.is_complex():
                 grad = as_real(grad)
-            if grad.device == self._device:
-                torch.div(total, divisors[total.dtype], out=grad)
-            else:
+            if grad.device != self._device:
                 grad.copy_(total / divisors[total.dtype])
+            elif divisor != 1:
+                torch.div(total, divisors[total.dtype], out=grad)
+            else:  # One call for all tensors saves time on the host.
+                targets.append(grad)
+                sources.append(total)
+        if targets:
+            copy_all(targets, sources)
         return StepSummary(loss_sum / loss_weight if loss_weight else None, weight)
 
 

@@ -164,7 +164,7 @@ class Replica:
 
     def start_digest(self) -> None:
         """Start to hash the other weights on their devices. Wait for the downloads afterward."""
-        version = self.tracked.rescan_modules(), len(self.base)
+        version = self.tracked.rescan_modules(quickly=True), len(self.base)
         if version != self._version:
             self._version = version
             self._parameters = self._select(in_base=False)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from typing import TYPE_CHECKING
 
 from reknit._compat.torch_internals import is_persistent, own_buffers, own_parameters
@@ -10,6 +11,8 @@ if TYPE_CHECKING:
     import torch
 
     from reknit.worker.ring.tracked import Tracked
+
+_FORM = operator.attrgetter("shape", "dtype")
 
 
 class Structure:
@@ -20,8 +23,9 @@ class Structure:
 
     def __init__(self, tracked: Tracked) -> None:
         self._tracked = tracked
-        tracked.rescan_modules()
-        self._paths = set(tracked.layers)
+        self._version = -1
+        self._paths = set(tracked.submodules())
+        self._rescan()
         self._parameters = self._read_parameters()
         self._buffers = [
             (path, name)
@@ -30,19 +34,27 @@ class Structure:
             if buffer is not None and is_persistent(layer, name)
         ]
 
-    def _read_parameters(self) -> dict[tuple[str, str], tuple[torch.Size, torch.dtype]]:
+    def _rescan(self) -> None:
+        if (version := self._tracked.rescan_modules()) == self._version:
+            return
+        self._version = version
+        layers = self._tracked.layers
+        self._added = sorted(layers.keys() - self._paths)
         # A tied parameter appears only once, so tying and untying are changes.
         distinct = {
-            id(weight): ((path, name), (weight.shape, weight.dtype))
-            for path, layer in self._tracked.layers.items()
+            id(weight): ((path, name), weight)
+            for path, layer in layers.items()
             for name, weight in own_parameters(layer).items()
             if weight is not None
         }
-        return dict(distinct.values())
+        self._weights = dict(distinct.values())
+
+    def _read_parameters(self) -> dict[tuple[str, str], tuple[torch.Size, torch.dtype]]:
+        return dict(zip(self._weights, map(_FORM, self._weights.values()), strict=True))
 
     def find_change(self) -> str:
         """Describe a difference from the initial modules as a clause, if there is one."""
-        self._tracked.rescan_modules()
+        self._rescan()
         layers = self._tracked.layers
         initial, current = self._parameters, self._read_parameters()
         if current != initial:
@@ -54,7 +66,7 @@ class Structure:
         for path, name in self._buffers:
             if path not in layers or name not in own_buffers(layers[path]):
                 return f"the buffer {path}.{name} was removed"
-        for path in sorted(layers.keys() - self._paths):
+        for path in self._added:
             if any(is_persistent(layers[path], n) for n in own_buffers(layers[path])):
                 return f"the layer {path} was added"
         return ""
