@@ -14,7 +14,6 @@ from collections.abc import AsyncIterator
 from reknit._utils import log
 from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import ReknitError, UsageError
-from reknit._utils.version import VERSION
 from reknit.bus.bus import Bus
 from reknit.bus.service import Service, run_process, run_service
 from reknit.config.child_process_env import BROKER_HOST, PREVIOUS_BROKER_HOST
@@ -51,7 +50,6 @@ def main() -> None:
         initial=functools.partial(
             MembershipState,
             proposer=proposer,
-            version=VERSION,
             host=os.environ.get(BROKER_HOST, ""),
             previous_host=os.environ.get(PREVIOUS_BROKER_HOST, ""),
         ),

@@ -26,7 +26,6 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from reknit._utils.version import MISMATCH_HINT, describe_mismatch
 from reknit.bus.reducer_types import Publication
 from reknit.events import (
     AgentJoined,
@@ -130,14 +129,7 @@ def _submit(state: MembershipState[LogState], spec: JobSubmitted, reason: str) -
     if log_state.open:
         return _end(state, "stopped", reason, withdrawn=_can_withdraw(state))
     last = log_state.last_seq(JobSubmitted)
-    publications = [Publication(spec, f"{spec.run}/{last}", expect_last=last)]
-    if spec.version != state.version and not spec.continuation:
-        # A launcher that has not noticed the mismatch repeats its request until a run opens, so
-        # only the end of that run can tell its user.
-        problem = describe_mismatch("the node", spec.version, "the control plane", state.version)
-        end = RunEndRequested(spec.run, "failed", f"{problem}; {MISMATCH_HINT}")
-        publications.append(Publication(end, f"version/{spec.run}"))
-    return publications
+    return [Publication(spec, f"{spec.run}/{last}", expect_last=last)]
 
 
 def describe_join_timeout(seconds: float, awaited: str | None) -> str:

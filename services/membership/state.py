@@ -207,7 +207,6 @@ class MembershipState(Struct, Generic[_Log_co]):
     log_state: _Log_co = field(default_factory=LogState)  # type: ignore[assignment]
     local: LocalObservations = field(default_factory=LocalObservations)
     runs: RunRequests = field(default_factory=RunRequests)
-    version: str = ""  # The instance's version of reknit.
     # If the control plane can move, the node that runs it, and the node that ran it before.
     host: str = ""
     previous_host: str = ""

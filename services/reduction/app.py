@@ -17,7 +17,7 @@ from reknit import telemetry
 from reknit._utils import log
 from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import ReknitError, Unauthorized, UsageError
-from reknit._utils.version import MISMATCH_HINT, VERSION, describe_mismatch
+from reknit._utils.version import VERSION, mismatch_error
 from reknit.bus.bus import Bus, Received
 from reknit.bus.service import run_process
 from reknit.config.child_process_env import REDUCTION_SERVER, ServerContext, from_env
@@ -136,8 +136,7 @@ class _Service:
             )
         elif submitted.version != VERSION:
             job = f"job {context.job!r}"
-            problem = describe_mismatch(job, submitted.version, "this server", VERSION)
-            self._error = UsageError(problem, hint=MISMATCH_HINT)
+            self._error = mismatch_error(job, submitted.version, "this server", VERSION)
             self._stop.set()
         elif submitted.secret_check not in ("", secret_check(context.secret, context.job)):
             self._error = Unauthorized(

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+from .errors import UsageError
+
 # The installed metadata may describe other code, such as an earlier state of an editable install.
 # A test compares this value with pyproject.toml.
 VERSION = "0.8.0.dev0"
-MISMATCH_HINT = "use one version for all nodes and services; stop a job before you upgrade it"
 
 
-def describe_mismatch(first: str, first_version: str, second: str, second_version: str) -> str:
-    """Describe two parts of a job that have different versions."""
-    return f"{first} uses {_name(first_version)}, but {second} uses {_name(second_version)}"
-
-
-def _name(version: str) -> str:
-    return f"reknit {version or '0.6.0 or earlier'}"  # Those releases report no version.
+def mismatch_error(first: str, first_version: str, second: str, second_version: str) -> UsageError:
+    """Return the error for two parts of a job that have different versions."""
+    return UsageError(
+        f"{first} uses reknit {first_version or '(unknown version)'}, but {second} uses reknit "
+        f"{second_version}",
+        hint="use one version for all nodes and services; stop a job before you upgrade it",
+    )

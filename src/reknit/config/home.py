@@ -347,7 +347,7 @@ def read_secret(file: Path) -> str:
 def secret_check(secret: str, job: str) -> str:
     """Return an HMAC of the job name, with which nodes compare secrets without revealing them.
 
-    It covers reknit's version, which also keeps out the releases that do not compare versions.
+    It covers reknit's version, so that an upgraded node treats a run like one with another secret.
     """
     return hmac.new(secret.encode(), f"{job} {VERSION}".encode(), hashlib.sha256).hexdigest()
 

@@ -12,9 +12,6 @@ import re
 import secrets
 from typing import NamedTuple
 
-from reknit._utils.errors import UsageError
-from reknit._utils.version import MISMATCH_HINT, VERSION, describe_mismatch
-from reknit.config.hosts import join
 from reknit.job.run.failover import Contact
 
 _TIMEOUT = 3.0
@@ -59,21 +56,11 @@ def parse_greeting(text: str) -> Greeting | None:
 
 
 async def read_greeting(host: str, port: int) -> Greeting | None:
-    """Return the greeting of the broker at an address, or None if there is none.
-
-    Raises:
-        UsageError: If it is the broker of a job of an earlier release.
-    """
+    """Return the greeting of the broker at an address, or None if there is none."""
     try:
-        line = await _receive(host, port)
-        greeting = parse_greeting(line)
+        return parse_greeting(await _receive(host, port))
     except (OSError, ValueError):
         return None
-    is_complete = line.endswith("\n")  # A broker may exit while it sends the line.
-    if greeting is None and is_complete and '"server_name":"rendezvous-' in line:
-        mismatch = describe_mismatch(f"the job at {join(host, port)}", "", "this node", VERSION)
-        raise UsageError(mismatch, hint=MISMATCH_HINT)
-    return greeting
 
 
 async def contact(host: str, port: int, server_name: str) -> Contact:

@@ -11,8 +11,8 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from reknit._utils.background_tasks import until_next_period
-from reknit._utils.errors import ControlPlaneUnreachable, UsageError
-from reknit._utils.version import MISMATCH_HINT, VERSION, describe_mismatch
+from reknit._utils.errors import ControlPlaneUnreachable
+from reknit._utils.version import VERSION, mismatch_error
 from reknit.bus.bus import Bus
 from reknit.bus.service import PING
 from reknit.job.run.lifecycle import RunState, apply_event
@@ -95,8 +95,7 @@ async def check_service_versions(bus: Bus) -> None:
         with contextlib.suppress(ControlPlaneUnreachable):  # A node can join during an outage.
             reply = await bus.request_once(name, PING, timeout=PING_TIMEOUT)
             if reply and (version := json.loads(reply).get("version", "")) != VERSION:
-                problem = describe_mismatch(f"the {name} service", version, "this node", VERSION)
-                raise UsageError(problem, hint=MISMATCH_HINT)
+                raise mismatch_error(f"the {name} service", version, "this node", VERSION)
 
 
 async def check_job_versions(bus: Bus) -> None:
@@ -114,10 +113,7 @@ async def check_job_versions(bus: Bus) -> None:
     }
     pings = (ping(bus, run_service(job), CHECK_SECONDS, ACTIVE_RUN) for job in others)
     for job in itertools.compress(others, await asyncio.gather(*pings)):
-        problem = describe_mismatch(
-            f"the running job {job!r}", others[job], "this command", VERSION
-        )
-        raise UsageError(problem, hint=MISMATCH_HINT)
+        raise mismatch_error(f"the running job {job!r}", others[job], "this command", VERSION)
 
 
 def missing_service_warnings(health: Mapping[str, bool]) -> list[str]:

@@ -24,7 +24,6 @@ from reknit._utils.errors import (
     UsageError,
 )
 from reknit._utils.kept_output import KeptOutput
-from reknit._utils.version import VERSION
 from reknit.bus.bus import Bus, Received
 from reknit.checkpoint.carried_records import has_lease_results
 from reknit.checkpoint.commit import RunRecords
@@ -60,7 +59,6 @@ from reknit.job.run.join_policy import (
     JoinDecision,
     JoiningNode,
     StartDecision,
-    check_version,
     decide_join,
     is_log_outdated,
     is_requeue_of,
@@ -144,9 +142,6 @@ class Submission:
             while True:
                 self.name_lock.close()  # The previous attempt may have reserved a name.
                 await subscription.caught_up.wait()
-                if self._run.open and self._run.spec and self._run.spec.version != VERSION:
-                    # If a node of another version was faster, the service is about to end its run.
-                    await asyncio.sleep(_RECONSIDER_INTERVAL)
                 self._outdated.clear()
                 run, event_log = self._run, bus.event_log_id
                 decision = await self._decide(run)
@@ -203,7 +198,6 @@ class Submission:
     async def _decide(self, run: RunState) -> StartDecision | JoinDecision | ExitDecision:
         bus, launch, job, spec = self.bus, self.launch, self.launch.job, self.launch.spec
         if run.spec and run.run == spec.run:  # The service has opened the requested run.
-            check_version(job, run.spec, spec)  # A service of an earlier release drops it.
             return JoinDecision(run.spec, launch.node, interrupted=False)
 
         has_launcher = True

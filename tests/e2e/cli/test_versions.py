@@ -17,7 +17,6 @@ from harness.sandbox import Command, Sandbox
 
 LATER = "reknit 99.0.0"
 CURRENT = f"reknit {reknit.__version__}"
-EARLIER = "reknit 0.6.0 or earlier"
 
 SETUP = """
 import os, time, torch, reknit
@@ -78,8 +77,8 @@ def rendezvous() -> tuple[str, ...]:
     return "--rdzv-backend=c10d", f"--rdzv-endpoint=127.0.0.1:{port}"
 
 
-def assert_refused(command: Command, *parts: str, code: int = 2) -> None:
-    assert command.wait() == code, command.shown
+def assert_refused(command: Command, *parts: str) -> None:
+    assert command.wait() == 2, command.shown
     for part in parts:
         assert part in command.shown
 
@@ -94,7 +93,7 @@ def assert_completes_undisturbed(job: Job, launcher: Command) -> None:
 @pytest.mark.parametrize("mode", SCRIPTS)
 @pytest.mark.parametrize("broker", ["rendezvous", "up"])
 def test_job_refuses_other_versions_and_continues(
-    sandbox: Sandbox, mode: str, broker: str, earlier: Variables, later: Variables
+    sandbox: Sandbox, mode: str, broker: str, later: Variables
 ) -> None:
     job = Job(sandbox, "j")
     flags = rendezvous() if broker == "rendezvous" else ()
@@ -104,10 +103,7 @@ def test_job_refuses_other_versions_and_continues(
     first.until("at step 2.")
 
     assert_refused(launch(job, mode, "b", later, *flags), CURRENT, LATER)
-    if broker == "rendezvous":  # This broker requires TLS, without which 0.6.0 cannot connect.
-        assert_refused(launch(job, mode, "c", earlier, *flags), "its broker is not at")
-    else:
-        assert_refused(launch(job, mode, "c", earlier, *flags), "secret", code=77)
+    if broker == "up":
         nats = f"--nats={endpoint_file_of_up(sandbox.home)}"
         assert_refused(launch(job, mode, "d", later, nats), CURRENT, LATER)
         assert_refused(sandbox.start("service", "membership", variables=later), CURRENT, LATER)
@@ -117,24 +113,10 @@ def test_job_refuses_other_versions_and_continues(
     assert_completes_undisturbed(job, first)
 
 
-@pytest.mark.parametrize("mode", SCRIPTS)
-def test_job_of_0_6_0_continues_when_this_version_arrives(
-    sandbox: Sandbox, mode: str, earlier: Variables
-) -> None:
-    job, flags = Job(sandbox, "j"), rendezvous()
-    first = launch(job, mode, "a", earlier, *flags)
-    first.until("at step 2.")
-    assert_refused(launch(job, mode, "b", None, *flags), EARLIER, CURRENT)
-    assert_completes_undisturbed(job, first)
-
-
-def test_new_run_needs_the_version_of_the_services(
-    sandbox: Sandbox, earlier: Variables, later: Variables
-) -> None:
+def test_new_run_needs_the_version_of_the_services(sandbox: Sandbox, later: Variables) -> None:
     job = Job(sandbox, "j")
     job.up()
     assert_refused(launch(job, "restart", "a", later), "membership service", CURRENT, LATER)
-    assert_refused(launch(job, "restart", "b", earlier), EARLIER, CURRENT, code=1)
     assert not job.worlds()
 
 
@@ -165,7 +147,7 @@ def test_run_of_0_6_0_resumes_on_its_event_log_after_an_upgrade(
     else:
         first.signal(signal.SIGTERM)
         first.wait()
-    assert_refused(launch(job, mode, "a", None, flag), EARLIER, CURRENT)
+    assert_refused(launch(job, mode, "a", None, flag), "(unknown version)", CURRENT)
 
     sandbox.call("down", "--force")
     job.up()

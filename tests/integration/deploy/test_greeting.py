@@ -7,7 +7,7 @@ import asyncio
 from reknit.deploy.greeting import new_server_name, read_greeting
 
 
-async def test_truncated_greeting_is_not_taken_for_an_earlier_release() -> None:
+async def test_truncated_greeting_is_ignored() -> None:
     name = new_server_name("j", job_id="", group="ab", address="127.0.0.1:1", resumes=False)
 
     def greet(_reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

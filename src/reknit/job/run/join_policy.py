@@ -13,7 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from reknit._utils.errors import Unauthorized, UsageError
-from reknit._utils.version import MISMATCH_HINT, describe_mismatch
+from reknit._utils.version import mismatch_error
 from reknit.events import JobFinished, JobSubmitted
 
 from .history import has_same_options
@@ -123,7 +123,7 @@ def decide_join(  # noqa: PLR0911 - There is one return for each rule.
         replaces_run = not has_launcher
     if replaces_run:
         return StartDecision(command, run_state.seq, is_fresh_applied, canceled_run=spec.run)
-    check_version(job, spec, command)
+    _check_version(job, spec, command)
     if has_other_secret:
         raise Unauthorized(
             f"this node's secret does not match the secret of job {job!r}",
@@ -149,11 +149,9 @@ def _resume_options(spec: JobSubmitted) -> tuple[object, ...]:
     return spec.allow_dataset_change, spec.on_resume_mismatch
 
 
-def check_version(job: str, spec: JobSubmitted, command: JobSubmitted) -> None:
-    """Raise `UsageError` if a run has another version of reknit than this node's command."""
+def _check_version(job: str, spec: JobSubmitted, command: JobSubmitted) -> None:
     if spec.version != command.version:
-        problem = describe_mismatch(f"job {job!r}", spec.version, "this node", command.version)
-        raise UsageError(problem, hint=MISMATCH_HINT)
+        raise mismatch_error(f"job {job!r}", spec.version, "this node", command.version)
 
 
 def _may_have_missed_end(run_state: RunState, joining: JoiningNode) -> bool:

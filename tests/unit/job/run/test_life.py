@@ -429,13 +429,12 @@ def test_displaced_node_exits_only_when_the_winning_run_of_its_command_has_ended
 
 
 @pytest.mark.parametrize("mode", ["restart", "ring"])
-@pytest.mark.parametrize(("version", "name"), [("0.8.0", "0.8.0"), ("", "0.6.0 or earlier")])
-def test_node_joins_only_a_run_of_its_version(mode: str, version: str, name: str) -> None:
-    running = spec(mode=mode, max_nodes=2, version=version), joined("a")
-    same = spec("r9", mode=mode, version=version)
+def test_node_joins_only_a_run_of_its_version(mode: str) -> None:
+    running = spec(mode=mode, max_nodes=2, version="0.8.0"), joined("a")
+    same = spec("r9", mode=mode, version="0.8.0")
     assert isinstance(decision(*running, mine=same, alive="a"), JoinDecision)
     other = spec("r9", mode=mode, version="0.7.0", secret_check="other")
-    with pytest.raises(UsageError, match=f"uses reknit {name}, but this node uses reknit 0.7.0"):
+    with pytest.raises(UsageError, match=r"uses reknit 0.8.0, but this node uses reknit 0.7.0"):
         decision(*running, mine=other, alive="a")
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from reknit.events import JobFinished, JobSubmitted, RunRequested
+from reknit.events import JobSubmitted, RunRequested
 from support.membership.fake_cluster import FakeCluster
 
 
@@ -48,12 +48,3 @@ def test_run_is_not_replaced_when_a_node_has_joined_since_the_request() -> None:
     cluster.run(5.0)
     assert submitted_runs(cluster) == ["run1"]
     assert cluster.end is None
-
-
-def test_run_of_another_version_fails_with_both_versions() -> None:
-    cluster = FakeCluster()
-    request_new_run(cluster, version="0.8.0")
-    cluster.run(5.0)
-    *_, end = (event for _, event, _ in cluster.log if isinstance(event, JobFinished))
-    assert (end.run, end.outcome) == ("new", "failed")
-    assert "uses reknit 0.8.0, but the control plane uses reknit 0.6.0 or earlier" in end.reason
