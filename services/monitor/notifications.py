@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib
 import json
 import re
 import time
@@ -17,6 +16,7 @@ from urllib.parse import urlsplit
 
 from reknit._utils import log
 from reknit._utils.background_tasks import Tasks
+from reknit._utils.backoff import pauses
 from reknit._utils.formatting import format_count
 from reknit.config.settings import MonitorSettings
 from reknit.events import Alert
@@ -30,7 +30,8 @@ GROUP_SECONDS = 5.0  # Alerts within this time share one message, except in the 
 _FLUSH_TIMEOUT = 2.0
 # After this many attempts, a failure is reported, and only an outage is retried further.
 _QUICK_ATTEMPTS = 5
-_MAX_ATTEMPTS = 20  # These take about 11 minutes, unless the recipient requests longer delays.
+_MAX_ATTEMPTS = 20  # These take about 12 minutes, unless the recipient requests longer delays.
+_MIN_BACKOFF = 0.2
 _MAX_BACKOFF = 60.0
 _MAX_RETRY_AFTER = 3600.0
 _COLORS = {"info": "#5b7fa6", "warning": "warning", "critical": "danger"}
@@ -82,7 +83,6 @@ class Sender:
     @contextlib.asynccontextmanager
     async def sending(self) -> AsyncIterator[None]:
         """Deliver in the background, and wait briefly for the queue to drain on exit."""
-        importlib.import_module("stamina")  # The first alert may be about a disk that hangs.
         async with Tasks() as tasks:
             tasks.start(self._send_all())
             try:
@@ -114,31 +114,22 @@ class Sender:
                     self._queue.task_done()
 
     async def _send(self, batch: Batch) -> None:
-        import stamina  # noqa: PLC0415 - Only a job with recipients needs it.
-
-        stamina.instrumentation.set_on_retry_hooks([])  # The default hook would log the raw error.
-        async for attempt in stamina.retry_context(
-            on=OSError, attempts=_MAX_ATTEMPTS, timeout=None, wait_max=_MAX_BACKOFF
-        ):
-            with attempt:
-                await self._attempt(batch, attempt.num)
-
-    async def _attempt(self, batch: Batch, number: int) -> None:
-        """Send or drop a batch, or raise `OSError` to request a further attempt."""
-        try:
-            await self._deliver(batch)
-        except OSError as error:
-            # A command's error output may quote the secret URL to which the command posts.
-            reason = self._latest_error = re.sub(r"https?://\S+", "<URL>", str(error))
-            _log.warning("an attempt to send an alert failed", to=self.recipient, reason=reason)
-            if number >= _attempt_limit(error):
-                self._drop(batch, reason)
-                return
-            delay = _retry_after(error)
-            if number >= _QUICK_ATTEMPTS or delay > _MAX_BACKOFF:
-                self.failures[batch[0].job] = reason
-            await asyncio.sleep(delay)
-            raise
+        """Send a batch, or drop it after the last attempt."""
+        for number, pause in enumerate(pauses(_MIN_BACKOFF, _MAX_BACKOFF, spread=0.1), start=1):
+            try:
+                await self._deliver(batch)
+                break
+            except OSError as error:
+                # A command's error output may quote the secret URL to which the command posts.
+                reason = self._latest_error = re.sub(r"https?://\S+", "<URL>", str(error))
+                _log.warning("an attempt to send an alert failed", to=self.recipient, reason=reason)
+                if number >= _attempt_limit(error):
+                    self._drop(batch, reason)
+                    return
+                delay = _retry_after(error)
+                if number >= _QUICK_ATTEMPTS or delay > _MAX_BACKOFF:
+                    self.failures[batch[0].job] = reason
+                await asyncio.sleep(delay + pause)
         self.sent += len(batch)
         self.failures.pop(batch[0].job, None)
         self._latest_error = ""

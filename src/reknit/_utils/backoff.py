@@ -1,8 +1,7 @@
 """The pauses between the attempts of an operation, and between the checks of a condition.
 
-These loops do not use stamina, because many run in a worker. stamina draws its jitter from the
-global generator and has process-wide settings, and both belong to the script. It also retries only
-after an exception, and with a sleep that another thread cannot end.
+These loops use no retry library, because many run in a worker. Such libraries draw their jitter
+from the global generator, which belongs to the script.
 """
 
 from __future__ import annotations

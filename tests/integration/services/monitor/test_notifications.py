@@ -15,7 +15,6 @@ from types import SimpleNamespace
 from typing import get_args, get_type_hints
 
 import pytest
-import stamina
 from msgspec import structs
 
 from harness.waiting import TIMEOUT
@@ -203,21 +202,15 @@ async def test_failed_command_is_retried(endpoint: Endpoint, tmp_path: Path) -> 
             await until((tmp_path / "done").exists, "the retry")
 
 
-async def test_undeliverable_notification_is_dropped_and_next_is_delivered(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(f"{recipients.__module__}.GROUP_SECONDS", 0)
+@pytest.mark.usefixtures("no_backoff")
+async def test_undeliverable_notification_is_dropped_and_next_is_delivered(tmp_path: Path) -> None:
     (sender,) = recipients(MonitorSettings(alert_command=f"touch {tmp_path}/notified"))
-    with stamina.set_testing(True, attempts=100, cap=True):  # Disable the backoff.
-        async with sender.sending():
-            sender.put(
-                dataclasses.replace(
-                    LOST[0], alert=structs.replace(LOST[0].alert, reason="ValueError: \0")
-                )
-            )
-            await until(lambda: sender.dropped == 1, "the first notification to be dropped")
-            sender.put(LOST[1])
-            await until((tmp_path / "notified").exists, "the second notification")
+    async with sender.sending():
+        alert = structs.replace(LOST[0].alert, reason="ValueError: \0")
+        sender.put(dataclasses.replace(LOST[0], alert=alert))
+        await until(lambda: sender.dropped == 1, "the first notification to be dropped")
+        sender.put(LOST[1])
+        await until((tmp_path / "notified").exists, "the second notification")
 
 
 # -------------------------------------------------------------------------------- failed deliveries
@@ -235,8 +228,7 @@ async def deliver(**settings: str) -> notifications.Sender:
 @pytest.fixture
 def no_backoff(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(notifications, "GROUP_SECONDS", 0)
-    with stamina.set_testing(True, attempts=100, cap=True):
-        yield
+    monkeypatch.setattr(notifications, "_MIN_BACKOFF", 0)
 
 
 @pytest.mark.usefixtures("no_backoff")
