@@ -16,15 +16,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from types import ModuleType
 from typing import Any, NoReturn
 
 import wrapt
 
+from . import native_writers
 from .script_misuse import print_notice
 
-# These functions write without Python's `open`, to the path in their second parameter.
-_NATIVE_WRITERS = {"torch": ("save", "f"), "safetensors.torch": ("save_file", "filename")}
 # Other programs are not observed. Libraries run some that only read, such as git and nvidia-smi.
 _WRITING_COMMAND = re.compile(r"(?<![\w.-])(rm|mv|cp|rsync|tar|unzip|truncate|tee)\s|> *[^&/ ]")
 
@@ -44,14 +42,8 @@ def install() -> None:
         wrapt.wrap_function_wrapper(os, name, partial(_skip, 1, "dst"))
     wrapt.wrap_function_wrapper(shutil, "rmtree", partial(_skip, 0, "path"))
     wrapt.wrap_function_wrapper(os, "mkdir", _make_directory)
-    for name in _NATIVE_WRITERS:
-        wrapt.register_post_import_hook(_wrap_writer, name)
+    native_writers.intercept(_is_protected)
     sys.addaudithook(_on_audit)
-
-
-def _wrap_writer(module: ModuleType) -> None:
-    function, parameter = _NATIVE_WRITERS[module.__name__]
-    wrapt.wrap_function_wrapper(module, function, partial(_skip, 1, parameter))
 
 
 def _resolve(path: object) -> Path | None:

@@ -13,15 +13,14 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from types import ModuleType
 from typing import Any
-
-import wrapt
 
 from reknit._utils.file_digests import CONFIGURATION_SUFFIXES, named_files, read_small_file
 from reknit.job.run.inputs import MAX_FILES
 
+from . import native_writers
 from .script_snapshot import is_user_file
 
 _WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
@@ -62,7 +61,7 @@ class InputFiles:
         if self._contents or projects:  # A hook is permanent, and slows down calls such as `id()`.
             sys.addaudithook(self._on_audit)
         if any(content and content.startswith(_ZIP_MAGIC) for content in self._contents.values()):
-            wrapt.register_post_import_hook(self._wrap_save, "torch")
+            native_writers.intercept(partial(self._on_access, is_write=True))
 
     def end_setup(self) -> dict[str, bytes]:
         """Return the inputs by name, with the contents that the script has read."""
@@ -76,17 +75,6 @@ class InputFiles:
             self._names[real_path] = name
             self._basenames |= {Path(name).name, Path(real_path).name}
             self._contents[name] = read_small_file(real_path)
-
-    def _wrap_save(self, torch: ModuleType) -> None:
-        """Observe `torch.save`, which writes its zip file without an audit event."""
-
-        def save(original: Callable[..., Any], _: object, args: Any, kwargs: Any) -> Any:
-            file = args[1] if len(args) > 1 else kwargs.get("f")
-            if isinstance(file, str | os.PathLike):
-                self._on_access(file, is_write=True)
-            return original(*args, **kwargs)
-
-        wrapt.wrap_function_wrapper(torch, "save", save)
 
     def _on_audit(self, event: str, args: tuple[Any, ...]) -> None:
         if event == "open":

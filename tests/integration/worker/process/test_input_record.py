@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 PROGRAM = """
-import os, pathlib, sys
+import os, pathlib, pickle, sys
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.job.run.inputs import Inputs
 from reknit.worker.process import input_record
@@ -35,7 +35,7 @@ print(*sorted(recorder.load("r").files))
 # The first step has started.
 pathlib.Path("history").write_text("y")
 os.replace("created", "replaced")
-torch.save({}, "head.pt")
+pickle.loads(pickle.dumps(torch.save))({}, "head.pt")  # As a pool of processes would.
 compiled = torch.compile(lambda x: (print(end=""), x + id(x) * 0)[1], backend="eager")
 assert compiled(torch.ones(1)) == 1
 recorder.finish()
