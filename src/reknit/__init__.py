@@ -18,9 +18,9 @@ if TYPE_CHECKING:
     from .worker.leases.file_cache import open as open  # noqa: A004
     from .worker.process.metrics import log
     from .worker.restart.accumulation import accumulation_steps
-    from .worker.ring.api import Ring
     from .worker.ring.gradients.accumulation import GradientNoise
-    from .worker.ring.step import Step
+    from .worker.ring.script.api import Ring
+    from .worker.ring.script.step import Step
 
 __version__: str = _version.VERSION
 
