@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import functools
 import time
 from collections.abc import Callable
 from typing import Any
@@ -89,9 +90,7 @@ class _Reader(TrainerCallback):
     def on_step_end(self, *_: Any, **__: Any) -> None:
         trainer = self.trainer
         values = trainer.notes, trainer.lists, vars(trainer.meter), trainer.window
-        OBSERVED.append(
-            flatten((values, trainer.model.passes, dict(trainer.model.named_buffers())))
-        )
+        OBSERVED.append(flatten((values, trainer.model.passes, trainer.model.state_dict())))
 
     def on_log(self, *_: Any, logs: dict[str, Any], **__: Any) -> None:
         OBSERVED.append(
@@ -147,8 +146,7 @@ def extremes(model: Any, trainer: Any, loss: torch.Tensor) -> None:
 
 
 def moving_average(model: Any, trainer: Any, loss: torch.Tensor) -> None:
-    notes = trainer.notes
-    notes["mean"] = 0.95 * notes.get("mean", loss.item()) + 0.05 * loss.item()
+    trainer.meter.mean = 0.95 * trainer.meter.mean + 0.05 * loss.item()
 
 
 def meter(model: Any, trainer: Any, loss: torch.Tensor) -> None:
@@ -166,12 +164,6 @@ def log_each(model: Any, trainer: Any, loss: torch.Tensor) -> None:
 def log_rarely(model: Any, trainer: Any, loss: torch.Tensor) -> None:
     model.passes += 1
     if model.passes % 14 == 0:
-        trainer.log({"part": loss.item()})
-
-
-def log_first(model: Any, trainer: Any, loss: torch.Tensor) -> None:
-    if trainer.notes.get("logged") != trainer.state.global_step:
-        trainer.notes["logged"] = trainer.state.global_step
         trainer.log({"part": loss.item()})
 
 
@@ -202,12 +194,33 @@ def activation(model: Any, trainer: Any, loss: torch.Tensor) -> None:
     trainer.notes["activation"] = loss * torch.ones(20_000)
 
 
-def cache(model: Any, trainer: Any, loss: torch.Tensor) -> torch.Tensor:
-    length = 1 + int(3 * loss.item())
-    if length > model.passes:
-        model.passes = length
-        model.register_buffer("table", torch.arange(length), persistent=False)
-    return loss + 0 * model.table[length - 1]
+@functools.lru_cache
+def _positions(length: int) -> torch.Tensor:
+    return torch.arange(length)
+
+
+def late_caches(model: Any, trainer: Any, loss: torch.Tensor) -> torch.Tensor:
+    """Fills the caches that published models have, for ever longer sequences."""
+    length = 1 + trainer.state.global_step + int(3 * loss.item())
+    layer = model.layers
+    if length > getattr(layer, "max_seq_len_cached", 0):
+        layer.max_seq_len_cached = length
+        layer._sin_cached = _positions(length).sin()
+        model.register_buffer("table", _positions(length), persistent=False)
+    if length > 6 and not getattr(layer, "_warned", False):
+        layer._warned = True
+    return loss * (1 + layer._sin_cached[length - 1] / model.table[length - 1].add(2))
+
+
+def signal_flag(model: Any, trainer: Any, loss: torch.Tensor) -> None:
+    """A signal handler runs in one micro-batch, and sets a flag for a callback."""
+    if len(COMPUTED) == 7:
+        trainer.notes["is_preempted"] = True
+
+
+def double_count(model: Any, trainer: Any, loss: torch.Tensor) -> torch.Tensor:
+    model.passes += 2
+    return loss * 0.99**model.passes
 
 
 def timer(model: Any, trainer: Any, loss: torch.Tensor) -> None:
@@ -229,14 +242,3 @@ def nothing(model: Any, trainer: Any, loss: torch.Tensor) -> None:
 def annealing(model: Any, trainer: Any, loss: torch.Tensor) -> torch.Tensor:
     model.passes += 1
     return loss * 0.99**model.passes
-
-
-def reversal(model: Any, trainer: Any, loss: torch.Tensor) -> torch.Tensor:
-    """Changes the gradient, but not the loss."""
-    model.passes += 1
-    return loss.detach() + (loss - loss.detach()) / model.passes
-
-
-def memory_bank(model: Any, trainer: Any, loss: torch.Tensor) -> torch.Tensor:
-    trainer.window.append(loss.item())
-    return loss / sum(trainer.window)

@@ -8,6 +8,7 @@ makes the decisions for all workers. And only the main process runs the script a
 from __future__ import annotations
 
 import atexit
+import functools
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -22,14 +23,14 @@ from reknit.worker.process import current_session
 from reknit.worker.process.failure import Interrupted, Left, is_successful_exit, one_line
 from reknit.worker.ring.agreement import Commit
 from reknit.worker.ring.between_steps import follow_main, share
-from reknit.worker.ring.gradients.layout import Sum, as_real
+from reknit.worker.ring.gradients.layout import Sum
 from reknit.worker.ring.script.loop import StepLoop
 from reknit.worker.ring.script.step import SlotRecorder, Step
 from reknit.worker.state.items.parameter_groups import repeating_additions
 
 from .data.live import LiveBatches
 from .effects.sharing import SharedAttributes
-from .effects.slots import FollowMain, SlotEffects
+from .effects.slots import SlotEffects
 from .roles.fence import Fence
 
 Compute = Callable[[int, Any], tuple[torch.Tensor, dict[str, Any]]]
@@ -154,24 +155,35 @@ class TrainerLoop(StepLoop):
         except StateError as error:  # A `UsageError` is not retried.
             raise UsageError(str(error), hint=error.hint) from error
 
-    def compute_step(self, compute: Compute) -> Step:
+    def compute_step(self, compute: Compute, slots: Sequence[int]) -> Step:
         """Write the sum of all slots' gradients to ``.grad``, and return the complete step.
 
         ``compute`` is called for each slot of this worker. The step has the means of its results.
+        The script's values then are those that the ``slots`` with samples would leave in sequence.
         """
         step = self.current
         assert step is not None
+
+        def repeat(slot: int) -> tuple[torch.Tensor, dict[str, Any]]:
+            self._job.on_slot()
+            self._gradients.drop_gradients()
+            return compute(slot, self._batches.fetch(step.index, slot).batch)
+
         self.tracked.schedule_functions.check()
-        self._effects.begin_step(step.index)
+        self._effects.begin_step(step.index, slots, repeat)
         for batch in step:
             recorder = step.recorder
             assert recorder is not None
-            with self._effects.recording(recorder.slot, is_main=self.is_main_process):
-                loss, metrics = compute(recorder.slot, batch)
+            slot = recorder.slot
+            own = self.core.position.slots_of(self._job.worker, slots[-1] + 1)
+            is_last = not any(slot in own and other > slot for other in own if other in slots)
+            first_attempt = functools.partial(compute, slot, batch)
+            loss, metrics = self._effects.run(slot, first_attempt, is_last=is_last)
             recorder.note.effect = self._effects.latest
             step.log(**{name: (value, 1) for name, value in metrics.items()})
             # With the weight of a full micro-batch, the ring does not scale the gradient.
             recorder.add_loss(loss, self._batches.schedule.micro_batch)
+        self._effects.apply(self._committed_effects)
         return step
 
     def _fetch(self, step: Step, slot: int) -> tuple[Any, SlotRecorder]:
@@ -183,27 +195,6 @@ class TrainerLoop(StepLoop):
     def _apply(self, step: Step, commit: Commit, work: Sum) -> None:
         super()._apply(step, commit, work)
         self._committed_effects = dict(commit.proposal.effects)
-
-    def apply_effects(self, slots: Sequence[int], compute: Compute, follow: FollowMain) -> bool:
-        """After `compute_step`, update the script's attributes. See `SlotEffects.apply`."""
-        assert self.current is not None
-        index = self.current.index
-
-        def repeat(slot: int) -> torch.Tensor:
-            self._job.set_phase("evaluate")
-            gradients = [(parameter, parameter.grad) for parameter in self._gradients.parameters]
-            self._gradients.drop_gradients()
-            loss, _ = compute(slot, self._batches.fetch(index, slot).batch)
-            summary = _summarize(
-                loss, [each.grad for each, _ in gradients if each.grad is not None]
-            )
-            for parameter, gradient in gradients:
-                parameter.grad = gradient
-            self._batches.seed_after_micro_batches(index)
-            self._job.set_phase("user")
-            return summary
-
-        return self._effects.apply(self._committed_effects, slots, repeat, follow)
 
     def after_backward(self) -> None:
         """Record the gradients, in order to notice if the slot modifies them later."""
@@ -302,16 +293,3 @@ class TrainerLoop(StepLoop):
                 publish(replace(event, script_error=one_line(error)))
 
         current_session.at_script_end.push(on_script_end)
-
-
-def _summarize(loss: torch.Tensor, gradients: Sequence[torch.Tensor]) -> torch.Tensor:
-    """Return a few numbers that change with the scale or the direction of any gradient."""
-    dense = [as_real(gradient.to_dense()) for gradient in gradients]
-    norms = [
-        torch.linalg.vector_norm(each, dtype=torch.promote_types(each.dtype, torch.float32))
-        for each in dense
-    ]
-    sums = [each.sum(dtype=norm.dtype) for each, norm in zip(dense, norms, strict=True)]
-    return torch.stack(
-        [each.detach().to(loss.device, torch.float32) for each in (loss, *norms, *sums)]
-    ).cpu()

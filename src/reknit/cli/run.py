@@ -117,7 +117,7 @@ def _flag(name: str, setting: Setting) -> Any:
             f" [default: {default:g}]" if isinstance(default, float) else f" [default: {default}]"
         )
     flags = (setting.flags or f"--{dashed}").split()
-    kind: Any = list[str] if name == "labels" else str
+    kind: Any = list[str] if name in ("labels", "merge") else str
     return Annotated[kind | None, Option(*flags, help=text, metavar=setting.metavar)]
 
 

@@ -34,6 +34,36 @@ NonNegativeFloat = Annotated[float, Meta(ge=0, le=_MAX_FLOAT, description="a num
 PositiveFloat = Annotated[float, Meta(gt=0, le=_MAX_FLOAT, description="a number above 0")]
 
 
+_MERGE_RULES = (
+    "append",
+    "count",
+    "sum",
+    "min",
+    "max",
+    "first",
+    "last",
+    "last_change",
+    "mean",
+    "mean_of_all",
+    "cache",
+)
+
+
+def _join_flags(value: Any) -> str:
+    flags = [value] if isinstance(value, str) else msgspec.convert(value, list[str])
+    return "".join(",".join(flags).split())
+
+
+_MergeFlags = Annotated[
+    str,
+    Meta(
+        pattern=rf"\A(?:[^=,]+=(?:{'|'.join(_MERGE_RULES)}|decay:0?\.\d+)(?:,|\Z))*\Z",
+        description=f"a list of NAME=RULE, with the rules {', '.join(_MERGE_RULES)} or decay:0.9",
+    ),
+    _join_flags,
+]
+
+
 class Setting(NamedTuple):
     """Makes a field a setting: `name: Annotated[type, Setting("Help text.")] = default`."""
 
@@ -83,6 +113,18 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
             parsed_as=SlotCount,
         ),
     ] = 0
+    merge: Annotated[
+        str,
+        Setting(
+            "How to combine what the micro-batches of a Trainer's step write to a value, such as "
+            "`trainer.losses=append`; can be repeated. This asserts that no micro-batch's loss "
+            "reads what an earlier one has written, except for a `count`. The rules are "
+            f"{', '.join(_MERGE_RULES)} and decay:FACTOR.",
+            modes=RING,
+            metavar="NAME=RULE",
+            parsed_as=_MergeFlags,
+        ),
+    ] = ""
     block_size: Annotated[
         int,
         Setting(

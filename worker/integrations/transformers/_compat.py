@@ -143,8 +143,34 @@ _OWN_ATTRIBUTES = (
     "push_in_progress",
     "training_step",
 )
+_POSITION_TABLES = ("cos", "sin", "cos_k", "sin_k", "seq_len", "max_seq_len", "ntk_alpha")
+# What the micro-batches of well-known libraries change. These are the patterns of `--merge`.
+MERGE_RULES = {
+    # TRL. `correct_token_metric` completes the rule of its total number of tokens.
+    **{f"trainer.{name}": "append" for name in _TRL_METRICS},
+    "trainer._metrics.*.num_tokens": "last_change",
+    "trainer._total_train_tokens": "sum",
+    # TRL disables gradient checkpointing for a reference pass, and enables it again.
+    "*._gradient_checkpointing_func": "cache",
+    "*._require_grads_hook": "cache",
+    "*._require_grads_hooks": "cache",
+    # sentence-transformers
+    "trainer.accum_loss_components": "sum",
+    # The position tables in the code of published models, and the leftovers of a forward pass.
+    **{f"*.{prefix}{table}_cached": "cache" for prefix in ("", "_") for table in _POSITION_TABLES},
+    "*.rope_deltas": "cache",
+    "*.warnings_issued": "cache",
+}
 _TRL_BUFFER_POSITIONS = ("_step", "_buffer_step")
 _TRL_ONLINE_TRAINERS = {"GRPOTrainer", "OnlineDPOTrainer", "RLOOTrainer"}
+
+
+def correct_token_metric(trainer: Any) -> None:
+    """Give TRL's latest number of tokens the merged total, instead of that of the last slot."""
+    total = getattr(trainer, "_total_train_tokens", None)
+    metrics = getattr(trainer, "_metrics", {}).get("train", {}) if total else {}
+    if "num_tokens" in metrics:
+        metrics["num_tokens"] = [total]
 
 
 def probe(trainer: Any) -> None:

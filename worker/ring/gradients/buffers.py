@@ -55,13 +55,13 @@ def _extreme(select: Callable[[torch.Tensor, torch.Tensor], torch.Tensor]) -> Me
     )
 
 
-_FUNCTIONS: dict[str, Merge] = {
+MERGE_FUNCTIONS: dict[str, Merge] = {
     "sum": _sum,
     "min": _extreme(torch.minimum),
     "max": _extreme(torch.maximum),
     "last": lambda _, values: values[-1],
 }
-_RULES = ("mean", "mean_of_all", "first", *_FUNCTIONS)
+_RULES = ("mean", "mean_of_all", "first", *MERGE_FUNCTIONS)
 # The rows of the buffer's size that a rule needs in the trailer. A function needs one per slot.
 _ROWS = {"constant": 0, "first": 1, "mean_of_all": 1, "mean": 2}
 _NORM_RULES = {
@@ -134,7 +134,7 @@ class ModuleBuffer:
         default = "mean" if slots == 1 else "constant"
         how = rules.find(self.name, self.module, self._attribute) or default
         self._rule = how if isinstance(how, str) else "function"
-        self._function = _FUNCTIONS.get(how) if isinstance(how, str) else how
+        self._function = MERGE_FUNCTIONS.get(how) if isinstance(how, str) else how
         self.spec = spec._replace(role=self._rule)
 
         real = as_real(torch.empty(self.shape, dtype=self.dtype, device="meta"))
@@ -185,7 +185,7 @@ class ModuleBuffer:
         if not is_changed and self._rule in ("constant", "mean"):
             return 0
         if self._rule == "constant":
-            if _changed_elements(before, after).any():
+            if changed_elements(before, after).any():
                 raise self._undeclared_error()
             return 0
 
@@ -203,7 +203,7 @@ class ModuleBuffer:
             rows.copy_(as_real(after))
         if self._rule == "mean":  # The second row counts the slots that changed each element.
             rows[1] = 1
-            rows.masked_fill_(~_changed_elements(before, after), 0)
+            rows.masked_fill_(~changed_elements(before, after), 0)
         if is_mean and weight != 1:
             rows.mul_(weight)
         return is_changed
@@ -255,7 +255,7 @@ class ModuleBuffer:
         return value
 
 
-def _changed_elements(before: torch.Tensor | None, after: torch.Tensor) -> torch.Tensor:
+def changed_elements(before: torch.Tensor | None, after: torch.Tensor) -> torch.Tensor:
     """Return a mask of the real numbers that differ, in which NaN equals NaN."""
     after = as_real(after)
     if before is None:

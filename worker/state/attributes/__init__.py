@@ -12,6 +12,6 @@ See "Changed attributes" in docs/design/integrations.md.
 ``item.ChangedAttributes`` is the interface. It finds the owners with `owners`, notices changes with
 `watch`, sets aside those of the process with `classification`, and describes and restores values
 with `descriptions`, which uses `functions` and `modules` for those that the training has created.
-`variables` notices changes outside the owners. Restart mode uses the item through
-``moments.ResumedAttributes``.
+`fields` makes ``__slots__`` and closures look like other attributes. `variables` notices changes
+outside the owners. Restart mode uses the item through ``moments.ResumedAttributes``.
 """

@@ -32,7 +32,7 @@ import itertools
 import pathlib
 import random
 import types
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, MutableMapping
 from typing import Any
 
 import msgspec
@@ -51,6 +51,7 @@ from reknit.worker.state.items.items import RNG_CLASSES, accessors
 from reknit.worker.state.items.modules import has_same_form, is_writable
 
 from . import modules
+from .fields import fields
 from .functions import find_function, look_up, name_function
 from .owners import has_attributes, is_helper, is_record_class, is_transform
 
@@ -100,7 +101,7 @@ def get(container: Any, key: Any) -> Any:
         return dict.get(container, key, ABSENT)  # A default must not be created.
     if isinstance(container, list | tuple | collections.deque):
         return container[key] if type(key) is int and key < len(container) else ABSENT
-    return getattr(container, "__dict__", {}).get(key, ABSENT)
+    return fields(container).get(key, ABSENT)
 
 
 def is_unset(value: Any) -> bool:
@@ -116,7 +117,7 @@ def put(container: Any, key: Any, value: Any) -> None:
         elif key in vars(container):
             delattr(container, key)
         return
-    members = container if isinstance(container, _CONTAINERS) else vars(container)
+    members = container if isinstance(container, _CONTAINERS) else fields(container)
     if value is not ABSENT:
         members[key] = value
     elif key in members:
@@ -168,7 +169,7 @@ class Describer:
         if issubclass(kind, _CONTAINERS):
             return None if kind is torch.Size else value
         is_special = issubclass(kind, (nn.Module, torch.Tensor, *_ATOMS)) or is_generator(value)
-        return vars(value) if not is_special and is_helper(value) else None
+        return fields(value) if not is_special and is_helper(value) else None
 
     def has_contents(self, value: Any) -> bool:
         """Return whether a value is a tensor, an array or a generator that can be described."""
@@ -500,8 +501,8 @@ def opaque_kind(value: Any) -> str:
         return "activation" if value.grad_fn else "data"
     if modules.is_module(value):
         return "resource"  # `HeldModules` saves it, or names it in a warning.
-    fields = vars(value).values() if has_attributes(value) else ()
-    has_data = any(issubclass(type(each), torch.Tensor | np.ndarray) for each in (value, *fields))
+    parts = fields(value).values() if has_attributes(value) else ()
+    has_data = any(issubclass(type(each), torch.Tensor | np.ndarray) for each in (value, *parts))
     return "data" if has_data else "resource"
 
 
@@ -633,7 +634,7 @@ def _new(kind: Any, option: Any, live: Any) -> Any:
 def refill(container: Any, members: Any) -> Any:
     """Replace the members of a container in place, and return it."""
     container.clear()
-    if isinstance(container, dict):
+    if isinstance(container, MutableMapping):
         for key, member in members.items():  # The `update` of a Counter would add.
             container[key] = member
     else:

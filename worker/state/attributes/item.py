@@ -25,6 +25,7 @@ from .descriptions import (
     kinds_in,
     put,
 )
+from .fields import fields
 from .functions import is_script_function
 from .modules import is_module
 from .owners import Root, find_owners, named_members
@@ -376,7 +377,7 @@ class ChangedAttributes:
 def _initial_functions(owners: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     """Yield the functions in attributes and in their tables, among which a callback may choose."""
     for path, owner in owners.items():
-        for name, value in list(vars(owner).items()):
+        for name, value in list(fields(owner).items()):
             members: Iterable[tuple[Any, Any]] = [("", value)]
             if type(value) in (dict, list, tuple):
                 members = named_members(value, _MAX_TABLE_LENGTH)

@@ -25,6 +25,8 @@ from reknit.worker.state.items.held_modules import is_from_script
 from reknit.worker.state.items.items import has_state_dict
 from reknit.worker.state.items.modules import MODULE_ATTRIBUTES
 
+from .fields import fields, slots_of
+
 _MAX_DEPTH = 6  # Below a root or a module.
 _MAX_OBJECTS = 5000  # For each root, without its modules.
 _MAX_CONTAINER_LENGTH = 256
@@ -112,7 +114,7 @@ def _search(name: str, root: Root, seen: set[int]) -> Iterator[tuple[str, Owner]
 
         members = [
             (f"{path}.{key}", member, depth + 1)
-            for key, member in list(vars(owner.value).items())
+            for key, member in list(fields(owner.value).items())
             if is_watched(owner, key) and key != CHILDREN
         ]
         for member_path, member, member_depth in members:  # The list grows by nested members.
@@ -144,9 +146,10 @@ def is_watched(owner: Owner, name: object) -> bool:
 
 
 def has_attributes(value: object) -> bool:
-    """Return whether a value keeps its state in ``__dict__``, unlike code and containers."""
+    """Return whether a value has ``__dict__`` or ``__slots__``, unlike code and containers."""
     kind = type(value)  # `isinstance` would run the code of a proxy.
-    return bool(kind.__dictoffset__) and not issubclass(kind, (*_CODE, list, tuple, dict))
+    has_fields = bool(kind.__dictoffset__ or slots_of(kind))
+    return has_fields and not issubclass(kind, (*_CODE, list, tuple, dict))
 
 
 def is_helper(value: object, holder: type = object) -> bool:

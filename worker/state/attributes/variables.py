@@ -1,26 +1,29 @@
 """Notices that some code has changed a global variable or a closure of the script.
 
-Such variables are neither saved nor shared, so each worker has to run that code itself.
+Such variables are not shared, and are saved only if they have a merge rule.
 """
 
 from __future__ import annotations
 
 import functools
+import itertools
 import sys
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable, Mapping
-from contextlib import suppress
-from types import CellType, FunctionType, ModuleType, SimpleNamespace
+from types import CellType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 import torch
 from torch.utils.data import get_worker_info
 
+from reknit._compat.torch_internals import own_buffers
 from reknit._utils.formatting import format_names
 from reknit.worker.state.items.held_modules import is_from_script
 
-from .descriptions import ABSENT, Describer
-from .owners import Owner
+from .descriptions import Describer
+from .fields import Fields, fields
+from .modules import is_module
+from .owners import Owner, Root, find_owners
 from .watch import Change, Watch
 
 _MAX_TABLE_LENGTH = 64  # Of a container that may hold functions, such as the hooks of a module.
@@ -47,67 +50,86 @@ class ScriptVariables:
     Args:
         owners: The objects, by path. Their attributes do not count as variables.
         seeded: The random generators whose states do not matter, because each batch seeds them.
+
+    Attributes:
+        owners: The modules, classes and functions that have the variables, by name.
     """
 
     def __init__(self, owners: Mapping[str, Any], seeded: Callable[[], Collection[Any]]) -> None:
         self._seeded = seeded
         self._describer = _CautiousDescriber()
         self._describer.name(owners)
-        attributes = [value for owner in owners.values() for value in vars(owner).values()]
-        scopes, self._cells = _find_scopes([sys.modules["__main__"], *attributes])
-        self._closures = SimpleNamespace()
-        self._read_closures()
+        attributes = [value for owner in owners.values() for value in fields(owner).values()]
+        classes = {base: None for owner in owners.values() for base in type(owner).__mro__}
+        scopes = _find_scopes([sys.modules["__main__"], *attributes, *classes])
 
         owner_ids = set(map(id, owners.values()))
         held = {id(value) for value in attributes if self._describer.members(value) is not None}
         watched = {
-            str(number): Owner(scope, {name for name, v in vars(scope).items() if id(v) in held})
-            for number, scope in enumerate([*scopes, self._closures])
+            path: Owner(scope, {name for name, v in fields(scope).items() if id(v) in held})
+            for path, scope in scopes.items()
             if id(scope) not in owner_ids
         }
-        self._watch = Watch(watched, self._describer, can_undo=True)
+        # For example, a global variable holds a loss with a counter.
+        modules = {
+            f"{path}.{name}": Root(value)
+            for path, scope in watched.items()
+            for name, value in fields(scope.value).items()
+            if is_module(value) and id(value) not in owner_ids
+        }
+        for found in find_owners(modules, owners.values()).values():
+            watched |= {
+                path: _with_buffers(owner) if is_module(owner.value) else owner
+                for path, owner in found.items()
+            }
+        self.owners = {path: owner.value for path, owner in watched.items()}
+        self._describer.name({path: v for path, v in self.owners.items() if type(v) is not Fields})
+        self.watch = Watch(watched, self._describer, can_undo=True)
 
-    def accept(self) -> None:
+    def accept(self, *, thorough: bool = False) -> None:
         """Make the current values those with which `changes` compares."""
-        self._read_closures()
-        self._watch.accept({change.place for change in self._watch.changes(thorough=False)})
+        self.watch.accept({change.place for change in self.watch.changes(thorough=thorough)})
 
     def changes(self) -> list[Change]:
         """Return the changes of data. An opened file, for example, belongs to the process."""
-        self._read_closures()
         ignored = set(map(id, self._seeded()))
         return [
             change
-            for change in self._watch.changes(thorough=False)
+            for change in self.watch.changes(thorough=False)
             if id(change.new) not in ignored and not self._describer.is_opaque(change.new)
         ]
 
     def undo(self, changes: Collection[Change]) -> bool:
         """Undo the latest `changes`, and return whether that was possible."""
-        if self._watch.irreversible(changes):
+        if self.watch.irreversible(changes):
             return False
         # A signal handler may have set a flag, and the repeated code sets its own flags again.
-        self._watch.undo([change for change in changes if type(change.new) is not bool])
-        for name, cell in self._cells.items():
-            if (value := getattr(self._closures, name, ABSENT)) is not ABSENT:
-                cell.cell_contents = value
+        self.watch.undo([change for change in changes if type(change.new) is not bool])
         return True
-
-    def _read_closures(self) -> None:
-        for name, cell in self._cells.items():
-            with suppress(ValueError):  # The variable has not been assigned yet.
-                setattr(self._closures, name, cell.cell_contents)
 
 
 def name_variables(changes: Iterable[Change]) -> str:
     """Return the names of the changed variables for a message."""
-    return format_names(sorted({change.address[1].partition("/")[0] for change in changes}), 3)
+    return format_names(sorted({change.address[1] for change in changes}), 3)
 
 
-def _find_scopes(values: Iterable[Any]) -> tuple[list[Any], dict[str, CellType]]:
-    """Return the script's modules, classes and closure cells to which some values lead."""
-    scopes = []
-    cells: dict[str, CellType] = {}
+def _with_buffers(module: Owner) -> Owner:
+    buffers = own_buffers(module.value)
+    names = {name for name, value in fields(module.value).items() if value is buffers}
+    return Owner(module.value, set(module.ignored) - names)
+
+
+def _find_scopes(values: Iterable[Any]) -> dict[str, Any]:
+    """Return the script's modules, classes, functions and closures to which some values lead.
+
+    Their names are equal in all processes.
+    """
+    scopes: dict[str, Any] = {}
+
+    def add(name: str, scope: Any) -> None:
+        numbered = (f"{name}-{number}" for number in itertools.count(2))
+        scopes[next(one for one in itertools.chain([name], numbered) if one not in scopes)] = scope
+
     seen = set()
     queue = list(values)
     for value in queue:  # The list grows by the members of each value.
@@ -116,21 +138,25 @@ def _find_scopes(values: Iterable[Any]) -> tuple[list[Any], dict[str, CellType]]
             continue
         seen.add(id(value))
         if kind is FunctionType and is_from_script(value.__module__):
-            closure = value.__closure__ or ()
-            for name, cell in zip(value.__code__.co_freevars, closure, strict=True):
-                cells[f"{name}/{id(cell)}"] = cell
-            queue += [sys.modules.get(value.__module__), *closure]
-        elif kind is CellType:
-            with suppress(ValueError):
-                queue.append(value.cell_contents)
+            name = f"{value.__module__}.{value.__qualname__}".replace(".<locals>", "")
+            cells = zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
+            closure = {variable: cell for variable, cell in cells if id(cell) not in seen}
+            seen.update(map(id, closure.values()))
+            defaults = (*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values())
+            closure |= {f"default{n}": CellType(default) for n, default in enumerate(defaults)}
+            add(name, scope := Fields.of_cells(closure, vars(value)))
+            queue += [sys.modules.get(value.__module__), *scope.values()]
         elif kind is functools.partial:
             queue += [value.func, *value.args, *value.keywords.values()]
+        elif kind in (staticmethod, classmethod, MethodType):
+            queue.append(value.__func__)
         elif kind in (dict, OrderedDict, list) and len(value) <= _MAX_TABLE_LENGTH:
             queue += filter(callable, value if kind is list else value.values())
         elif _is_script_scope(value):
-            scopes.append(value)
+            is_class = kind is not ModuleType
+            add(f"{value.__module__}.{value.__name__}" if is_class else value.__name__, value)
             queue += vars(value).values()
-    return scopes, cells
+    return scopes
 
 
 def _is_script_scope(value: Any) -> bool:

@@ -23,6 +23,7 @@ from reknit.worker.device.checksums import checksums
 from reknit.worker.state.items.items import accessors
 
 from .descriptions import ABSENT, SCALARS, Address, Describer, Place, put, refill
+from .fields import fields
 from .owners import Owner, is_watched, spread
 
 # A change that leaves no trace within these limits is not noticed.
@@ -240,8 +241,8 @@ class Watch:
         self._has_changed: set[Place] = set()
         self._changed_nodes: list[_Node] = []  # Of the latest comparison.
         for path, owner in owners.items():
-            self._attributes[path] = _Container((path,), owner.value, vars(owner.value))
-            for name in list(vars(owner.value)):
+            self._attributes[path] = _Container((path,), owner.value, fields(owner.value))
+            for name in list(fields(owner.value)):
                 if is_watched(owner, name):
                     self._record((path, name), with_digests=True)
 
@@ -354,7 +355,7 @@ class Watch:
 
     def _record(self, place: Place, *, with_digests: bool) -> None:
         path, name = place
-        value = vars(self._owners[path].value).get(name)
+        value = fields(self._owners[path].value).get(name)
         self._sampled.discard(place)
         found = dict(itertools.islice(self._walk(place, value), _MAX_NODES))
         if not found:

@@ -20,7 +20,8 @@ from reknit.worker.state.attributes.descriptions import Place, TooLarge, pack, u
 from reknit.worker.state.attributes.item import ChangedAttributes, Entry
 from reknit.worker.state.attributes.owners import spread
 
-from .effects import BUFFERS, name_places
+from .effects import name_places
+from .rules import BUFFERS
 
 _MAX_VALUE_BYTES = 2**18
 _MAX_TOTAL_BYTES = 2**20

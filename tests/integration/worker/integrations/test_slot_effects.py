@@ -2,83 +2,60 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 import os
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest import mock
 
 import pytest
 import torch
 
 from reknit._utils.errors import UsageError
-from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, to_env
+from reknit.config.child_process_env import WORKER, to_env
 from reknit.worker.process import current_session
-from reknit.worker.ring.script import session
-from reknit.worker.trainer import trainer_loop, trainer_ring
-from reknit.worker.trainer.effects.slots import SlotEffects
+from support.ring_in_process import CONTEXT, ONLY_WORKER, printed_flags, train_in_ring
 
 pytestmark = pytest.mark.slow  # Importing transformers takes several seconds.
 
-# A job has only one training, so each of these uses a session without a launcher.
-CONTEXT = WorkerContext(
-    endpoint=Endpoint(url=""), job="j", run="r", node="n", worker="w", incarnation=1
-)
-ONLY_WORKER = SimpleNamespace(is_main=True, is_local_main=True, wait=lambda *_, **__: None)
 STEPS = 12
-# The most micro-batches that each case may compute again in an ordinary step.
-EXTRA_SLOTS = {
-    "append": 0,
-    "add": 0,
-    "overwrite": 0,
-    "extremes": 0,
-    "moving_average": 0,
-    "log_each": 0,
-    "log_rarely": 0,
-    "log_first": 0,
-    "late_weight": 0,
-    "timer": 0,
-    "lazy_hook": 0,
-    "meter": 1,
-    "activation": 1,
-    "by_key": None,
-    "flush": None,
-    "growing_tensor": None,
-    "cache": None,
+# The rules that the error of each case names.
+FLAGS = {
+    "append": "trainer.lists.*=append,trainer.window=append",
+    "add": "model.loads=sum,model.passes=count,trainer.notes.high=sum,trainer.notes.histogram=sum,"
+    "trainer.notes.total=sum",
+    "extremes": "trainer.notes.max=max,trainer.notes.min=min",
+    "moving_average": "trainer.meter.mean=decay:0.95",
+    "log_each": "",
+    "log_rarely": "model.passes=count",
+    "late_weight": "model.passes=count",
+    "annealing": "model.passes=count",
+    "timer": "trainer.seconds=sum,trainer.started=last_change",
+    "lazy_hook": "model.has_hook=cache",
+    "activation": "trainer.notes.activation=cache",
+    "late_caches": "",
+    "signal_flag": "",
 }
 
 
 @pytest.fixture
-def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
-    from reknit.worker.integrations import ring_role
-    from reknit.worker.integrations.transformers.ring import training as ring_training
+def train(tmp_path: Path) -> Any:
     from support import slot_effects
 
-    def train(case: Any, *, in_ring: bool, slots: int = 4, norm: Any = None) -> Any:
+    def train(case: Any, *, in_ring: bool, slots: int = 4, norm: Any = None, merge="") -> Any:
         slot_effects.OBSERVED.clear()
         slot_effects.COMPUTED.clear()
         case = getattr(slot_effects, case) if isinstance(case, str) else case
         model = slot_effects.Model(norm and norm())
         trainer = slot_effects.Recording(case, model, os.fspath(tmp_path), slots)
         if in_ring:
-            with monkeypatch.context() as patch:
-                patch.setenv(WORKER, to_env(CONTEXT))
-                patch.setattr(current_session, "history", type(current_session.history)())
-                patch.setattr(session, "check_join", lambda: None)
-                patch.setattr(trainer_loop, "Fence", mock.Mock())  # It needs a broker.
-                patch.setattr(trainer_ring, "is_state_available", lambda _: False)
-                patch.setattr(ring_role, "_setup", lambda: ONLY_WORKER)
-                ring_training.train(trainer, None, trainer.train)
-            current_session.at_script_end.pop_all()
+            train_in_ring(trainer, f"{merge},support.slot_effects.COMPUTED=cache")
         else:
             trainer.train()
         weights = slot_effects.flatten(list(model.parameters()))
         return [*slot_effects.OBSERVED, weights], list(slot_effects.COMPUTED)
 
-    yield train
-    current_session.set_current(None)  # Otherwise, no later test of this process could join a ring.
+    return train
 
 
 def assert_close(found: list[list[Any]], expected: list[list[Any]]) -> None:
@@ -91,16 +68,47 @@ def assert_close(found: list[list[Any]], expected: list[list[Any]]) -> None:
 
 
 @pytest.mark.parametrize("slots", [4, 10])
-@pytest.mark.parametrize("case", EXTRA_SLOTS)
-def test_attributes_and_logs_equal_those_of_the_trainers_own_loop(
+@pytest.mark.parametrize("case", FLAGS)
+def test_printed_flags_give_the_values_and_logs_of_the_trainers_own_loop(
     train: Any, case: str, slots: int
 ) -> None:
-    expected, _ = train(case, in_ring=False, slots=slots)
-    found, computed = train(case, in_ring=True, slots=slots)
+    if FLAGS[case]:
+        with pytest.raises(UsageError) as error:
+            train(case, in_ring=True, slots=slots)
+        assert ",".join(sorted(printed_flags(error.value.hint))) == FLAGS[case]
+    expected, calls = train(case, in_ring=False, slots=slots)
+    found, computed = train(case, in_ring=True, slots=slots, merge=FLAGS[case])
     assert_close(found, expected)
-    if EXTRA_SLOTS[case] is not None:
-        fewest = min(computed.count(step) for step in range(STEPS) if step % 6 != 5)
-        assert fewest == slots + EXTRA_SLOTS[case]
+    assert len(computed) == len(calls) + (2 if case == "signal_flag" else 0)
+
+
+@pytest.mark.parametrize(
+    ("case", "merge"),
+    [
+        ("overwrite", "trainer.notes=last_change,trainer.notes.is_high=last"),
+        ("by_key", "trainer.notes=last_change,trainer.notes.classes=append"),
+        ("growing_tensor", "trainer.notes.bank=append"),
+        ("double_count", "model.passes=count"),
+    ],
+)
+def test_declared_rules_give_the_values_of_the_trainers_own_loop(train, case, merge) -> None:
+    assert_close(train(case, in_ring=True, merge=merge)[0], train(case, in_ring=False)[0])
+
+
+@pytest.mark.parametrize(
+    ("case", "merge", "advice"),
+    [
+        ("meter", "", "no rule describes the update of trainer.meter.mean"),
+        ("flush", "trainer.notes=append", "trainer.notes.pending"),
+        ("add", "*=sum,trainer.notes.high=count", "trainer.notes.high"),
+        ("extremes", "trainer.notes=append", "--merge trainer.notes.max=max"),
+    ],
+)
+def test_rule_that_does_not_fit_is_refused(train, case, merge, advice) -> None:
+    with pytest.raises(UsageError, match="does not support") as error:
+        train(case, in_ring=True, merge=merge, slots=1 if case == "flush" else 4)
+    assert "restart mode" in error.value.hint
+    assert advice in f"{error.value} {error.value.hint}"
 
 
 @pytest.mark.parametrize("momentum", [0.1, 0.003, None])
@@ -113,57 +121,11 @@ def test_batch_normalization_updates_its_statistics_once_per_slot(
     expected, _ = train("nothing", in_ring=False, norm=norm)
     found, computed = train("nothing", in_ring=True, norm=norm)
     assert_close(found, expected)
-    assert momentum is None or computed.count(STEPS - 2) == 4
-
-
-def test_guarded_update_is_replayed_in_a_step_without_a_slot_of_the_main_process(
-    train: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    from support import slot_effects
-
-    role = SimpleNamespace(is_main=True)
-    original = SlotEffects.recording
-
-    @contextlib.contextmanager
-    def as_other_worker_in_step_5(effects, slot, **_):
-        role.is_main = effects._step != 5
-        with original(effects, slot, is_main=role.is_main):
-            yield
-        role.is_main = True
-
-    def guarded(*args):
-        if role.is_main:
-            slot_effects.growing_tensor(*args)
-
-    monkeypatch.setattr(SlotEffects, "recording", as_other_worker_in_step_5)
-    assert_close(train(guarded, in_ring=True)[0], train(guarded, in_ring=False)[0])
+    assert computed.count(STEPS - 2) == 4
 
 
 def test_trainer_without_effects_computes_each_slot_once(train: Any) -> None:
     assert train("nothing", in_ring=True)[1] == train("nothing", in_ring=False)[1]
-
-
-@pytest.mark.parametrize(
-    ("case", "name"),
-    [
-        ("annealing", "model.passes"),
-        ("reversal", "model.passes"),
-        ("memory_bank", "trainer.window"),
-    ],
-)
-def test_value_that_feeds_the_next_gradient_is_refused(train: Any, case: str, name: str) -> None:
-    with pytest.raises(UsageError, match=f"depends on {name}"):
-        train(case, in_ring=True)
-
-
-def test_nondeterministic_gradient_is_not_blamed_on_an_attribute(train: Any) -> None:
-    def noisy(model: Any, trainer: Any, loss: torch.Tensor) -> torch.Tensor:
-        model.passes += 1
-        return loss * (1 + (-1) ** next(calls) * next(calls) % 7 / 1000)
-
-    calls = iter(range(10**6))
-    found, _ = train(noisy, in_ring=True)
-    assert len(found) > STEPS
 
 
 def test_each_slot_draws_other_numbers_from_the_trainers_generator(train: Any) -> None:
@@ -172,7 +134,7 @@ def test_each_slot_draws_other_numbers_from_the_trainers_generator(train: Any) -
         trainer.notes.setdefault("weights", []).append(weight)
         return loss * weight
 
-    found, _ = train(draw, in_ring=True)
+    found, _ = train(draw, in_ring=True, merge="trainer.notes=append")
     weights = [value for value in max(found[:-1], key=len) if type(value) is float and value]
     assert len(set(weights)) == len(weights) > 40
 

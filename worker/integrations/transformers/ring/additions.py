@@ -14,6 +14,8 @@ from transformers import TrainerState
 from reknit._compat.torch_internals import own_buffers
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import RunContext
+from reknit.config.value_types import split_list
+from reknit.worker.integrations.transformers import _compat
 from reknit.worker.integrations.transformers.items import (
     CallbackStates,
     attribute_roots,
@@ -25,10 +27,10 @@ from reknit.worker.state.attributes.descriptions import Place
 from reknit.worker.state.attributes.hooks import ChangedHooks
 from reknit.worker.state.attributes.item import ChangedAttributes
 from reknit.worker.state.attributes.modules import is_module
-from reknit.worker.state.attributes.owners import Root, is_helper
+from reknit.worker.state.attributes.owners import Root, find_owners, is_helper
 from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.held_modules import HeldModules
-from reknit.worker.trainer.effects.effects import BUFFERS
+from reknit.worker.trainer.effects.rules import BUFFERS
 from reknit.worker.trainer.effects.sharing import SharedAttributes
 from reknit.worker.trainer.effects.slots import SlotEffects
 
@@ -61,9 +63,13 @@ class Additions:
         self._initial_callbacks = script_callbacks(trainer).keys()
 
         roots = attribute_roots(trainer)
-        seeded = [name for name, root in roots.items() if not root.is_data and name != "model"]
+        data_roots = [name for name, root in roots.items() if root.is_data]
+        declared = list(declared)
         buffers = {
-            path: own_buffers(each) for path, each in trainer.model.named_modules(None, "model")
+            path: own_buffers(owner.value)
+            for owners in find_owners(roots, declared).values()
+            for path, owner in owners.items()
+            if is_module(owner.value) and own_buffers(owner.value)
         }
         standard_fields = {field.name for field in dataclasses.fields(TrainerState)}
         roots |= {  # Other items save these, but the slots may change them too.
@@ -73,7 +79,9 @@ class Additions:
         }
         self.attributes = ChangedAttributes(roots, declared, _refuse_loss, can_undo=True)
         self.hooks = ChangedHooks(self.attributes.modules, unwrap_optimizer(trainer.optimizer))
-        self.effects = SlotEffects(self.attributes, seeded, trainer.args.seed)
+        flags = dict(flag.split("=") for flag in split_list(context.merge))
+        rules = {"log()": "append", **_compat.MERGE_RULES} | flags
+        self.effects = SlotEffects(self.attributes, rules, data_roots, trainer.args.seed)
         self.sharing = SharedAttributes(self.attributes, self._modules_of_callbacks)
 
     def start(self, declared: Mapping[str, Any]) -> None:

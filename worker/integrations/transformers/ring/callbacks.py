@@ -208,7 +208,7 @@ class RingCallbacks:
         trainer.state.log_history += deferred.history
         all_logs = deferred.logs
         deferred.history, deferred.logs = [], []
-        self._additions.attributes.poll("slots")
+        self._additions.attributes.poll("slots", roots=["log()"])
 
         def call() -> None:
             for logs in all_logs:

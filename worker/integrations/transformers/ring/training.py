@@ -45,7 +45,7 @@ from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.optimizers import parameters_of
 from reknit.worker.trainer.driver import Decisions, trainer_session, unsupported
-from reknit.worker.trainer.effects.effects import BUFFERS
+from reknit.worker.trainer.effects.rules import BUFFERS
 from reknit.worker.trainer.trainer_ring import TrainerRing
 
 from . import slots as ring_slots
@@ -124,7 +124,7 @@ class _RingTraining:
             hint = current_session.restart_mode_hint()
             # Restart mode could neither resume a ring, nor save a state that a ring cannot save.
             would_help = not self._resumes and not isinstance(error.__cause__, StateError)
-            if would_help and error.hint != hint:
+            if would_help and hint not in (error.hint or ""):
                 error.add_note(f"hint: if this Trainer does not fit ring mode, {hint}")
             raise
 
@@ -280,7 +280,8 @@ class _RingTraining:
             self._additions.stage = "between steps"
         self._additions.hooks.compare()  # A state may precede the hooks of `on_step_begin`.
         batches, items = self._batches.load(original, device)
-        self._additions.attributes.poll("loading")
+        attributes = self._additions.attributes
+        attributes.poll("loading", roots=attributes.watches.keys() - {"model"})
         self._remaining_calls = len(batches)
         return batches, items
 
@@ -330,12 +331,9 @@ class _RingTraining:
         self._decisions.start_period(f"{trainer.state.global_step}/slots")
         with self._decisions.local(), wrapped(accelerator, "backward", backward):
             self._additions.stage = "inside step"
-            step = loop.compute_step(compute)
+            step = loop.compute_step(compute, slots)
             self._additions.stage = "between steps"
-            follow_main = functools.partial(self._decisions.follow_main, "examination")
-            was_replayed = loop.apply_effects(slots, compute, follow_main)
-        if was_replayed:  # A slot may act differently on the main process.
-            self._callbacks.decide("replay", lambda: None, trainer.control)
+        _compat.correct_token_metric(trainer)
         self._callbacks.emit_slot_logs()
         accelerator.sync_gradients = True
         _compat.set_token_count(trainer, tokens + round(step.metrics.get("tokens", 0) * count))
