@@ -55,7 +55,7 @@ class Fields(MutableMapping[str, Any]):
 
 def fields(value: Any) -> Any:
     """Return ``vars(value)`` together with its ``__slots__``. It is empty if it has neither."""
-    kind = type(value)
+    kind: Any = type(value)
     if kind is Fields:
         return value
     rest = vars(value) if kind.__dictoffset__ else {}

@@ -147,7 +147,7 @@ def is_watched(owner: Owner, name: object) -> bool:
 
 def has_attributes(value: object) -> bool:
     """Return whether a value has ``__dict__`` or ``__slots__``, unlike code and containers."""
-    kind = type(value)  # `isinstance` would run the code of a proxy.
+    kind: Any = type(value)  # `isinstance` would run the code of a proxy.
     has_fields = bool(kind.__dictoffset__ or slots_of(kind))
     return has_fields and not issubclass(kind, (*_CODE, list, tuple, dict))
 

@@ -29,6 +29,7 @@ _DISTANCE = 1000  # Of the trial values from the real one.
 _TOLERANCE = 1e-4  # Relative to that distance, so that a measured time is within it.
 _NOISE_FACTOR = 4
 _MAX_SLOTS = 8
+_MAX_SEPARATE_TRIALS = 8
 
 
 class _Observation(NamedTuple):
@@ -50,6 +51,12 @@ def propose_rules(
     others = [problem for problem in problems if rules[problem.address] != "count"]
     if None in rules.values() and len(others) < len(problems):
         rules |= _propose(others, slots, trial, adds_hooks=adds_hooks)
+    # A value that follows another one, as a mean follows a sum, only seems to follow itself.
+    accumulated = [one for one in others if (rules[one.address] or "").startswith(("sum", "decay"))]
+    for problem in accumulated[:_MAX_SEPARATE_TRIALS] if len(accumulated) > 1 else ():
+        (alone,) = _propose([problem], slots, trial, adds_hooks=adds_hooks).values()
+        if not (alone or "").startswith(("count", "sum", "decay")):
+            rules[problem.address] = None
     return rules
 
 

@@ -117,7 +117,7 @@ class Effects:
         if value is ABSENT:
             parent = self.value(address[:-1])
             if isinstance(parent, collections.defaultdict) and parent.default_factory in _FACTORIES:
-                value = parent.default_factory()  # type: ignore[misc]
+                value = parent.default_factory()
             elif type(address[-1]) is str:
                 default = inspect.getattr_static(type(parent), address[-1], ABSENT)
                 value = default if type(default) in SCALARS else ABSENT
