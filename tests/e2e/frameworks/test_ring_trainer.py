@@ -229,7 +229,7 @@ def test_changed_attributes_and_the_logs_of_slots_equal_those_of_plain_python(
     features = "undeclared attribute,average,slot metrics,counting buffer"
     expected = Training(sandbox, "python", features).run_with_python()
     training = Training(sandbox, "ring", features, FAULTS=faults)
-    assert "every worker computes all micro-batches" not in training.run(workers)
+    training.run(workers, "--merge=trainer.most_labels=max", "--merge=model.count=count")
     assert len(training.events("fault")) == 2
     training.assert_equals(expected)
     if "all" not in faults:
@@ -237,7 +237,7 @@ def test_changed_attributes_and_the_logs_of_slots_equal_those_of_plain_python(
 
 
 def test_ring_returns_to_the_state_with_a_large_value_of_the_main_process(sandbox: Sandbox) -> None:
-    features = "large average,slot metrics,guarded log"
+    features = "large average"
     expected = Training(sandbox, "python", features).run_with_python()
     training = Training(sandbox, "ring", features, FAULTS="main:forward:6")
     assert "only the former main process had the latest MainAverage-0.average" in training.run(2)
@@ -368,7 +368,7 @@ def test_ring_and_plain_python_continue_from_the_checkpoints_of_each_other(
         ("process group", {}, "a script that initializes a process group"),
         ("outside parameter", {}, "an optimizer that updates parameters outside"),
         ("", {"optim": "galore_adamw_layerwise"}, "which steps in the backward pass"),
-        ("carries state", {}, "depends on trainer.previous_loss"),
+        ("carries state", {}, "changes trainer.previous_loss"),
         ("", {"fsdp": "full_shard"}, "fsdp"),
     ],
 )

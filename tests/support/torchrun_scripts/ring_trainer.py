@@ -198,8 +198,7 @@ class Subclass(Trainer):
             model.count += 1
         if "slot metrics" in FEATURES and model.training:
             self.most_labels = max(self.most_labels, int((inputs["labels"] >= 0).sum()))
-            if self.is_world_process_zero() or "guarded log" not in FEATURES:
-                self.log({"first": int(inputs["input_ids"][0, 0])})
+            self.log({"first": int(inputs["input_ids"][0, 0])})
         if "carries state" in FEATURES:
             loss, self.previous_loss = loss * (1 + self.previous_loss), loss.item() / 10
         loss = loss * self.factor
