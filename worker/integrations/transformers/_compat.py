@@ -143,23 +143,38 @@ _OWN_ATTRIBUTES = (
     "push_in_progress",
     "training_step",
 )
-_POSITION_TABLES = ("cos", "sin", "cos_k", "sin_k", "seq_len", "max_seq_len", "ntk_alpha")
+_CACHES = (
+    # The position tables of transformers, and those in the code of published models.
+    "cached_rotary_positional_embedding",
+    "cached_sequence_length",
+    "embed_positions.pe",
+    *(
+        f"{prefix}{table}_cached"
+        for prefix in ("", "_")
+        for table in ("cos", "sin", "cos_k", "sin_k", "seq_len", "max_seq_len", "ntk_alpha")
+    ),
+    # The leftovers of a forward pass in transformers and sentence-transformers.
+    "_checked_teacher_scale",
+    "conv1d_state",
+    "input_dtype",
+    "recurrent_states",
+    "rope_deltas",
+    "warnings_issued",
+    # TRL disables gradient checkpointing for a reference pass, and enables it again.
+    "_gradient_checkpointing_func",
+    "_require_grads_hook",
+    "_require_grads_hooks",
+)
 # What the micro-batches of well-known libraries change. These are the patterns of `--merge`.
 MERGE_RULES = {
+    **{f"*.{name}": "cache" for name in _CACHES},
+    "*.config.problem_type": "constant",
     # TRL. `correct_token_metric` completes the rule of its total number of tokens.
     **{f"trainer.{name}": "append" for name in _TRL_METRICS},
     "trainer._metrics.*.num_tokens": "last_change",
     "trainer._total_train_tokens": "sum",
-    # TRL disables gradient checkpointing for a reference pass, and enables it again.
-    "*._gradient_checkpointing_func": "cache",
-    "*._require_grads_hook": "cache",
-    "*._require_grads_hooks": "cache",
     # sentence-transformers
     "trainer.accum_loss_components": "sum",
-    # The position tables in the code of published models, and the leftovers of a forward pass.
-    **{f"*.{prefix}{table}_cached": "cache" for prefix in ("", "_") for table in _POSITION_TABLES},
-    "*.rope_deltas": "cache",
-    "*.warnings_issued": "cache",
 }
 _TRL_BUFFER_POSITIONS = ("_step", "_buffer_step")
 _TRL_ONLINE_TRAINERS = {"GRPOTrainer", "OnlineDPOTrainer", "RLOOTrainer"}

@@ -25,7 +25,7 @@ from reknit.worker.state.attributes.item import ChangedAttributes
 from reknit.worker.state.attributes.variables import ScriptVariables
 from reknit.worker.state.attributes.watch import Change
 
-from .rules import BUFFERS, Rules, name_of
+from .rules import BUFFERS, CONSTANT, Rules, name_of
 
 VARIABLES = "variables"  # The root that has the global variables and the closures.
 
@@ -64,7 +64,8 @@ class Effects:
             if not (found := watch.changes(thorough=self.is_thorough)):
                 continue
             caches = [change for change in found if self._rules.is_cache(change)]
-            ignored = {change.place for change in caches if len(change.address) == 2}
+            constants = {one.place for one in caches if self._rules.find(one.address) == CONSTANT}
+            ignored = {change.place for change in caches if len(change.address) == 2} - constants
             found = [change for change in found if change.place not in ignored]
             changes = [change for change in found if not any(change is one for one in caches)]
             effect |= self._describe_changes(changes)
@@ -80,7 +81,8 @@ class Effects:
                 watch.ignore(place)
             kept = [change for change in caches if change.place not in ignored]
             self.redo(change for change in kept if change.kind == "assigned")
-            watch.accept({change.place for change in kept})
+            # The next poll accepts a constant, as it does the changes of a callback.
+            watch.accept({change.place for change in kept} - constants)
         return effect
 
     def redo(self, changes: Iterable[Change]) -> None:

@@ -14,6 +14,7 @@ from reknit.worker.state.attributes.watch import Change
 
 BUFFERS = "buffers"  # The root that has the dictionary of buffers of each module.
 NORMALIZATION = "normalization"  # The rule of running statistics, which only this module assigns.
+CONSTANT = "constant"  # Like `cache`, but the value is saved. Each worker sets the same one.
 COUNT_OF_BATCHES = "num_batches_tracked"
 
 _NORMALIZATION_RULES = {
@@ -39,8 +40,8 @@ class Rules:
 
     @property
     def may_merge_model(self) -> bool:
-        """Whether an attribute of the model can have a rule other than ``cache``."""
-        declared = (pattern for pattern, rule in self._patterns.items() if rule != "cache")
+        """Whether an attribute of the model can have a rule that needs a merge."""
+        declared = (key for key, rule in self._patterns.items() if rule not in ("cache", CONSTANT))
         if not all(pattern.startswith(("trainer.", "log()")) for pattern in declared):
             return True
         return any("dynamic" in _rope_type(module) for module in self._modules.values())
@@ -60,7 +61,7 @@ class Rules:
         """Return whether a change does not affect the result, so that each worker keeps its own."""
         address = change.address
         if rule := self.find(address):
-            return rule == "cache"
+            return rule in ("cache", CONSTANT)
         if change.new is True and "warn" in str(address[-1]).lower():
             return True  # A flag for a single warning.
         if address[0] != BUFFERS or change.kind != "assigned" or len(address) != 3:

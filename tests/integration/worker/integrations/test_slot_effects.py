@@ -139,6 +139,20 @@ def test_each_slot_draws_other_numbers_from_the_trainers_generator(train: Any) -
     assert len(set(weights)) == len(weights) > 40
 
 
+def test_classifier_of_transformers_needs_no_flag(tmp_path: Path) -> None:
+    """Its first forward pass writes the kind of its task to its configuration."""
+    from transformers import BertConfig, BertForSequenceClassification, Trainer, TrainingArguments
+
+    sizes = {"hidden_size": 4, "num_attention_heads": 1, "intermediate_size": 4, "vocab_size": 8}
+    model = BertForSequenceClassification(BertConfig(num_hidden_layers=1, **sizes))
+    rows = [{"input_ids": [index % 8], "labels": index % 2} for index in range(48)]
+    arguments = TrainingArguments(
+        os.fspath(tmp_path), gradient_accumulation_steps=2, use_cpu=True, save_strategy="no"
+    )
+    train_in_ring(Trainer(model, arguments, train_dataset=rows))
+    assert model.config.problem_type == "single_label_classification"
+
+
 class DynamicRope(torch.nn.Module):
     """Scales its input with the frequencies for a sequence whose length depends on that input."""
 
