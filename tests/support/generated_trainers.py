@@ -6,6 +6,8 @@ A script does not import reknit. It prints its weights, and each value after eac
 from __future__ import annotations
 
 import random
+import re
+import shlex
 import textwrap
 from typing import NamedTuple
 
@@ -202,3 +204,9 @@ def script_with(values: list[Value], samples: int = 40) -> str:
         )
         blocks.append(textwrap.dedent(block))
     return _SCRIPT.format(samples=samples, steps=STEPS, values="".join(blocks))
+
+
+def printed_flags(text: str) -> list[str]:
+    """Return the values of the `--merge` flags that an error tells the user to paste."""
+    match = re.search(r"add `(--merge [^`]+)`", text)
+    return shlex.split(match[1])[1::2] if match else []

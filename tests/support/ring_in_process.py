@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-import shlex
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
@@ -40,9 +38,3 @@ def train_in_ring(trainer: Any, merge: str = "") -> None:
         finally:
             current_session.at_script_end.pop_all()
             current_session.set_current(None)  # Otherwise, this process could join no further ring.
-
-
-def printed_flags(text: str) -> list[str]:
-    """Return the values of the `--merge` flags that an error tells the user to paste."""
-    match = re.search(r"add `(--merge [^`]+)`", text)
-    return shlex.split(match[1])[1::2] if match else []

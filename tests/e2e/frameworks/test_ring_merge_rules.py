@@ -18,15 +18,14 @@ from harness.job import reknit_run
 from harness.sandbox import Sandbox
 from harness.waiting import TIMEOUT
 from support.framework_jobs import preloading
-from support.generated_trainers import Value, generate, script_with
-from support.ring_in_process import printed_flags
+from support.generated_trainers import Value, generate, printed_flags, script_with
 
 pytestmark = pytest.mark.slow
 
 VARIABLES = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"} | preloading("transformers.trainer")
 # The main process dies after a step in which the counters have changed.
 KILL = """\
-        if state.global_step == 7 and state.is_world_process_zero and "REKNIT_WORKER" in os.environ:
+        if state.global_step == 7 and state.is_world_process_zero and "KILLS" in os.environ:
             if not os.path.exists("killed"):
                 open("killed", "w").close()
                 os.kill(os.getpid(), 9)
@@ -46,7 +45,7 @@ def compare(sandbox: Sandbox, source: str, values: list[Value], workers: int = 2
     shown = ""
     for _ in range(len(values) + 2):
         launcher = reknit_run(workers, "--ring", "--attach", "--slots=4", "--job=j", *flags)
-        job = sandbox.spawn([*launcher, script], variables=VARIABLES)
+        job = sandbox.spawn([*launcher, script], variables=VARIABLES | {"KILLS": "1"})
         code = job.wait(3 * TIMEOUT)
         shown += job.shown
         if code == 0:

@@ -14,8 +14,8 @@ import numpy as np
 import pytest
 
 from reknit._utils.errors import UsageError
-from support.generated_trainers import generate
-from support.ring_in_process import printed_flags, train_in_ring
+from support.generated_trainers import generate, printed_flags
+from support.ring_in_process import train_in_ring
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("GENERATED_TRAINERS", "12"))))

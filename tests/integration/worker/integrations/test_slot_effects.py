@@ -14,7 +14,8 @@ import torch
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import WORKER, to_env
 from reknit.worker.process import current_session
-from support.ring_in_process import CONTEXT, ONLY_WORKER, printed_flags, train_in_ring
+from support.generated_trainers import printed_flags
+from support.ring_in_process import CONTEXT, ONLY_WORKER, train_in_ring
 
 pytestmark = pytest.mark.slow  # Importing transformers takes several seconds.
 
