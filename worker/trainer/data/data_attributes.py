@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from reknit._compat.datasets_internals import is_from_datasets
 from reknit.worker.state.attributes import descriptions
 from reknit.worker.state.attributes.descriptions import ABSENT, SCALARS, Describer, Place
+from reknit.worker.state.attributes.fields import fields
 from reknit.worker.state.attributes.owners import Owner, Root, find_owners, is_watched, spread
 from reknit.worker.state.attributes.watch import Change, Watch
 
@@ -58,7 +59,7 @@ class DataAttributes:
         places = [
             (path, name)
             for path, owner in self._owners.items()
-            for name in vars(owner.value)
+            for name in fields(owner.value)
             if is_watched(owner, name)
         ]
         self.values = self._pack_all(places)

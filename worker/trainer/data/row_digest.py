@@ -12,7 +12,6 @@ import torch
 import xxhash
 
 from reknit.worker.state.attributes.descriptions import Describer, TooLarge
-from reknit.worker.state.attributes.owners import has_attributes
 
 
 def row_digest(rows: Any, describer: Describer, max_bytes: int) -> int | None:
@@ -48,8 +47,9 @@ class _Pickler(pickle.Pickler):
         if kind is np.ndarray and value.dtype.kind not in "OV":
             self._spend(value.nbytes)
             return tuple, (value.dtype.str, value.shape, value.tobytes())
-        if has_attributes(value) and self._describer.members(value) is vars(value):
-            return tuple, (id(kind), vars(value))
+        members = self._describer.members(value)
+        if members is not None and members is not value:  # It is an object, and no container.
+            return tuple, (id(kind), dict(members))
         raise pickle.PicklingError
 
     def _spend(self, size: int) -> int:

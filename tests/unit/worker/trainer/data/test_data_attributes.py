@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import types
 from unittest.mock import patch
 
@@ -49,3 +50,20 @@ def test_change_of_one_row_is_noticed_and_undone(change) -> None:
         change(rows[123])
         assert DataAttributes({"dataset": rows}, ()).values != attributes.values
     assert DataAttributes({"dataset": rows}, ()).values == attributes.values
+
+
+@dataclasses.dataclass(slots=True)
+class Slotted:
+    value: int
+    label: int = 0
+
+
+@pytest.mark.parametrize("root", ["dataset", "collator"])
+def test_change_of_a_slot_is_noticed_and_undone(root: str) -> None:
+    rows = [Slotted(number) for number in range(600)]
+    roots = {root: rows if root == "dataset" else rows[123]}
+    attributes = DataAttributes(roots, ())
+    with attributes.preserved():
+        rows[123].value = -1
+        assert DataAttributes(roots, ()).values != attributes.values
+    assert rows[123].value == 123
