@@ -181,7 +181,7 @@ class SlotNote(msgspec.Struct, array_like=True):
     metrics: Sums
     lane: LaneNote | None
     accumulates: bool = False  # A further round follows before the optimizer steps.
-    effect: bytes = b""  # What it has changed in the objects of a Trainer.
+    effect: bytes = b""  # What it has changed in the script's objects.
 
 
 class Proposal(msgspec.Struct, array_like=True):

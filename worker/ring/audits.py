@@ -123,8 +123,8 @@ class Audit:
         """Return whether the step is audited, provided that the script is deterministic.
 
         After a start or a join, the interval doubles, because a difference in a script's untracked
-        state can take many steps to appear. A sparse schedule is for a Trainer, whose attributes
-        are transferred. Its audit of the last step finds a difference that has appeared late.
+        state can take many steps to appear. A sparse schedule is for a caller that transfers
+        such state too. Its audit of the last step finds a difference that has appeared late.
         """
         if position.step % AUDIT_INTERVAL == 0:
             return True

@@ -49,7 +49,7 @@ class RingCore:
     """One worker's part in the protocol.
 
     Attributes:
-        claims_main: Whether this worker was the main process in its script's setup.
+        claims_main, compares_objects, gathers_proposals: See `LoopOptions`.
         notes, audit: The outputs of this step's slots, and the digests of its audited slots. The
             caller's `Compute` function adds to both, and to `gradients`.
         reassigned: The slots of this step that a recovery has given to new owners.
@@ -62,6 +62,8 @@ class RingCore:
     gradients: StepGradients
     audit: Audit
     claims_main: bool = False
+    compares_objects: bool = True
+    gathers_proposals: bool = False
 
     def __post_init__(self) -> None:
         self.job = self.state.job
@@ -189,9 +191,8 @@ class RingCore:
     def _exchange(self, own: Contribution) -> Proposal:
         """Merge the contributions of all members, in their order."""
         links = self.membership.check()
-        if not self.membership.ends_with_main:
+        if not self.gathers_proposals:
             return links.fold(Proposal, own.add_to)
-        # A Trainer's step has three of these exchanges. Gathering takes half the hops of a fold.
         first, *later = links.all_gather(Contribution, own)
         proposal = first.add_to(None)
         for contribution in later:
@@ -260,8 +261,7 @@ class RingCore:
         nonfinite = self.gradients.finish()
         weights, sketch, spread = replica.weights_digest() if verifies else (0, 0, 0)
         optimizer = replica.optimizer_digest() if verifies and with_optimizer else 0
-        # A Trainer's callbacks may differ by role.
-        with_objects = with_optimizer and not self.membership.ends_with_main
+        with_objects = with_optimizer and self.compares_objects
         objects = replica.object_digests() if verifies and with_objects else ()
         base = replica.base_digest() if verifies and with_base else 0
         if replica.flipped and self.membership.repeats_flip(self.position):

@@ -21,7 +21,7 @@ class RunSettings:
     that all of them reach the same verdict in `check`.
 
     Args:
-        further: The settings of a Trainer.
+        further: The settings that no item of the ``State`` shows.
 
     Attributes:
         has_edits: Whether the state that this worker has restored last had other settings.

@@ -57,7 +57,7 @@ class Tracked:
         self.initially_trained: dict[str, bool] = {}
         self.initial_groups: dict[str, list[list[str]]] = {}
         self.schedule_functions = ScheduleFunctions(())
-        self.further_settings: Mapping[str, Any] = {}  # Those of a Trainer.
+        self.further_settings: Mapping[str, Any] = {}  # See `RunSettings`.
         self.settings = RunSettings(Items({}), {})
         # An optimizer may keep a parameter after its layer was replaced.
         self._ever_tracked: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()

@@ -18,14 +18,12 @@ import torch
 from msgspec.structs import replace
 
 from reknit._utils.errors import StateError, UsageError
-from reknit.events import Event, WorkerFinished
+from reknit.events import WorkerFinished
 from reknit.worker.process import current_session
 from reknit.worker.process.failure import Interrupted, Left, is_successful_exit, one_line
-from reknit.worker.ring.agreement import Commit
 from reknit.worker.ring.between_steps import follow_main, share
-from reknit.worker.ring.gradients.layout import Sum
 from reknit.worker.ring.script.loop import StepLoop
-from reknit.worker.ring.script.step import SlotRecorder, Step
+from reknit.worker.ring.script.step import Step
 from reknit.worker.state.items.parameter_groups import repeating_additions
 
 from .data.live import LiveBatches
@@ -37,22 +35,29 @@ Compute = Callable[[int, Any], tuple[torch.Tensor, dict[str, Any]]]
 """Runs the passes of a slot and its micro-batch, and returns its loss and further metrics."""
 
 
-class TrainerLoop(StepLoop):
+class TrainerLoop:
     """A loop whose steps are the optimizer steps of a Trainer.
 
     Call `start`, then `load_step` and `compute_step` for each step, and then `finish`.
+
+    Attributes:
+        current: The step that was loaded last, or None outside the training.
+        data: The Trainer's micro-batches, which also determine where its epochs end.
     """
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs, is_trainer=True)
+    def __init__(self, loop: StepLoop, data: LiveBatches) -> None:
+        self.core = core = loop.core
+        self.current: Step | None = None
+        self.data = data
+        self.fence = Fence(core.job, core.membership)
+        self._loop = loop
+        self._job = core.job
+        self._membership = core.membership
+        self._replica = core.state.replica
         self._has_captured = False
         self._has_loaded = False
-        self._batches.expected_slots = self.core.expected_slots
-        self.fence = Fence(self._job, self._membership)
-
-    def _on_event(self, event: Event) -> None:
-        super()._on_event(event)
-        self.fence.enforce()
+        data.expected_slots = core.expected_slots
+        loop.publish_result = self._publish_result
 
     def start(self, steps: Iterator[Step]) -> None:
         """Wait until this worker has the run's state. ``steps`` is the result of `steps`."""
@@ -66,10 +71,15 @@ class TrainerLoop(StepLoop):
 
     def _restrict_saving(self) -> None:
         """Keep a partial state from being saved."""
-        if self._sharing.has_large_values:
-            main = self._membership.succession[0]
-            self._saving.first_writer = main if main in self._membership.members else None
-        self._saving.is_partial = bool(self._sharing.missing)
+        sharing = self._sharing
+        self._loop.restrict_saving(
+            prefers_main=sharing.has_large_values, is_partial=bool(sharing.missing)
+        )
+
+    @property
+    def is_main_process(self) -> bool:
+        """Whether this worker is the main process, as of its latest wait for the peers."""
+        return self._loop.is_main_process
 
     @property
     def outlasts_training(self) -> bool:
@@ -88,13 +98,7 @@ class TrainerLoop(StepLoop):
 
     def end_setup(self) -> None:
         """Accept the schedules that the hooks at the start have replaced, in each process."""
-        self.tracked.schedule_functions.accept(added=False)
-
-    @property
-    def data(self) -> LiveBatches:
-        """The Trainer's micro-batches, which also determine where its epochs end."""
-        assert isinstance(self._batches, LiveBatches)
-        return self._batches
+        self._loop.tracked.schedule_functions.accept(added=False)
 
     def load_step(self) -> int:
         """Start the next step, and return the number of its slots.
@@ -147,7 +151,7 @@ class TrainerLoop(StepLoop):
 
     def _check_savable(self) -> None:
         """Fail now instead of at the next failure, which the run could not survive."""
-        if self._has_captured and not self.checks.unsavable:
+        if self._has_captured and not self._loop.checks.unsavable:
             return
         self._has_captured = True
         try:
@@ -166,10 +170,10 @@ class TrainerLoop(StepLoop):
 
         def repeat(slot: int) -> tuple[torch.Tensor, dict[str, Any]]:
             self._job.on_slot()
-            self._gradients.drop_gradients()
-            return compute(slot, self._batches.fetch(step.index, slot).batch)
+            self.core.gradients.drop_gradients()
+            return compute(slot, self.data.fetch(step.index, slot).batch)
 
-        self.tracked.schedule_functions.check()
+        self._loop.tracked.schedule_functions.check()
         self._effects.begin_step(step.index, slots, repeat)
         for batch in step:
             recorder = step.recorder
@@ -182,23 +186,13 @@ class TrainerLoop(StepLoop):
             recorder.note.effect = self._effects.latest
             step.log(**{name: (value, 1) for name, value in metrics.items()})
             # With the weight of a full micro-batch, the ring does not scale the gradient.
-            recorder.add_loss(loss, self._batches.schedule.micro_batch)
-        self._effects.apply(self._committed_effects)
+            recorder.add_loss(loss, self.data.schedule.micro_batch)
+        self._effects.apply(self._loop.committed_effects)
         return step
-
-    def _fetch(self, step: Step, slot: int) -> tuple[Any, SlotRecorder]:
-        # An augmentation may be unseeded.
-        if slot == self.core.position.contested_slot or self.core.is_repeating:
-            self.data.forget(slot)
-        return super()._fetch(step, slot)
-
-    def _apply(self, step: Step, commit: Commit, work: Sum) -> None:
-        super()._apply(step, commit, work)
-        self._committed_effects = dict(commit.proposal.effects)
 
     def after_backward(self) -> None:
         """Record the gradients, in order to notice if the slot modifies them later."""
-        self.checks.after_backward(self._job.step, None)
+        self._loop.checks.after_backward(self._job.step, None)
 
     def allow_long_pause(self) -> None:
         """Suspend the default of ``--stuck-after`` until this worker next waits or computes."""
@@ -247,15 +241,12 @@ class TrainerLoop(StepLoop):
         self._restrict_saving()
         if core.position.is_at_end and next(self._steps, None) is not None:
             raise Left("the run was rolled back after its last step", os.EX_TEMPFAIL)
-        self.leave()  # This ends the run if a callback has stopped the training.
+        self._loop.leave()  # This ends the run if a callback has stopped the training.
         if core.position.is_interrupted:
             raise Interrupted("the run was stopped")
         if not self._membership.has_finished:
             raise self._membership.error or Left("the run continues without this worker")
-        self.checks.close()
-        self._batches.close()
-        if self.file_server:  # The main process exits without closing its loop.
-            self.file_server.close()
+        self._loop.end_training()
         self.allow_long_pause()
         self.fence.wait_for_predecessors()
 
@@ -272,8 +263,7 @@ class TrainerLoop(StepLoop):
             return
         wait_for_save = None
         if result.save_error:  # A storage outage must not keep the script from saving its model.
-            position = self.core.position
-            wait_for_save = self._saving.retry_final(position.step, position.chain, job.generation)
+            wait_for_save = self._loop.retry_final_save()
 
         def on_script_end(_kind: object, error: BaseException | None, _trace: object) -> None:
             session = current_session.current()

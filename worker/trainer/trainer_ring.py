@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
-import functools
 import os
 from collections.abc import Mapping
 from types import TracebackType
-from typing import Any
+from typing import Any, Self
 
 from torch.utils.data import BatchSampler
 
@@ -16,8 +15,10 @@ from reknit.events import TrainerOutput
 from reknit.job.sampling.sample_order import require_positive
 from reknit.worker.process import current_session
 from reknit.worker.process.failure import Left
+from reknit.worker.ring.gradients.accumulation import Accumulation
+from reknit.worker.ring.gradients.buffers import MergeRules
 from reknit.worker.ring.replica.restore import is_state_available, saved_micro_batch
-from reknit.worker.ring.script.api import Ring
+from reknit.worker.ring.script.options import LoopOptions
 from reknit.worker.ring.script.session import RingSession
 
 from .data.live import LiveBatches
@@ -25,14 +26,18 @@ from .data.script_loader import ScriptLoader
 from .trainer_loop import TrainerLoop
 
 
-class TrainerRing(Ring):
+class TrainerRing:
     """A ring for a Trainer. Call `declare` and `start`, and then use `loop`."""
 
     loop: TrainerLoop
 
     def __init__(self, session: RingSession) -> None:
-        super().__init__(session)
         self.context = session.context
+        self._session = session
+
+    def __enter__(self) -> Self:
+        """Return this ring."""
+        return self
 
     def is_state_available(self) -> bool:
         """Return whether `start` will probably receive or restore a state."""
@@ -70,16 +75,23 @@ class TrainerRing(Ring):
         is_nominal = type(loader.loader.batch_sampler) is not BatchSampler
         if is_nominal and (size := saved_micro_batch(self.context)):
             loader = dataclasses.replace(loader, batch_size=size)
-        self._create_loop = functools.partial(
-            TrainerLoop, claims_main=claims_main, has_sparse_audits=not stops_early
-        )
         slots = self.context.slots or slots
         require_positive("steps", steps)
         batches = LiveBatches(loader, loader.schedule(slots, seed, steps))
-        iterator = self.steps(batches, slots=slots, done=done)
-        assert isinstance(self._session.loop, TrainerLoop)
-        self.loop = self._session.loop
-        self.loop.start(iterator)
+        options = LoopOptions(
+            averages=False,  # The Trainer scales each loss for the whole step.
+            compares_objects=False,  # Its callbacks may differ by role.
+            gathers_proposals=True,  # Its step has three exchanges.
+            has_sparse_audits=not stops_early,  # Its attributes are transferred.
+            reloads_after_start=True,  # See `TrainerLoop.undoing_changes`.
+            ends_with_main=True,
+            claims_main=claims_main,
+        )
+        session = self._session
+        accumulation = Accumulation(slots, 1, None)
+        loop = session.create_loop(batches, accumulation, MergeRules(), options, done=done)
+        self.loop = TrainerLoop(loop, batches)
+        self.loop.start(session.start_loop(loop, lambda _: self.loop.fence.enforce()))
 
     @property
     def is_main_process(self) -> bool:
@@ -103,12 +115,11 @@ class TrainerRing(Ring):
         trace: TracebackType | None,
     ) -> None:
         """Leave the ring, unless the other workers wait for the end of this worker's script."""
-        loop = self._session.loop
-        if not isinstance(loop, TrainerLoop):
-            super().__exit__(kind, error, trace)
-        elif not loop.outlasts_training:
-            loop.fence.close()  # The script's exception has yet to be printed.
-            super().__exit__(kind, error, trace)
+        if self._session.loop is None:
+            self._session.end(error)
+        elif not self.loop.outlasts_training:
+            self.loop.fence.close()  # The script's exception has yet to be printed.
+            self._session.end(error)
         elif isinstance(error, Left):
             # This worker has become the main process in a step that the run has not completed. Its
             # next process runs the rest of the script.

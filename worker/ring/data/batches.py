@@ -134,6 +134,9 @@ class Batches:
             return Fetched(Draw(samples[0], seed), 1, samples)
         return self._seeder.load(seed, lambda: load_samples(self._dataset, samples, self._collate))
 
+    def forget(self, slot: int) -> None:
+        """Let the next `fetch` load a slot again, if this source keeps the step's micro-batches."""
+
     def used_slots(self, step: int) -> int:
         """Return the number of micro-batches in a step."""
         return self.schedule.used_slots(step)

@@ -60,8 +60,6 @@ def batches_of(
             )
         return Batches(None, IndexedSchedule(steps * slots, 1, slots, 1, seed, Order.GENERATED))
 
-    if isinstance(data, Batches):
-        return data
     if isinstance(data, DataLoader):
         if has_batching_options:
             raise UsageError(

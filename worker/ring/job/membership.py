@@ -58,8 +58,8 @@ class Membership:
         succession: All members of the latest handshake. See `agreement.succession`.
         up_to_date: Those of them that had the state.
         error: Raised by the training thread's next call.
-        ends_with_main: Whether the run lasts until the script of its main process has ended, as
-            that of a Trainer does. Otherwise it ends with the final checkpoint.
+        ends_with_main: Whether the run lasts until the script of its main process has ended.
+            Otherwise it ends with the final checkpoint.
         has_peer_finished: Whether another worker has published that the run is complete.
     """
 
@@ -186,8 +186,8 @@ class Membership:
     def is_main(self) -> bool:
         """Whether this worker is the main process. Any thread may read this.
 
-        A successor takes over when it learns of the failure. That of a Trainer waits for the next
-        handshake, which gives it the decisions that its predecessor has already made.
+        A successor takes over when it learns of the failure. With `ends_with_main`, it waits for
+        the next handshake, which gives it the decisions that its predecessor has already made.
         """
         candidates = self.succession if self.ends_with_main else self.members
         return self._job.is_among(candidates[:1])

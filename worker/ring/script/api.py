@@ -13,14 +13,8 @@ from typing import Any, Self
 import torch
 
 from reknit._utils.atomic_file import DurableFile
-from reknit._utils.errors import NotFinite, UnsupportedInRingMode, UsageError
+from reknit._utils.errors import NotFinite, UsageError
 from reknit.worker.device.inventory import available_accelerator, device_count
-from reknit.worker.process import current_session
-from reknit.worker.process.failure import (
-    Interrupted,
-    is_script_error,
-    is_successful_exit,
-)
 from reknit.worker.ring.data.batches import Collate
 from reknit.worker.ring.data.inputs import batches_of, resolve_eval_inputs
 from reknit.worker.ring.gradients.accumulation import Accumulation, GradientNoise, LrRule
@@ -29,7 +23,8 @@ from reknit.worker.ring.job.process import once
 
 from .evaluation import Evaluator
 from .loop import StepLoop
-from .session import ONE_TRAINING_PER_RUN, RingSession
+from .options import LoopOptions
+from .session import RingSession
 from .step import Step
 
 
@@ -41,10 +36,8 @@ class Ring:
 
     def __init__(self, session: RingSession) -> None:
         self._session = session
-        self._pid = os.getpid()
         self._merge_rules = MergeRules()
         self._evaluator: Evaluator | None = None
-        self._create_loop: Callable[..., StepLoop] = StepLoop
 
     def __enter__(self) -> Self:
         """Enter the ``with`` block and return this ``Ring``."""
@@ -57,22 +50,7 @@ class Ring:
         trace: TracebackType | None,
     ) -> None:
         """Leave the ring: gracefully after a normal exit, and immediately after an exception."""
-        if os.getpid() != self._pid:
-            return  # This is a fork of the worker. It has none of the session's threads.
-
-        graceful = is_successful_exit(error) or isinstance(error, Interrupted)
-        if error is not None and is_script_error(error):
-            # Report the error before the connections close, so that the other workers learn the
-            # cause.
-            self._session.handle_failure(error)
-        try:
-            if graceful:
-                self._session.leave_loop()
-        except BaseException:
-            graceful = False
-            raise
-        finally:
-            self._session.close(failed=not graceful)
+        self._session.end(error)
 
     def merge(
         self,
@@ -172,7 +150,6 @@ class Ring:
         """
         session = self._session
         slots = session.context.slots or slots
-        block_size = session.context.block_size or block_size
         batches = batches_of(
             dataset,
             micro_batch=micro_batch,
@@ -183,52 +160,16 @@ class Ring:
             steps=steps,
         )
         accumulation = Accumulation(slots, accumulate, lr_rule)
-        if not 0 <= done <= batches.schedule.steps:
-            raise UsageError(
-                f"done must be between 0 and the run's total of {batches.schedule.steps} steps, "
-                f"got done={done}",
-                hint="set done to the number of completed steps, or increase epochs",
-            )
-        if type(block_size) is not int or block_size < 1:
-            raise UsageError(
-                f"block_size must be a positive integer, got {block_size!r}",
-                hint="pass the number of micro-batches that each worker usually computes in a "
-                "step, or omit block_size",
-            )
-        if session.loop is not None:
-            raise UnsupportedInRingMode(
-                "ring.steps was called a second time", hint=ONE_TRAINING_PER_RUN
-            )
-        if not session.has_state:
-            raise UsageError(
-                "ring.steps needs the training state, but reknit.join was called without it",
-                hint="write `state = reknit.State(model=model, optimizer=optimizer)` and "
-                "`reknit.join(state)`",
-            )
-        session.tracked.refresh()
-        if not session.tracked.modules:
-            raise UsageError(
-                "the State has no module to train",
-                hint="assign it before ring.steps: state.model = model",
-            )
-
-        loop = self._create_loop(
-            session.job,
-            session.tracked,
+        loop = session.create_loop(
             batches,
             accumulation,
-            merge_rules=self._merge_rules,
+            self._merge_rules,
+            LoopOptions(),
             block_size=block_size,
             done=done,
         )
         self._evaluator = Evaluator(loop)
-        session.loop = loop
-        session.tracked.items.is_frozen = True  # The script may no longer add or replace objects.
-        current_session.history.has_trained = True
-        loop.register(self._evaluator.on_event)
-        if session.leave_reason is not None:  # The request has preceded the loop.
-            loop.core.request_leave(session.leave_reason)
-        return loop.steps()
+        return session.start_loop(loop, self._evaluator.on_event)
 
     def clip_grad_norm_(
         self,

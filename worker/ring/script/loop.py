@@ -61,6 +61,7 @@ from reknit.worker.state.tensors import content_digest
 from .checks import ScriptChecks
 from .fault_injection import FaultInjector
 from .numerics import describe_run, has_deterministic_kernels, numerics_digest
+from .options import LoopOptions
 from .step import SlotRecorder, Step
 from .structure import Structure
 from .timeline import StepTimeline
@@ -69,18 +70,15 @@ _PROGRESS_INTERVAL = 0.25  # Seconds between checks whether a stream is being re
 
 
 class StepLoop:
-    """Runs the steps of one training.
-
-    Args:
-        is_trainer: Whether ``.grad`` receives the sum of the slots instead of their weighted mean,
-            and the run ends with its main process. See `TrainerLoop`.
-        claims_main: See `RingCore`.
-        has_sparse_audits: See `Audit.is_scheduled`.
+    """Runs the steps of one training. Call `register`, and then iterate over `steps`.
 
     Attributes:
         current: The step that the script has received last, or None outside the loop.
         was_left: Whether the script has left the loop with ``break`` or an exception.
         failure_context: The slot in progress and its samples, to which an exception is attributed.
+        committed_effects: Each `SlotNote.effect` of the latest committed step, by slot.
+        publish_result: Is called when this worker has finished the run. A caller whose run ends
+            with its main process replaces it, in order to add the outcome of the script.
     """
 
     def __init__(
@@ -93,9 +91,7 @@ class StepLoop:
         merge_rules: MergeRules,
         block_size: int,
         done: int,
-        is_trainer: bool = False,
-        claims_main: bool = False,
-        has_sparse_audits: bool = False,
+        options: LoopOptions,
     ) -> None:
         context = job.context
         schedule = batches.schedule
@@ -103,6 +99,8 @@ class StepLoop:
         self.current: Step | None = None
         self.was_left = False
         self.failure_context: tuple[int | None, tuple[int, ...]] = None, ()
+        self.committed_effects: dict[int, bytes] = {}
+        self.publish_result: Callable[[WorkerFinished], None] = job.post
         self._job = job
         self._batches = batches
         self._accumulation = accumulation
@@ -136,7 +134,7 @@ class StepLoop:
             allocate=transport.allocate,
             on_device=transport.on_device,
             merge_rules=merge_rules,
-            averages=not is_trainer,
+            averages=options.averages,
         )
         self._replica = Replica(tracked, self._gradients, self._downloads, self._notify)
         self._ledger = Ledger(job, schedule.slots)
@@ -147,7 +145,7 @@ class StepLoop:
         self._membership = Membership(
             job,
             lambda world: RingLinks(context, self._listener, world, job.incarnation),
-            ends_with_main=is_trainer,
+            ends_with_main=options.ends_with_main,
         )
         self._saving = Saving(job, self._replica, batches, self._ledger, done)
         state = LocalState(
@@ -157,18 +155,20 @@ class StepLoop:
             batches,
             self._saving,
             self._ledger,
-            reloads_after_start=is_trainer,
+            reloads_after_start=options.reloads_after_start,
         )
         self.core = RingCore(
             state,
             transport,
             self._gradients,
             Audit(
-                is_sparse=has_sparse_audits,
+                is_sparse=options.has_sparse_audits,
                 is_exact=is_exact,
                 numerics=numerics_digest(parameters) if self._compares_projections else 0,
             ),
-            claims_main=claims_main,
+            claims_main=options.claims_main,
+            compares_objects=options.compares_objects,
+            gathers_proposals=options.gathers_proposals,
         )
         batches.expected_slots = lambda step: self.core.position.slots_of(
             job.worker, schedule.used_slots(step)
@@ -244,6 +244,13 @@ class StepLoop:
         match event:
             case WorldChanged(status="running", run=self._job.context.run) if self.file_server:
                 self.file_server.publish_members(event.members)
+
+    def end_training(self) -> None:
+        """Stop what only the steps need, if the script continues without closing this loop."""
+        self.checks.close()
+        self._batches.close()
+        if self.file_server:
+            self.file_server.close()
 
     def close(self) -> None:
         """Stop all threads, close all sockets and remove all hooks."""
@@ -367,6 +374,13 @@ class StepLoop:
                 raise UsageError(
                     f"no checkpoint can be written: {error}", hint=error.hint or hint
                 ) from error
+
+    def restrict_saving(self, *, prefers_main: bool, is_partial: bool) -> None:
+        """Let the main process write the first share, or keep this worker from writing that."""
+        if prefers_main:
+            main = self._membership.succession[0]
+            self._saving.first_writer = main if main in self._membership.members else None
+        self._saving.is_partial = is_partial
 
     def _record_sample_order(self, index: int) -> None:
         drawn = self._batches.epoch_order(index)
@@ -540,6 +554,8 @@ class StepLoop:
     def _fetch(self, step: Step, slot: int) -> tuple[Any, SlotRecorder]:
         """Reset the gradients and buffers, seed the generators, and load a micro-batch."""
         batches = self._batches
+        if slot == self.core.position.contested_slot or self.core.is_repeating:
+            batches.forget(slot)  # An augmentation may be unseeded.
         self._gradients.begin_slot()
         try:
             fetched = batches.fetch(step.index, slot)
@@ -593,6 +609,7 @@ class StepLoop:
         job = self._job
         accumulation = self._accumulation
         index = step.index = commit.step
+        self.committed_effects = dict(commit.proposal.effects)
         job.set_phase("user")
         # Exactly one worker must record the root span of the step's trace.
         is_last_owner = commit.owners[-1].worker == job.worker
@@ -763,10 +780,12 @@ class StepLoop:
                 "could take over; it restarts to resume the run"
             )
             raise SystemExit(os.EX_TEMPFAIL)
-        self._publish_result(self._describe_result())
+        self.publish_result(self._describe_result())
 
-    def _publish_result(self, result: WorkerFinished) -> None:
-        self._job.post(result)
+    def retry_final_save(self) -> Callable[[], str | None]:
+        """After a `RingCore.save_error`, see `Saving.retry_final`."""
+        position = self.core.position
+        return self._saving.retry_final(position.step, position.chain, self._job.generation)
 
     def _describe_result(self) -> WorkerFinished:
         position = self.core.position

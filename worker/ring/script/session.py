@@ -6,6 +6,7 @@ import os
 import sys
 import threading
 import time
+from collections.abc import Callable, Iterator
 
 from msgspec.structs import asdict
 
@@ -16,16 +17,28 @@ from reknit.bus.bus_thread import BusThread
 from reknit.checkpoint.storage import CHECKPOINT_FAULT_HINT
 from reknit.config.child_process_env import Endpoint, WorkerContext, find_worker_context
 from reknit.config.resolve import from_environment
+from reknit.events import Event
 from reknit.events.options import RunOptions
 from reknit.worker.process import current_session, sigterm
 from reknit.worker.process.current_session import LeaseLoops
-from reknit.worker.process.failure import Left, failure
+from reknit.worker.process.failure import (
+    Interrupted,
+    Left,
+    failure,
+    is_script_error,
+    is_successful_exit,
+)
+from reknit.worker.ring.data.batches import Batches
+from reknit.worker.ring.gradients.accumulation import Accumulation
+from reknit.worker.ring.gradients.buffers import MergeRules
 from reknit.worker.ring.job.job import Job
 from reknit.worker.ring.job.process import TERMINATED
 from reknit.worker.ring.tracked import Tracked
 from reknit.worker.state.items.items import Items
 
 from .loop import StepLoop
+from .options import LoopOptions
+from .step import Step
 
 _FLUSH_TIMEOUT = 5.0
 ONE_TRAINING_PER_RUN = (
@@ -86,6 +99,7 @@ class RingSession:
         self.loop: StepLoop | None = None
         self.leave_reason: str | None = None
         self.leases = LeaseLoops()
+        self._pid = os.getpid()
         self._reported_error: BaseException | None = None
 
         self.run_name = time.strftime("%Y%m%d-%H%M%S")
@@ -104,6 +118,67 @@ class RingSession:
             )
             telemetry.add(context.trace, "start the process", context.asked_at or now, now)
             self.bus.start(timeout=current_session.BROKER_TIMEOUT)
+
+    def create_loop(
+        self,
+        batches: Batches,
+        accumulation: Accumulation,
+        merge_rules: MergeRules,
+        options: LoopOptions,
+        *,
+        block_size: int = 1,
+        done: int,
+    ) -> StepLoop:
+        """Prepare the session's only training, or raise the errors of `Ring.steps`."""
+        block_size = self.context.block_size or block_size
+        if not 0 <= done <= batches.schedule.steps:
+            raise UsageError(
+                f"done must be between 0 and the run's total of {batches.schedule.steps} steps, "
+                f"got done={done}",
+                hint="set done to the number of completed steps, or increase epochs",
+            )
+        if type(block_size) is not int or block_size < 1:
+            raise UsageError(
+                f"block_size must be a positive integer, got {block_size!r}",
+                hint="pass the number of micro-batches that each worker usually computes in a "
+                "step, or omit block_size",
+            )
+        if self.loop is not None:
+            raise UnsupportedInRingMode(
+                "ring.steps was called a second time", hint=ONE_TRAINING_PER_RUN
+            )
+        if not self.has_state:
+            raise UsageError(
+                "ring.steps needs the training state, but reknit.join was called without it",
+                hint="write `state = reknit.State(model=model, optimizer=optimizer)` and "
+                "`reknit.join(state)`",
+            )
+        self.tracked.refresh()
+        if not self.tracked.modules:
+            raise UsageError(
+                "the State has no module to train",
+                hint="assign it before ring.steps: state.model = model",
+            )
+        return StepLoop(
+            self.job,
+            self.tracked,
+            batches,
+            accumulation,
+            merge_rules=merge_rules,
+            block_size=block_size,
+            done=done,
+            options=options,
+        )
+
+    def start_loop(self, loop: StepLoop, on_event: Callable[[Event], None]) -> Iterator[Step]:
+        """Request admission, and return the steps. ``on_event`` sees each event after the loop."""
+        self.loop = loop
+        self.tracked.items.is_frozen = True  # The script may no longer add or replace objects.
+        current_session.history.has_trained = True
+        loop.register(on_event)
+        if self.leave_reason is not None:  # The request has preceded the loop.
+            loop.core.request_leave(self.leave_reason)
+        return loop.steps()
 
     def handle_failure(self, error: BaseException) -> None:
         """Publish the script's exception once."""
@@ -153,6 +228,25 @@ class RingSession:
         """After a ``break`` in the training loop, agree with the peers whether the run ends."""
         if self.loop is not None and self.loop.was_left and sys.exception() is None:
             self.leave_loop()
+
+    def end(self, error: BaseException | None) -> None:
+        """Leave the ring: gracefully after a normal exit, and immediately after an exception."""
+        if os.getpid() != self._pid:
+            return  # This is a fork of the worker. It has none of the session's threads.
+
+        graceful = is_successful_exit(error) or isinstance(error, Interrupted)
+        if error is not None and is_script_error(error):
+            # Report the error before the connections close, so that the other workers learn the
+            # cause.
+            self.handle_failure(error)
+        try:
+            if graceful:
+                self.leave_loop()
+        except BaseException:
+            graceful = False
+            raise
+        finally:
+            self.close(failed=not graceful)
 
     def close(self, *, failed: bool) -> None:
         """End the session.

@@ -115,6 +115,8 @@ class Worker:
             self._transport,
             cast(Any, self._gradients),
             Audit(is_exact=run.is_exact),
+            compares_objects=not run.has_trainer,
+            gathers_proposals=run.has_trainer,
         )
         self.core = self._create_core()
         run.scheduler.spawn(self._main, run.rng.uniform(0.1, 1))

@@ -159,7 +159,7 @@ class RingCallbacks:
         if was_main or not self._ring.is_main_process:
             return
         step = trainer.state.global_step
-        print_notice(f"{self._ring.id} is the Trainer's main process after step {step}")
+        print_notice(f"{self._ring.context.worker} is the Trainer's main process after step {step}")
         self._guards.check_successor()
         self._on_succession()
 

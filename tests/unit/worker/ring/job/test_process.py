@@ -1,7 +1,7 @@
 """Tests for unusual exits of a script, and for a SIGTERM before it has joined."""
 
 import contextlib
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -9,14 +9,16 @@ import reknit
 from reknit.worker.process import current_session
 from reknit.worker.ring.job import process
 from reknit.worker.ring.script.api import Ring
+from reknit.worker.ring.script.session import RingSession
 
 
 @pytest.mark.parametrize(("code", "failed"), [(None, False), (0, False), (1, True), (["a"], True)])
 def test_exit_closes_the_session(code: object, failed: bool) -> None:
-    session = Mock()
-    with pytest.raises(SystemExit), Ring(session):
-        raise SystemExit(code)
-    session.close.assert_called_once_with(failed=failed)
+    session = RingSession(None)
+    with patch.object(session, "close", wraps=session.close) as close:
+        with pytest.raises(SystemExit), Ring(session):
+            raise SystemExit(code)
+        close.assert_called_once_with(failed=failed)
 
 
 def test_exit_with_an_empty_message_is_not_a_missing_join(
