@@ -162,3 +162,5 @@ def _start_run(state: MembershipState[LogState], spec: JobSubmitted) -> None:
         faults = tuple(replace(fault, at=previous.clock + fault.at) for fault in spec.node_faults)
         state.log_state = RestartState(*common, node_faults=faults)
         state.local.heartbeat_interval = RESTART_MODE_INTERVAL
+    if spec.resume:
+        state.log_state.resumed_fingerprint = previous.dataset_fingerprint

@@ -12,6 +12,7 @@ from msgspec import Struct, field
 
 from reknit.events import (
     Alert,
+    DatasetFingerprint,
     JobFinished,
     JobStopRequested,
     JobSubmitted,
@@ -86,6 +87,7 @@ class LogState(Struct):
     restarts_without_progress: int = 0  # Only these are limited without that flag.
     committed: int = 0  # The number of committed steps, including restored steps.
     worked_seconds: float = 0.0  # The training time, which determines the retry period.
+    resumed_fingerprint: DatasetFingerprint = DatasetFingerprint()  # Of the resumed run's dataset.
 
     nodes: dict[str, Node] = {}  # Including those that have left.
     hosts: tuple[ListedHost, ...] = ()
@@ -133,6 +135,11 @@ class LogState(Struct):
         if self.requested_workers is not None:
             return self.requested_workers
         return self.spec.max_nodes * self.spec.nproc_per_node
+
+    @property
+    def dataset_fingerprint(self) -> DatasetFingerprint:
+        """The fingerprint of the job's dataset, with which a resumed run detects changes."""
+        return self.resumed_fingerprint
 
     def last_seq(self, kind: type) -> int:
         """Return the stream sequence that a compare-and-set of this event type must match."""

@@ -91,7 +91,7 @@ def on_registered(log_state: RingState, event: WorkerRegistered, seq: int) -> bo
             continue
         if other.key not in log_state.endings:
             log_state.end_process(other.key, "died", "join", name, detail)
-    if log_state.terms and (difference := numerics_difference(log_state.terms, terms)):
+    if difference := _tolerated_difference(log_state, terms):
         log_state.inexact_workers[key] = difference
     log_state.mark_found(event.node)
     log_state.terms = log_state.terms or terms
@@ -156,6 +156,19 @@ def _rejection_reason(log_state: RingState, event: WorkerRegistered) -> str | No
         if peer.dataset.samples and peer.worker != event.worker:
             return _dataset_difference(peer, event.terms.dataset_fingerprint)
     return None
+
+
+def _tolerated_difference(log_state: RingState, terms: RunConfiguration) -> str | None:
+    """Describe why an accepted worker may prevent bitwise identical results."""
+    if log_state.terms:
+        return numerics_difference(log_state.terms, terms)
+    indices = find_differences(log_state.resumed_fingerprint, terms.dataset_fingerprint)
+    if indices is None:
+        return None
+    return (
+        "the dataset has changed since the run was interrupted (different content in "
+        f"{_format_samples(indices)})"
+    )
 
 
 # -------------------------------------------------------------------------------- Run configuration

@@ -222,6 +222,16 @@ class RingState(LogState):
         return bool(self.stop_request or self.completions)
 
     @property
+    def dataset_fingerprint(self) -> DatasetFingerprint:
+        """The fingerprint from a worker, once the run has trained on that dataset."""
+        if not self.has_committed:
+            return self.resumed_fingerprint
+        for worker in self.workers.values():
+            if worker.key not in self.refusals and worker.dataset.samples:
+                return worker.dataset
+        return DatasetFingerprint()
+
+    @property
     def limited_restarts(self) -> int:
         """The number of restarts that `spec.max_restarts` limits."""
         return self.restarts_without_progress if self.spec.stop_on_repeat else self.restarts

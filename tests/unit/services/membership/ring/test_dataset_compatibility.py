@@ -9,7 +9,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from reknit.events import DatasetFingerprint, RunConfiguration, WorkerRefused
+from reknit.events import DatasetFingerprint, JobInexact, RunConfiguration, WorkerRefused
 from reknit.job.sampling.dataset_content import combine
 from reknit.services.membership.ring.registration import minority_datasets
 from reknit.services.membership.ring.state import Worker
@@ -114,3 +114,23 @@ def test_rejection_names_modified_source_file(
     cluster.register(f"{node}-9", node=node, terms=terms(ROWS, **code))
     cluster.run(3.0)
     assert [r.reason.split()[0] for r in cluster.refusals] == [expected] * bool(expected)
+
+
+@pytest.mark.parametrize(
+    ("resume", "rows", "reports"), [(True, SWAPPED, 1), (True, ROWS, 0), (False, SWAPPED, 0)]
+)
+def test_dataset_change_is_reported_on_resume(
+    resume: bool, rows: dict[int, int], reports: int
+) -> None:
+    cluster = cluster_with(a=terms(ROWS))
+    cluster.committed(3)
+    cluster.stop()
+    cluster.finished("a-0")
+    cluster.run(3.0)
+    assert cluster.end is not None
+    cluster.submit("run2", resume=resume, max_nodes=1, last_call=0.5)
+    cluster.register("a-0", 2, terms=terms(rows))
+    cluster.run(3.0)
+    events = [event for _, event, _ in cluster.log if isinstance(event, JobInexact)]
+    assert len(events) == reports
+    assert all("different content in samples 7, 31" in e.difference for e in events)
