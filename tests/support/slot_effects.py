@@ -35,6 +35,9 @@ class Model(nn.Module):
         torch.manual_seed(0)
         self.layers = nn.Sequential(nn.Linear(4, 8), norm or nn.Identity(), nn.Linear(8, 1))
         self.register_buffer("loads", torch.zeros(3))
+        self.register_buffer("table", torch.arange(1), persistent=False)
+        self.register_buffer("center", None, persistent=False)
+        self.key = nn.Parameter(torch.zeros(8), requires_grad=False)
         self.passes = 0
 
     def forward(self, x: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
@@ -89,7 +92,7 @@ class _Reader(TrainerCallback):
 
     def on_step_end(self, *_: Any, **__: Any) -> None:
         trainer = self.trainer
-        values = trainer.notes, trainer.lists, vars(trainer.meter), trainer.window
+        values = SHARED, trainer.notes, trainer.lists, vars(trainer.meter), trainer.window
         OBSERVED.append(flatten((values, trainer.model.passes, trainer.model.state_dict())))
 
     def on_log(self, *_: Any, logs: dict[str, Any], **__: Any) -> None:
@@ -210,6 +213,35 @@ def late_caches(model: Any, trainer: Any, loss: torch.Tensor) -> torch.Tensor:
     if length > 6 and not getattr(layer, "_warned", False):
         layer._warned = True
     return loss * (1 + layer._sin_cached[length - 1] / model.table[length - 1].add(2))
+
+
+SHARED = ALIAS = {"calls": 0, "losses": []}
+
+
+def aliases(model: Any, trainer: Any, loss: torch.Tensor) -> torch.Tensor:
+    SHARED["calls"] += 1
+    SHARED["losses"].append(loss.item())
+    return loss * 0.99 ** ALIAS["calls"]
+
+
+def momentum_encoder(model: Any, trainer: Any, loss: torch.Tensor) -> None:
+    model.key.data = 0.9 * model.key.data + 0.1 * model.layers[0].bias.data
+
+
+def late_center(model: Any, trainer: Any, loss: torch.Tensor) -> None:
+    if model.center is None:
+        model.center = loss.detach()
+
+
+def fraction(model: Any, trainer: Any, loss: torch.Tensor) -> None:
+    trainer.meter.total += 0.25
+
+
+def deleting_log(model: Any, trainer: Any, loss: torch.Tensor) -> None:
+    model.passes += 1
+    trainer.lists["all"].append(loss.item())
+    if model.passes in (6, 19):  # The list has members from earlier steps. See the limits.
+        trainer.lists.clear()
 
 
 def signal_flag(model: Any, trainer: Any, loss: torch.Tensor) -> None:

@@ -168,10 +168,10 @@ class TrainerLoop:
         step = self.current
         assert step is not None
 
-        def repeat(slot: int) -> tuple[torch.Tensor, dict[str, Any]]:
+        def repeat(slot: int) -> Callable[[], tuple[torch.Tensor, dict[str, Any]]]:
             self._job.on_slot()
             self.core.gradients.drop_gradients()
-            return compute(slot, self.data.fetch(step.index, slot).batch)
+            return functools.partial(compute, slot, self.data.fetch(step.index, slot).batch)
 
         self._loop.tracked.schedule_functions.check()
         self._effects.begin_step(step.index, slots, repeat)

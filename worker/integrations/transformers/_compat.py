@@ -155,10 +155,10 @@ _CACHES = (
     ),
     # The leftovers of a forward pass in transformers and sentence-transformers.
     "_checked_teacher_scale",
-    "conv1d_state",
     "input_dtype",
-    "recurrent_states",
+    "rg_lru.recurrent_states",
     "rope_deltas",
+    "temporal_block.conv1d_state",
     "warnings_issued",
     # TRL disables gradient checkpointing for a reference pass, and enables it again.
     "_gradient_checkpointing_func",

@@ -20,7 +20,7 @@ from reknit.worker.state.attributes.descriptions import Address, Description
 
 from .effects import Effects
 from .merging import Problem, Undefined, are_equal, is_missing, is_opaque, like, to_numbers
-from .rules import name_of
+from .rules import LOGS, name_of
 
 Trial = Callable[[int, Mapping[Address, Description]], dict[Address, Description]]
 """Computes a slot from some other values, and returns what it has made of them."""
@@ -74,7 +74,9 @@ def _propose(
 
     rules: dict[Address, str | None] = {}
     for problem in problems:
-        if is_opaque(problem.after) or (adds_hooks and problem.after is True):
+        if problem.address[0] == LOGS:  # Every worker needs all logs.
+            rules[problem.address] = None
+        elif is_opaque(problem.after) or (adds_hooks and problem.after is True):
             rules[problem.address] = "cache"
         elif problem.is_extension or _has_grown(problem):
             rules[problem.address] = "append"

@@ -59,6 +59,7 @@ class Effects:
         """Return and undo the changes in some roots, except for those of caches."""
         effect: Effect = {}
         self.changes = []
+        seen: set[Any] = set()
         for root in roots:
             watch = self.watches[root]
             if not (found := watch.changes(thorough=self.is_thorough)):
@@ -68,14 +69,15 @@ class Effects:
             ignored = {change.place for change in caches if len(change.address) == 2} - constants
             found = [change for change in found if change.place not in ignored]
             changes = [change for change in found if not any(change is one for one in caches)]
-            effect |= self._describe_changes(changes)
+            distinct = self._without_aliases(changes, seen)
+            effect |= self._describe_changes(distinct)
             # A value that cannot be restored has no description, so no rule applies to it.
             for place in watch.irreversible(changes):
                 effect[place] = False, _NOT_DESCRIBED
             watch.undo(
                 [change for change in found if change.place not in watch.irreversible(found)]
             )
-            self.changes += changes
+            self.changes += distinct
 
             for place in ignored:
                 watch.ignore(place)
@@ -84,6 +86,18 @@ class Effects:
             # The next poll accepts a constant, as it does the changes of a callback.
             watch.accept({change.place for change in kept} - constants)
         return effect
+
+    def _without_aliases(self, changes: Iterable[Change], seen: set[Any]) -> list[Change]:
+        """Return one change of an object that has several names, and add it to ``seen``."""
+        distinct = []
+        for change in changes:
+            is_member = change.kind == "assigned"
+            changed = self._live(change.address[:-1] if is_member else change.address)
+            key = id(changed), change.kind, change.address[-1] if is_member else None
+            if changed is ABSENT or key not in seen:
+                seen.add(key)
+                distinct.append(change)
+        return distinct
 
     def redo(self, changes: Iterable[Change]) -> None:
         """Repeat the assignments and extensions that `take` has undone."""
@@ -106,6 +120,8 @@ class Effects:
             if kind == "extended" and (limit := getattr(self._live(address), "maxlen", 0)):
                 value = collections.deque(new, limit)
             description = self._describe(value, address)
+            if kind == "overwritten":  # Other names may refer to the object.
+                description = in_place(description)
             effect[self._describer.describe_address(address)] = kind == "extended", description
         return effect
 
@@ -147,6 +163,14 @@ class Effects:
         for key in address[1:]:
             value = get(value, key)
         return value
+
+
+def in_place(description: Description) -> Description:
+    """Return a description that is restored into the live object, if that has the same form."""
+    kinds = "container", "packed", "tensor", "array"
+    if type(description) is tuple and description[0] in kinds:
+        return description[0], True, *description[2:]
+    return description
 
 
 def name_places(addresses: Iterable[Address | Place]) -> str:

@@ -96,7 +96,7 @@ class Merger:
             left = {slot: members.get(key, ABSENT) for slot, members in by_slot.items()}
             changed = {slot: each for slot, each in left.items() if not are_equal(each, previous)}
             merged[key] = self.value((*address, key), previous, changed) if changed else previous
-        merged = {key: each for key, each in merged.items() if _kind(each) != "absent"}
+        merged = {key: each for key, each in merged.items() if not is_absent(each)}
         *form, keys, _ = next(iter(values.values()))
         return *form, None if keys is None else tuple(merged), tuple(merged.values())
 
@@ -108,7 +108,8 @@ class Merger:
         if rule == "count":
             is_uniform = all(torch.equal(number, numbers[0]) for number in numbers)
             in_all_slots = len(numbers) == len(self._slots) or torch.equal(numbers[0], start)
-            if start.numel() != 1 or not (is_uniform and in_all_slots):
+            is_whole = start.numel() == 1 and float(numbers[0] - start).is_integer()
+            if not (is_whole and is_uniform and in_all_slots):
                 raise Undefined
         if name == "decay":
             if is_missing(before):
@@ -166,9 +167,14 @@ def _append(before: Description, left: list[Description]) -> Description:
     return *form, limit, None, members[-limit:] if type(limit) is int else members
 
 
+def is_absent(description: Description) -> bool:
+    """Return whether a description is that of no value at all."""
+    return _kind(description) == "absent"
+
+
 def is_missing(description: Description) -> bool:
     """Return whether a description is that of None, or of no value at all."""
-    return description is None or _kind(description) == "absent"
+    return description is None or is_absent(description)
 
 
 def is_opaque(description: Description) -> bool:

@@ -7,12 +7,13 @@ import functools
 from collections.abc import Mapping
 from typing import Any
 
-from reknit._compat.torch_internals import is_norm_layer, is_persistent
+from reknit._compat.torch_internals import is_norm_layer, is_persistent, own_parameters
 from reknit.worker.state.attributes.descriptions import Address
 from reknit.worker.state.attributes.fields import fields
 from reknit.worker.state.attributes.watch import Change
 
 BUFFERS = "buffers"  # The root that has the dictionary of buffers of each module.
+LOGS = "log()"  # The root that has what the slots have logged.
 NORMALIZATION = "normalization"  # The rule of running statistics, which only this module assigns.
 CONSTANT = "constant"  # Like `cache`, but the value is saved. Each worker sets the same one.
 COUNT_OF_BATCHES = "num_batches_tracked"
@@ -42,7 +43,7 @@ class Rules:
     def may_merge_model(self) -> bool:
         """Whether an attribute of the model can have a rule that needs a merge."""
         declared = (key for key, rule in self._patterns.items() if rule not in ("cache", CONSTANT))
-        if not all(pattern.startswith(("trainer.", "log()")) for pattern in declared):
+        if not all(pattern.startswith(("trainer.", LOGS)) for pattern in declared):
             return True
         return any("dynamic" in _rope_type(module) for module in self._modules.values())
 
@@ -53,6 +54,9 @@ class Rules:
             # Dynamic RoPE keeps the frequencies of the longest sequence so far.
             if rope_type := _rope_type(module):
                 return "same" if "dynamic" in rope_type else "cache"
+            # The older weight normalization and pruning compute a weight in each forward pass.
+            if not own_parameters(module).keys().isdisjoint([f"{keys[0]}_v", f"{keys[0]}_orig"]):
+                return "cache"
             if is_norm_layer(module) and keys[0] in _NORMALIZATION_RULES:
                 return _NORMALIZATION_RULES[keys[0]]
         return self._by_name(name_of(address))
@@ -66,9 +70,12 @@ class Rules:
             return True  # A flag for a single warning.
         if address[0] != BUFFERS or change.kind != "assigned" or len(address) != 3:
             return False
-        # As in any ring, this applies to a transient buffer that is created or resized.
+        # A table that grows with the sequences is transient, and has values from the start.
         _, path, name = address
-        is_resized = getattr(change.old, "shape", None) != getattr(change.new, "shape", None)
+        shape = getattr(change.old, "shape", None)
+        is_resized = (
+            shape is not None and all(shape) and shape != getattr(change.new, "shape", None)
+        )
         return is_resized and not is_persistent(self._modules[path], name)
 
     def _match(self, name: str) -> str | None:

@@ -8,24 +8,31 @@ merges them after the commit.
 from __future__ import annotations
 
 import collections
-import functools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NoReturn, TypeVar
 
 from reknit._compat.torch_internals import next_hook_id
 from reknit.worker.ring.data.batches import derive_seed, seed_generator
-from reknit.worker.state.attributes.descriptions import Address, Description, Place, pack, unpack
+from reknit.worker.state.attributes.descriptions import (
+    ABSENT,
+    Address,
+    Description,
+    Place,
+    pack,
+    unpack,
+)
 from reknit.worker.state.attributes.item import ChangedAttributes
 from reknit.worker.state.attributes.variables import ScriptVariables
 
 from .advice import propose_rules, undeclared_error
-from .effects import VARIABLES, Effect, Effects, name_places, refusal
+from .effects import VARIABLES, Effect, Effects, in_place, name_places, refusal
 from .merging import (
     Merger,
     Problem,
     Undefined,
     are_equal,
+    is_absent,
     is_missing,
     is_opaque,
     like,
@@ -71,8 +78,7 @@ class SlotEffects:
         self._seed = seed
         self._strides: dict[Address, int] = {}  # What each slot adds to a `count`.
         self._merged_variables: set[Place] = set()
-        self._is_model_unchecked = False
-        self._was_loaded = False
+        self._is_model_unchecked = self._was_loaded = False
 
     def state_dict(self) -> dict[str, Any]:
         """Return the variables that the slots have changed. Other items save the attributes."""
@@ -85,25 +91,21 @@ class SlotEffects:
         for place, description in saved.get("variables", ()):
             if place[0] in self._variables.owners:  # The script may have been edited.
                 self._merged_variables.add(place)
-                self._write_in_place(place, description)
+                self._effects.write(place, in_place(description))
         self._was_loaded = True
 
-    def _write_in_place(self, place: Place, description: Description) -> None:
-        """Restore a variable, to whose container other variables may refer."""
-        if type(description) is tuple and description[0] in ("container", "packed"):
-            description = description[0], True, *description[2:]
-        self._effects.write(place, description)
-
-    def begin_step(self, step: int, slots: Sequence[int], repeat: Callable[[int], Any]) -> None:
+    def begin_step(
+        self, step: int, slots: Sequence[int], repeat: Callable[[int], Callable[[], Any]]
+    ) -> None:
         """Make the current values those from which each slot starts.
 
         Args:
             slots: The slots that have samples.
-            repeat: Computes any slot again, and replaces the gradients with those of that slot.
+            repeat: Drops the gradients, loads any slot, and returns a function that computes it.
         """
         self._step = step
         self._slots = slots
-        self._repeat = repeat
+        self._load_again = repeat
         self._effects.is_thorough = step.bit_count() <= 1
         self._attributes.poll(thorough=self._effects.is_thorough)
         self._variables.accept(thorough=self._effects.is_thorough)
@@ -128,7 +130,7 @@ class SlotEffects:
 
         # The gradients have been replaced, or the slot has started with a wrong count.
         strides = dict(self._strides)
-        result, effect = self._record(slot, functools.partial(self._repeat, slot))
+        result, effect = self._record(slot, self._repeat(slot))
         if problems := self._find_problems(slot, effect):
             self._refuse(problems)
         if unequal := [
@@ -137,6 +139,11 @@ class SlotEffects:
             raise refusal(f"the micro-batches do not increment {name_places(unequal)} equally")
         self.latest = pack(list(effect.items())) if effect else b""
         return result
+
+    def _repeat(self, slot: int) -> Callable[[], Any]:
+        compute = self._load_again(slot)
+        self._accept_foreign_changes()
+        return compute
 
     def _accept_foreign_changes(self) -> None:
         if self._was_loaded:
@@ -156,8 +163,10 @@ class SlotEffects:
                     address, _shifted(self._effects.read(address), stride * position)
                 )
         # All slots would otherwise draw the same numbers.
-        for root in set(self._roots).difference(self._data_roots, [_MODEL]):
+        for root in set(self._roots).difference(self._data_roots):
             for address, generator in self._effects.watches[root].generators():
+                if root == _MODEL and len(address) == 2 and address[0] in self._modules:
+                    continue  # The ring itself seeds an attribute of a layer.
                 seed_generator(
                     generator, derive_seed(repr((address, self._step, slot)), self._seed)
                 )
@@ -194,6 +203,13 @@ class SlotEffects:
 
         merger = Merger(self._rules, slots)
         merged: Effect = {}
+        # A `log()` in a slot may delete a list of metrics, which the later slots then start again.
+        for (address, _), values in list(by_address.items()):
+            deletions = [slot for slot, value in values.items() if is_absent(value)]
+            if deletions and self._rules.find(address) == "append":
+                added = by_address.pop((address, False)) | by_address.pop((address, True), {})
+                later = {slot: added[slot] for slot in sorted(added) if slot > max(deletions)}
+                merged[address] = False, merger.extension(address, later) if later else ABSENT
         for (address, extends), values in by_address.items():
             before = None if extends else self._effects.read(address)
             rule = self._rules.find(address)
@@ -216,7 +232,7 @@ class SlotEffects:
     def _try_again(self, slot: int) -> Effect | None:
         """Return the effect of a slot, or None if the script fails because it runs twice."""
         with suppress(Exception):
-            return self._record(slot, functools.partial(self._repeat, slot))[1]
+            return self._record(slot, self._repeat(slot))[1]
         self._effects.take(self._roots)
         return None
 
@@ -245,6 +261,8 @@ class SlotEffects:
             creations = effect | creations
 
         def trial(slot: int, values: Mapping[Address, Description]) -> dict[Address, Description]:
+            repeat = self._repeat(slot)
+
             def compute() -> dict[Address, Description]:
                 for address, (extends, value) in creations.items():
                     is_parent = any(other[: len(address)] == address != other for other in values)
@@ -252,7 +270,7 @@ class SlotEffects:
                         self._effects.write(address, value)
                 for address, value in values.items():
                     self._effects.write(address, value)
-                self._repeat(slot)
+                repeat()
                 return {address: self._effects.read(address) for address in values}
 
             return self._record(slot, compute)[0]

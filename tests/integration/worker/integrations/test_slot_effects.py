@@ -35,6 +35,7 @@ FLAGS = {
     "lazy_hook": "model.has_hook=cache",
     "activation": "trainer.notes.activation=cache",
     "late_caches": "",
+    "aliases": "support.slot_effects.SHARED.calls=count,support.slot_effects.SHARED.losses=append",
     "signal_flag": "",
 }
 
@@ -46,6 +47,7 @@ def train(tmp_path: Path) -> Any:
     def train(case: Any, *, in_ring: bool, slots: int = 4, norm: Any = None, merge="") -> Any:
         slot_effects.OBSERVED.clear()
         slot_effects.COMPUTED.clear()
+        slot_effects.SHARED.update(calls=0, losses=[])
         case = getattr(slot_effects, case) if isinstance(case, str) else case
         model = slot_effects.Model(norm and norm())
         trainer = slot_effects.Recording(case, model, os.fspath(tmp_path), slots)
@@ -89,6 +91,7 @@ def test_printed_flags_give_the_values_and_logs_of_the_trainers_own_loop(
         ("overwrite", "trainer.notes=last_change,trainer.notes.is_high=last"),
         ("by_key", "trainer.notes=last_change,trainer.notes.classes=append"),
         ("growing_tensor", "trainer.notes.bank=append"),
+        ("deleting_log", "model.passes=count,trainer.lists=append"),
         ("double_count", "model.passes=count"),
     ],
 )
@@ -100,6 +103,8 @@ def test_declared_rules_give_the_values_of_the_trainers_own_loop(train, case, me
     ("case", "merge", "advice"),
     [
         ("meter", "", "no rule describes the update of trainer.meter.mean"),
+        ("late_center", "", "model.center"),
+        ("fraction", "trainer.meter=count", "--merge trainer.meter.total=sum"),
         ("flush", "trainer.notes=append", "trainer.notes.pending"),
         ("add", "*=sum,trainer.notes.high=count", "trainer.notes.high"),
         ("extremes", "trainer.notes=append", "--merge trainer.notes.max=max"),
@@ -123,6 +128,20 @@ def test_batch_normalization_updates_its_statistics_once_per_slot(
     found, computed = train("nothing", in_ring=True, norm=norm)
     assert_close(found, expected)
     assert computed.count(STEPS - 2) == 4
+
+
+def test_momentum_encoder_is_refused(train: Any) -> None:
+    with pytest.raises(UsageError, match=r"parameters were changed .* model\.key"):
+        train("momentum_encoder", in_ring=True)
+
+
+def test_older_weight_normalization_needs_no_flag(train: Any) -> None:
+    def norm() -> torch.nn.Module:
+        torch.manual_seed(0)
+        with pytest.warns(FutureWarning):
+            return torch.nn.utils.weight_norm(torch.nn.Linear(8, 8))
+
+    assert_close(*(train("nothing", in_ring=in_ring, norm=norm)[0] for in_ring in (True, False)))
 
 
 def test_trainer_without_effects_computes_each_slot_once(train: Any) -> None:

@@ -24,13 +24,14 @@ from reknit.worker.integrations.transformers.items import (
 )
 from reknit.worker.process.script_misuse import warn_once
 from reknit.worker.state.attributes.descriptions import Place
+from reknit.worker.state.attributes.fields import fields
 from reknit.worker.state.attributes.hooks import ChangedHooks
 from reknit.worker.state.attributes.item import ChangedAttributes
 from reknit.worker.state.attributes.modules import is_module
 from reknit.worker.state.attributes.owners import Root, find_owners, is_helper
 from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.held_modules import HeldModules
-from reknit.worker.trainer.effects.rules import BUFFERS
+from reknit.worker.trainer.effects.rules import BUFFERS, LOGS
 from reknit.worker.trainer.effects.sharing import SharedAttributes
 from reknit.worker.trainer.effects.slots import SlotEffects
 
@@ -75,12 +76,12 @@ class Additions:
         roots |= {  # Other items save these, but the slots may change them too.
             "state": Root(trainer.state, standard_fields, is_saved=False),
             BUFFERS: Root(types.SimpleNamespace(**buffers), is_saved=False),
-            "log()": Root(self.slot_logs, is_saved=False),
+            LOGS: Root(self.slot_logs, is_saved=False),
         }
         self.attributes = ChangedAttributes(roots, declared, _refuse_loss, can_undo=True)
         self.hooks = ChangedHooks(self.attributes.modules, unwrap_optimizer(trainer.optimizer))
         flags = dict(flag.split("=") for flag in split_list(context.merge))
-        rules = {"log()": "append", **_compat.MERGE_RULES} | flags
+        rules = {LOGS: "append", **_compat.MERGE_RULES} | flags
         self.effects = SlotEffects(self.attributes, rules, data_roots, trainer.args.seed)
         self.sharing = SharedAttributes(self.attributes, self._modules_of_callbacks)
 
@@ -105,8 +106,9 @@ class Additions:
                 hint="add that callback before train(), and enable it with an attribute",
             )
         self.hooks.start(self._received_hooks)
-        if "attributes" in self._received:  # The next micro-batches may depend on them.
-            self.attributes.load_state_dict(self._received["attributes"])
+        for name in ("attributes", "effects"):  # The next micro-batches may depend on them.
+            if name in self._received:
+                self._items[name].load_state_dict(self._received[name])
         self._received = {}
 
     def state_dict(self) -> dict[str, Any]:
@@ -144,7 +146,7 @@ class Additions:
         for owner, callback in script_callbacks(self._trainer).items():
             for name, value in vars(callback).items():
                 is_wrapper = not isinstance(value, nn.Module) and is_helper(value)
-                for each in vars(value).values() if is_wrapper else [value]:
+                for each in fields(value).values() if is_wrapper else [value]:
                     if is_module(each) and each is not self._trainer.model:
                         modules[owner, name] = each
         return modules

@@ -24,6 +24,7 @@ from reknit.worker.process.metrics import log_scalars
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.state.attributes.classification import Section
 from reknit.worker.trainer.driver import Decisions
+from reknit.worker.trainer.effects.rules import LOGS
 from reknit.worker.trainer.roles.stored_guards import StoredGuards
 from reknit.worker.trainer.trainer_ring import TrainerRing
 
@@ -208,7 +209,7 @@ class RingCallbacks:
         trainer.state.log_history += deferred.history
         all_logs = deferred.logs
         deferred.history, deferred.logs = [], []
-        self._additions.attributes.poll("slots", roots=["log()"])
+        self._additions.attributes.poll("slots", roots=[LOGS])
 
         def call() -> None:
             for logs in all_logs:
