@@ -313,6 +313,16 @@ def has_standard_counting(trainer: Any) -> bool:
     return all(getattr(each, "__globals__", None) is vars(_TRAINER_MODULE) for each in methods)
 
 
+def counted_elements(trainer: Any, inputs: Any) -> int:
+    """Return the size to which the wrapped ``floating_point_ops`` is proportional, or else 0."""
+    original = getattr(trainer.floating_point_ops, "__wrapped__", None)
+    if getattr(original, "__globals__", None) is not vars(_TRAINER_MODULE):
+        return 0
+    name = getattr(trainer.model, "main_input_name", "input_ids")
+    is_counted = name in inputs and hasattr(trainer.model, "num_parameters")
+    return int(inputs[name].numel()) if is_counted else 0
+
+
 def wrapped_evaluation_loop(
     trainer: Any, wrapper: Callable[..., Any]
 ) -> AbstractContextManager[None]:

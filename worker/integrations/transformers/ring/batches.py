@@ -50,10 +50,12 @@ class StepBatches:
         self._decisions = decisions
         self._transformed: dict[int, Any] = {}  # What the script's own method has returned.
         self._can_divide = can_divide
+        self._operations_per_element = 0  # In the current step, once it is known.
 
     def load(self, original: Callable[..., Any], device: torch.device) -> tuple[list[Any], Any]:
         """Start the next step, and return what ``original``, the Trainer's method, would."""
         used = self._loop.load_step()
+        self._operations_per_element = 0
         if self._can_divide and self._loop.data.is_divisible:
             return self._exchange_counts(used, functools.partial(self._count, original, device))
 
@@ -90,12 +92,22 @@ class StepBatches:
         trainer = self._trainer
         with self._decisions.local():
             _, items = original(iter([batch]), 1, device)
-            operations = float(trainer.floating_point_ops(batch))
+            operations = self._count_operations(batch)
             tokens = _compat.count_input_tokens(trainer, batch)
         if items is None:
             return _Counts(None, operations, tokens)
         items = torch.as_tensor(items)
         return _Counts((int(items), dtype_name(items.dtype)), operations, tokens)
+
+    def _count_operations(self, batch: Any) -> float:
+        """Call the Trainer's own formula only once per step, because it walks all modules."""
+        trainer = self._trainer
+        elements = _compat.counted_elements(trainer, batch)
+        if not elements:
+            return float(trainer.floating_point_ops(batch))
+        if not self._operations_per_element:
+            self._operations_per_element = trainer.floating_point_ops(batch) // elements
+        return float(elements * self._operations_per_element)
 
 
 def count_operations(original: Callable[..., Any], inputs: Any) -> Any:
