@@ -26,7 +26,7 @@ _SERVICES = ("membership", "shards", "checkpoint", "monitor")
 _WORKER_EVENTS = {
     "checkpoint": ("committed", "failed", "restored"),
     "evaluation": ("finished",),
-    "job": ("inexact", "output", "unverified"),
+    "job": ("inexact", "output", "restore_failed", "unverified"),
     "reduction": ("selected",),
     "results": ("given",),
     "ring": ("broken", "linked", "recovered"),
@@ -62,6 +62,7 @@ _AGENT_EVENTS = {
         "chaos",
         "milestone",
         "output",
+        "restore_failed",
         "resume_checked",
         "last_step",
         "loss_spikes",
