@@ -29,13 +29,20 @@ class Meter:
     mean: float = 0.0
 
 
+class RotaryTable(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("table", torch.arange(1), persistent=False)
+
+
 class Model(nn.Module):
     def __init__(self, norm: nn.Module | None = None) -> None:
         super().__init__()
         torch.manual_seed(0)
         self.layers = nn.Sequential(nn.Linear(4, 8), norm or nn.Identity(), nn.Linear(8, 1))
         self.register_buffer("loads", torch.zeros(3))
-        self.register_buffer("table", torch.arange(1), persistent=False)
+        self.positions = RotaryTable()
+        self.register_buffer("bank", torch.zeros(1), persistent=False)
         self.register_buffer("center", None, persistent=False)
         self.key = nn.Parameter(torch.zeros(8), requires_grad=False)
         self.passes = 0
@@ -209,10 +216,10 @@ def late_caches(model: Any, trainer: Any, loss: torch.Tensor) -> torch.Tensor:
     if length > getattr(layer, "max_seq_len_cached", 0):
         layer.max_seq_len_cached = length
         layer._sin_cached = _positions(length).sin()
-        model.register_buffer("table", _positions(length), persistent=False)
+        model.positions.register_buffer("table", _positions(length), persistent=False)
     if length > 6 and not getattr(layer, "_warned", False):
         layer._warned = True
-    return loss * (1 + layer._sin_cached[length - 1] / model.table[length - 1].add(2))
+    return loss * (1 + layer._sin_cached[length - 1] / model.positions.table[length - 1].add(2))
 
 
 SHARED = ALIAS = {"calls": 0, "losses": []}
@@ -226,6 +233,16 @@ def aliases(model: Any, trainer: Any, loss: torch.Tensor) -> torch.Tensor:
 
 def momentum_encoder(model: Any, trainer: Any, loss: torch.Tensor) -> None:
     model.key.data = 0.9 * model.key.data + 0.1 * model.layers[0].bias.data
+
+
+def late_momentum_encoder(model: Any, trainer: Any, loss: torch.Tensor) -> None:
+    if trainer.state.global_step > 10:
+        momentum_encoder(model, trainer, loss)
+
+
+def transient_bank(model: Any, trainer: Any, loss: torch.Tensor) -> torch.Tensor:
+    model.bank = torch.cat([model.bank, loss.detach()[None]])
+    return loss * model.bank.mean()
 
 
 def late_center(model: Any, trainer: Any, loss: torch.Tensor) -> None:

@@ -27,7 +27,7 @@ from reknit._compat.torch_features import ITERATOR_SAMPLER
 from reknit._utils.assignment import assigned
 from reknit._utils.errors import UsageError
 from reknit._utils.imports import class_if_imported
-from reknit.worker.process.object_walker import walk
+from reknit.worker.process.object_walker import reachable
 
 from .items.items import has_state_dict
 
@@ -146,8 +146,8 @@ def stream_stages(dataset: Any) -> list[Any]:
     """Return the objects in a dataset that may be stages of a Hugging Face stream."""
     if "datasets" not in sys.modules:
         return []
-    reachable = walk({"": dataset}, _MAX_STREAM_DEPTH, datasets_internals.may_hold_stream)
-    return [value for _, _, value in reachable]
+    visits = reachable({"": dataset}, _MAX_STREAM_DEPTH, datasets_internals.may_hold_stream)
+    return [visit.value for visit in visits]
 
 
 def has_exact_position(iterable: object) -> bool:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]
 import atexit
+import ctypes
 import gc
 import multiprocessing
 import os
@@ -179,6 +180,12 @@ def thread_stack(thread_id: int) -> list[tuple[FrameType, int]]:
 def calling_frames() -> Iterator[FrameType]:
     """Return the frames of the current thread, from that of the caller outward."""
     return (frame for frame, _ in traceback.walk_stack(sys._getframe(1)))
+
+
+def native_fields(value: object) -> bytes:
+    """Return an object's C structure without its header. It has a built-in iterator's position."""
+    header = object.__basicsize__
+    return ctypes.string_at(id(value) + header, type(value).__basicsize__ - header)
 
 
 def signal_handler(number: int) -> Callable[..., object] | None:

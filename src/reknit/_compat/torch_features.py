@@ -339,6 +339,15 @@ def _probe_spectral_norm() -> None:
     _expect("recognizing the vectors of spectral normalization", recognized, [True] * 4)
 
 
+def _probe_recomputed_weights() -> None:
+    from torch import nn
+    from torch.nn.utils import prune
+
+    layers = nn.utils.spectral_norm(nn.Linear(1, 1)), prune.identity(nn.Linear(1, 1), "weight")
+    recognized = [internals.is_recomputed_weight(layer, "weight") for layer in layers]
+    _expect("recognizing a weight that a hook computes", recognized, [True, True])
+
+
 def _probe_numa_binding() -> None:
     query = internals.numa_query("node", 0)  # Only a GPU could show what it returns.
     inspect.signature(query.func).bind(**query.keywords)
@@ -418,6 +427,11 @@ Feature(
     "merging the buffers of spectral normalization in ring mode",
     "the script must declare them with ring.merge",
     _probe_spectral_norm,
+)
+Feature(
+    "pruning and the older weight normalization in a Trainer's ring",
+    "such a weight needs --merge with the rule cache",
+    _probe_recomputed_weights,
 )
 Feature("printing a repeated traceback once", "each rank prints it in full", _probe_excepthook)
 Feature("binding ranks to NUMA nodes", "--numa-binding is an error", _probe_numa_binding)

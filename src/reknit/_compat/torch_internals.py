@@ -172,6 +172,13 @@ def is_spectral_norm_vector(module: torch.nn.Module, buffer: str) -> bool:
     return vector in ("u", "v") and (is_parametrization or hasattr(module, f"{weight}_orig"))
 
 
+def is_recomputed_weight(module: torch.nn.Module, name: str) -> bool:
+    """Return whether pruning, or an older normalization, assigns an attribute in each pass."""
+    hooks = module._forward_pre_hooks.values()
+    own = (hook for hook in hooks if type(hook).__module__.startswith("torch.nn.utils."))
+    return any(name in (vars(hook).get("name"), vars(hook).get("_tensor_name")) for hook in own)
+
+
 def uncompiled(module: torch.nn.Module) -> Any:
     """Return the module that ``torch.compile`` has wrapped, or the module itself."""
     return getattr(module, "_orig_mod", module)

@@ -5,6 +5,7 @@ reknit expects.
 from __future__ import annotations
 
 import inspect
+import itertools
 import signal
 import subprocess
 import sys
@@ -12,6 +13,8 @@ import tempfile
 import threading
 from multiprocessing import Pipe
 from pathlib import Path
+
+import pytest
 
 from harness.waiting import TIMEOUT
 from reknit._compat import stdlib_internals
@@ -198,6 +201,15 @@ def test_signal_handler_returns_the_installed_handler() -> None:
         assert stdlib_internals.signal_handler(signal.SIGUSR2) is handler
     finally:
         signal.signal(signal.SIGUSR2, previous)
+
+
+@pytest.mark.parametrize("iterator", [itertools.count(), iter(range(9)), iter([0, 0])])
+def test_native_fields_change_only_when_an_iterator_advances(iterator) -> None:
+    before = stdlib_internals.native_fields(iterator)
+    references = [iterator] * 3
+    assert stdlib_internals.native_fields(references[0]) == before
+    next(iterator)
+    assert stdlib_internals.native_fields(iterator) != before
 
 
 def test_only_a_starting_child_is_importing_its_parents_script(tmp_path: Path) -> None:

@@ -8,7 +8,6 @@ If the script had set it to 7, it would remain 7.
 
 from __future__ import annotations
 
-import collections
 import dataclasses
 import random
 import weakref
@@ -22,6 +21,8 @@ from torch import Tensor, int64, nn
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
 from reknit._utils.imports import class_if_imported
+from reknit.worker.process.fields import fields
+from reknit.worker.process.object_walker import Visit, Walk
 from reknit.worker.restart.checks.step_digests import of_value
 from reknit.worker.state.items.items import accessors, has_state_dict, is_rng
 from reknit.worker.state.loaders import arguments_of, is_indexed, length, unwrap_enumerate
@@ -224,28 +225,23 @@ class Pipeline:
         A shared object is visited once for each path, so that its variables get all of their paths.
         """
         found: dict[tuple[int, str], Variable] = {}
-        # An object, its path, the IDs of its ancestors, and the object that holds it with its path.
-        queue: collections.deque[tuple[Any, str, tuple[int, ...], Any, str]]
-        queue = collections.deque([(iterable, "", (), None, "")])
-        for _ in range(_MAX_OBJECTS):
-            if not queue:
-                break
-            value, path, ancestors, owner, owner_path = queue.popleft()
+        walk = Walk([("", iterable)], limit=_MAX_OBJECTS)
+        for visit in walk:
+            value, path = visit.value, visit.path
             members = _members(value)
             self._classify(value, path, members.values())
             # The members of a container belong to its holder, and its integers are not variables.
-            is_container = _has_type(value, list, tuple, dict, GeneratorType)
-            if not is_container:
-                owner, owner_path = value, path
+            is_container = _is_container(value)
+            owner, owner_path = _owner_of(visit)
             # A dataset's own values must not be restored. It is still searched, because Lightning
             # presents a sampler as a dataset.
-            if ancestors and not is_container and _is_indexable(value):
+            if visit.depth and not is_container and _is_indexable(value):
                 members = {
                     key: member
                     for key, member in members.items()
                     if _is_searched(member) and not _is_indexable(member)
                 }
-            ancestors += (id(value),)
+            ancestors = {id(value), *map(id, visit.holders)}
 
             for key, member in members.items():
                 if id(member) in self._dataset_ids or id(member) in ancestors:
@@ -259,8 +255,8 @@ class Pipeline:
                 elif is_rng(member) and not isinstance(member, random.SystemRandom):
                     variable = Variable(member, "", member)
                 else:
-                    if len(ancestors) < _MAX_DEPTH and _is_searched(member):
-                        queue.append((member, member_path, ancestors, owner, owner_path))
+                    if visit.depth + 1 < _MAX_DEPTH and _is_searched(member):
+                        walk.enter(visit, [(key, member)])
                     continue
                 variable = found.setdefault((id(variable.owner), variable.name), variable)
                 variable.paths.append(f"{member_path}:{kind.__module__}.{kind.__name__}")
@@ -300,10 +296,20 @@ def _members(value: Any) -> dict[Any, Any]:
         for name, member in vars(base).items()
         if type(member) is int and not name.startswith("__")
     }
-    state: Any = object.__getstate__(value)  # With `__slots__`, this is a pair of dicts.
-    for attributes in state if isinstance(state, tuple) else (state,):
-        members |= attributes or {}
-    return members
+    return members | dict(fields(value))
+
+
+def _is_container(value: Any) -> bool:
+    return _has_type(value, list, tuple, dict, GeneratorType)
+
+
+def _owner_of(visit: Visit) -> tuple[Any, str]:
+    """Return the nearest object that is no container, and its path."""
+    while _is_container(visit.value):
+        if not visit.holders:
+            return None, ""
+        visit = Visit(visit.holders[-1], visit.keys[:-1], visit.holders[:-1])
+    return visit.value, visit.path
 
 
 def _is_searched(value: Any) -> bool:

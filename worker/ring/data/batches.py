@@ -33,7 +33,7 @@ from reknit.job.sampling.dataset_content import CHECKSUM_SAMPLE_COUNTS, INDIVIDU
 from reknit.job.sampling.sample_order import IndexedSchedule, SampleSchedule, slot_seed
 from reknit.job.sampling.stream_position import LaneNote
 from reknit.worker.device.generators import seed_all
-from reknit.worker.process.object_walker import walk
+from reknit.worker.process.object_walker import reachable
 from reknit.worker.state.tensors import content_digest
 
 if TYPE_CHECKING:
@@ -343,8 +343,8 @@ def derive_seed(key: str, seed: int = 0) -> int:
 
 def find_generators(roots: Mapping[str, Any]) -> list[Any]:
     """Return the generators that ``roots`` refer to, in a deterministic order."""
-    reachable = walk(roots, _GENERATOR_DEPTH, lambda value: not _generator_kind(value))
-    return [value for _, _, value in reachable if _generator_kind(value)]
+    visits = reachable(roots, _GENERATOR_DEPTH, lambda value: not _generator_kind(value))
+    return [visit.value for visit in visits if _generator_kind(visit.value)]
 
 
 def _generator_kind(value: Any) -> str | None:

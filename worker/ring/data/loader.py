@@ -10,29 +10,28 @@ from __future__ import annotations
 import collections
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from types import FunctionType, MethodType, ModuleType
+from types import FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
-import xxhash
 from torch.utils.data import DataLoader, default_collate
 
 from reknit._compat import torch_internals
 from reknit.events.common import Order
 from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
-from reknit.worker.process.object_walker import walk
+from reknit.worker.process.object_walker import reachable
+from reknit.worker.state.attributes.descriptions import SCALARS, is_generator
+from reknit.worker.state.attributes.owners import Owner, has_attributes
+from reknit.worker.state.attributes.variables import CautiousDescriber
+from reknit.worker.state.attributes.watch import Change, Watch
 
 from .batches import Batches, Collate, Fetched, Seeder, load_samples
 from .loader_processes import Request, RequestQueue, Responses, internal_loader
 
 _MAX_STEPS_AHEAD = 64
-_WATCHED_DEPTH = 3
-_WATCHED_OBJECTS = 500
-_WATCHED_ARRAY_BYTES = 1 << 16  # In-place changes to larger arrays are not detected.
-# Through code, the walk would reach objects that change in every step, such as the model.
-_CODE_TYPES = (ModuleType, type, FunctionType, MethodType, partial)
-_OPAQUE_TYPES = (int, float, str, bytes, torch.Tensor, np.ndarray, *_CODE_TYPES)
+_OWNER_DEPTH = 2
+# Through code, the search would reach objects that change in every step, such as the model.
+_OPAQUE = (torch.Tensor, ModuleType, type, FunctionType, MethodType, partial)
 
 
 Read = Callable[[int, Any], Fetched]
@@ -143,40 +142,34 @@ class DatasetWatcher:
 
     def __init__(self, roots: Mapping[str, Any]) -> None:
         self._roots = roots
-        self._signature: list[object] = []
-        self._objects: list[object] = []  # They stay alive, so that their IDs are not reused.
+        self._watch: Watch | None = None
 
     def poll(self) -> bool:
         """Return whether an object that the roots refer to has changed. True on the first call."""
-        reachable = walk(
-            self._roots,
-            _WATCHED_DEPTH,
-            lambda value: not isinstance(value, _OPAQUE_TYPES),
-            _WATCHED_OBJECTS,
-        )
-        self._objects = [value for _, _, value in reachable]
-        signature = list(map(_version_of, self._objects))
-        if signature == self._signature:
-            return False
-        self._signature = signature
+        if self._watch is not None:
+            changes = self._watch.changes(thorough=False)
+            if not any(map(_affects_loading, changes)):
+                self._watch.accept({change.place for change in changes})
+                return False
+        # The owners include the objects of libraries, such as a tokenizer.
+        visits = reachable(self._roots, _OWNER_DEPTH, lambda each: not isinstance(each, _OPAQUE))
+        owners = {"": SimpleNamespace(**self._roots)} | {
+            visit.path: visit.value
+            for visit in visits
+            if has_attributes(visit.value) and not isinstance(visit.value, _OPAQUE)
+        }
+        describer = CautiousDescriber()
+        describer.name(owners)
+        watched = {path: Owner(owner) for path, owner in owners.items()}
+        self._watch = Watch(watched, describer, can_undo=False)
         return True
 
 
-def _version_of(value: object) -> object:
-    content = None
-    match value:
-        case str() | bytes():
-            return value
-        case int() | float() | complex():
-            return type(value), repr(value)
-        case torch.Tensor():
-            content = torch_internals.tensor_version(value)
-        case np.ndarray():
-            is_large = value.nbytes > _WATCHED_ARRAY_BYTES
-            content = value.size if is_large else xxhash.xxh3_64_intdigest(value.tobytes())
-        case dict() | list() | tuple() | set():
-            content = len(value)
-    return id(value), content
+def _affects_loading(change: Change) -> bool:
+    if change.kind == "overwritten":
+        return not is_generator(change.new)  # Each micro-batch seeds a generator again.
+    is_scalar = type(change.new) is type(change.old) and type(change.new) in SCALARS
+    return not (is_scalar and change.new == change.old)
 
 
 def key_reader(loader: DataLoader[Any], seeder: Seeder) -> Read:

@@ -6,7 +6,7 @@ The checks that read tensors run in the first ``EARLY`` steps. After those, ``re
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -17,8 +17,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from reknit._compat.torch_internals import tensor_version
 from reknit._utils.errors import UsageError
-from reknit.worker.device.copies import raw
-from reknit.worker.process.object_walker import walk
+from reknit.worker.device.checksums import checksums
+from reknit.worker.process.object_walker import reachable
 from reknit.worker.process.script_misuse import EARLY, refuse
 from reknit.worker.ring.tracked import Contents, Tracked
 from reknit.worker.state.items.optimizers import parameters_of
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from reknit.worker.ring.gradients.step_gradients import StepGradients, StepSummary
 
 _SEARCH_DEPTH = 4  # An object behind more attributes of a tracked one counts as untracked.
+_SAMPLING_PERIOD = 32  # In steps. A script may start to change its parameters after a warmup.
 _SERIALIZATION_BUDGET = 0.002  # The share of the training time for checking serializability.
 _UNSAVABLE = "so no checkpoint can be written, and no worker can join or be replaced"
 
@@ -62,7 +63,8 @@ class ScriptChecks:
         self._untracked: dict[torch.Tensor, str] = {}
         self._untracked_gradients: dict[torch.Tensor, object] = {}
 
-        self._elements_before_slot: list[tuple[str, torch.Tensor, bytes]] = []
+        self._sampled: Mapping[str, torch.Tensor] = {}  # The parameters, in some steps.
+        self._samples: dict[str, int] = {}
         self._gradients_after_backward: dict[torch.Tensor, object] = {}
 
         # These describe the latest gradient that was written to `.grad`.
@@ -88,10 +90,10 @@ class ScriptChecks:
     def _find_tracked(self, kind: type, *opaque: type) -> list[Any]:
         """Return the objects of a kind that are tracked, or held by one that should save them."""
         opaque += torch.Tensor, torch.nn.Module
-        found = walk(
+        visits = reachable(
             self._tracked.non_modules, _SEARCH_DEPTH, lambda value: not isinstance(value, opaque)
         )
-        return [value for _, _, value in found if isinstance(value, kind)]
+        return [visit.value for visit in visits if isinstance(visit.value, kind)]
 
     def before_step(self, step: int) -> None:
         """Check that the state can still be saved, before a failure makes that necessary."""
@@ -131,11 +133,10 @@ class ScriptChecks:
 
     def before_slot(self, step: int) -> None:
         """Sample each parameter, since version counters miss changes through ``.data``."""
-        self._elements_before_slot = []
         self._gradients_after_backward = {}
-        if step < EARLY:
-            for name, parameter in self._tracked.parameters():
-                self._elements_before_slot.append((name, parameter, _middle_element(parameter)))
+        is_sampled = step < EARLY or step % _SAMPLING_PERIOD == 0
+        self._sampled = dict(self._tracked.parameters()) if is_sampled else {}
+        self._samples = _middle_elements(self._sampled)
 
     def after_backward(self, step: int, scaler: torch.amp.GradScaler | None) -> None:
         """Check the scaler, and record the gradients' versions."""
@@ -151,8 +152,8 @@ class ScriptChecks:
 
     def after_slot(self) -> None:
         """Check that the script has changed neither parameters nor gradients in a micro-batch."""
-        for name, parameter, element in self._elements_before_slot:
-            if _middle_element(parameter) != element:
+        for name, element in _middle_elements(self._sampled).items():
+            if element != self._samples[name]:
                 raise UsageError(
                     f"parameters were changed inside the loop over the micro-batches: {name}",
                     hint="call optimizer.step() and update moving averages after that loop, once "
@@ -165,7 +166,7 @@ class ScriptChecks:
                 "the script modifies the gradients of a micro-batch after its backward pass, for "
                 "example by clipping, which would affect each micro-batch separately",
                 hint="modify the step's gradient after the loop over the micro-batches, as with "
-                "ring.clip_grad_norm_, or in a Trainer's on_pre_optimizer_step; to modify each "
+                "ring.clip_grad_norm_, or in a callback's on_pre_optimizer_step; to modify each "
                 "micro-batch's gradient on purpose, use a hook from parameter.register_hook",
             )
 
@@ -365,7 +366,10 @@ def _gradient_versions(parameters: Iterable[torch.Tensor]) -> dict[torch.Tensor,
     }
 
 
-def _middle_element(parameter: torch.Tensor) -> bytes:
-    """Return the bytes of one element, which compare equal even for NaN."""
-    middle = parameter.numel() // 2
-    return raw(parameter.detach().reshape(-1)[middle : middle + 1]).tobytes()
+def _middle_elements(parameters: Mapping[str, torch.Tensor]) -> dict[str, int]:
+    """Return a checksum of one element of each parameter, with one wait for the device."""
+    elements = []
+    for parameter in parameters.values():
+        middle = parameter.numel() // 2
+        elements.append(parameter.detach().reshape(-1)[middle : middle + 1])
+    return dict(zip(parameters, checksums(elements), strict=True))

@@ -12,6 +12,6 @@ See "Changed attributes" in docs/design/integrations.md.
 ``item.ChangedAttributes`` is the interface. It finds the owners with `owners`, notices changes with
 `watch`, sets aside those of the process with `classification`, and describes and restores values
 with `descriptions`, which uses `functions` and `modules` for those that the training has created.
-`fields` makes ``__slots__`` and closures look like other attributes. `variables` notices changes
-outside the owners. Restart mode uses the item through ``moments.ResumedAttributes``.
+`variables` notices changes outside the owners, and `opaque` those of iterators and of the objects
+of other libraries. Restart mode uses the item through ``moments.ResumedAttributes``.
 """

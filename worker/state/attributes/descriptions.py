@@ -46,12 +46,12 @@ from reknit._utils.assignment import assigned
 from reknit.checkpoint.codec import Encoder, decode, dtype_name, has_plain_data, parse_dtype
 from reknit.worker.device.copies import raw
 from reknit.worker.device.inventory import HOST, available_accelerator
+from reknit.worker.process.fields import fields
 from reknit.worker.state.items.capture import serialization_problem
 from reknit.worker.state.items.items import RNG_CLASSES, accessors
 from reknit.worker.state.items.modules import has_same_form, is_writable
 
 from . import modules
-from .fields import fields
 from .functions import find_function, look_up, name_function
 from .owners import has_attributes, is_helper, is_record_class, is_transform
 

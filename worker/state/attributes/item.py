@@ -12,6 +12,8 @@ from torch import nn
 
 from reknit._compat.torch_internals import hook_ids, next_hook_id
 from reknit._utils.formatting import format_names
+from reknit.worker.process.fields import fields
+from reknit.worker.process.object_walker import named_members
 
 from .classification import OF_PROCESS, Circumstances, Kind, Section, classify
 from .descriptions import (
@@ -25,10 +27,9 @@ from .descriptions import (
     kinds_in,
     put,
 )
-from .fields import fields
 from .functions import is_script_function
 from .modules import is_module
-from .owners import Root, find_owners, named_members
+from .owners import Root, find_owners
 from .watch import Change, Watch
 
 _CLOCKS = (time.time, time.monotonic, time.perf_counter)
@@ -70,6 +71,7 @@ class ChangedAttributes:
 
     Attributes:
         recent: The places of the training that `poll` has accepted. The caller may clear it.
+        reserved: The roots whose changes the caller has yet to inspect, and which `poll` skips.
     """
 
     def __init__(
@@ -82,6 +84,7 @@ class ChangedAttributes:
     ) -> None:
         self.describer = Describer()
         self.recent: set[Place] = set()
+        self.reserved: Collection[str] = ()
         self._roots = roots
         self._report_loss = report_loss
         self._can_undo = can_undo
@@ -182,6 +185,8 @@ class ChangedAttributes:
         now = _Instant.now()
         found = []
         for name in self._roots if roots is None else roots:
+            if name in self.reserved:
+                continue
             started, self._polled_at[name] = self._polled_at[name], now
             if changes := self.watches[name].changes(thorough=thorough):
                 root = self._roots[name]

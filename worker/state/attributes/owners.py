@@ -7,7 +7,6 @@ It avoids the objects of most libraries, whose attributes describe connections a
 from __future__ import annotations
 
 import argparse
-import collections
 import dataclasses
 import functools
 import itertools
@@ -20,12 +19,12 @@ from torch import nn
 from torch.utils.data import Dataset, Sampler
 
 from reknit._compat.torch_internals import CHILDREN, DYNAMO_MODULE, own_modules
+from reknit.worker.process.fields import fields, slots_of
+from reknit.worker.process.object_walker import Walk, named_members
 from reknit.worker.state.items._bitsandbytes_compat import REPACKING_FLAG
 from reknit.worker.state.items.held_modules import is_from_script
 from reknit.worker.state.items.items import has_state_dict
 from reknit.worker.state.items.modules import MODULE_ATTRIBUTES
-
-from .fields import fields, slots_of
 
 _MAX_DEPTH = 6  # Below a root or a module.
 _MAX_OBJECTS = 5000  # For each root, without its modules.
@@ -89,10 +88,11 @@ def find_owners(
 def _search(name: str, root: Root, seen: set[int]) -> Iterator[tuple[str, Owner]]:
     # For example, a dataset may be a list.
     value = root.value if has_attributes(root.value) else types.SimpleNamespace(value=root.value)
-    queue = collections.deque([(name, Owner(value, root.ignored), 0)])
+    # The key of each owner is its whole path, because that of a class does not extend another one.
+    walk = Walk([(name, (Owner(value, root.ignored), 0))])
     remaining = _MAX_OBJECTS
-    while queue:
-        path, owner, depth = queue.popleft()
+    for visit in walk:
+        path, (owner, depth) = visit.keys[-1], visit.value
         kind = type(owner.value)
         if issubclass(kind, nn.Module):
             # A callback may replace a child, such as a loss or an activation.
@@ -103,41 +103,33 @@ def _search(name: str, root: Root, seen: set[int]) -> Iterator[tuple[str, Owner]
             for key, child in own_modules(owner.value).items():
                 if child is not None and id(child) not in seen:
                     seen.add(id(child))
-                    queue.append((f"{path}.{key}", Owner(child), 0))
+                    walk.enter(visit, [(f"{path}.{key}", (Owner(child), 0))])
             if kind.__module__.startswith(WRAPPERS):
                 continue
         yield path, owner
         for base in kind.__mro__:
             if id(base) not in seen and _may_have_class_state(base):
                 seen.add(id(base))
-                queue.append((f"{base.__module__}.{base.__qualname__}", Owner(base), depth))
+                walk.enter(
+                    visit, [(f"{base.__module__}.{base.__qualname__}", (Owner(base), depth))]
+                )
 
-        members = [
-            (f"{path}.{key}", member, depth + 1)
+        members = Walk(
+            (f"{path}.{key}", member)
             for key, member in list(fields(owner.value).items())
             if is_watched(owner, key) and key != CHILDREN
-        ]
-        for member_path, member, member_depth in members:  # The list grows by nested members.
-            if member_depth > _MAX_DEPTH or id(member) in seen or remaining <= 0:
+        )
+        for member in members:
+            member_depth = depth + 1 + member.depth
+            if member_depth > _MAX_DEPTH or id(member.value) in seen or remaining <= 0:
                 continue
-            if issubclass(type(member), list | tuple | dict):
+            if issubclass(type(member.value), list | tuple | dict):
                 remaining -= 1
-                members += [
-                    (f"{member_path}.{key}", nested, member_depth + 1)
-                    for key, nested in named_members(member, _MAX_CONTAINER_LENGTH)
-                ]
-            elif is_helper(member, holder=kind):
+                members.enter(member, named_members(member.value, _MAX_CONTAINER_LENGTH))
+            elif is_helper(member.value, holder=kind):
                 remaining -= 1
-                seen.add(id(member))
-                queue.append((member_path, Owner(member), member_depth))
-
-
-def named_members(container: Any, max_length: int) -> list[tuple[str | int, Any]]:
-    """Return the members whose keys are equal in all processes, unless a container is too long."""
-    if len(container) > max_length:
-        return []
-    pairs = dict.items(container) if isinstance(container, dict) else enumerate(container)
-    return [(key, member) for key, member in pairs if type(key) in (str, int)]
+                seen.add(id(member.value))
+                walk.enter(visit, [(member.path, (Owner(member.value), member_depth))])
 
 
 def is_watched(owner: Owner, name: object) -> bool:
@@ -172,6 +164,11 @@ def is_record_class(kind: type) -> bool:
     if _package(kind) in _FRAMEWORKS - {"transformers"}:  # Its configurations are dataclasses.
         return False
     return kind in _NAMESPACES or dataclasses.is_dataclass(kind) or is_from_script(kind.__module__)
+
+
+def is_from_framework(kind: type) -> bool:
+    """Return whether a class belongs to torch, reknit or a framework that it integrates with."""
+    return _package(kind) in _FRAMEWORKS
 
 
 def is_transform(kind: type) -> bool:

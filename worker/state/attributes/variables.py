@@ -18,10 +18,11 @@ from torch.utils.data import get_worker_info
 
 from reknit._compat.torch_internals import own_buffers
 from reknit._utils.formatting import format_names
+from reknit.worker.process.fields import Fields, fields
+from reknit.worker.process.object_walker import Walk
 from reknit.worker.state.items.held_modules import is_from_script
 
 from .descriptions import Describer
-from .fields import Fields, fields
 from .modules import is_module
 from .owners import Owner, Root, find_owners
 from .watch import Change, Watch
@@ -29,17 +30,17 @@ from .watch import Change, Watch
 _MAX_TABLE_LENGTH = 64  # Of a container that may hold functions, such as the hooks of a module.
 
 
-class _CautiousDescriber(Describer):
+class CautiousDescriber(Describer):
     """Treats the values as opaque that are unsafe to read, because a variable can hold anything."""
 
     def members(self, value: Any) -> Any:
-        # A lazy table, such as `CONFIG_MAPPING` of transformers, imports modules when it is read.
+        """Omit a lazy table, such as transformers' ``CONFIG_MAPPING``, which imports modules."""
         members = super().members(value)
         is_lazy = type(getattr(type(members), "__getitem__", None)) is FunctionType
         return None if is_lazy else members
 
     def has_contents(self, value: Any) -> bool:
-        # A forked loader process cannot use a device.
+        """Omit a tensor on a device in a forked loader process, which cannot use one."""
         is_on_device = issubclass(type(value), torch.Tensor) and not value.is_cpu
         return not (is_on_device and get_worker_info()) and super().has_contents(value)
 
@@ -57,7 +58,7 @@ class ScriptVariables:
 
     def __init__(self, owners: Mapping[str, Any], seeded: Callable[[], Collection[Any]]) -> None:
         self._seeded = seeded
-        self._describer = _CautiousDescriber()
+        self._describer = CautiousDescriber()
         self._describer.name(owners)
         attributes = [value for owner in owners.values() for value in fields(owner).values()]
         classes = {base: None for owner in owners.values() for base in type(owner).__mro__}
@@ -130,13 +131,12 @@ def _find_scopes(values: Iterable[Any]) -> dict[str, Any]:
         numbered = (f"{name}-{number}" for number in itertools.count(2))
         scopes[next(one for one in itertools.chain([name], numbered) if one not in scopes)] = scope
 
-    seen = set()
-    queue = list(values)
-    for value in queue:  # The list grows by the members of each value.
+    seen: set[int] = set()
+    walk = Walk(enumerate(values), seen=seen)
+    for visit in walk:
+        value = visit.value
         kind = type(value)  # `isinstance` would run the code of a proxy.
-        if id(value) in seen:
-            continue
-        seen.add(id(value))
+        members: Iterable[Any] = ()
         if kind is FunctionType and is_from_script(value.__module__):
             name = f"{value.__module__}.{value.__qualname__}".replace(".<locals>", "")
             cells = zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
@@ -145,17 +145,18 @@ def _find_scopes(values: Iterable[Any]) -> dict[str, Any]:
             defaults = (*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values())
             closure |= {f"default{n}": CellType(default) for n, default in enumerate(defaults)}
             add(name, scope := Fields.of_cells(closure, vars(value)))
-            queue += [sys.modules.get(value.__module__), *scope.values()]
+            members = [sys.modules.get(value.__module__), *scope.values()]
         elif kind is functools.partial:
-            queue += [value.func, *value.args, *value.keywords.values()]
+            members = [value.func, *value.args, *value.keywords.values()]
         elif kind in (staticmethod, classmethod, MethodType):
-            queue.append(value.__func__)
+            members = [value.__func__]
         elif kind in (dict, OrderedDict, list) and len(value) <= _MAX_TABLE_LENGTH:
-            queue += filter(callable, value if kind is list else value.values())
+            members = filter(callable, value if kind is list else value.values())
         elif _is_script_scope(value):
             is_class = kind is not ModuleType
             add(f"{value.__module__}.{value.__name__}" if is_class else value.__name__, value)
-            queue += vars(value).values()
+            members = vars(value).values()
+        walk.enter(visit, enumerate(members))
     return scopes
 
 

@@ -2,12 +2,11 @@
 
 A watch keeps a shallow copy of each container, and the version of each tensor. It compares members
 by identity, so its cost does not depend on their size. Only a *thorough* comparison reads the
-contents of tensors, which reveals a change through ``.data``, and all members of a long container.
+contents of tensors, which reveals a change through ``.data``.
 """
 
 from __future__ import annotations
 
-import collections
 import functools
 import itertools
 import operator
@@ -20,10 +19,12 @@ import xxhash
 
 from reknit._compat.torch_internals import tensor_version
 from reknit.worker.device.checksums import checksums
+from reknit.worker.process.fields import fields
+from reknit.worker.process.object_walker import Members, Walk
 from reknit.worker.state.items.items import accessors
 
 from .descriptions import ABSENT, SCALARS, Address, Describer, Place, put, refill
-from .fields import fields
+from .opaque import is_traced
 from .owners import Owner, is_watched, spread
 
 # A change that leaves no trace within these limits is not noticed.
@@ -86,11 +87,22 @@ class _Container:
         if len(self.members) != self.length:
             return True
         if self.is_long and not (thorough and self.can_undo):
-            return not _are_identical(spread(self.view, _MAX_QUICK_LENGTH // 8), self.sample)
+            sample = spread(self.view, _MAX_QUICK_LENGTH // 8)
+            return not (_are_identical(sample, self.sample) and self._has_equal_members())
         if self.is_mapping:
             has_same_keys = _are_identical(self.members, self.copy)
             return not (has_same_keys and _are_identical(self.view, self.copy.values()))
         return not _are_identical(self.view, self.copy)
+
+    def _has_equal_members(self) -> bool:
+        """Compare a long list or dictionary in C, which skips identical members quickly."""
+        kind: Any = type(self.copy)
+        if not isinstance(self.members, kind):
+            return True
+        try:
+            return bool(kind.__eq__(self.copy, self.members))
+        except Exception:  # noqa: BLE001 - A replaced member, such as an array, may raise anything.
+            return False
 
     def changes(self) -> Iterator[Change]:
         old, address = self.copy, self.address
@@ -235,6 +247,7 @@ class Watch:
         self._owners = dict(owners)
         self._attributes: dict[str, _Container] = {}
         self._nodes: dict[Place, list[_Node]] = {}
+        self._opaque: dict[Place, list[tuple[Address, Any]]] = {}
         self._sampled: set[Place] = set()  # They have members that are not watched.
         # The places whose contents have changed without a version. Each comparison reads them.
         self._unversioned: set[Place] = set()
@@ -253,6 +266,10 @@ class Watch:
     def values(self) -> Iterator[tuple[Address, Any]]:
         """Yield each watched container, tensor, array and generator below a place."""
         return ((node.address, node.live) for nodes in self._nodes.values() for node in nodes)
+
+    def opaque_values(self) -> Iterator[tuple[Address, Any]]:
+        """Yield the values that `changes` does not inspect, but that have a `Trace`."""
+        return itertools.chain.from_iterable(self._opaque.values())
 
     def generators(self) -> list[tuple[Address, Any]]:
         """Return the random generators with their addresses."""
@@ -326,6 +343,7 @@ class Watch:
         path, name = place
         owner = self._owners[path]
         self._owners[path] = Owner(owner.value, {*owner.ignored, name})
+        self._opaque.pop(place, None)
         self._nodes.pop(place, None)
         vars(self).pop("_summary", None)
 
@@ -357,7 +375,9 @@ class Watch:
         path, name = place
         value = fields(self._owners[path].value).get(name)
         self._sampled.discard(place)
-        found = dict(itertools.islice(self._walk(place, value), _MAX_NODES))
+        self._opaque.pop(place, None)
+        parts = () if type(value) in SCALARS else self._walk(place, value)
+        found = dict(itertools.islice(parts, _MAX_NODES))
         if not found:
             self._nodes.pop(place, None)
             return
@@ -377,32 +397,36 @@ class Watch:
             node.digest = digest
         self._nodes[place] = nodes
 
-    def _walk(self, address: Address, value: Any) -> Iterator[tuple[Address, Any]]:
-        """Yield the mutable parts of a value, breadth first."""
-        queue = collections.deque([(address, value)])
+    def _walk(self, place: Place, root: Any) -> Iterator[tuple[Address, Any]]:
+        """Yield the mutable parts of a value, breadth first, and collect the opaque ones."""
+        walk = Walk([(place[1], root)])
         remaining = _MAX_MEMBERS
-        while queue and remaining > 0:
-            address, value = queue.popleft()
+        for visit in walk:
+            address, value = (place[0], *visit.keys), visit.value
             members = self._describer.members(value)
             if members is None:
                 if self._describer.has_contents(value):
                     yield address, value
+                elif is_traced(value) and self._describer.is_opaque(value):
+                    self._opaque.setdefault(place, []).append((address, value))
                 continue
-            remaining -= min(len(members), _MAX_QUICK_LENGTH)
             if not isinstance(value, tuple | frozenset):
                 yield address, value
-            if len(address) < 2 + _MAX_DEPTH and not isinstance(value, set | frozenset):
-                queue += self._watched_members(address, members)
-        if queue:
-            self._sampled.add(address[:2])
+            if visit.depth < _MAX_DEPTH and not isinstance(value, set | frozenset):
+                walk.enter(visit, self._watched_members(place, members))
+            remaining -= min(len(members), _MAX_QUICK_LENGTH)
+            if remaining <= 0:
+                break
+        if not walk.is_complete:
+            self._sampled.add(place)
 
-    def _watched_members(self, address: Address, members: Any) -> list[tuple[Address, Any]]:
+    def _watched_members(self, place: Place, members: Any) -> Members:
         keys: Collection[Any] = members if isinstance(members, Mapping) else range(len(members))
         get: Callable[[Any], Any] = members.__getitem__
         is_whole = len(keys) <= _MAX_QUICK_LENGTH
         if not is_whole:
             keys = spread(keys, _SAMPLED_MEMBERS)
-        watched = [((*address, key), get(key)) for key in keys if type(get(key)) not in SCALARS]
+        watched = [(key, get(key)) for key in keys if type(get(key)) not in SCALARS]
         if watched and not is_whole:
-            self._sampled.add(address[:2])
+            self._sampled.add(place)
         return watched

@@ -27,6 +27,8 @@ from torch import nn
 from reknit._utils.imports import class_if_imported
 from reknit.checkpoint.codec import has_plain_data
 from reknit.worker.device.checksums import checksums
+from reknit.worker.process.fields import fields
+from reknit.worker.process.object_walker import Walk, named_members
 from reknit.worker.process.script_misuse import advise
 from reknit.worker.process.script_snapshot import is_user_file
 from reknit.worker.state.tensors.dtensors import is_dtensor, local
@@ -269,19 +271,17 @@ def is_from_script(module: str) -> bool:
     return module == "__main__" or bool(file and is_user_file(file))
 
 
-def _find_modules(
-    path: str, value: Any, depth: int = _MAX_CONTAINER_DEPTH
-) -> Iterator[tuple[str, nn.Module]]:
-    kind = type(value)  # `isinstance` would run the code of a proxy.
-    if issubclass(kind, nn.Module):
-        yield path, value
-    elif depth and issubclass(kind, list | tuple | dict) and len(value) <= _MAX_CONTAINER_LENGTH:
-        members = value.items() if isinstance(value, dict) else enumerate(value)
-        for key, element in list(members):
-            if isinstance(key, str | int):
-                yield from _find_modules(f"{path}.{key}", element, depth - 1)
-    elif depth and is_from_script(kind.__module__):  # For example, the keeper of a moving average.
-        yield from _find_modules(path, getattr(value, "__dict__", None), depth)
+def _find_modules(path: str, value: Any) -> Iterator[tuple[str, nn.Module]]:
+    walk = Walk([(path, value)], depth_first=True)
+    for visit in walk:
+        kind = type(visit.value)  # `isinstance` would run the code of a proxy.
+        if issubclass(kind, nn.Module):
+            yield visit.path, visit.value
+        elif visit.depth < _MAX_CONTAINER_DEPTH:
+            if issubclass(kind, list | tuple | dict):
+                walk.enter(visit, named_members(visit.value, _MAX_CONTAINER_LENGTH))
+            elif is_from_script(kind.__module__):  # For example, the keeper of a moving average.
+                walk.enter(visit, fields(visit.value).items())
 
 
 def _reshard(module: nn.Module) -> None:

@@ -12,7 +12,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from reknit._utils.errors import CONTINUE_HINT, UsageError
-from reknit.worker.process.object_walker import walk
+from reknit.worker.process.object_walker import reachable
 
 from .capture import serialization_problem
 from .frameworks import is_engine, unwrap_optimizer
@@ -126,9 +126,9 @@ def _find_held(values: Mapping[str, Any]) -> dict[str, Any]:
         return not issubclass(type(value), Tensor | nn.Module)
 
     found = {
-        f"{root}.{path}".removesuffix("."): value
-        for root, path, value in walk(roots, _MAX_DEPTH, descend)
-        if _is_scheduler(value)
+        visit.path.removesuffix("."): visit.value
+        for visit in reachable(roots, _MAX_DEPTH, descend)
+        if _is_scheduler(visit.value)
     }
     chained = {id(member) for scheduler in found.values() for member in members(scheduler)}
     return {name: scheduler for name, scheduler in found.items() if id(scheduler) not in chained}

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from io import IOBase
 from typing import Any, NamedTuple
 
 from reknit._compat.datasets_internals import is_from_datasets
+from reknit.worker.process.fields import fields
 from reknit.worker.state.attributes import descriptions
 from reknit.worker.state.attributes.descriptions import ABSENT, SCALARS, Describer, Place
-from reknit.worker.state.attributes.fields import fields
+from reknit.worker.state.attributes.opaque import is_iterator
 from reknit.worker.state.attributes.owners import Owner, Root, find_owners, is_watched, spread
 from reknit.worker.state.attributes.watch import Change, Watch
 
@@ -140,9 +140,7 @@ class DataAttributes:
     def has_iterator(self) -> bool:
         """Whether loading may advance an iterator, which no comparison would show."""
         values = (each for place, each in self.moment().objects.items() if _is_loaded(place))
-        return any(
-            issubclass(type(v), Iterator) and not issubclass(type(v), IOBase) for v in values
-        )
+        return any(map(is_iterator, values))
 
     def moment(self) -> Moment:
         """Return the attributes as of the latest `poll`."""

@@ -22,6 +22,7 @@ from reknit.worker.state.attributes.descriptions import (
     put,
 )
 from reknit.worker.state.attributes.item import ChangedAttributes
+from reknit.worker.state.attributes.opaque import Trace
 from reknit.worker.state.attributes.variables import ScriptVariables
 from reknit.worker.state.attributes.watch import Change
 
@@ -54,10 +55,32 @@ class Effects:
         self._owners = {**variables.owners, **attributes.owners}
         self._describer = attributes.describer
         self._rules = rules
+        self._traces: list[tuple[Address, Any, Trace]] = []
+        self._untraced: set[Address] = set()
+
+    def trace(self) -> None:
+        """Record the opaque values, so that the next `take` notices their changes too."""
+        addresses: dict[int, tuple[Address, Any]] = {}
+        for watch in self.watches.values():
+            for address, value in watch.opaque_values():
+                addresses.setdefault(id(value), (address, value))
+        self._traces = [
+            (address, value, Trace(value))
+            for address, value in addresses.values()
+            if address not in self._untraced and self._rules.find(address) != "cache"
+        ]
+
+    def stop_tracing(self, addresses: Iterable[Address]) -> None:
+        """Stop tracing some values, because they fill a cache, or a thread changes them."""
+        self._untraced.update(addresses)
 
     def take(self, roots: Collection[str]) -> Effect:
         """Return and undo the changes in some roots, except for those of caches."""
         effect: Effect = {}
+        for address, value, trace in self._traces:
+            if Trace(value).differs_from(trace):
+                effect[self._describer.describe_address(address)] = False, _NOT_DESCRIBED
+        self._traces = []
         self.changes = []
         seen: set[Any] = set()
         for root in roots:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import fnmatch
 import functools
+import re
 from collections.abc import Mapping
 from typing import Any
 
-from reknit._compat.torch_internals import is_norm_layer, is_persistent, own_parameters
+from reknit._compat.torch_internals import is_norm_layer, is_persistent, is_recomputed_weight
+from reknit.worker.process.fields import fields
 from reknit.worker.state.attributes.descriptions import Address
-from reknit.worker.state.attributes.fields import fields
 from reknit.worker.state.attributes.watch import Change
 
 BUFFERS = "buffers"  # The root that has the dictionary of buffers of each module.
@@ -23,6 +24,9 @@ _NORMALIZATION_RULES = {
     "running_var": NORMALIZATION,
     COUNT_OF_BATCHES: "sum",
 }
+# The classes whose transient buffers grow with the sequences, and the flags for a single warning.
+_POSITION_TABLES = re.compile("Rotary|RoPE|Rope|Sinusoidal|Position(al)?(Embedding|Encoding)")
+_WARNING_FLAGS = re.compile("(^|_)warn(ed|ing)?(_|$)", re.IGNORECASE)
 _MAX_CACHED_NAMES = 4096
 
 
@@ -54,8 +58,7 @@ class Rules:
             # Dynamic RoPE keeps the frequencies of the longest sequence so far.
             if rope_type := _rope_type(module):
                 return "same" if "dynamic" in rope_type else "cache"
-            # The older weight normalization and pruning compute a weight in each forward pass.
-            if not own_parameters(module).keys().isdisjoint([f"{keys[0]}_v", f"{keys[0]}_orig"]):
+            if is_recomputed_weight(module, keys[0]):
                 return "cache"
             if is_norm_layer(module) and keys[0] in _NORMALIZATION_RULES:
                 return _NORMALIZATION_RULES[keys[0]]
@@ -66,17 +69,15 @@ class Rules:
         address = change.address
         if rule := self.find(address):
             return rule in ("cache", CONSTANT)
-        if change.new is True and "warn" in str(address[-1]).lower():
-            return True  # A flag for a single warning.
+        if change.new is True and _WARNING_FLAGS.search(str(address[-1])):
+            return True
         if address[0] != BUFFERS or change.kind != "assigned" or len(address) != 3:
             return False
-        # A table that grows with the sequences is transient, and has values from the start.
         _, path, name = address
-        shape = getattr(change.old, "shape", None)
-        is_resized = (
-            shape is not None and all(shape) and shape != getattr(change.new, "shape", None)
-        )
-        return is_resized and not is_persistent(self._modules[path], name)
+        module = self._modules[path]
+        is_resized = getattr(change.old, "shape", None) != getattr(change.new, "shape", None)
+        is_table = _POSITION_TABLES.search(type(module).__name__) is not None
+        return is_table and is_resized and not is_persistent(module, name)
 
     def _match(self, name: str) -> str | None:
         for pattern, rule in reversed(list(self._patterns.items())):

@@ -103,6 +103,7 @@ class SlotEffects:
             slots: The slots that have samples.
             repeat: Drops the gradients, loads any slot, and returns a function that computes it.
         """
+        self._attributes.reserved = ()  # A rollback may have abandoned the previous step.
         self._step = step
         self._slots = slots
         self._load_again = repeat
@@ -171,8 +172,9 @@ class SlotEffects:
                     generator, derive_seed(repr((address, self._step, slot)), self._seed)
                 )
 
+        self._effects.trace()
         result = compute()
-        skipped = [_MODEL] if self._is_model_unchecked else []
+        self._attributes.reserved = skipped = [_MODEL] if self._is_model_unchecked else []
         effect = self._effects.take([root for root in self._roots if root not in skipped])
         offsets = {address: stride * position for address, stride in self._strides.items()}
         self._strides = dict.fromkeys(self._strides, 0)
@@ -247,6 +249,7 @@ class SlotEffects:
             if effect is None or self._find_problems(slot, effect):
                 self._refuse(problems)
         self._effects.redo(foreign)
+        self._effects.stop_tracing(problem.address for problem in problems)
         self._attributes.poll()
         self._variables.accept()
 
@@ -288,6 +291,7 @@ class SlotEffects:
         """
         if self._is_model_unchecked:  # A recovery has taken this worker's last slot.
             self._is_model_unchecked = False
+            self._attributes.reserved = ()
             if problems := self._find_problems(self._slots[0], self._effects.take([_MODEL])):
                 self._refuse(problems)
         if not packed:

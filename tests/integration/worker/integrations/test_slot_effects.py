@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import collections
+import itertools
+import logging
 import math
 import os
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
+from torch.utils.data import DataLoader
 
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import WORKER, to_env
@@ -44,13 +49,15 @@ FLAGS = {
 def train(tmp_path: Path) -> Any:
     from support import slot_effects
 
-    def train(case: Any, *, in_ring: bool, slots: int = 4, norm: Any = None, merge="") -> Any:
+    def train(case: Any, *, in_ring: bool, slots: int = 4, norm=None, merge="", setup=None) -> Any:
         slot_effects.OBSERVED.clear()
         slot_effects.COMPUTED.clear()
         slot_effects.SHARED.update(calls=0, losses=[])
         case = getattr(slot_effects, case) if isinstance(case, str) else case
         model = slot_effects.Model(norm and norm())
         trainer = slot_effects.Recording(case, model, os.fspath(tmp_path), slots)
+        if setup:
+            setup(trainer)
         if in_ring:
             train_in_ring(trainer, f"{merge},support.slot_effects.COMPUTED=cache")
         else:
@@ -104,6 +111,7 @@ def test_declared_rules_give_the_values_of_the_trainers_own_loop(train, case, me
     [
         ("meter", "", "no rule describes the update of trainer.meter.mean"),
         ("late_center", "", "model.center"),
+        ("transient_bank", "", "--merge model.bank=append"),
         ("fraction", "trainer.meter=count", "--merge trainer.meter.total=sum"),
         ("flush", "trainer.notes=append", "trainer.notes.pending"),
         ("add", "*=sum,trainer.notes.high=count", "trainer.notes.high"),
@@ -133,6 +141,105 @@ def test_batch_normalization_updates_its_statistics_once_per_slot(
 def test_momentum_encoder_is_refused(train: Any) -> None:
     with pytest.raises(UsageError, match=r"parameters were changed .* model\.key"):
         train("momentum_encoder", in_ring=True)
+
+
+def test_momentum_encoder_is_refused_if_it_starts_after_a_warmup(train: Any) -> None:
+    with pytest.raises(UsageError, match=r"parameters were changed .* model\.key"):
+        train(
+            "late_momentum_encoder", in_ring=True, setup=lambda t: setattr(t.args, "max_steps", 40)
+        )
+
+
+def endless(rows):
+    while True:
+        yield from rows
+
+
+def noise():
+    generator = np.random.default_rng(0)
+    while True:
+        yield generator.random()
+
+
+def new_scaler():
+    from sklearn.preprocessing import StandardScaler
+
+    return StandardScaler()
+
+
+def fit(scaler):
+    return scaler.partial_fit([[1.0]])
+
+
+def count_in_first(table):
+    table[0] += 1
+
+
+def count_late(table):
+    from support import slot_effects
+
+    if slot_effects.COMPUTED[-1] == 6:  # This step has no thorough comparison.
+        table[1501] += 1
+
+
+@pytest.mark.parametrize(
+    ("create", "change"),
+    [
+        (itertools.count, next),
+        (lambda: itertools.cycle([0]), next),
+        (lambda: zip(itertools.repeat(0), range(999), strict=False), next),
+        (lambda: endless([None]), next),
+        (lambda: endless(DataLoader([0, 0, 0])), next),
+        (lambda: iter(DataLoader(range(999))), next),
+        (noise, next),
+        (new_scaler, fit),
+        (lambda: collections.UserDict({0: 0}), count_in_first),
+        (lambda: bytearray(1), count_in_first),
+        (lambda: [0] * 5000, count_late),
+    ],
+)
+def test_change_of_an_iterator_or_of_a_librarys_object_is_refused(train, create, change) -> None:
+    def setup(trainer):
+        trainer.held = create()
+
+    def case(model, trainer, loss):
+        change(trainer.held)
+
+    with pytest.raises(UsageError, match=r"changes trainer\.held") as error:
+        train(case, in_ring=True, setup=setup)
+    flags = ",".join(printed_flags(error.value.hint))
+    found = train(case, in_ring=True, setup=setup, merge=flags)[0]
+    assert found[-1] == train(case, in_ring=False, setup=setup)[0][-1]
+
+
+def test_objects_of_libraries_that_only_fill_a_cache_need_no_flag(train, tmp_path) -> None:
+    import pandas
+    from omegaconf import OmegaConf
+    from transformers import TrainerCallback
+
+    def setup(trainer):
+        trainer.config = OmegaConf.create({"scale": "${base}", "base": 2.0})
+        trainer.frame = pandas.DataFrame({"weight": [0.5]})
+        trainer.logger = logging.getLogger("losses")
+        trainer.path = tmp_path / "losses.txt"
+        trainer.ids = itertools.count()  # Only `log` advances it.
+        trainer.add_callback(Numbering(trainer.ids))
+
+    class Numbering(TrainerCallback):
+        def __init__(self, ids):
+            self.ids = ids
+
+        def on_log(self, *_, **__):
+            next(self.ids)
+
+    def case(model, trainer, loss):
+        trainer.logger.info("%s", loss)
+        with trainer.path.open("a") as file:
+            print(loss.item(), file=file)
+        return loss * trainer.config.scale * trainer.frame["weight"][0]
+
+    found, expected = (train(case, in_ring=ring, setup=setup)[0] for ring in (True, False))
+    assert found[-1] == expected[-1]
 
 
 def test_older_weight_normalization_needs_no_flag(train: Any) -> None:

@@ -22,9 +22,9 @@ from reknit.worker.integrations.transformers.items import (
     module_owners,
     script_callbacks,
 )
+from reknit.worker.process.fields import fields
 from reknit.worker.process.script_misuse import warn_once
 from reknit.worker.state.attributes.descriptions import Place
-from reknit.worker.state.attributes.fields import fields
 from reknit.worker.state.attributes.hooks import ChangedHooks
 from reknit.worker.state.attributes.item import ChangedAttributes
 from reknit.worker.state.attributes.modules import is_module
