@@ -53,11 +53,29 @@ class Fields(MutableMapping[str, Any]):
         return sum(1 for _ in self)
 
 
+class _ComputedFields(Mapping[str, Any]):
+    """The values of an object whose ``__dict__`` is a property, as that of ``State`` is."""
+
+    def __init__(self, holder: object) -> None:
+        self._holder = holder
+
+    def __getitem__(self, name: str) -> Any:
+        return vars(self._holder)[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(vars(self._holder))
+
+    def __len__(self) -> int:
+        return len(vars(self._holder))
+
+
 def fields(value: Any) -> Any:
     """Return ``vars(value)`` together with its ``__slots__``. It is empty if it has neither."""
     kind: Any = type(value)
     if kind is Fields:
         return value
+    if not kind.__dictoffset__ and type(vars(kind).get("__dict__")) is property:
+        return _ComputedFields(value)
     rest = vars(value) if kind.__dictoffset__ else {}
     if slots := slots_of(kind):
         return Fields({name: (descriptor, value) for name, descriptor in slots.items()}, rest)

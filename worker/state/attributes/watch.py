@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import itertools
 import operator
+import pickle
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any, Literal, NamedTuple
 
@@ -193,7 +194,7 @@ def _host_digest(node: _Contents) -> int:
     if isinstance(value, torch.Generator):
         value = value.get_state().numpy()
     elif not node.is_array:
-        return hash(repr(accessors(value).read()))
+        return hash(pickle.dumps(accessors(value).read()))
     if value.nbytes > _MAX_HASHED_ARRAY_BYTES:
         value = value.flat[:: value.size // _SAMPLED_ELEMENTS]
     return xxhash.xxh3_64_intdigest(np.ascontiguousarray(value).reshape(-1).view(np.uint8).data)
@@ -210,7 +211,7 @@ _Node = _Container | _Contents
 class _Summary:
     """All nodes of a watch in flat lists, so that a quick comparison needs no Python loop."""
 
-    def __init__(self, nodes: Iterable[_Node]) -> None:
+    def __init__(self, nodes: Iterable[_Node], owners: Mapping[str, Owner]) -> None:
         self.containers: list[_Container] = []
         self.contents: list[_Contents] = []
         for node in nodes:
@@ -222,14 +223,31 @@ class _Summary:
         short = [node for node in self.containers if not node.is_long]
         self.views = [node.view for node in short]
         self.lengths = [node.length for node in short]
-        copies = (node.copy.values() if node.is_mapping else node.copy for node in short)
-        self.members = list(itertools.chain.from_iterable(copies))
+        # Most attributes of a module are torch's own, and reading them would take most of the time.
+        self.holders: list[Any] = []
+        self.names: list[str] = []
+        self.members: list[Any] = []
+        for node in short:
+            if len(node.address) == 1:
+                names = [name for name in node.copy if is_watched(owners[node.address[0]], name)]
+                self.holders += [node.members] * len(names)
+                self.names += names
+                self.members += map(node.copy.get, names)
+        nested = [node for node in short if len(node.address) > 1 and node.length]
+        self.nested_views = [node.view for node in nested]
+        for node in nested:
+            self.members += node.copy.values() if node.is_mapping else node.copy
         self.tensors = [node for node in self.contents if node.is_tensor]
         self.quick = [node for node in self.contents if node.is_quick]
 
     def has_same_short_containers(self) -> bool:
-        members = itertools.chain.from_iterable(self.views)
-        return list(map(len, self.views)) == self.lengths and _are_identical(members, self.members)
+        if list(map(len, self.views)) != self.lengths:
+            return False
+        attributes = map(operator.getitem, self.holders, self.names)
+        try:
+            return _are_identical(itertools.chain(attributes, *self.nested_views), self.members)
+        except KeyError:  # One attribute has replaced another.
+            return False
 
 
 class Watch:
@@ -261,7 +279,8 @@ class Watch:
 
     @functools.cached_property
     def _summary(self) -> _Summary:
-        return _Summary(itertools.chain(self._attributes.values(), *self._nodes.values()))
+        nodes = itertools.chain(self._attributes.values(), *self._nodes.values())
+        return _Summary(nodes, self._owners)
 
     def values(self) -> Iterator[tuple[Address, Any]]:
         """Yield each watched container, tensor, array and generator below a place."""
