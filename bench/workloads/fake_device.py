@@ -18,8 +18,6 @@ from torch.utils._python_dispatch import return_and_correct_aliasing
 from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
-from reknit.worker.ring.transports.group import GROUPS, GlooGroup
-
 _setup_privateuseone_for_python_backend(rename="fake")
 DEVICE = torch.device("fake", 0)
 counters: collections.Counter[str] = collections.Counter()
@@ -136,17 +134,5 @@ class _Event:
         counters["syncs"] += 1
 
 
-class FakeDeviceGroup(GlooGroup):
-    """A process group that, like NCCL, transfers tensors without a copy to the host."""
-
-    device_type = "fake"
-
-    def exchange(
-        self, out: list[torch.Tensor], to: int, into: list[torch.Tensor], source: int
-    ) -> None:
-        super().exchange(tree_map(_unwrap, out), to, tree_map(_unwrap, into), source)
-
-
 torch.accelerator.current_stream = lambda _device=None: _CountingStream(DEVICE)  # type: ignore[assignment]
-GROUPS["gloo"] = FakeDeviceGroup
 torch.autograd.set_multithreading_enabled(False)

@@ -354,6 +354,7 @@ def _run_worker(
 
     import reknit
     from reknit.worker.process import current_session
+    from support.ring.gloo_group import use_gloo
 
     torch.set_num_threads(1)
     # Match real workers, whose scripts can fork DataLoader processes.
@@ -362,6 +363,8 @@ def _run_worker(
     os.environ.update(env)
     fields = json.loads(env[WORKER])
     name, incarnation = fields["worker"], fields["incarnation"]
+    if fields.get("transport") == "gloo":
+        use_gloo()
     path = Path(directory)
     module, _, function = script.partition(":")
     run = getattr(importlib.import_module(module), function)

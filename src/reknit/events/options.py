@@ -295,8 +295,8 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
             "Transport for the gradient all-reduce: `tcp` uses reknit's own connections, and "
             "`nccl` sends from GPU to GPU. Both sum the gradients in the same order.",
             modes=RING,
-            metavar="tcp|nccl",  # Tests use `gloo`, which runs the code of `nccl` on CPUs.
-            parsed_as=Literal["tcp", "nccl", "gloo"],
+            metavar="tcp|nccl",
+            parsed_as=Literal["tcp", "nccl"],
         ),
     ] = "tcp"
     gradient_dtype: Annotated[

@@ -243,7 +243,7 @@ async def check_transport(name: str, node: str) -> None:
     """Raise `UsageError` if this node cannot use an all-reduce transport, such as `nccl`."""
     if name == "tcp":
         return
-    argv = [sys.executable, "-P", "-c", _PROBE_TRANSPORT, name]
+    argv = [sys.executable, "-P", "-c", _PROBE_TRANSPORT]
     probe = await asyncio.create_subprocess_exec(*argv, stdin=DEVNULL, stdout=PIPE, stderr=DEVNULL)
     try:
         reply, _ = await asyncio.wait_for(probe.communicate(), _TRANSPORT_CHECK_TIMEOUT)

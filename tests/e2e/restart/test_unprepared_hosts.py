@@ -131,12 +131,6 @@ def test_node_names_local_addr_when_default_route_is_on_another_network(sandbox:
     results(start(sandbox, launcher, setup=SECOND_INTERFACE, master="node1"))
 
 
-def test_ring_trains_over_gloo(sandbox: Sandbox) -> None:
-    example = Path(__file__).parents[3] / "examples" / "level3_ring.py"
-    for node in start(sandbox, "reknit run --ring --transport gloo", script=str(example)):
-        assert node.wait() == 0, node.shown
-
-
 def test_savers_write_checkpoint_after_crash(sandbox: Sandbox) -> None:
     launcher = "reknit run --max-restarts 0 --checkpoint-dir checkpoints"
     nodes = start(sandbox, launcher, script="train.py crash")

@@ -15,6 +15,7 @@ from torch.utils.data import TensorDataset
 
 from reknit.job.sampling.sample_order import IndexedSchedule
 from support.cases import sha
+from support.ring.gloo_group import GlooGroup
 from support.worker.declaration import declare
 
 SCHEDULE = IndexedSchedule(slots=8, micro_batch=4, samples=117, epochs=4, seed=0)
@@ -25,6 +26,7 @@ def select_device(kind: str, worker: str = "0") -> torch.device:
     """Return a worker's device. The last digit of its name selects the GPU."""
     if kind == "fake":
         importlib.import_module("support.fake_device")
+        GlooGroup.device_type = "fake"
     if kind != "cuda":
         return torch.device(kind)
     os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from reknit.worker.ring.transports.group import GROUPS, GlooGroup
+from reknit.worker.ring.transports import group
 from support import cases
+from support.ring.gloo_group import GlooGroup
 
 
 def train(ring: Any, gate: Any, **options: Any) -> Any:
@@ -19,5 +20,5 @@ def train(ring: Any, gate: Any, **options: Any) -> Any:
             group_sizes.append(size)
             super().__init__(rank, size)
 
-    GROUPS["gloo"] = RecordedGroup
+    group.NcclGroup = RecordedGroup
     return cases.train(ring, gate, **options) | {"groups": group_sizes}

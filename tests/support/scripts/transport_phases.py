@@ -16,7 +16,7 @@ import torch
 
 from reknit.network.links.ring_links import RingLinks
 from reknit.worker.ring.gradients.layout import Sum
-from reknit.worker.ring.transports import group, tcp
+from reknit.worker.ring.transports import group, nccl, tcp
 from support.scripts import on_device
 from support.worker_group import Gate
 
@@ -144,9 +144,8 @@ def train(
         before=lambda *_: points.reach("rendezvous"),
         after=lambda *_: points.reach("connect"),
     )
-    nccl_group = group.GROUPS["nccl"]
-    _wrap(nccl_group, "_wait_until", before=lambda *_: points.die_at("initializing"))
-    _wrap(nccl_group, "exchange", before=before_transfer, after=after_transfer)
+    _wrap(nccl.NcclGroup, "_wait_until", before=lambda *_: points.die_at("initializing"))
+    _wrap(nccl.NcclGroup, "exchange", before=before_transfer, after=after_transfer)
     _wrap(group.Pipeline, "_transfers", before=before_tick)
     _wrap(tcp, "ordered_sum", before=lambda *_: points.reach("trailer"))
     return on_device.train(ring, gate, **options)

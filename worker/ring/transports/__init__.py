@@ -1,7 +1,7 @@
 """The implementations of the ordered sum, which all give bitwise identical totals.
 
 With ``--transport tcp``, a ring uses reduction `servers` if it has enough of them, `shared` memory
-if it is on one host, and otherwise its own links (`tcp`). Any other transport is a process `group`.
+if it is on one host, and otherwise its own links (`tcp`). ``nccl`` uses a process `group`.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Transport:
     ) -> None:
         tensors = list(parameters)
         self.on_device = context.transport != "tcp"
-        self._group = GroupTransport(context.transport, tensors) if self.on_device else None
+        self._group = GroupTransport(tensors) if self.on_device else None
         self._is_pinned = not self.on_device and common_device(tensors) != HOST
         self._servers: ServerTransport | None = None
         self._buffers: shared.SharedBuffers | None = None

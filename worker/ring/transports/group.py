@@ -1,4 +1,4 @@
-"""Adds the gradients on their device, over a process group such as NCCL.
+"""Adds the gradients on their device, over an NCCL process group.
 
 A process group reports neither a failed worker nor a new generation, and any CUDA call can block
 behind a transfer that waits for a dead peer. The group's creation and each sum therefore run on a
@@ -31,14 +31,12 @@ from torch.distributed import Store  # type: ignore[attr-defined]  # It is publi
 
 from reknit._compat import torch_features
 from reknit._utils.errors import ReknitError, UnsupportedInRingMode, UsageError
-from reknit.config.hosts import split
 from reknit.network.links.ring_links import LinkBroken, RingLinks
 from reknit.network.reduction.block_sum import Target
 from reknit.worker.device import streams
 from reknit.worker.device.checksums import row_sums
 from reknit.worker.device.copies import Downloads
 from reknit.worker.device.inventory import HOST, has_cuda
-from reknit.worker.process.gloo_interface import gloo_interface
 from reknit.worker.ring.gradients.layout import SECTION_DTYPES, Section, Sum
 
 from . import tcp
@@ -58,47 +56,8 @@ class ProcessGroupUnusable(ReknitError):
     """Raised when the process group fails repeatedly although the ring's TCP links work."""
 
 
-class GlooGroup:
-    """A process group for CPU tensors. It lets tests run this transport without GPUs."""
-
-    device_type = "cpu"
-
-    def __init__(self, rank: int, size: int) -> None:
-        self._rank = rank
-        self._size = size
-
-    def connect(self, store: Store) -> None:
-        """Wait until all ranks have joined the group."""
-        backend_class: Any = dist.ProcessGroupGloo
-        timeout = timedelta(seconds=EXCHANGE_TIMEOUT)
-        self._backend = backend_class(store, self._rank, self._size, timeout)
-
-    def exchange(self, out: list[Tensor], to: int, into: list[Tensor], source: int) -> None:
-        """Send to one rank and receive from another."""
-        receiving = [self._backend.recv([tensor], source, tag) for tag, tensor in enumerate(into)]
-        sending = [self._backend.send([tensor], to, tag) for tag, tensor in enumerate(out)]
-        for work in receiving + sending:
-            work.wait()
-
-    def synchronize(self) -> None:
-        """Do nothing, because `exchange` waits for its transfers."""
-
-    def abort(self) -> None:
-        """Do nothing, because gloo cannot cancel operations. They fail or time out."""
-
-
-GROUPS: dict[str, type[NcclGroup | GlooGroup]] = {"nccl": NcclGroup, "gloo": GlooGroup}
-
-
-def check_machine(name: str) -> None:
-    """Raise `UsageError` unless the transport exists and can work on this machine."""
-    if name not in GROUPS:
-        raise UsageError(
-            f"unknown transport {name!r}",
-            hint="use tcp, or nccl for cuda tensors, or gloo for cpu tensors",
-        )
-    if name != "nccl":
-        return
+def check_machine() -> None:
+    """Raise `UsageError` unless the transport can work on this machine."""
     hint = "use --transport tcp"
     if not has_cuda():
         reason = "torch finds no usable GPU"
@@ -116,9 +75,9 @@ def check_machine(name: str) -> None:
 
 
 def probe() -> None:
-    """Check the transport in the command line for a launcher, which must not initialize CUDA."""
+    """Check the transport for a launcher, which must not initialize CUDA."""
     try:
-        check_machine(sys.argv[1])
+        check_machine()
     except UsageError as error:
         print(json.dumps({"error": str(error), "hint": error.hint}))  # noqa: T201 - The launcher reads this.
         sys.exit(error.exit_code)
@@ -155,15 +114,14 @@ class _RendezvousStore(Store):
 class GroupTransport:
     """Owns the process group of the current ring, which the ring's first sum creates."""
 
-    def __init__(self, name: str, parameters: Sequence[Tensor]) -> None:
-        check_machine(name)
-        self._group_class = GROUPS[name]
-        device_type = self._group_class.device_type
+    def __init__(self, parameters: Sequence[Tensor]) -> None:
+        check_machine()
+        device_type = NcclGroup.device_type
         devices = {parameter.device for parameter in parameters}
         if [device.type for device in devices] != [device_type]:
             locations = ", ".join(sorted(map(str, devices))) or "none"
             raise UnsupportedInRingMode(
-                f"transport {name} needs all parameters on one {device_type} device, but they are "
+                f"transport nccl needs all parameters on one {device_type} device, but they are "
                 f"on {locations}",
                 hint=(
                     "move the model before ring.steps, or use --transport tcp, which supports any "
@@ -172,7 +130,7 @@ class GroupTransport:
             )
         self._device = devices.pop()
         self._links: RingLinks | None = None  # The ring that the group and the stream belong to.
-        self._group: NcclGroup | GlooGroup | None = None  # A single worker needs none.
+        self._group: NcclGroup | None = None  # A single worker needs none.
         self._aborts: list[Future[None]] = []
         self._unexplained_failures = 0
         _keep_garbage_in_forked_children()
@@ -181,9 +139,7 @@ class GroupTransport:
         """Assign `work.total.on_device`, sum the trailer over the links, and return the chain."""
         try:
             if links is not self._links:
-                host, _ = split(links.world.members[links.rank].address)
-                with gloo_interface(host):
-                    self._create_group(links)
+                self._create_group(links)
             checksum = self._sum(links, work)
         except (ReknitError, torch.OutOfMemoryError):  # The process group is not the cause.
             self._abort_group()
@@ -235,7 +191,7 @@ class GroupTransport:
         if links.size == 1:
             return
         store = _RendezvousStore()
-        self._group = self._group_class(links.rank, links.size)
+        self._group = NcclGroup(links.rank, links.size)
         connected = _start(self._stream, self._group.connect, store)
         try:
             _wait(links, EXCHANGE_TIMEOUT, store.own, connected)
@@ -278,7 +234,7 @@ class GroupTransport:
         return checksum
 
 
-def _run(pipeline: Pipeline, group: NcclGroup | GlooGroup | None, links: RingLinks) -> list[bytes]:
+def _run(pipeline: Pipeline, group: NcclGroup | None, links: RingLinks) -> list[bytes]:
     """Run a sum on the current stream, and return its checksums."""
     following, previous = (links.rank + 1) % links.size, (links.rank - 1) % links.size
     try:

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -14,9 +15,11 @@ import gc
 import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader
-from reknit.worker.ring.transports.group import GlooGroup, GroupTransport
+from reknit.worker.ring.transports.group import GroupTransport
+from support.ring.gloo_group import GlooGroup, use_gloo
 
-GroupTransport("gloo", [torch.zeros(1)])
+use_gloo()
+GroupTransport([torch.zeros(1)])
 gc.disable()
 cycle = [GlooGroup(0, 1)]
 cycle[0].connect(dist.HashStore())
@@ -30,4 +33,4 @@ assert list(loader) == [7]
 
 @pytest.mark.slow
 def test_forked_loader_does_not_destroy_an_abandoned_group() -> None:
-    subprocess.run([sys.executable, "-c", SCRIPT], check=True)
+    subprocess.run([sys.executable, "-c", SCRIPT], check=True, cwd=Path(__file__).parents[4])

@@ -19,17 +19,23 @@ from harness.waiting import TIMEOUT, until
 from reknit.network.links.ring_links import LinkBroken
 from reknit.worker.ring.gradients.layout import Section, Shape, Sum
 from reknit.worker.ring.transports import group
-from reknit.worker.ring.transports.group import GlooGroup, GroupTransport, ProcessGroupUnusable
+from reknit.worker.ring.transports.group import GroupTransport, ProcessGroupUnusable
+from support.ring.gloo_group import GlooGroup, use_gloo
 from support.ring.summing import Members, random_sum
 
 SHAPE = Shape([Section("f4", 0, 400, gradients=True), Section("f8", 400, 424)])
 OTHER = Shape([Section("bf16", 0, 80, gradients=True), Section("f8", 80, 104)])
 
 
+@pytest.fixture(autouse=True)
+def _gloo(monkeypatch: pytest.MonkeyPatch) -> None:
+    use_gloo(monkeypatch.setattr)
+
+
 class Ring(Members):
     def __init__(self, stack: contextlib.ExitStack, nodes: str = "ab") -> None:
         super().__init__(stack, nodes)
-        self.transports = [GroupTransport("gloo", [torch.zeros(1)]) for _ in nodes]
+        self.transports = [GroupTransport([torch.zeros(1)]) for _ in nodes]
         for transport in self.transports:
             stack.callback(transport.close)
 

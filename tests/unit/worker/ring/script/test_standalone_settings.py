@@ -11,10 +11,10 @@ from reknit.worker.ring.script.session import RingSession
 def test_standalone_worker_reads_only_its_two_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     assert RingSession(None).context.verify_weights
     monkeypatch.setenv("REKNIT_VERIFY_WEIGHTS", " Off ")
-    monkeypatch.setenv("REKNIT_TRANSPORT", "gloo")
+    monkeypatch.setenv("REKNIT_TRANSPORT", "nccl")
     monkeypatch.setenv("REKNIT_SLOTS", "many")
     context = RingSession(None).context
-    assert (context.verify_weights, context.transport, context.slots) == (False, "gloo", 0)
+    assert (context.verify_weights, context.transport, context.slots) == (False, "nccl", 0)
 
 
 @pytest.mark.parametrize("variable", ["REKNIT_VERIFY_WEIGHTS", "REKNIT_TRANSPORT"])

@@ -18,20 +18,14 @@ CPU_TENSORS = [torch.zeros(1)]
 def test_transport_setting_is_validated(tmp_path: Path) -> None:
     assert resolve({}, {}, tmp_path).options.transport == "tcp"
     assert resolve({}, {"REKNIT_TRANSPORT": "nccl"}, tmp_path).options.transport == "nccl"
-    with pytest.raises(UsageError, match=r"transport must be tcp.*nccl.*gloo, not 'mpi'"):
+    with pytest.raises(UsageError, match=r"transport must be tcp.*nccl, not 'mpi'"):
         resolve({"transport": "mpi"}, {}, tmp_path)
-
-
-def test_unknown_transport_error_lists_valid_ones() -> None:
-    with pytest.raises(UsageError, match="unknown transport 'mpi'") as caught:
-        GroupTransport("mpi", CPU_TENSORS)
-    assert "use tcp, or nccl for cuda tensors" in caught.value.hint
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="requires a machine without a GPU")
 def test_nccl_is_rejected_without_cuda() -> None:
     with pytest.raises(UsageError, match="needs CUDA"):
-        GroupTransport("nccl", CPU_TENSORS)
+        GroupTransport(CPU_TENSORS)
 
 
 @pytest.mark.parametrize(
@@ -51,7 +45,7 @@ def test_nccl_requires_parameters_on_one_gpu(
     with pytest.raises(
         UsageError, match=f"all parameters on one cuda device, but they are on {words}"
     ):
-        GroupTransport("nccl", tensors)
+        GroupTransport(tensors)
 
 
 def test_nccl_is_rejected_when_its_calls_would_block(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -59,11 +53,11 @@ def test_nccl_is_rejected_when_its_calls_would_block(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(dist, "is_nccl_available", lambda: True)
     monkeypatch.setenv("NCCL_COMM_BLOCKING", "1")
     with pytest.raises(UsageError, match="NCCL_COMM_BLOCKING=1"):
-        GroupTransport("nccl", CPU_TENSORS)
+        GroupTransport(CPU_TENSORS)
 
 
 def test_nccl_is_rejected_when_torch_lacks_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(dist, "is_nccl_available", lambda: False)
     with pytest.raises(UsageError, match="has no NCCL"):
-        GroupTransport("nccl", CPU_TENSORS)
+        GroupTransport(CPU_TENSORS)
