@@ -4,21 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
 import secrets
 import socket
-import time
 from collections.abc import AsyncIterator, Sequence
-from functools import partial
 from pathlib import Path
-
-import msgspec
 
 from reknit import telemetry
 from reknit._utils import state_files
 from reknit._utils.background_tasks import Tasks
-from reknit._utils.errors import ReknitError, UsageError
+from reknit._utils.errors import ReknitError
 from reknit.bus.bus import Bus
 from reknit.bus.reducer_types import Decision, ReducerInput
 from reknit.bus.service import HistoryHooks, Runner, Service, run_process, run_service
@@ -29,7 +24,6 @@ from reknit.deploy.service_health import UNDELIVERED_FILE, ServiceWatcher
 from reknit.events import Event
 from reknit.job.status.incidents import FAILURES
 from reknit.job.status.model import Status
-from reknit.job.status.reporting import report
 
 from .alerting import Notification
 from .autoscaler import ProviderRequest
@@ -63,7 +57,6 @@ async def _run() -> None:
 
     @contextlib.asynccontextmanager
     async def serve(bus: Bus, runner: Runner[View]) -> AsyncIterator[None]:
-        await bus.serve("monitor", "status", partial(_reply_with_status, runner))
         sources = Sources(
             lambda: runner.states, bus, watcher, senders, lambda: runner.ready and bus.connected
         )
@@ -135,19 +128,6 @@ async def _report_last_failures(bus: Bus, runner: Runner[View], senders: Sequenc
         async with asyncio.timeout(_LAST_REPORT_TIMEOUT):
             for job, alert in unreported:
                 await bus.publish(job, alert)
-
-
-async def _reply_with_status(runner: Runner[View], request: bytes) -> bytes:
-    if not runner.ready:
-        raise UsageError(
-            "the monitor is still replaying the event log", hint="try again in a moment"
-        )
-    job = request.decode()
-    if view := runner.states.get(job):
-        reply = msgspec.to_builtins(report(view.status, time.monotonic()))
-    else:
-        reply = {"job": job, "state": "unknown", "known": sorted(runner.states)}
-    return json.dumps(reply).encode()
 
 
 def _record_trace(job: str, trace: RecoveryTrace) -> None:

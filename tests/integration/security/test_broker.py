@@ -108,7 +108,7 @@ async def test_role_permissions(broker: Broker, keys: Keys, key: str, role: str)
             f"reknit.{OTHER}.heartbeat.me",
             f"live.reknit.{JOB}.world.changed",
             f"reknit-svc.output-{OTHER}.node",
-            "reknit-svc.monitor.status",
+            "reknit-svc.monitor.ping",
             "$SYS.REQ.ACCOUNT.PING.CONNZ",
         ):
             assert not await may_publish(client, subject), subject

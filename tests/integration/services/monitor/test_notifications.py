@@ -137,7 +137,7 @@ async def test_invalid_webhook_url_exits_with_usage_error(
     assert "Traceback" not in stderr
     async with joined(endpoint) as bus:
         with pytest.raises(ControlPlaneUnreachable):
-            await bus.request("monitor", "status", b"j", timeout=0.2)
+            await bus.request("monitor", "ping", timeout=0.2)
 
 
 def grouping_for(seconds: float, directory: Path) -> dict[str, str]:

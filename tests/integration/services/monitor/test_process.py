@@ -1,6 +1,4 @@
-"""Tests for the monitor as a process with a real broker: alerts, status requests, dashboard and
-metrics.
-"""
+"""Tests for the monitor as a process with a real broker: alerts, dashboard and metrics."""
 
 from __future__ import annotations
 
@@ -46,6 +44,18 @@ async def server_sent_events(stream: httpx.Response) -> AsyncIterator[tuple[str,
             kind = line.removeprefix("event: ")
         elif line.startswith("data: "):
             yield kind, json.loads(line.removeprefix("data: "))
+
+
+async def dashboard_snapshot(ping_reply: dict[str, Any]) -> dict[str, Any]:
+    """Return what a newly opened dashboard receives about the latest job."""
+    token = await asyncio.to_thread(Path(ping_reply["token_file"]).read_text)
+    headers = {"Authorization": f"Bearer {token.strip()}"}
+    async with (
+        httpx.AsyncClient(headers=headers, timeout=TIMEOUT) as http,
+        http.stream("GET", f"http://127.0.0.1:{ping_reply['port']}/stream") as stream,
+    ):
+        _, snapshot = await anext(server_sent_events(stream))
+        return snapshot
 
 
 @pytest.mark.slow
@@ -127,17 +137,13 @@ async def test_monitor_serves_status_dashboard_metrics_and_health(
             )
             await bus.publish("j", STUCK)
             status: dict[str, Any] = {}
-            while status.get("alerts", []) == [] or status["progress"]["loss"] != 0.25:
-                status = json.loads(await bus.request("monitor", "status", b"j", timeout=TIMEOUT))
+            while not status.get("alerts") or status["progress"]["loss"] != 0.25:
+                status = await dashboard_snapshot(reply)
             assert status["state"] == "degraded"
             assert status["world"]["members"] == ["a", "b"]
             assert status["progress"]["committed"] == 3
             assert status["progress"]["steps"] == 10
-            assert {"worker", "phase", "step", "rate", "rss", "loss", "node"} <= set(
-                status["workers"][0]
-            )
-            unknown = json.loads(await bus.request("monitor", "status", b"other", timeout=TIMEOUT))
-            assert unknown == {"job": "other", "state": "unknown", "known": ["j"]}
+            assert {"worker", "phase", "rss", "node"} <= set(status["workers"]["a"])
 
             async with httpx.AsyncClient(
                 base_url=f"http://127.0.0.1:{reply['port']}", timeout=TIMEOUT
@@ -155,6 +161,7 @@ async def test_monitor_serves_status_dashboard_metrics_and_health(
                 assert token_file.stat().st_mode & 0o077 == 0
                 http.headers["Authorization"] = f"Bearer {token_file.read_text().strip()}"
                 assert (await http.get("/else")).status_code == 404
+                assert (await http.get("/stream?job=other")).status_code == 404
                 async with http.stream("GET", "/stream?job=j") as stream:
                     updates = server_sent_events(stream)
                     kind, whole = await anext(updates)
@@ -204,19 +211,19 @@ async def test_monitor_is_not_ready_during_broker_outage_and_recovers(
 async def test_monitor_runs_without_dashboard_when_port_is_in_use(
     endpoint: Endpoint, capfd: pytest.CaptureFixture[str]
 ) -> None:
+    received: list[Received] = []
     with socket.socket() as holder:
         holder.bind(("127.0.0.1", 0))
         holder.listen()
         port = holder.getsockname()[1]
         async with joined(endpoint) as bus:
+            await bus.follow(received.append, job="j", areas=["monitor"])
             with ServiceProcess("monitor", endpoint, REKNIT_MONITOR_PORT=str(port)) as monitor:
                 reply = await ready(bus, "monitor", monitor.pid)
                 assert "port" not in reply
                 await submit_job(bus)
-                assert (
-                    json.loads(await bus.request("monitor", "status", b"j", timeout=TIMEOUT))["job"]
-                    == "j"
-                )
+                await bus.publish("j", STUCK)
+                await until(lambda: any(r.event.alert == "worker-stuck" for r in received), "alert")
     assert f"cannot listen on 127.0.0.1:{port}" in (stderr := capfd.readouterr().err)
     assert "REKNIT_MONITOR_PORT" in stderr
 
