@@ -15,7 +15,7 @@ from urllib.error import HTTPError, URLError
 from urllib.parse import urlsplit
 
 from reknit._utils import log
-from reknit._utils.background_tasks import Tasks
+from reknit._utils.background_tasks import Tasks, wait_for_event
 from reknit._utils.backoff import pauses
 from reknit._utils.formatting import format_count
 from reknit.config.settings import MonitorSettings
@@ -104,8 +104,7 @@ class Sender:
         while True:
             self._unsent = [await self._queue.get()]
             if self._groups:
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._ending.wait(), GROUP_SECONDS)
+                await wait_for_event(self._ending, GROUP_SECONDS)
                 self._take_queued()
             for batch in _by_job(self._unsent):
                 await self._send(batch)

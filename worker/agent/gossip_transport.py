@@ -77,7 +77,7 @@ class GossipTransport(asyncio.DatagramProtocol):
     def meet(self, addresses: Iterable[Address]) -> None:
         """Contact other nodes."""
         if core := self.core:
-            core.join(address for address in addresses if address != split(self.address))
+            core.join(addresses)
             self._flush(core)
 
     def report(self) -> dict[str, Any]:

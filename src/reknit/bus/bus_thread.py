@@ -82,11 +82,6 @@ class BusThread:
         return self._bus.client_id if self._bus else 0
 
     @property
-    def event_log_id(self) -> str:
-        """See `Bus.event_log_id`. It remains available while the broker is unreachable."""
-        return self._bus.event_log_id if self._bus else ""
-
-    @property
     def connected(self) -> bool:
         """See `Bus.connected`."""
         return self._bus is not None and self._bus.connected

@@ -15,7 +15,7 @@ import msgspec
 
 from reknit._utils import output
 from reknit._utils.errors import ReknitError, RunFailed
-from reknit._utils.formats import check_format
+from reknit._utils.formats import decode_stored
 from reknit.checkpoint.lineage import usable_manifests
 from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.checkpoint.storage import (
@@ -156,7 +156,7 @@ class JobNamer:
         while True:
             path = directory / f"{len(claims) + 1}.json"
             try:
-                claim = msgspec.json.decode(check_format(path.read_bytes(), path), type=Claim)
+                claim = decode_stored(path.read_bytes(), path, Claim)
             except FileNotFoundError:
                 claim = choose_claim(invocation, claims, running)
                 if claim in claims:

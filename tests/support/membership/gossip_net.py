@@ -62,9 +62,9 @@ class Net:
             preset=self.preset,
             seed=self._rng.randrange(2**32),
             now=self.now,
-            seeds=[address(s) for s in seeds],
             members=known,
         )
+        node.join(map(address, seeds))
         self.nodes[name] = node
         self.stopped.discard(name)
         self._flush(name)

@@ -13,7 +13,7 @@ import msgspec
 
 from reknit._utils import output
 from reknit._utils.errors import ReknitError
-from reknit._utils.formats import check_format
+from reknit._utils.formats import decode_stored
 from reknit.checkpoint.storage import (
     RETRY_TIMEOUT,
     StoragePath,
@@ -80,7 +80,7 @@ class Records:
         except (ReknitError, OSError):
             return None
         with contextlib.suppress(msgspec.DecodeError):
-            return msgspec.json.decode(check_format(data, path), type=Record)
+            return decode_stored(data, path, Record)
         return None
 
     def claim(self, record: Record) -> bool:

@@ -58,7 +58,6 @@ class Gossip:
 
     Args:
         seed: The seed of the random number generator.
-        seeds: The addresses to `join`.
         members: The initial view, if it is known.
     """
 
@@ -69,7 +68,6 @@ class Gossip:
         preset: Preset,
         seed: int,
         now: float,
-        seeds: Iterable[Address] = (),
         members: Iterable[MemberUpdate] = (),
     ) -> None:
         rng = random.Random(seed)
@@ -94,7 +92,6 @@ class Gossip:
         self._next_round = now + rng.random() * preset.ping_interval
         self._next_probe = now + rng.random() * preset.probe_interval
         self._next_housekeeping = now + rng.random() * preset.reconnect_interval
-        self.join(seeds)
 
     def report(self) -> dict[str, Any]:
         """Return the gossip fields of a `NodeHeartbeat`. Round-trip times are in milliseconds."""

@@ -164,13 +164,8 @@ def test_name_of_departed_node_can_be_reused_at_new_address() -> None:
     assert all(
         not (held := g.view.get("n2")) or held.state == MemberState.LEFT for g in net.nodes.values()
     )
-    joining = Gossip(
-        LocalNode("n2", 2, address("elsewhere")),
-        preset=TRAIN,
-        seed=1,
-        now=net.now,
-        seeds=[address("n0")],
-    )
+    joining = Gossip(LocalNode("n2", 2, address("elsewhere")), preset=TRAIN, seed=1, now=net.now)
+    joining.join([address("n0")])
     net.nodes["elsewhere"] = joining
     net._flush("elsewhere")
     net.run(5.0)
@@ -183,13 +178,9 @@ def test_new_name_at_existing_address_replaces_old_name() -> None:
     net.add_many(5)
     net.run(2.0)
     net.crash("n2")
-    net.nodes["n2"] = Gossip(
-        LocalNode("fresh", 2, address("n2")),
-        preset=TRAIN,
-        seed=1,
-        now=net.now,
-        seeds=[address("n0")],
-    )
+    fresh = Gossip(LocalNode("fresh", 2, address("n2")), preset=TRAIN, seed=1, now=net.now)
+    fresh.join([address("n0")])
+    net.nodes["n2"] = fresh
     net._flush("n2")
     net.run(1.0)
     for node in net.nodes.values():
@@ -200,9 +191,8 @@ def test_node_is_notified_when_superseded_by_newer_process() -> None:
     net = Net()
     net.add_many(5)
     net.run(1.0)
-    later = Gossip(
-        LocalNode("n2", 9, address("x")), preset=TRAIN, seed=1, now=net.now, seeds=[address("n0")]
-    )
+    later = Gossip(LocalNode("n2", 9, address("x")), preset=TRAIN, seed=1, now=net.now)
+    later.join([address("n0")])
     net.nodes["x"] = later
     net._flush("x")
     net.run(5.0)
