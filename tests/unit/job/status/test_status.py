@@ -312,6 +312,8 @@ def test_report_is_valid_json_with_non_finite_loss() -> None:
     text = json.dumps(to_builtins(plain), allow_nan=False)
     assert json.loads(text)["progress"]["loss"] is None
     assert plain.workers[0].silent == 1.5
+    fields = json.loads(text)["workers"][0]
+    assert {"worker", "phase", "step", "rate", "rss", "loss", "node"} <= set(fields)
     assert plain.progress.loss_finite is False
 
 
