@@ -70,6 +70,7 @@ class RingPeer:
     def __init__(self, args: argparse.Namespace, control: Connection) -> None:
         # These import torch, which the process of a server does not need.
         from reknit.worker.ring.transports import Transport
+        from reknit.worker.ring.transports.digests import start_digest
         from reknit.worker.ring.transports.servers import ServerTransport
 
         context = WorkerContext(
@@ -103,6 +104,7 @@ class RingPeer:
         self._is_first_sum = True
 
         self._selected: list[ReductionSelected] = []
+        self._start_digest = start_digest
         self._servers = ServerTransport(context, self._selected.append)
         for number, address in enumerate(args.server):
             self._servers.on_event(
@@ -120,7 +122,7 @@ class RingPeer:
         start_time = time.perf_counter()
         for _ in range(times):
             if self._servers.selected:
-                self._servers.ordered_sum(self._links, self._work)
+                self._servers.ordered_sum(self._links, self._work, self._start_digest(0))
             else:
                 self._transport.ordered_sum(self._links, self._work, negotiate=self._is_first_sum)
                 self._is_first_sum = False

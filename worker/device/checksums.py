@@ -40,6 +40,7 @@ _ROW_BYTES = 4 * _ROW_WORDS
 _MIN_BLOCK_ROWS = 64
 _MAX_BLOCK_ROWS = 1024
 _PREFERRED_BLOCKS = 128
+_FEW_BLOCKS = 8
 _THREADS = 8
 _POOL_BYTES = 2**27  # Less is hashed too quickly to be worth starting threads.
 _THREADED_BYTES = 2**20  # A smaller tensor is hashed faster than it is passed to a thread.
@@ -47,23 +48,6 @@ _THREADED_BYTES = 2**20  # A smaller tensor is hashed faster than it is passed t
 # row size or of the keys would make existing checkpoints appear damaged.
 _POSITION_INCREMENT = np.uint64(0x9E3779B97F4A7C15)
 _MIX_MULTIPLIERS = np.array([0xBF58476D1CE4E5B9, 0x94D049BB133111EB], np.uint64)
-
-
-def hash_bytes(parts: Iterable[torch.Tensor]) -> int:
-    """Return a nonzero hash of contiguous integer tensors.
-
-    Those on accelerators share one synchronization.
-    """
-    downloads = Downloads()
-    hasher = xxhash.xxh3_64()
-
-    def update(part: torch.Tensor) -> None:
-        hasher.update(part.numpy().data)
-
-    for part in parts:
-        downloads.then(functools.partial(update, downloads.start(part)))
-    downloads.wait()
-    return hasher.intdigest() or 1
 
 
 def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
@@ -152,7 +136,9 @@ class RunningChecksum:
         return _combine(torch.from_numpy(sums))
 
 
-def download_row_sums(tensors: Sequence[torch.Tensor], downloads: Downloads) -> list[torch.Tensor]:
+def download_row_sums(
+    tensors: Sequence[torch.Tensor], downloads: Downloads, *, has_free_memory: bool = False
+) -> list[torch.Tensor]:
     """Return the :func:`row_sums` of each tensor on the host.
 
     They are valid after ``downloads.wait()``.
@@ -163,13 +149,13 @@ def download_row_sums(tensors: Sequence[torch.Tensor], downloads: Downloads) -> 
 
     sums = {}
     for device, group in by_device.items():
-        on_host = downloads.start(row_sums(*group))
+        on_host = downloads.start(row_sums(*group, has_free_memory=has_free_memory))
         row_counts = [math.ceil(tensor.nbytes / _ROW_BYTES) for tensor in group]
         sums[device] = iter(on_host.split(row_counts))
     return [next(sums[tensor.device]) for tensor in tensors]
 
 
-def row_sums(*tensors: torch.Tensor, total_bytes: int | None = None) -> torch.Tensor:
+def row_sums(*tensors: torch.Tensor, has_free_memory: bool = False) -> torch.Tensor:
     """Return a vector with the ``int64`` hash of each row of the tensors, in order.
 
     The result is on the tensors' device, and this function does not wait for it. If that device is
@@ -177,14 +163,13 @@ def row_sums(*tensors: torch.Tensor, total_bytes: int | None = None) -> torch.Te
 
     Args:
         tensors: At least one tensor. All must be on the same device, and each starts a new row.
-        total_bytes: The size of the whole state, if the caller hashes it in several calls. It
-            affects only the size of the blocks.
+        has_free_memory: Whether a step has just freed its activations, so that a few large blocks
+            fit. This does not affect the result.
     """
     if not tensors[0].is_cpu:
-        if total_bytes is None:
-            total_bytes = sum(tensor.nbytes for tensor in tensors)
+        blocks = _FEW_BLOCKS if has_free_memory else _PREFERRED_BLOCKS
         with suppress(torch.OutOfMemoryError):
-            return _sum_on_device(tensors, total_bytes)
+            return _sum_on_device(tensors, blocks)
 
     sums = [_sum_on_host(raw(tensor)) for tensor in tensors]
     return torch.from_numpy(np.concatenate(sums))
@@ -207,10 +192,10 @@ def _sum_on_host(data: npt.NDArray[np.uint8]) -> npt.NDArray[np.int64]:
     return np.concatenate([np.einsum("ij,j->i", rows, keys) for rows in matrices])
 
 
-def _sum_on_device(tensors: Sequence[torch.Tensor], total_bytes: int) -> torch.Tensor:
+def _sum_on_device(tensors: Sequence[torch.Tensor], blocks: int) -> torch.Tensor:
     """Compute the row sums with torch. The result must equal that of :func:`_sum_on_host`."""
     device = tensors[0].device
-    preferred_rows = total_bytes // _ROW_BYTES // _PREFERRED_BLOCKS
+    preferred_rows = sum(tensor.nbytes for tensor in tensors) // _ROW_BYTES // blocks
     block_rows = min(max(preferred_rows, _MIN_BLOCK_ROWS), _MAX_BLOCK_ROWS)
     keys = _keys(device)
     # The int64 keys promote the products to 64 bits. Keeping this in one expression frees each

@@ -7,6 +7,7 @@ For a DTensor, pass its local shard.
 
 from __future__ import annotations
 
+import collections
 import math
 import types
 from collections.abc import Callable, Iterable, Sequence
@@ -60,10 +61,10 @@ class Downloads:
 
     def snapshot(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         """Return the current values of tensors that may change, for the next :meth:`then`."""
-        copies = [self.start(tensor) for tensor in tensors]
+        copies = transfer_together(tensors, HOST, self.start)
         if not self._devices:
             return copies
-        # The callback will be deferred, and `start` has not copied the CPU tensors.
+        # The callback will be deferred, and the CPU tensors have not been copied.
         for index, tensor in enumerate(tensors):
             if tensor.device == HOST:
                 copies[index] = tensor.clone()
@@ -84,6 +85,25 @@ class Downloads:
         self._callbacks = []
         for callback in callbacks:
             callback()
+
+
+def transfer_together(
+    tensors: Sequence[torch.Tensor],
+    device: torch.device,
+    transfer: Callable[[torch.Tensor], torch.Tensor],
+) -> list[torch.Tensor]:
+    """Move small tensors to a device, with one ``transfer`` for those of a dtype and an origin."""
+    groups = collections.defaultdict(list)
+    for index, tensor in enumerate(tensors):
+        if tensor.device != device:
+            groups[tensor.device, tensor.dtype].append(index)
+    moved = list(tensors)
+    for indices in groups.values():
+        vector = transfer(torch.cat([tensors[index].reshape(-1) for index in indices]))
+        parts = vector.split([tensors[index].numel() for index in indices])
+        for index, part in zip(indices, parts, strict=True):
+            moved[index] = part.view(tensors[index].shape)
+    return moved
 
 
 def on_device(tensor: torch.Tensor, start: int, stop: int) -> torch.Tensor:

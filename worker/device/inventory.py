@@ -44,6 +44,11 @@ def is_unused(device: torch.device) -> bool:
     return device.type == "cuda" and torch_internals.reserved_memory(torch.cuda, device.index) == 0
 
 
+def gpu_uuid(device: torch.device) -> str:
+    """Return a name of a GPU that is the same in all processes, or "" for any other device."""
+    return str(torch.cuda.get_device_properties(device).uuid) if device.type == "cuda" else ""
+
+
 def model_name(device: torch.device) -> str:
     """Return the model of an accelerator, or an empty string if it is unknown."""
     accelerator = torch.accelerator.current_accelerator()

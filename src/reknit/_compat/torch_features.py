@@ -83,6 +83,7 @@ def _probe_ring_mode() -> None:
         _expect("_foreach_copy_", tensor.item(), 1)
         internals.add_all([tensor], [tensor + 1])
         _expect("_foreach_add_", tensor.item(), 3)
+        _expect("_foreach_norm", internals.norm_all([-tensor], torch.float64)[0].item(), 3)
         _expect("the version counter", internals.tensor_version(tensor.zero_()) > version)
         loss = torch.nn.functional.mse_loss(torch.nn.Parameter(tensor), tensor, reduction="sum")
         # ATen encodes the reduction "sum" as 2.

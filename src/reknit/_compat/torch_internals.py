@@ -66,6 +66,11 @@ def add_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) ->
     sys.modules["torch"]._foreach_add_(targets, sources)
 
 
+def norm_all(tensors: Sequence[torch.Tensor], dtype: torch.dtype) -> list[torch.Tensor]:
+    """Return the Euclidean norm of each tensor, computed in ``dtype``."""
+    return list(sys.modules["torch"]._foreach_norm(tensors, 2, dtype=dtype))
+
+
 def loss_reduction(node: Any) -> int | None:
     """Return the reduction that the autograd node of a loss has saved, or None for other nodes."""
     return getattr(node, "_saved_reduction", None)

@@ -90,6 +90,8 @@ class RunContext(NodeOptions, frozen=True, kw_only=True):
     secret: str = ""
     # The address that workers listen on, which must be reachable from other nodes.
     host: str = "127.0.0.1"
+    # Whether the user has passed `--trust-network` on this node.
+    trust_network: bool = False
     # The node's labels, such as rack and zone.
     labels: dict[str, str] = msgspec.field(default_factory=dict)
     mode: Mode = "ring"

@@ -216,8 +216,8 @@ class NodeSettings(_Group, frozen=True):
         bool,
         Setting(
             "In a secured cluster, allow features that use PyTorch's unauthenticated connections: "
-            "restart mode across hosts, and --transport nccl. reknit's own connections stay "
-            "authenticated and encrypted."
+            "restart mode across hosts, and --transport nccl. In any cluster, let --transport auto "
+            "use NCCL across hosts. reknit's own connections stay authenticated and encrypted."
         ),
     ] = False
     reduction_servers: Annotated[

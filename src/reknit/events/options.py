@@ -130,8 +130,8 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
         Setting(
             "Number of consecutive micro-batches whose gradients are added first. A worker needs "
             "one gradient buffer per block, so set this to the number of micro-batches per worker "
-            "to save memory. The value affects rounding. 0 uses the value in the script, which "
-            "defaults to 1.",
+            "to save memory. The value affects rounding. 0 uses the value in the script. Without "
+            "one, it is 1, but a worker with nondeterministic kernels needs only one buffer.",
             modes=RING,
             parsed_as=SlotCount,
         ),
@@ -293,10 +293,11 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
         str,
         Setting(
             "Transport for the gradient all-reduce: `tcp` uses reknit's own connections, and "
-            "`nccl` sends from GPU to GPU. Both sum the gradients in the same order.",
+            "`nccl` sends from GPU to GPU. `auto` uses NCCL while each worker has its own GPU, and "
+            "either all are on one node or each node has --trust-network. All give the same sum.",
             modes=RING,
-            metavar="tcp|nccl",
-            parsed_as=Literal["tcp", "nccl"],
+            metavar="tcp|nccl|auto",
+            parsed_as=Literal["tcp", "nccl", "auto"],
         ),
     ] = "tcp"
     gradient_dtype: Annotated[

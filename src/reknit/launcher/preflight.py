@@ -241,7 +241,7 @@ def _run_python(*args: str, pass_fds: tuple[int, ...] = ()) -> subprocess.Comple
 
 async def check_transport(name: str, node: str) -> None:
     """Raise `UsageError` if this node cannot use an all-reduce transport, such as `nccl`."""
-    if name == "tcp":
+    if name != "nccl":
         return
     argv = [sys.executable, "-P", "-c", _PROBE_TRANSPORT]
     probe = await asyncio.create_subprocess_exec(*argv, stdin=DEVNULL, stdout=PIPE, stderr=DEVNULL)

@@ -244,7 +244,7 @@ def _check_combinations(settings: Settings, flags: TorchrunConfig) -> None:
             "batch is the same at every size",
         )
     transport = settings.options.transport
-    if settings.node.reduction_servers and transport != "tcp":
+    if settings.node.reduction_servers and transport == "nccl":
         raise _conflict("reduction servers", f"--transport {transport}", "use --transport tcp")
     if settings.options.attach and (flags.ranks.no_python or os.getenv("PYTHON_EXEC")):
         raise UsageError(
@@ -334,7 +334,7 @@ def check_node_address(host: str) -> None:
 
 def check_torch_connections(node: NodeSettings, spec: JobSubmitted) -> None:
     """Raise `UsageError` if a secured run would use PyTorch's unauthenticated connections."""
-    if spec.transport != "tcp":
+    if spec.transport == "nccl":
         feature = f"--transport {spec.transport}"
     elif spec.mode == "restart" and spec.max_nodes > 1:
         feature = "restart mode on several nodes"
@@ -439,6 +439,7 @@ def agent_context(
         node=node,
         secret=launch.secret,
         host=host,
+        trust_network=settings.node.trust_network,
         data_dir=str(Path(settings.node.data_dir or directory.home / "data").absolute()),
         nproc=count_node_workers(run, launch.spec.nproc_per_node),
         script=script.typed,

@@ -26,7 +26,7 @@ def gradients_of(
         "block_size": 1,
         "gradient_dtype": "fp32",
         "allocate": lambda size: np.full(size, 255, np.uint8),
-        "on_device": False,
+        "uses_host": lambda: True,
     }
     return StepGradients(
         tracked, Downloads(), slots=slots, merge_rules=merge_rules, **defaults | options

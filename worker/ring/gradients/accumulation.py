@@ -7,6 +7,7 @@ of earlier rounds are therefore training state, and are saved and transferred li
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import math
 from collections.abc import Callable, Iterable, Mapping
@@ -15,8 +16,10 @@ from typing import Any, Literal, TypeAlias
 import torch
 from torch.utils.hooks import RemovableHandle
 
+from reknit._compat.torch_internals import norm_all
 from reknit._utils.errors import UnsupportedInRingMode, UsageError
 from reknit.events.common import encode_adaptive_accumulation
+from reknit.worker.device.inventory import HOST
 
 LrRule: TypeAlias = Literal["linear", "sqrt"]
 _LR_RULES: dict[str, Callable[[float], float]] = {"linear": float, "sqrt": math.sqrt}
@@ -108,14 +111,24 @@ class NoiseEstimate:
             self.steps = 0
 
 
-def squared_norm(tensors: Iterable[torch.Tensor]) -> float:
-    """Return the sum of the squares of all elements, computed in fp64 and in a fixed order."""
-    total: torch.Tensor | None = None
+def squared_norm(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
+    """Return the sum of the squares of all elements, computed in a fixed order.
+
+    The CPU uses fp64. An accelerator uses fp32 for each tensor, with a few kernels for all of them.
+    """
+    total = torch.zeros((), dtype=torch.float64, device=HOST)
+    by_device = collections.defaultdict(list)
     for tensor in tensors:
-        for part in tensor.reshape(-1).split(_NORM_CHUNK):
-            squares = part.double().square().sum()
-            total = squares if total is None else squares + total.to(part.device)
-    return 0.0 if total is None else float(total)
+        if tensor.is_cpu:
+            for part in tensor.reshape(-1).split(_NORM_CHUNK):
+                total = part.double().square().sum() + total
+        else:
+            by_device[tensor.device, tensor.dtype].append(tensor)
+    for (device, dtype), group in by_device.items():
+        norms = torch.stack(norm_all(group, torch.promote_types(dtype, torch.float32)))
+        # A scalar on the CPU needs no transfer.
+        total = norms.square().sum() + (total if total.is_cpu else total.to(device))
+    return total
 
 
 @dataclasses.dataclass
@@ -152,10 +165,10 @@ class GradientSum:
         self.totals = None if self.is_last_round else (names, values, counts)
         return values, counts
 
-    def record_norm(self, means: Iterable[torch.Tensor]) -> None:
+    def record_norm(self, totals: list[torch.Tensor], divisors: Mapping[Any, torch.Tensor]) -> None:
         """Measure a complete step's mean gradient, if the noise estimate needs it."""
         if self.measures_norm and self.is_last_round:
-            self.squared_norm = squared_norm(means)
+            self.squared_norm = float(squared_norm(each / divisors[each.dtype] for each in totals))
 
 
 class Accumulation:

@@ -16,16 +16,20 @@ buffer must keep its shape, unless it was empty.
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import difflib
 import fnmatch
 import functools
 import math
+import operator
 from collections.abc import Callable, Iterator
+from typing import Any
 
 import torch
 
 from reknit._compat.torch_internals import (
+    copy_all,
     is_norm_layer,
     is_persistent,
     is_spectral_norm_vector,
@@ -33,6 +37,8 @@ from reknit._compat.torch_internals import (
 )
 from reknit._utils.errors import UnsupportedInRingMode, UsageError
 from reknit.checkpoint.codec import dtype_name, parse_dtype
+from reknit.worker.device.checksums import download_row_sums
+from reknit.worker.device.copies import Downloads, transfer_together
 from reknit.worker.device.generators import preserve_rng
 from reknit.worker.device.inventory import HOST, common_device
 from reknit.worker.ring.tracked import Tracked
@@ -41,6 +47,9 @@ from .layout import TensorSpec, as_real
 
 Merge = Callable[[torch.Tensor | None, list[torch.Tensor]], torch.Tensor]
 """Computes a buffer's new value from its values before the step and after each slot."""
+
+
+_Values = tuple[torch.Tensor | None, torch.Tensor | None]  # Before and after a slot.
 
 
 def _sum(before: torch.Tensor | None, values: list[torch.Tensor]) -> torch.Tensor:
@@ -127,22 +136,25 @@ class ModuleBuffer:
         self.name, dtype, self.shape, _ = spec
         self.dtype = parse_dtype(dtype)
         self.committed = committed  # None if the forward pass creates the buffer.
+        self.downloaded: torch.Tensor | None = None  # The result of `previous`, on the host.
         self.module, self._attribute = tracked.owner(self.name)
         self.is_persistent = is_persistent(self.module, self._attribute)
 
         # The value of a single slot needs no merging.
         default = "mean" if slots == 1 else "constant"
-        how = rules.find(self.name, self.module, self._attribute) or default
-        self._rule = how if isinstance(how, str) else "function"
+        how = rules.find(self.name, self.module, self._attribute)
+        self.is_declared = how is not None
+        how = how or default
+        self.rule = how if isinstance(how, str) else "function"
         self._function = MERGE_FUNCTIONS.get(how) if isinstance(how, str) else how
-        self.spec = spec._replace(role=self._rule)
+        self.spec = spec._replace(role=self.rule)
 
         real = as_real(torch.empty(self.shape, dtype=self.dtype, device="meta"))
         self._is_integer = not real.is_floating_point()
         fits_fp32 = real.itemsize <= (1 if self._is_integer else 4)
         self.form_of_rows = (
             torch.float32 if fits_fp32 else torch.float64,
-            (_ROWS.get(self._rule, slots), *real.shape),
+            (_ROWS.get(self.rule, slots), *real.shape),
         )
 
     def _if_in_form(self, tensor: torch.Tensor | None) -> torch.Tensor | None:
@@ -158,12 +170,9 @@ class ModuleBuffer:
         """Return the committed value, with the same exceptions."""
         return self._if_in_form(self.committed)
 
-    def restore(self) -> None:
-        """Reset the buffer to its committed value, unless it is about to become a cache."""
-        current, previous = self.current(), self.previous()
-        if current is not None and previous is not None:
-            current.copy_(previous)
-        elif self.is_persistent:
+    def replace(self) -> None:
+        """Assign a copy of the committed value, unless the buffer is about to become a cache."""
+        if self.is_persistent:
             value = None if self.committed is None else self.committed.clone()
             own_buffers(self.module)[self._attribute] = value
 
@@ -182,14 +191,14 @@ class ModuleBuffer:
         if after is None:
             return math.inf
         is_changed = before is None or not torch.equal(before, after)
-        if not is_changed and self._rule in ("constant", "mean"):
+        if not is_changed and self.rule in ("constant", "mean"):
             return 0
-        if self._rule == "constant":
+        if self.rule == "constant":
             if changed_elements(before, after).any():
                 raise self._undeclared_error()
             return 0
 
-        is_mean = self._rule in ("mean", "mean_of_all")
+        is_mean = self.rule in ("mean", "mean_of_all")
         bits = 50 if is_mean else 53  # Up to these sizes, the result is exact in fp64.
         if after.dtype is torch.int64 and (abs(after.numpy()) > 2**bits).any():
             raise UnsupportedInRingMode(
@@ -201,7 +210,7 @@ class ModuleBuffer:
             rows[slot] = as_real(after)
         elif is_mean or slot == 0:
             rows.copy_(as_real(after))
-        if self._rule == "mean":  # The second row counts the slots that changed each element.
+        if self.rule == "mean":  # The second row counts the slots that changed each element.
             rows[1] = 1
             rows.masked_fill_(~changed_elements(before, after), 0)
         if is_mean and weight != 1:
@@ -225,12 +234,12 @@ class ModuleBuffer:
 
     def merge(self, rows: torch.Tensor, used_slots: int, weight: float) -> torch.Tensor:
         """Return the new value in new host memory, given the sum of the rows of all slots."""
-        if self._rule == "first":
+        if self.rule == "first":
             return self._from_row(rows[0])
-        if self._rule == "mean_of_all":
+        if self.rule == "mean_of_all":
             return self._from_row(rows[0] / weight)
 
-        before = self.previous()
+        before = self.previous() if self.downloaded is None else self.downloaded
         if before is not None:
             before = before.to(HOST)
         if not self._function:
@@ -317,6 +326,60 @@ class ModuleBuffers:
         for entry in self.entries:
             if (current := entry.current()) is not None:
                 entry.committed = current.clone()
+            entry.downloaded = None
+
+    def restore(self) -> None:
+        """Reset the buffers to their committed values."""
+        pairs = collections.defaultdict[Any, tuple[list[Any], list[Any]]](lambda: ([], []))
+        for entry in self.entries:
+            current, previous = entry.current(), entry.previous()
+            if current is None or previous is None:
+                entry.replace()
+            else:  # A single kernel copies the tensors of one dtype.
+                targets, sources = pairs[current.dtype]
+                targets.append(current)
+                sources.append(previous)
+        for targets, sources in pairs.values():
+            copy_all(targets, sources)
+
+    def download(self, downloads: Downloads) -> Callable[[], list[_Values]]:
+        """Return a function that gives the arguments of each `write`, after the downloads.
+
+        A buffer without a rule is probably constant, so an accelerator sends only its checksums.
+        """
+        entries = self.entries
+        pairs = [(entry.previous(), entry.current()) for entry in entries]
+        hashed = {
+            entry: (before, after)
+            for entry, (before, after) in zip(entries, pairs, strict=True)
+            if not (entry.is_declared or before is None or after is None or after.is_cpu)
+        }
+        sums = iter(download_row_sums([t for pair in hashed.values() for t in pair], downloads))
+        checksums = {entry: (next(sums), next(sums)) for entry in hashed}
+        # The only slot of a step may change any buffer.
+        kept = {entry: (b, a.clone()) for entry, (b, a) in hashed.items() if entry.rule == "mean"}
+
+        others = {e: pair for e, pair in zip(entries, pairs, strict=True) if e not in hashed}
+        tensors = [
+            tensor
+            for entry, (before, after) in others.items()
+            for tensor in (before if entry.downloaded is None else None, after)
+            if tensor is not None
+        ]
+        copies = iter(downloads.snapshot(tensors))
+        values: dict[ModuleBuffer, _Values] = dict(checksums)
+        for entry, (before, after) in others.items():
+            if entry.downloaded is None and before is not None:
+                entry.downloaded = next(copies)
+            values[entry] = entry.downloaded, None if after is None else next(copies)
+
+        def read() -> list[_Values]:
+            for entry, (before, after) in kept.items():
+                if not torch.equal(*checksums[entry]):
+                    values[entry] = before.to(HOST), after.to(HOST)
+            return [values[entry] for entry in entries]
+
+        return read
 
     def check_shapes(self) -> None:
         """Reject a buffer that a slot has resized."""
@@ -337,16 +400,23 @@ class ModuleBuffers:
         self, sums: list[torch.Tensor], counts: list[float], used_slots: int, weight: float
     ) -> None:
         """Commit and assign the merged values, given the sums of what `write` has produced."""
+        merged = collections.defaultdict[torch.device, dict[ModuleBuffer, torch.Tensor]](dict)
+        if math.inf in counts:
+            self.restore()
         for entry, rows, count in zip(self.entries, sums, counts, strict=True):
             if count == math.inf:
                 self._tracked.caches.add(entry.name)
-                entry.restore()
                 entry.committed = None
             elif count:  # An unchanged buffer is not averaged, because that could round it.
-                # Pageable memory is read before `to` returns.
-                value = entry.merge(rows, used_slots, weight)
-                entry.committed = value.to(self._device_of(entry), non_blocking=True)
-            entry.restore()
+                merged[self._device_of(entry)][entry] = entry.merge(rows, used_slots, weight)
+            entry.downloaded = None
+        for device, values in merged.items():
+            # Pageable memory is read before `to` returns.
+            upload = operator.methodcaller("to", device, non_blocking=True)
+            uploaded = transfer_together(list(values.values()), device, upload)
+            for entry, value in zip(values, uploaded, strict=True):
+                entry.committed = value
+        self.restore()
 
     def _device_of(self, entry: ModuleBuffer) -> torch.device:
         if (current := entry.current()) is not None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import torch
@@ -18,6 +18,7 @@ import xxhash
 from reknit._utils import msgpack_codec
 from reknit._utils.large_buffers import Buffer
 from reknit.network.reduction.block_sum import Blocks, Dtype
+from reknit.worker.device.inventory import HOST
 
 GRADIENT = "gradient"
 SECTION_DTYPES: dict[Dtype, torch.dtype] = {
@@ -59,8 +60,15 @@ class SlotSum:
     """The sum of consecutive slots, which is a term of the canonical order (see `Blocks`)."""
 
     slots: range
-    buffer: Buffer  # A whole flat buffer. Only its trailer is used if `on_device` is set.
+    buffer: Buffer  # A whole flat buffer. With `on_device`, only its trailer is valid at first.
     on_device: torch.Tensor | None = None  # The bytes of the gradient sections.
+    wait: Callable[[int], None] | None = None  # For the download of so many bytes into `buffer`.
+
+    def read(self, start: int, end: int) -> Buffer:
+        """Return a part of `buffer`, once it is valid."""
+        if self.wait is not None:
+            self.wait(end)
+        return self.buffer[start:end]
 
 
 class Sum(NamedTuple):
@@ -73,6 +81,7 @@ class Sum(NamedTuple):
     ranges: Sequence[range]  # The used slots of each rank, possibly none.
     terms: Sequence[SlotSum]  # This member's slots, in order. The transport only reads them.
     total: SlotSum  # The transport fills its buffer, or its trailer and `on_device`.
+    device: torch.device = HOST  # That of the gradients.
 
 
 class Packing:

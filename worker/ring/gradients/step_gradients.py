@@ -2,7 +2,8 @@
 
 A worker adds its slots as far as the canonical order allows (see `Blocks`). With blocks of 2, slot
 1 is added directly to slot 0. Slot 2 needs a new buffer, and slot 3 is added to it. That completes
-the block, which is then added to the sum of the slots 0 and 1.
+the block, which is then added to the sum of the slots 0 and 1. With `ANY_ORDER`, a worker adds all
+its slots in one buffer.
 
 The gradients are added on the model's device, in fp32 or bf16, or in fp64 for such parameters. The
 trailer is added on the host, in callbacks of `Downloads`, so only `finish` waits for the device.
@@ -18,23 +19,24 @@ from __future__ import annotations
 import bisect
 import dataclasses
 import functools
-import itertools
 import math
 import mmap
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import torch
+import xxhash
 
 from reknit._compat.torch_internals import add_all, copy_all, tensor_version
 from reknit._utils.errors import ReknitError, StateError, UnsupportedInRingMode, UsageError
 from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.codec import dtype_name
 from reknit.events import GradientDtype
-from reknit.network.reduction.block_sum import Blocks
-from reknit.worker.device.checksums import hash_bytes, row_sums
+from reknit.network.reduction.block_sum import ANY_ORDER, Blocks
+from reknit.worker.device.checksums import checksums
 from reknit.worker.device.copies import Downloads
 from reknit.worker.device.inventory import HOST, common_device
+from reknit.worker.device.staging import pin_once, start_download
 from reknit.worker.ring.tracked import Tracked
 from reknit.worker.state.checks import projections
 
@@ -90,6 +92,10 @@ class _Term:
     host: _HostBuffer
     gradients: _Views  # Those of `host`, unless they are in the device's memory.
 
+    @property
+    def on_device(self) -> torch.Tensor | None:
+        return None if self.gradients is self.host.gradients else self.gradients.data
+
 
 class StepGradients:
     """The sums of the slots that this worker has computed in the current step.
@@ -98,7 +104,7 @@ class StepGradients:
 
     Args:
         allocate: Returns host memory that the transport can read and write.
-        on_device: Whether the transport sums the gradients on the model's device.
+        uses_host: Returns whether the transport will probably sum the gradients in host memory.
         averages: Whether ``.grad`` receives the weighted mean of the slots, instead of their sum.
 
     Attributes:
@@ -117,7 +123,7 @@ class StepGradients:
         block_size: int,
         gradient_dtype: GradientDtype,
         allocate: Callable[[int], Buffer],
-        on_device: bool,
+        uses_host: Callable[[], bool],
         merge_rules: MergeRules,
         averages: bool = True,
     ) -> None:
@@ -127,7 +133,7 @@ class StepGradients:
         self._block_size = block_size
         self._dtype = torch.bfloat16 if gradient_dtype == "bf16" else torch.float32
         self._allocate = allocate
-        self._on_device = on_device
+        self._uses_host = uses_host
         self.buffers = ModuleBuffers(tracked, merge_rules, slots)
         self._averages = averages
 
@@ -196,8 +202,7 @@ class StepGradients:
 
     def restore_buffers(self) -> None:
         """Reset the module buffers to their committed values."""
-        for entry in self.buffers.entries:
-            entry.restore()
+        self.buffers.restore()
 
     # The layout
 
@@ -283,25 +288,20 @@ class StepGradients:
             gradients.append(grad)
         return gradients
 
-    def _scaled_gradients(self, scale: float) -> Iterator[torch.Tensor]:
-        for grad in self._slot_gradients():
-            if grad is not None:
-                yield _scaled(grad, _summed_dtype(grad, torch.float32), scale)
-
-    def slot_squared_norm(self, scale: float) -> float:
-        """Return the squared norm of the scaled gradients. This waits for the device."""
-        return squared_norm(self._scaled_gradients(scale))
+    def slot_squared_norm(self, scale: float) -> torch.Tensor:
+        """Return the squared norm of the scaled gradients, which is valid after the downloads."""
+        present = [grad for grad in self._slot_gradients() if grad is not None]
+        if self._device != HOST:
+            return self._downloads.start(squared_norm(present) * scale**2)
+        scaled = (_scaled(grad, _summed_dtype(grad, torch.float32), scale) for grad in present)
+        return squared_norm(scaled)
 
     def slot_digest(self, scale: float) -> int:
         """Return a nonzero digest. This waits for the device, which sends only checksums."""
-
-        def summarize(grad: torch.Tensor) -> torch.Tensor:
-            # `view(-1)` would keep any stride of a single element, which a view as bytes rejects.
-            data = grad.contiguous().as_strided((grad.numel(),), (1,)).view(torch.uint8)
-            return data if data.is_cpu else row_sums(data, total_bytes=self.shape.nbytes)
-
-        missing = torch.tensor([p.grad is None for p in self.parameters], device=HOST)
-        return hash_bytes(itertools.chain([missing], map(summarize, self._scaled_gradients(scale))))
+        gradients = self._slot_gradients()
+        sums = checksums([grad for grad in gradients if grad is not None])
+        missing = [grad is None for grad in gradients]
+        return xxhash.xxh3_64_intdigest(repr((float(scale), sums, missing)).encode()) or 1
 
     def slot_projection(self, scale: float) -> bytes:
         """Return the projection of the scaled gradients. This waits for the device."""
@@ -324,14 +324,7 @@ class StepGradients:
         ``weight``. ``loss`` is called after the downloads.
         """
         downloads, terms = self._downloads, self._terms
-        slots = range(slot, slot + 1)
-        # The slot is usually the last one, but a recovery can add earlier slots.
-        index = bisect.bisect(terms, slot, key=lambda term: term.slots.start)
-        is_first = not self._extend_term_before(index, slots)
-        if is_first:
-            terms.insert(index, self._new_term(slots))
-        else:
-            index -= 1
+        index, is_first = self._assign_term(slot)
         term = terms[index]
         self.computed.add(slot)
 
@@ -342,9 +335,7 @@ class StepGradients:
         self.drop_gradients()
 
         entries = self.buffers.entries
-        values = [entry.previous() for entry in entries] + [entry.current() for entry in entries]
-        copies = iter(downloads.snapshot([value for value in values if value is not None]))
-        values = [None if value is None else next(copies) for value in values]
+        read_buffers = self.buffers.download(downloads)
         trailer = term.host.trailer  # The callbacks must not keep the device's memory alive.
 
         def add_trailer() -> None:
@@ -352,10 +343,10 @@ class StepGradients:
             target.data.zero_()
             counts, *rows = target.tensors
             changes = [
-                entry.write(
-                    rows[i], values[i], values[len(entries) + i], slot, samples / self._micro_batch
+                entry.write(own_rows, before, after, slot, samples / self._micro_batch)
+                for entry, own_rows, (before, after) in zip(
+                    entries, rows, read_buffers(), strict=True
                 )
-                for i, entry in enumerate(entries)
             ]
             if (mean_loss := loss()) is None:
                 loss_counts = (weight if any(has_gradient) else 0.0, 0.0, 0.0)
@@ -379,6 +370,21 @@ class StepGradients:
             # The callbacks run in order, so those of the buffer's next user follow these.
             self._free.append(terms.pop(index).host)
 
+    def _assign_term(self, slot: int) -> tuple[int, bool]:
+        """Return the index of the term to which a slot is added, and whether that term is new."""
+        terms, slots = self._terms, range(slot, slot + 1)
+        if terms and self._blocks.size == ANY_ORDER:
+            # After a recovery, the range has a gap until this worker has computed all its slots.
+            known = terms[0].slots
+            terms[0].slots = range(min(known.start, slot), max(known.stop, slots.stop))
+            return 0, False
+        # The slot is usually the last one, but a recovery can add earlier slots.
+        index = bisect.bisect(terms, slot, key=lambda term: term.slots.start)
+        if self._extend_term_before(index, slots):
+            return index - 1, False
+        terms.insert(index, self._new_term(slots))
+        return index, True
+
     def _extend_term_before(self, index: int, slots: range) -> bool:
         """Assign the slots to the term before ``index``, if they can be added to it."""
         if not index:
@@ -395,8 +401,10 @@ class StepGradients:
         gradients = host.gradients
         if self._device != HOST:
             for term in self._terms:
-                if not self._blocks.can_grow(term.slots):
-                    self._download(term)  # This frees its memory on the device.
+                is_waiting = term.on_device is not None and not self._blocks.can_grow(term.slots)
+                if is_waiting and self._uses_host():  # This frees its memory on the device.
+                    start_download(term.host.memory, term.gradients.data)
+                    term.gradients = term.host.gradients
             gradients = _Views(
                 self._gradients, torch.empty_like(gradients.data, device=self._device)
             )
@@ -406,10 +414,11 @@ class StepGradients:
 
     def reserve_buffers(self) -> None:
         """Allocate the pages of one term and of the total, which would delay the first step."""
-        if not self._on_device:
+        if self._uses_host():
             self._free = [self._new_host_buffer() for _ in range(2)]
             for host in self._free:
                 host.memory[:: mmap.PAGESIZE] = 0
+                pin_once(host.memory, self._device)
 
     def _new_host_buffer(self) -> _HostBuffer:
         memory = self._allocate(self.shape.nbytes)
@@ -417,11 +426,6 @@ class StepGradients:
         return _HostBuffer(
             memory, _Views(self._gradients, gradients), _Views(self._trailer, trailer)
         )
-
-    def _download(self, term: _Term) -> None:
-        if term.gradients is not term.host.gradients and not self._on_device:
-            self._downloads.start_into(term.host.gradients.data, term.gradients.data)
-            term.gradients = term.host.gradients
 
     def keep(self, slots: range) -> None:
         """Drop each sum that contains any other slot."""
@@ -434,8 +438,6 @@ class StepGradients:
 
     def finish(self) -> list[int]:
         """Wait for the downloads, and return the slots whose gradient or loss is not finite."""
-        for term in self._terms:
-            self._download(term)
         self._downloads.wait()
         return [slot for slot in sorted(self.computed) if not self._is_finite[slot]]
 
@@ -444,11 +446,10 @@ class StepGradients:
         # The total borrows the first free buffer. The same slots never need a second free one.
         self._free = self._free[:1] or [self._new_host_buffer()]
         total = SlotSum(range(self._blocks.used), self._free[0].memory)
-        terms = [
-            SlotSum(term.slots, term.host.memory, term.gradients.data if self._on_device else None)
-            for term in self._terms
-        ]
-        self._work = Sum(self._step, chain, self.shape, self._blocks, ranges, terms, total)
+        terms = [SlotSum(term.slots, term.host.memory, term.on_device) for term in self._terms]
+        self._work = Sum(
+            self._step, chain, self.shape, self._blocks, ranges, terms, total, self._device
+        )
         return self._work
 
     def apply(self, samples: int, accumulator: GradientSum | None) -> StepSummary:
@@ -499,7 +500,7 @@ class StepGradients:
         divisor = (weight or samples) / self._micro_batch if self._averages else 1.0
         divisors = {part.dtype: part.new_full((), divisor) for part in values}
         if accumulator:
-            accumulator.record_norm(part / divisors[part.dtype] for part in values)
+            accumulator.record_norm(values, divisors)
         targets, sources = [], []
         for parameter, total, count in zip(reversed(self.parameters), totals, counts, strict=True):
             if not count:
@@ -540,7 +541,7 @@ def _accumulate(
             view.zero_()
         elif grad is None:
             view.add_(0.0)  # This turns -0.0 into 0.0.
-        elif is_first or (scale == 1 and grad.dtype is view.dtype and grad.is_cpu is view.is_cpu):
+        elif is_first or (scale == 1 and _adds_exactly(view, grad)):
             targets.append(view)
             sources.append(grad)
         else:  # `add_(grad, alpha=scale)` may skip the rounding of the product.
@@ -550,6 +551,12 @@ def _accumulate(
     if is_first and scale != 1:
         for values in sums.values:
             values.mul_(scale)
+
+
+def _adds_exactly(total: torch.Tensor, grad: torch.Tensor) -> bool:
+    """Return whether a gradient needs neither a transfer nor rounding before it is added."""
+    is_wider = grad.dtype is total.dtype or grad.itemsize < total.itemsize
+    return is_wider and grad.is_cpu is total.is_cpu
 
 
 def _start_finite_check(

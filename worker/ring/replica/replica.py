@@ -178,7 +178,7 @@ class Replica:
         remote = [_in_memory_order(tensor) for tensor in tensors if not tensor.is_cpu]
         if not remote:
             return tensors
-        sums = iter(download_row_sums(remote, self._downloads))
+        sums = iter(download_row_sums(remote, self._downloads, has_free_memory=True))
         return [tensor if tensor.is_cpu else next(sums) for tensor in tensors]
 
     def weights_digest(self) -> tuple[int, int, int]:

@@ -95,7 +95,7 @@ class Ring:
         *,
         micro_batch: int | None = None,
         slots: int = 8,
-        block_size: int = 1,
+        block_size: int | None = None,
         epochs: int = 1,
         seed: int = 0,
         collate: Collate | None = None,
@@ -119,7 +119,8 @@ class Ring:
             slots: The number of micro-batches per step. ``reknit run --slots`` overrides it.
             block_size: The number of consecutive micro-batches whose gradients are added first. A
                 worker needs one gradient buffer per block, so ``slots`` divided by the usual number
-                of workers uses the least memory. The value affects rounding.
+                of workers uses the least memory. The value affects rounding. By default it is 1,
+                but a worker with nondeterministic kernels adds all its micro-batches in one buffer.
                 ``reknit run --block-size`` overrides it.
             epochs: The number of passes over the dataset. The last step of an epoch can be smaller
                 than the others.

@@ -5,8 +5,9 @@ The checks that read tensors run in the first ``EARLY`` steps. After those, ``re
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -346,15 +347,20 @@ def _has_scheduler(optimizer: Optimizer) -> bool:
     return any("initial_lr" in group for group in optimizer.param_groups)
 
 
+def _largest_gradient(parameters: Iterable[torch.Tensor]) -> float:
+    """Return the largest magnitude in the gradients, with a few kernels and one wait."""
+    present = (weight.grad for weight in parameters if weight.grad is not None)
+    dense = [grad.coalesce().values() if grad.is_sparse else grad for grad in present]
+    return float(torch.nn.utils.get_total_norm([each for each in dense if each.numel()], math.inf))
+
+
 def _has_gradient(parameters: Iterable[torch.Tensor]) -> bool:
-    return any(weight.grad.any() for weight in parameters if weight.grad is not None)
+    return _largest_gradient(parameters) != 0
 
 
-def _has_finite_gradient(parameters: Collection[torch.Tensor]) -> bool:
+def _has_finite_gradient(parameters: Iterable[torch.Tensor]) -> bool:
     """Return whether there is a nonzero gradient that a ``GradScaler`` would not skip."""
-    return _has_gradient(parameters) and all(
-        weight.grad.isfinite().all() for weight in parameters if weight.grad is not None
-    )
+    return 0 < _largest_gradient(parameters) < math.inf
 
 
 def _gradient_versions(parameters: Iterable[torch.Tensor]) -> dict[torch.Tensor, object]:

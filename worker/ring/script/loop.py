@@ -29,6 +29,7 @@ from reknit._utils.errors import NotFinite, StateError, UsageError
 from reknit.events import Event, OrderDrawn, WorkerFinished, WorldChanged
 from reknit.network.links.listener import Listener
 from reknit.network.links.ring_links import LinkBroken, RingLinks
+from reknit.network.reduction.block_sum import ANY_ORDER
 from reknit.worker.device.copies import Downloads
 from reknit.worker.leases.file_cache import FileServer
 from reknit.worker.process import metrics, sigterm
@@ -89,7 +90,7 @@ class StepLoop:
         accumulation: Accumulation,
         *,
         merge_rules: MergeRules,
-        block_size: int,
+        block_size: int | None,
         done: int,
         options: LoopOptions,
     ) -> None:
@@ -104,7 +105,7 @@ class StepLoop:
         self._job = job
         self._batches = batches
         self._accumulation = accumulation
-        self._block_size = block_size
+        self._block_size = block_size or 1
         self._downloads = Downloads()
         self._thread = threading.current_thread()
         self._has_entered_step = False
@@ -123,24 +124,27 @@ class StepLoop:
         accumulation.lr_scaler.register_hooks(tracked.optimizers().values())
         tracked.prepare(accumulation if accumulation.is_enabled else None)
         batches.declare_generators(tracked)
-        transport = Transport(context, [parameter for _, parameter in tracked.trained()], job.bus)
+        parameters = [parameter for _, parameter in tracked.parameters()]
+        is_deterministic = has_deterministic_kernels(parameters)
+        has_one_sum = block_size is None and not is_deterministic
+        trained = [parameter for _, parameter in tracked.trained()]
+        transport = Transport(context, trained, job.bus, has_one_sum=has_one_sum)
         self._gradients = StepGradients(
             tracked,
             self._downloads,
             slots=schedule.slots,
             micro_batch=schedule.micro_batch,
-            block_size=block_size,
+            block_size=ANY_ORDER if has_one_sum else self._block_size,
             gradient_dtype=context.gradient_dtype,
             allocate=transport.allocate,
-            on_device=transport.on_device,
+            uses_host=lambda: transport.uses_host,
             merge_rules=merge_rules,
             averages=options.averages,
         )
         self._replica = Replica(tracked, self._gradients, self._downloads, self._notify)
         self._ledger = Ledger(job, schedule.slots)
-        parameters = [parameter for _, parameter in tracked.parameters()]
         is_strict = context.numerics == "strict"
-        is_exact = is_strict and has_deterministic_kernels(parameters)
+        is_exact = is_strict and is_deterministic
         self._compares_projections = is_strict and not is_exact
         self._membership = Membership(
             job,
@@ -594,7 +598,9 @@ class StepLoop:
             # The scaled gradient is that of the mean loss, multiplied by `weight / micro_batch`.
             norm = self._gradients.slot_squared_norm(recorder.scale)
             factor = batches.schedule.micro_batch / recorder.weight
-            note.metrics[SQUARED_NORM] = norm * factor**2, 1.0
+            self._downloads.then(
+                lambda: note.metrics.update({SQUARED_NORM: (float(norm) * factor**2, 1.0)})
+            )
         self._gradients.add(
             recorder.slot,
             scale=recorder.scale,

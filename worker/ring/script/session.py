@@ -126,7 +126,7 @@ class RingSession:
         merge_rules: MergeRules,
         options: LoopOptions,
         *,
-        block_size: int = 1,
+        block_size: int | None = None,
         done: int,
     ) -> StepLoop:
         """Prepare the session's only training, or raise the errors of `Ring.steps`."""
@@ -137,7 +137,7 @@ class RingSession:
                 f"got done={done}",
                 hint="set done to the number of completed steps, or increase epochs",
             )
-        if type(block_size) is not int or block_size < 1:
+        if block_size is not None and (type(block_size) is not int or block_size < 1):
             raise UsageError(
                 f"block_size must be a positive integer, got {block_size!r}",
                 hint="pass the number of micro-batches that each worker usually computes in a "

@@ -37,9 +37,10 @@ from reknit.worker.device import streams
 from reknit.worker.device.checksums import row_sums
 from reknit.worker.device.copies import Downloads
 from reknit.worker.device.inventory import HOST, has_cuda
-from reknit.worker.ring.gradients.layout import SECTION_DTYPES, Section, Sum
+from reknit.worker.ring.gradients.layout import SECTION_DTYPES, Section, SlotSum, Sum
 
 from . import tcp
+from .digests import start_digest
 from .nccl import NcclGroup, NcclUsageError
 
 T = TypeVar("T")
@@ -130,7 +131,7 @@ class GroupTransport:
             )
         self._device = devices.pop()
         self._links: RingLinks | None = None  # The ring that the group and the stream belong to.
-        self._group: NcclGroup | None = None  # A single worker needs none.
+        self._group: NcclGroup | None = None
         self._aborts: list[Future[None]] = []
         self._unexplained_failures = 0
         _keep_garbage_in_forked_children()
@@ -173,9 +174,13 @@ class GroupTransport:
                 ),
             ) from error
         self._unexplained_failures = 0
-        digest = tcp.start_digest(work.chain)
-        digest.update(checksum)
+        digest = start_digest(work.chain, checksum)
         return tcp.ordered_sum(links, work, digest, work.shape.gradient_bytes)
+
+    def abort_unless_for(self, links: RingLinks) -> None:
+        """Release the group of an earlier ring, because this one may not need another."""
+        if links is not self._links:
+            self._abort_group()
 
     def close(self) -> None:
         """Abort the process group, and wait briefly for all groups to release their resources."""
@@ -188,8 +193,6 @@ class GroupTransport:
         # On a separate stream, a transfer that waits for a peer does not block the script's
         # kernels. Transfers of the previous group may still block the old stream.
         self._stream = streams.new_stream(self._device)
-        if links.size == 1:
-            return
         store = _RendezvousStore()
         self._group = NcclGroup(links.rank, links.size)
         connected = _start(self._stream, self._group.connect, store)
@@ -217,11 +220,6 @@ class GroupTransport:
         if self._device != HOST:
             # The kernels that compute the gradients may still be running.
             self._stream.wait_stream(streams.current_stream(self._device))
-        if self._group is None:
-            with streams.using(self._stream):
-                checksum, _, _ = _run(pipeline, None, links)
-            return checksum
-
         summed = _start(self._stream, _run, pipeline, self._group, links)
         try:
             _wait(links, EXCHANGE_TIMEOUT, summed, progress=lambda: pipeline.tick)
@@ -234,15 +232,13 @@ class GroupTransport:
         return checksum
 
 
-def _run(pipeline: Pipeline, group: NcclGroup | None, links: RingLinks) -> list[bytes]:
+def _run(pipeline: Pipeline, group: NcclGroup, links: RingLinks) -> list[bytes]:
     """Run a sum on the current stream, and return its checksums."""
     following, previous = (links.rank + 1) % links.size, (links.rank - 1) % links.size
     try:
         for out, into in pipeline.run():
-            assert group is not None
             group.exchange(out, following, into, previous)
-        if group is not None:
-            group.synchronize()
+        group.synchronize()
         return pipeline.download_checksums()
     except BaseException:
         # Kernels may be queued behind a failed transfer. They run once the group is aborted, and
@@ -302,7 +298,7 @@ class Pipeline:
         downloads = Downloads()
         copies = [
             downloads.start(torch.stack(sums)) if sums else None
-            for sums in ([row_sums(self.total)], self._sent, self._received)
+            for sums in ([row_sums(self.total, has_free_memory=True)], self._sent, self._received)
         ]
         downloads.wait()
         return [b"" if copy is None else copy.numpy().tobytes() for copy in copies]
@@ -328,7 +324,7 @@ class Pipeline:
 
         incoming = total if self._position else None, block if self._receives_open_block else None
         self._received += _checksums(incoming)
-        terms = [(term.slots, _view(term.on_device, bucket)) for term in self._work.terms]
+        terms = [(term.slots, _term_view(term, bucket, total.device)) for term in self._work.terms]
         outgoing = self._work.blocks.add(*incoming, terms, add)
         for values, buffer in zip(outgoing, (total, block), strict=True):
             if values is not None and buffer is not None and values is not buffer:
@@ -337,8 +333,13 @@ class Pipeline:
             self._sent += _checksums(outgoing)
 
 
-def _view(data: Tensor | None, bucket: Section) -> Tensor:
-    assert data is not None
+def _term_view(term: SlotSum, bucket: Section, device: torch.device) -> Tensor:
+    """Return a part of a term, which an earlier ring without NCCL may have moved to the host."""
+    data = torch.from_numpy(term.buffer) if term.on_device is None else term.on_device
+    return _view(data, bucket).to(device)
+
+
+def _view(data: Tensor, bucket: Section) -> Tensor:
     return data[bucket.start : bucket.end].view(SECTION_DTYPES[bucket.dtype])
 
 

@@ -8,6 +8,7 @@ communicator, for example during its creation, it holds a mutex that its `abort`
 from __future__ import annotations
 
 import ctypes
+import os
 import threading
 import time
 from collections.abc import Callable
@@ -131,6 +132,11 @@ class NcclGroup:
     def _raise_if_aborted(self) -> None:
         if self._is_aborted:
             raise NcclError("the communicator was aborted")
+
+
+def listen_only_on_loopback() -> None:
+    """Keep other machines from reaching NCCL, which selects its interface once for each process."""
+    os.environ["NCCL_SOCKET_IFNAME"] = "=lo"
 
 
 def _call(name: str, *arguments: object) -> None:

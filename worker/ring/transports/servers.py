@@ -47,6 +47,7 @@ from reknit.network.reduction.protocol import Round
 from reknit.worker.ring.gradients.layout import Section, Sum
 
 from . import tcp
+from .digests import Digest
 
 # Seconds without any data after which a server is considered frozen or unreachable.
 SILENCE_TIMEOUT = 2.0
@@ -254,7 +255,7 @@ class ServerTransport:
                 attributes = {"servers": ",".join(servers), "reason": reason}
                 telemetry.Root("reduction.selected", attributes=attributes).end()
 
-    def ordered_sum(self, links: RingLinks, work: Sum) -> int:
+    def ordered_sum(self, links: RingLinks, work: Sum, digest: Digest) -> int:
         """Fill the total through the `selected` servers, or over the links if too few remain."""
         share = work.shape.gradient_bytes // len(self.selected)
         multiple = max(1, share // (_CHUNKS_PER_SERVER * _MIN_CHUNK))
@@ -272,7 +273,6 @@ class ServerTransport:
                 connection.close()
             raise
         done = work.shape.gradient_bytes if self.selected else 0
-        digest = tcp.start_digest(work.chain)
         digest.update(work.total.buffer.data[:done])
         return tcp.ordered_sum(links, work, digest, done)
 
@@ -296,7 +296,7 @@ class ServerTransport:
         for index, chunk in enumerate(chunks):
             number, turn = divmod(index, len(connections))
             terms = [(slots, np.frombuffer(links.receive(), np.uint8)) for slots in role.incoming]
-            terms += [(term.slots, term.buffer[chunk.start : chunk.end]) for term in work.terms]
+            terms += [(term.slots, term.read(chunk.start, chunk.end)) for term in work.terms]
             for slots in (*role.uploads, *role.outgoing):
                 parts = [(part, values) for part, values in terms if part.start in slots]
                 combined = work.blocks.sum_bytes(chunk.dtype, parts).data

@@ -26,7 +26,8 @@ from reknit._utils.large_buffers import Buffer
 from reknit.network.links.ring_links import RingLinks
 from reknit.worker.ring.gradients.layout import Sum
 
-from .tcp import CHUNK_BYTES, adder, chunks, start_digest
+from .digests import Digest
+from .tcp import CHUNK_BYTES, adder, chunks
 
 _HUGE_PAGE = 2 << 20
 _SMALL_CHUNK = 128 << 10  # A slice consists of whole chunks, so this divides a small model evenly.
@@ -121,12 +122,15 @@ def map_members(
 
 
 @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are added like others.
-def ordered_sum(links: RingLinks, work: Sum, own: SharedBuffers, memories: list[Buffer]) -> int:
+def ordered_sum(
+    links: RingLinks, work: Sum, digest: Digest, own: SharedBuffers, memories: list[Buffer]
+) -> int:
     """Fill the total from the `memories` of all ranks, and return the new chain."""
     total = work.total.buffer
-    own_terms = [
-        (term.slots.start, term.slots.stop, own.offset_of(term.buffer)) for term in work.terms
-    ]
+    own_terms = []
+    for term in work.terms:
+        term.read(0, work.shape.nbytes)  # The peers cannot wait for this worker's download.
+        own_terms.append((term.slots.start, term.slots.stop, own.offset_of(term.buffer)))
     offsets = links.all_gather(_Offsets, _Offsets(own.offset_of(total), own_terms))
     owners = [rank for rank, slots in enumerate(work.ranges) if slots]
     terms = [
@@ -151,10 +155,9 @@ def ordered_sum(links: RingLinks, work: Sum, own: SharedBuffers, memories: list[
                 out[:] = values
 
     links.all_gather(int, work.step)  # All slices are complete after this barrier.
-    digest = start_digest(work.chain)
     for rank, (_, start, end, _) in slices:
         out = total[start:end]
         if rank != links.rank:
             out[:] = memories[rank][offsets[rank].total :][start:end]
         digest.update(out.data)
-    return digest.intdigest()
+    return int.from_bytes(digest.digest())

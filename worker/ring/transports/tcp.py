@@ -27,6 +27,8 @@ from reknit.network.links.ring_links import LinkBroken, RingLinks
 from reknit.network.reduction.block_sum import Dtype, Target, add
 from reknit.worker.ring.gradients.layout import Section, Shape, Sum
 
+from .digests import Digest
+
 # A chunk amortizes the system calls, and stays in the CPU cache while it is added and hashed.
 CHUNK_BYTES = 512 << 10
 # A larger buffer fills the pipeline for most of the time, and its halves would not stay cached.
@@ -41,11 +43,6 @@ def chunks(shape: Shape, size: int, start: int = 0) -> Sequence[Section]:
         for section in shape.sections
         for offset in range(max(start, section.start), section.end, size)
     ]
-
-
-def start_digest(chain: int) -> xxhash.xxh3_64:
-    """Return the hash that gives the next chain once it is updated with the total."""
-    return xxhash.xxh3_64(chain.to_bytes(8, "little"))
 
 
 def adder(dtype: Dtype, total: Buffer, block: Buffer) -> Callable[[Buffer, Buffer, Target], Buffer]:
@@ -67,7 +64,7 @@ def _add(dtype: Dtype, left: Buffer, right: Buffer, out: Buffer) -> Buffer:
 
 
 @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are added like others.
-def ordered_sum(links: RingLinks, work: Sum, digest: xxhash.xxh3_64, start: int = 0) -> int:
+def ordered_sum(links: RingLinks, work: Sum, digest: Digest, start: int = 0) -> int:
     """Fill the total from the offset `start` on, and return `digest` extended with those bytes."""
     is_small_pair = links.size == 2 and not start and work.shape.nbytes <= _MAX_HALVED_BYTES
     if is_small_pair and all(len(work.blocks.split(slots)) == 1 for slots in work.ranges):
@@ -95,12 +92,10 @@ def ordered_sum(links: RingLinks, work: Sum, digest: xxhash.xxh3_64, start: int 
     if forwards:
         links.send(digest.digest())
     links.flush()
-    return digest.intdigest()
+    return int.from_bytes(digest.digest())
 
 
-def _add_terms(
-    links: RingLinks, work: Sum, digest: xxhash.xxh3_64, offset: int, *, is_last: bool
-) -> int:
+def _add_terms(links: RingLinks, work: Sum, digest: Digest, offset: int, *, is_last: bool) -> int:
     """Add this worker's terms to the partial sums, and pass them on.
 
     The first owner also receives the start of the total. Returns the offset that it has reached.
@@ -113,7 +108,7 @@ def _add_terms(
     chunk_bytes = CHUNK_BYTES if has_enough else CHUNK_BYTES // 2
     scratch = np.empty(CHUNK_BYTES, np.uint8)
     incoming = xxhash.xxh3_64()
-    outgoing = digest if is_last else xxhash.xxh3_64()
+    outgoing: Digest = digest if is_last else xxhash.xxh3_64()
 
     def read(buffer: Buffer) -> Buffer:
         links.read(buffer.data)
@@ -136,7 +131,7 @@ def _add_terms(
         block = scratch[: end - start]
         open_block = read(block) if continues_block else None
         partial = read(out) if slots_before else None
-        terms = [(term.slots, term.buffer[start:end]) for term in work.terms]
+        terms = [(term.slots, term.read(start, end)) for term in work.terms]
         sums = work.blocks.add(partial, open_block, terms, adder(dtype, out, block))
         partial, open_block = sums
         assert partial is not None
@@ -155,7 +150,7 @@ def _add_terms(
     return offset
 
 
-def _sum_halves(links: RingLinks, work: Sum, digest: xxhash.xxh3_64) -> int:
+def _sum_halves(links: RingLinks, work: Sum, digest: Digest) -> int:
     """Let each of two workers add half of their two terms, so that neither waits for the other."""
     total = work.total.buffer
     halves: tuple[list[Section], ...] = [], []
@@ -163,7 +158,7 @@ def _sum_halves(links: RingLinks, work: Sum, digest: xxhash.xxh3_64) -> int:
     for chunk in chunks(work.shape, CHUNK_BYTES):
         halves[2 * chunk.start // work.shape.nbytes].append(chunk)
         # After a recovery, the term can consist of several sums.
-        terms = [(term.slots, term.buffer[chunk.start : chunk.end]) for term in work.terms]
+        terms = [(term.slots, term.read(chunk.start, chunk.end)) for term in work.terms]
         own_term[chunk] = work.blocks.sum_bytes(chunk.dtype, terms)
     incoming, outgoing = xxhash.xxh3_64(), xxhash.xxh3_64()
 
@@ -190,7 +185,7 @@ def _sum_halves(links: RingLinks, work: Sum, digest: xxhash.xxh3_64) -> int:
     links.send(digest.digest())
     _verify_total(links, work, digest)
     links.flush()
-    return digest.intdigest()
+    return int.from_bytes(digest.digest())
 
 
 def verify_partial_sums(links: RingLinks, work: Sum, digest: bytes) -> None:
@@ -200,11 +195,11 @@ def verify_partial_sums(links: RingLinks, work: Sum, digest: bytes) -> None:
         raise LinkBroken("previous", reason, diverged=True)
 
 
-def _verify_total(links: RingLinks, work: Sum, digest: xxhash.xxh3_64) -> None:
+def _verify_total(links: RingLinks, work: Sum, digest: Digest) -> None:
     theirs = links.receive()
     if theirs != digest.digest():
         reason = (
-            f"diverged: the result of step {work.step} has rolling hash {digest.hexdigest()} "
+            f"diverged: the result of step {work.step} has rolling hash {digest.digest().hex()} "
             f"on this worker, but {theirs.hex()} on the previous worker"
         )
         raise LinkBroken("previous", reason, diverged=True)

@@ -17,6 +17,9 @@ A block is *open* while only some of its slots have been added. If worker A has 
 sends two sums to worker B: the *total* `(g0 + g1) + g2`, and the open block `g3`. B adds `g4` and
 `g5` to the open block, and then adds that block to the total. The first block is never open,
 because its slots are added directly to the total.
+
+A fixed order gains nothing if the gradients themselves vary. With the block size `ANY_ORDER`, every
+range of slots is a term, so each worker has only one.
 """
 
 from __future__ import annotations
@@ -34,6 +37,8 @@ from reknit._utils.large_buffers import Buffer as Buffer  # noqa: PLC0414 - It i
 Dtype = Literal["bf16", "f4", "f8"]
 ITEM_SIZES: dict[Dtype, int] = {"bf16": 2, "f4": 4, "f8": 8}
 
+ANY_ORDER = 0
+
 # The partial sum that an addition updates.
 Target = Literal["total", "open"]
 T = TypeVar("T")
@@ -43,14 +48,14 @@ T = TypeVar("T")
 class Blocks:
     """The division of one step's slots into blocks."""
 
-    # The number of slots per block.
+    # The number of slots per block, or `ANY_ORDER`.
     size: int = 1
     # The number of slots that contain samples. The last block ends there, even if it is not full.
     used: int = sys.maxsize
 
     def is_boundary(self, slot: int) -> bool:
         """Return whether no block contains both `slot` and the slot before it."""
-        return slot % self.size == 0 or slot >= self.used
+        return self.size == ANY_ORDER or slot % self.size == 0 or slot >= self.used
 
     def is_open(self, end: int) -> bool:
         """Return whether the slots before `end` need two sums: the total and the open block."""
@@ -64,6 +69,8 @@ class Blocks:
         """
         if left.stop != right.start:
             return False
+        if self.size == ANY_ORDER:
+            return True
         if self.is_boundary(right.start):
             return left.start == 0 and self.is_boundary(right.stop)
         return self.is_boundary(left.start) and len(right) == 1
@@ -74,7 +81,7 @@ class Blocks:
 
     def first_term(self, slots: range) -> range:
         """Return the longest term at the start of a nonempty range."""
-        if slots.start == 0:
+        if slots.start == 0 or self.size == ANY_ORDER:
             if self.is_open(slots.stop):
                 return range(slots.stop - slots.stop % self.size)
             return slots

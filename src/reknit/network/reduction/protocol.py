@@ -49,8 +49,8 @@ class Round(msgspec.Struct, frozen=True):
 
     def parse(self) -> tuple[Blocks, list[tuple[int, range]]]:
         """Return the order of the sum and the slots of each term, or raise `WireError`."""
-        if self.block_size < 1 or not self.terms:
-            raise WireError("a round needs a positive block size and a term")
+        if self.block_size < 0 or not self.terms:
+            raise WireError("a round needs a valid block size and a term")
         for dtype, size in self.chunks:
             if not 0 < size <= MAX_CHUNK or size % ITEM_SIZES[dtype]:
                 raise WireError(f"a chunk of {dtype} cannot have {size} bytes")

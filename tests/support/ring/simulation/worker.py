@@ -27,7 +27,8 @@ from reknit.worker.ring.job.job import Job
 from reknit.worker.ring.job.ledger import Ledger
 from reknit.worker.ring.job.membership import Membership
 from reknit.worker.ring.replica.local_state import LocalState
-from reknit.worker.ring.transports import Transport, tcp
+from reknit.worker.ring.transports import Transport
+from reknit.worker.ring.transports.digests import start_digest
 from reknit.worker.trainer.ordered_work import OrderedWork
 
 from . import model
@@ -428,7 +429,7 @@ class _Transport(Transport):
             return chain
         self.flips_bit = False
         work.total.buffer.view(np.uint32)[0] ^= 1 << 20
-        hashed = tcp.start_digest(work.chain)
+        hashed = start_digest(work.chain)
         hashed.update(work.total.buffer.data)
         return hashed.intdigest()
 

@@ -90,5 +90,5 @@ def test_tensor_of_a_large_state_is_hashed_in_large_blocks() -> None:
             return function(*args, **kwargs or {})
 
     with Recorder():
-        row_sums(torch.empty(32 << 20, dtype=torch.uint8, device="meta"), total_bytes=8 << 30)
-    assert calls.count(torch.Tensor.sum) == 2
+        row_sums(torch.empty(32 << 20, dtype=torch.uint8, device="meta"), has_free_memory=True)
+    assert calls.count(torch.Tensor.sum) == 8

@@ -11,6 +11,7 @@ import torch
 from accelerate.utils import send_to_device
 
 from reknit.checkpoint.codec import dtype_name, parse_dtype
+from reknit.worker.device.inventory import HOST
 from reknit.worker.integrations.transformers import _compat
 from reknit.worker.trainer.driver import Decisions, unsupported
 from reknit.worker.trainer.trainer_loop import TrainerLoop
@@ -29,6 +30,26 @@ class _Placeholder(dict[str, Any]):
 
     def __init__(self, counts: _Counts) -> None:
         self.counts = counts
+
+
+class KnownLoss:
+    """Acts as a loss on a device, which the Trainer's loop can test for NaN without a wait."""
+
+    def __init__(self, value: float, device: torch.device) -> None:
+        self.value = value
+        self.tensor = torch.full((), value, device=device)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.tensor, name)
+
+    @classmethod
+    def __torch_function__(
+        cls, function: Callable[..., Any], _types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        if function in (torch.isnan, torch.isinf):
+            return function(torch.tensor(args[0].value, device=HOST))
+        tensors = (each.tensor if isinstance(each, cls) else each for each in args)
+        return function(*tensors, **kwargs or {})
 
 
 class StepBatches:
@@ -57,7 +78,7 @@ class StepBatches:
         used = self._loop.load_step()
         self._operations_per_element = 0
         if self._can_divide and self._loop.data.is_divisible:
-            return self._exchange_counts(used, functools.partial(self._count, original, device))
+            return self._exchange_counts(used, functools.partial(self._count, original))
 
         loaded = [self._loop.data.fetch(self._trainer.state.global_step, n) for n in range(used)]
         self.slots = [slot for slot, fetched in enumerate(loaded) if fetched.size]
@@ -84,14 +105,14 @@ class StepBatches:
         items = [each.items for each in counts if each.items is not None]
         total = None
         if items and len(items) == len(counts):
-            total = torch.tensor(sum(number for number, _ in items))
-            total = total.to(self._trainer.args.device, parse_dtype(items[0][1]))
+            dtype, device = parse_dtype(items[0][1]), self._trainer.args.device
+            total = torch.full((), sum(number for number, _ in items), dtype=dtype, device=device)
         return [_Placeholder(each) for each in counts], total
 
-    def _count(self, original: Callable[..., Any], device: torch.device, batch: Any) -> _Counts:
+    def _count(self, original: Callable[..., Any], batch: Any) -> _Counts:
         trainer = self._trainer
         with self._decisions.local():
-            _, items = original(iter([batch]), 1, device)
+            _, items = original(iter([batch]), 1, HOST)  # This needs no wait for the device.
             operations = self._count_operations(batch)
             tokens = _compat.count_input_tokens(trainer, batch)
         if items is None:

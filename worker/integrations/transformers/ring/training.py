@@ -50,7 +50,7 @@ from reknit.worker.trainer.trainer_ring import TrainerRing
 
 from . import slots as ring_slots
 from .additions import Additions, warn
-from .batches import StepBatches, count_operations, count_tokens
+from .batches import KnownLoss, StepBatches, count_operations, count_tokens
 from .callbacks import RingCallbacks
 from .data import idle_loader, script_loader
 from .evaluation import Evaluations
@@ -287,13 +287,13 @@ class _RingTraining:
 
     def _training_step(
         self, original: Callable[..., Any], model: Any, _: object, *args: Any, **kwargs: Any
-    ) -> torch.Tensor:
+    ) -> KnownLoss:
         trainer = self._trainer
         accelerator = trainer.accelerator
         device = trainer.args.device
         self._remaining_calls -= 1
         if self._remaining_calls:
-            return torch.zeros((), device=device)
+            return KnownLoss(0.0, device)
 
         self._until_resumed.close()
         check_not_replaced(trainer, self._declared)
@@ -337,7 +337,7 @@ class _RingTraining:
         self._callbacks.emit_slot_logs()
         accelerator.sync_gradients = True
         _compat.set_token_count(trainer, tokens + round(step.metrics.get("tokens", 0) * count))
-        return torch.tensor(step.metrics.get("loss", math.nan), device=device)
+        return KnownLoss(step.metrics.get("loss", math.nan), device)
 
     def _evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         metrics = original(*args, **kwargs)

@@ -57,10 +57,10 @@ def stack(monkeypatch: pytest.MonkeyPatch) -> Iterator[contextlib.ExitStack]:
 
 
 def test_total_and_chain_do_not_depend_on_the_ring(stack: contextlib.ExitStack) -> None:
-    single, ring = Ring(stack, "a"), Ring(stack, "abc")
+    single, ring = Ring(stack, "ab"), Ring(stack, "abc")
     chains = set()
     for shape, owned in ((SHAPE, [1, 2, 2]), (SHAPE, [3, 0, 2]), (OTHER, [0, 5, 0])):
-        (alone,) = single.sum(random_sum(shape, [5], 2)[0])
+        alone, _ = single.sum(random_sum(shape, [5, 0], 2)[0])
         chains.add(alone.result())
         works, expected = random_sum(shape, owned, 2)
         assert {outcome.result() for outcome in ring.sum(works)} == {alone.result()}

@@ -25,6 +25,7 @@ from reknit.network.reduction.block_sum import Dtype
 from reknit.services.reduction.server import ReductionServer
 from reknit.worker.ring.gradients.layout import Section, Shape
 from reknit.worker.ring.transports import servers, tcp
+from reknit.worker.ring.transports.digests import start_digest
 from support.ring.summing import Members, random_sum
 
 SLOTS, BLOCK_SIZE = 12, 4
@@ -84,13 +85,13 @@ class Cluster(Members):
                 if negotiate:
                     worker.negotiate(links)
                 if worker.selected:
-                    return worker.ordered_sum(links, work)
-                return tcp.ordered_sum(links, work, tcp.start_digest(work.chain))
+                    return worker.ordered_sum(links, work, start_digest(work.chain))
+                return tcp.ordered_sum(links, work, start_digest(work.chain))
             except BaseException:
                 links.abort()
                 raise
 
-        digest = tcp.start_digest(works[0].chain)
+        digest = start_digest(works[0].chain)
         digest.update(expected)
         assert {outcome.result() for outcome in self.run(run)} == {digest.intdigest()}
         assert all(work.total.buffer.tobytes() == expected for work in works)

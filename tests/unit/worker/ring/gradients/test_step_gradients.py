@@ -26,10 +26,10 @@ class Model(nn.Linear):
         self(INPUTS[slot]).backward()
 
 
-@pytest.mark.parametrize("on_device", [False, True])
+@pytest.mark.parametrize("uses_host", [False, True])
 @pytest.mark.parametrize(("block_size", "buffers"), [(1, 1), (4, 2)])
 def test_owner_of_all_slots_needs_two_buffers_including_the_total(
-    block_size: int, buffers: int, on_device: bool
+    block_size: int, buffers: int, uses_host: bool
 ) -> None:
     allocated = []
 
@@ -39,7 +39,7 @@ def test_owner_of_all_slots_needs_two_buffers_including_the_total(
 
     model = Model()
     gradients = gradients_of(
-        model, 32, block_size=block_size, allocate=allocate, on_device=on_device
+        model, 32, block_size=block_size, allocate=allocate, uses_host=lambda: uses_host
     )
     for step in range(3):
         gradients.begin_step(step, 32)

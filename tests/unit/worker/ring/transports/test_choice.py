@@ -18,7 +18,7 @@ CPU_TENSORS = [torch.zeros(1)]
 def test_transport_setting_is_validated(tmp_path: Path) -> None:
     assert resolve({}, {}, tmp_path).options.transport == "tcp"
     assert resolve({}, {"REKNIT_TRANSPORT": "nccl"}, tmp_path).options.transport == "nccl"
-    with pytest.raises(UsageError, match=r"transport must be tcp.*nccl, not 'mpi'"):
+    with pytest.raises(UsageError, match=r"transport must be tcp.*nccl.*auto, not 'mpi'"):
         resolve({"transport": "mpi"}, {}, tmp_path)
 
 
