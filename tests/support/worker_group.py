@@ -180,7 +180,8 @@ class WorkerGroup:
                 checkpoint_dir=str(self.directory / "checkpoints")
                 if self.options.get("checkpoints")
                 else "",
-                transport=self.transport,
+                transport="nccl" if self.transport == "gloo" else self.transport,
+                trust_network=True,
                 shared_memory=self.shared_memory,
                 gradient_dtype=self.gradient_dtype,
                 verify_weights=self.verifies,
@@ -190,7 +191,7 @@ class WorkerGroup:
             process = self._context.Process(
                 target=_run_worker,
                 args=(
-                    self.env | {WORKER: to_env(context)},
+                    self.env | {WORKER: to_env(context), "TRANSPORT": self.transport},
                     str(self.directory),
                     self.script,
                     at,
@@ -363,7 +364,7 @@ def _run_worker(
     os.environ.update(env)
     fields = json.loads(env[WORKER])
     name, incarnation = fields["worker"], fields["incarnation"]
-    if fields.get("transport") == "gloo":
+    if env.get("TRANSPORT") == "gloo":
         use_gloo()
     path = Path(directory)
     module, _, function = script.partition(":")

@@ -11,7 +11,7 @@ MAX_FURTHER_WAITS = 5
 
 
 def costs_in_ring(gpu_jobs: GpuJobs, workers: int, flags: str, options: str = "") -> list[dict]:
-    flags += f" --ring --attach --slots {4 * workers} --no-checkpoints"
+    flags += f" --ring --attach --slots {4 * workers} --no-checkpoints --snapshot-memory 1"
     job = gpu_jobs.run(options, ranks=workers, flags=flags, script=SCRIPT, WORKERS=str(workers))
     costs = list(results(job, kind="COST").values())
     assert len(costs) == workers, job.shown
@@ -43,7 +43,6 @@ def test_step_stays_within_the_costs_of_ddp(
     ddp = costs_of_ddp(gpu_jobs)
     gradient = ddp["gradient"]
     for cost in costs_in_ring(gpu_jobs, workers, flags):
-        print(cost, ddp)
         for direction in ("to_host", "to_device"):
             assert cost[direction] / gradient == pytest.approx(int(uses_host), abs=0.01)
         assert cost["pinned"] <= (2.1 if uses_host else 0.1) * gradient
@@ -57,5 +56,4 @@ def test_step_stays_within_the_costs_of_ddp(
 def test_waits_for_batch_normalization_do_not_grow_with_its_layers(gpu_jobs: GpuJobs) -> None:
     ddp = costs_of_ddp(gpu_jobs, "norm")
     for cost in costs_in_ring(gpu_jobs, 2, "--transport nccl", "norm"):
-        print(cost, ddp)
         assert cost["syncs"] <= ddp["syncs"] + MAX_FURTHER_WAITS

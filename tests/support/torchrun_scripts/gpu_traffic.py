@@ -14,7 +14,7 @@ from torch import nn
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 WIDTH, LAYERS = 512, 8
-OPTIONS = sys.argv[2:]
+OPTIONS = sys.argv[1:]
 torch.use_deterministic_algorithms("deterministic" in OPTIONS)
 
 
@@ -48,7 +48,7 @@ class Costs(TrainerCallback):
 
 COUNTERS = []
 arguments = TrainingArguments(
-    sys.argv[1],
+    os.environ["OUT"],
     max_steps=13,
     per_device_train_batch_size=2,
     gradient_accumulation_steps=4 * int(os.environ["WORKERS"]) // int(os.environ.get("WORLD_SIZE", 1)),

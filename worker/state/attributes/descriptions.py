@@ -44,7 +44,7 @@ from reknit._compat.torch_internals import own_buffers, own_modules, own_paramet
 from reknit._utils import msgpack_codec
 from reknit._utils.assignment import assigned
 from reknit.checkpoint.codec import Encoder, decode, dtype_name, has_plain_data, parse_dtype
-from reknit.worker.device.copies import raw
+from reknit.worker.device.copies import Downloads, raw
 from reknit.worker.device.inventory import HOST, available_accelerator
 from reknit.worker.process.fields import fields
 from reknit.worker.state.items.capture import serialization_problem
@@ -141,6 +141,8 @@ class Describer:
         self._remaining_bytes: float = 0
         self._is_effect = False
         self._is_in_module = False
+        self._downloads = Downloads()
+        self._is_waiting_later = False
 
     def name(self, objects: Mapping[str, Any]) -> None:
         """Describe these objects and their parameters by name, because each process has them."""
@@ -263,7 +265,17 @@ class Describer:
             TooLarge: If it would have about ``max_bytes`` or more.
         """
         self._remaining_bytes, self._is_effect = max_bytes, is_effect
-        return self._describe(value, address, _MAX_DEPTH)
+        with self.sharing_one_wait():
+            return self._describe(value, address, _MAX_DEPTH)
+
+    @contextlib.contextmanager
+    def sharing_one_wait(self) -> Iterator[None]:
+        """Let the effects of this context wait for the device together, at its end."""
+        is_nested = self._is_waiting_later
+        with assigned(self, "_is_waiting_later", True):
+            yield
+        if not is_nested:
+            self._downloads.wait()
 
     def _spend(self, size: int) -> None:
         self._remaining_bytes -= size
@@ -305,12 +317,9 @@ class Describer:
         if isinstance(value, np.ndarray):
             return "array", in_place, value.copy() if self._is_effect else value
         tensor = value.detach()
-        return (
-            "tensor",
-            in_place,
-            tensor.is_cpu,
-            tensor.to("cpu", copy=True) if self._is_effect else tensor,
-        )
+        if self._is_effect:
+            tensor = tensor.clone() if tensor.is_cpu else self._downloads.start(tensor)
+        return "tensor", in_place, value.is_cpu, tensor
 
     def _describe_object(self, value: Any, depth: int) -> Description:
         is_nested = self._is_in_module and modules.is_module(value)  # It may be the parent.
@@ -458,7 +467,9 @@ class Describer:
             if not (has_form and is_writable(live)):
                 new = saved.to("cpu" if description[2] else _accelerator(), copy=True)
                 return new.pin_memory() if new.is_cpu and saved.is_pinned() else new
-            live.detach().copy_(saved)
+            # Pageable memory is read before `copy_` returns, so only pinned memory needs a wait.
+            is_upload = saved.is_cpu and not live.is_cpu
+            live.detach().copy_(saved, non_blocking=is_upload and not saved.is_pinned())
         return live
 
     def _restore_container(self, description: Description, live: Any) -> Any:

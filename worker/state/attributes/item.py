@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import functools
 import math
 import time
@@ -237,6 +238,7 @@ class ChangedAttributes:
                 self._initial.setdefault(change.place, change.old)
                 if kinds[change.place] == "setup" and is_unset(change.old):
                     self._from_setup.add(change.place)
+        accepted = collections.defaultdict(list)
         for place, kind in kinds.items():
             self._kinds[place] = kind
             self._held.pop(place, None)
@@ -244,7 +246,9 @@ class ChangedAttributes:
             if kind == "cache" or (kind == "state" and self.is_settled(place)):
                 watch.ignore(place)
             else:
-                watch.accept([place])
+                accepted[watch].append(place)
+        for watch, places in accepted.items():
+            watch.accept(places)
 
     def is_settled(self, place: Place) -> bool:
         """Return whether `poll` stops watching a place once the training has changed it.

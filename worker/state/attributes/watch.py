@@ -180,6 +180,11 @@ def _digests(nodes: Collection[_Contents]) -> list[int]:
     return [next(tensors) if node.is_tensor else _host_digest(node) for node in nodes]
 
 
+def _set_digests(nodes: Collection[_Contents]) -> None:
+    for node, digest in zip(nodes, _digests(nodes) if nodes else (), strict=True):
+        node.digest = digest
+
+
 def _sample(tensor: torch.Tensor) -> torch.Tensor:
     tensor = tensor.detach()
     while tensor.numel() > _SAMPLED_ELEMENTS:
@@ -267,15 +272,18 @@ class Watch:
         self._nodes: dict[Place, list[_Node]] = {}
         self._opaque: dict[Place, list[tuple[Address, Any]]] = {}
         self._sampled: set[Place] = set()  # They have members that are not watched.
-        # The places whose contents have changed without a version. Each comparison reads them.
-        self._unversioned: set[Place] = set()
+        # The places whose contents have changed without a version, and whether a new version of
+        # another tensor in the place has always revealed that. If not, each comparison reads them.
+        self._unversioned: dict[Place, bool] = {}
         self._has_changed: set[Place] = set()
         self._changed_nodes: list[_Node] = []  # Of the latest comparison.
+        unhashed = []
         for path, owner in owners.items():
             self._attributes[path] = _Container((path,), owner.value, fields(owner.value))
             for name in list(fields(owner.value)):
                 if is_watched(owner, name):
-                    self._record((path, name), with_digests=True)
+                    unhashed += self._record((path, name), with_digests=True)
+        _set_digests(unhashed)
 
     @functools.cached_property
     def _summary(self) -> _Summary:
@@ -317,7 +325,8 @@ class Watch:
 
         contents = [node for node in summary.tensors if tensor_version(node.live) != node.version]
         # Batch normalization increments the version of its count, but not that of its statistics.
-        suspects = self._unversioned | {node.address[:2] for node in contents}
+        revealed = {node.address[:2] for node in contents}
+        suspects = revealed.union(p for p, is_seen in self._unversioned.items() if not is_seen)
         read = summary.contents if thorough else summary.quick
         if suspects and not thorough:
             read = [n for n in summary.contents if n.is_quick or n.address[:2] in suspects]
@@ -328,7 +337,8 @@ class Watch:
                 each.digest = digest
             elif each.digest != digest:
                 contents.append(each)
-                self._unversioned.add(each.address[:2])
+                place = each.address[:2]
+                self._unversioned[place] = self._unversioned.get(place, True) and place in revealed
 
         self._changed_nodes = [*(node for node in containers if len(node.address) > 1), *contents]
         return changes + [Change(node.address, "overwritten", node.live) for node in contents]
@@ -345,6 +355,7 @@ class Watch:
 
     def accept(self, places: Collection[Place]) -> None:
         """Make the current values of some places those with which `changes` compares."""
+        unhashed = []
         for place in places:
             path, name = place
             if not is_watched(self._owners[path], name):
@@ -353,9 +364,10 @@ class Watch:
             put(node.copy, name, node.members.get(name, ABSENT))
             node.length = len(node.copy)
             is_unknown = place in self._unversioned or place not in self._has_changed
-            self._record(place, with_digests=is_unknown)
+            unhashed += self._record(place, with_digests=is_unknown)
             self._has_changed.add(place)
             vars(self).pop("_summary", None)
+        _set_digests(unhashed)
 
     def ignore(self, place: Place) -> None:
         """Stop watching a place."""
@@ -390,7 +402,8 @@ class Watch:
             if node.address[:2] in places:
                 node.undo()
 
-    def _record(self, place: Place, *, with_digests: bool) -> None:
+    def _record(self, place: Place, *, with_digests: bool) -> list[_Contents]:
+        """Create the nodes of a place, and return those that need a digest."""
         path, name = place
         value = fields(self._owners[path].value).get(name)
         self._sampled.discard(place)
@@ -399,7 +412,7 @@ class Watch:
         found = dict(itertools.islice(parts, _MAX_NODES))
         if not found:
             self._nodes.pop(place, None)
-            return
+            return []
         if len(found) == _MAX_NODES:
             self._sampled.add(place)
         arrays = [each for each in found.values() if isinstance(each, torch.Tensor | np.ndarray)]
@@ -411,10 +424,8 @@ class Watch:
                 nodes.append(_Contents(address, live, is_copied=is_copied))
             else:
                 nodes.append(_Container(address, live, members))
-        hashed = [n for n in nodes if isinstance(n, _Contents) and (with_digests or n.is_quick)]
-        for node, digest in zip(hashed, _digests(hashed) if hashed else (), strict=True):
-            node.digest = digest
         self._nodes[place] = nodes
+        return [n for n in nodes if isinstance(n, _Contents) and (with_digests or n.is_quick)]
 
     def _walk(self, place: Place, root: Any) -> Iterator[tuple[Address, Any]]:
         """Yield the mutable parts of a value, breadth first, and collect the opaque ones."""

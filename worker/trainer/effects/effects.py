@@ -93,7 +93,8 @@ class Effects:
             found = [change for change in found if change.place not in ignored]
             changes = [change for change in found if not any(change is one for one in caches)]
             distinct = self._without_aliases(changes, seen)
-            effect |= self._describe_changes(distinct)
+            with self._describer.sharing_one_wait():
+                effect |= self._describe_changes(distinct)
             # A value that cannot be restored has no description, so no rule applies to it.
             for place in watch.irreversible(changes):
                 effect[place] = False, _NOT_DESCRIBED
@@ -163,6 +164,11 @@ class Effects:
                 default = inspect.getattr_static(type(parent), address[-1], ABSENT)
                 value = default if type(default) in SCALARS else ABSENT
         return self._describe(value, address)
+
+    def read_all(self, addresses: Iterable[Address]) -> dict[Address, Description]:
+        """Call `read` for each address, and wait for the device only once."""
+        with self._describer.sharing_one_wait():
+            return {address: self.read(address) for address in addresses}
 
     def write(self, address: Address, description: Description, *, extends: bool = False) -> None:
         """Give an address a described value, or append the described members to its value."""

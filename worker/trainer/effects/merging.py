@@ -23,7 +23,7 @@ from reknit.worker.state.attributes.descriptions import (
     pack,
 )
 
-from .rules import COUNT_OF_BATCHES, NORMALIZATION, Rules
+from .rules import NORMALIZATION, Rules
 
 Values = Mapping[int, Description]
 """What each slot that has changed a value has left, in the order of the slots."""
@@ -126,14 +126,16 @@ class Merger:
         return like(left[-1], function(start, numbers))
 
 
-def merge_statistic(layer: Any, before: Description, values: Values, counts: Values) -> Description:
-    """Return a running statistic of a normalization layer, given what the slots have counted."""
+def merge_statistic(
+    before: Description, values: Values, count: Description, counts: Values, momentum: float | None
+) -> Description:
+    """Return a normalization layer's statistic, given its counts before and after each slot."""
     start, *numbers = to_numbers([before, *values.values()])
-    batches = int(getattr(layer, COUNT_OF_BATCHES))
+    batches = int(count[-1])
     # A slot may call the layer several times. Instance normalization does not count the calls.
     calls = [int(counts[slot][-1]) - batches if slot in counts else 1 for slot in values]
-    if layer.momentum is not None:
-        return like(before, _decay(start, numbers, [(1 - layer.momentum) ** n for n in calls]))
+    if momentum is not None:
+        return like(before, _decay(start, numbers, [(1 - momentum) ** n for n in calls]))
     changes = ((each - start) * (batches + n) for each, n in zip(numbers, calls, strict=True))
     return like(before, start + sum(changes) / (batches + sum(calls)))
 

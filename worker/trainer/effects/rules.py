@@ -64,6 +64,11 @@ class Rules:
                 return _NORMALIZATION_RULES[keys[0]]
         return self._by_name(name_of(address))
 
+    def is_statistic(self, address: Address) -> bool:
+        """Return whether an address is that of a normalization layer's own buffer."""
+        is_named_so = address[0] == BUFFERS and address[-1] in _NORMALIZATION_RULES
+        return is_named_so and is_norm_layer(self._modules[address[1]])
+
     def is_cache(self, change: Change) -> bool:
         """Return whether a change does not affect the result, so that each worker keeps its own."""
         address = change.address

@@ -178,9 +178,14 @@ class SlotEffects:
         effect = self._effects.take([root for root in self._roots if root not in skipped])
         offsets = {address: stride * position for address, stride in self._strides.items()}
         self._strides = dict.fromkeys(self._strides, 0)
+        rules = {address: self._rules.find(address) for address in effect}
+        earlier = self._effects.read_all(
+            address
+            for address in effect
+            if rules[address] in (None, "count") and not effect[address][0]
+        )
         for address, (extends, value) in list(effect.items()):
-            before = None if extends else self._effects.read(address)
-            rule = self._rules.find(address)
+            before, rule = earlier.get(address), rules[address]
             if rule == "count":
                 with suppress(Undefined, RuntimeError):  # The merge reports a wrong kind of value.
                     alone = _shifted(value, -offsets.get(address, 0))
@@ -192,7 +197,9 @@ class SlotEffects:
         return result, effect
 
     def _find_problems(self, slot: int, effect: Effect) -> list[Problem]:
-        return self._merge({slot: effect}, [slot])[1]
+        # The statistics of a normalization layer always fit, and reading them waits for the device.
+        doubtful = {key: each for key, each in effect.items() if not self._rules.is_statistic(key)}
+        return self._merge({slot: doubtful}, [slot])[1]
 
     def _merge(
         self, effects: Mapping[int, Effect], slots: Sequence[int]
@@ -212,8 +219,9 @@ class SlotEffects:
                 added = by_address.pop((address, False)) | by_address.pop((address, True), {})
                 later = {slot: added[slot] for slot in sorted(added) if slot > max(deletions)}
                 merged[address] = False, merger.extension(address, later) if later else ABSENT
+        earlier = self._effects.read_all(address for address, extends in by_address if not extends)
         for (address, extends), values in by_address.items():
-            before = None if extends else self._effects.read(address)
+            before = None if extends else earlier[address]
             rule = self._rules.find(address)
             # One slot may replace a container in which another one changes a member.
             replaced = (address[:end] for end in range(2, len(address) + extends))
@@ -224,9 +232,11 @@ class SlotEffects:
             if extends:
                 merged[address] = True, merger.extension(address, values)
             elif rule == NORMALIZATION:
-                counts = by_address.get(((*address[:-1], COUNT_OF_BATCHES), False), {})
-                layer = self._modules[address[1]]
-                merged[address] = False, merge_statistic(layer, before, values, counts)
+                counter = (*address[:-1], COUNT_OF_BATCHES)
+                counts = by_address.get((counter, False), {})
+                batches = earlier[counter] if counts else self._effects.read(counter)
+                momentum = self._modules[address[1]].momentum
+                merged[address] = False, merge_statistic(before, values, batches, counts, momentum)
             else:
                 merged[address] = False, merger.value(address, before, values)
         return merged, merger.problems

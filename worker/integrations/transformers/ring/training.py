@@ -322,8 +322,9 @@ class _RingTraining:
                 metrics["tokens"] = _compat.token_count(trainer) - tokens
             _compat.set_token_count(trainer, tokens)
             # For example, the mean over a micro-batch without labels is NaN, but has no gradient.
-            if trainer.args.logging_nan_inf_filter and not loss.isfinite():
-                return torch.zeros_like(loss), metrics
+            if trainer.args.logging_nan_inf_filter:
+                metrics["counted"] = is_finite = loss.isfinite()
+                loss = loss.where(is_finite, 0)
             metrics["loss"] = loss * count  # The ring averages, but the Trainer adds its losses.
             return metrics["loss"], metrics
 
@@ -337,7 +338,8 @@ class _RingTraining:
         self._callbacks.emit_slot_logs()
         accelerator.sync_gradients = True
         _compat.set_token_count(trainer, tokens + round(step.metrics.get("tokens", 0) * count))
-        return KnownLoss(step.metrics.get("loss", math.nan), device)
+        share = step.metrics.get("counted", 1)  # Of the slots whose losses count.
+        return KnownLoss(step.metrics.get("loss", math.nan) / share if share else math.nan, device)
 
     def _evaluate(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         metrics = original(*args, **kwargs)

@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from reknit._utils.errors import StateError, UnsupportedInRingMode
+from reknit.network.reduction.block_sum import ANY_ORDER
 from reknit.worker.ring.gradients.step_gradients import SchemaMismatch
 from support.worker.gradients import compute, gradients_of, sum_and_apply
 
@@ -66,6 +67,22 @@ def test_sum_has_the_canonical_order_after_a_reassignment(
     assert sum_and_apply(peer, survivor) == [(1.5, 8)] * 2
     expected = sum(sum(block) for block in INPUTS[:8].split(block_size)) / 8
     assert all(torch.equal(model.weight.grad[0], expected) for model in models)
+
+
+@pytest.mark.parametrize("before", [range(3), range(4, 6), range(2, 7), range(8)])
+@pytest.mark.parametrize("split", [0, 2, 5])
+def test_one_sum_has_each_slot_once_after_a_reassignment(before: range, split: int) -> None:
+    models = Model(), Model()
+    peer, survivor = (gradients_of(model, 8, block_size=ANY_ORDER) for model in models)
+    compute(survivor, before, models[1].run)
+    survivor.keep(range(split, 8))
+    assert survivor.computed == (set(before) if before.start >= split else set())
+    compute(survivor, sorted(set(range(split, 8)) - survivor.computed), models[1].run)
+    compute(peer, range(split), models[0].run)
+
+    assert [term.slots for term in survivor.prepare_sum(0, []).terms] == [range(split, 8)]
+    assert sum_and_apply(peer, survivor) == [(1.5, 8)] * 2
+    torch.testing.assert_close(models[1].weight.grad[0], INPUTS[:8].mean(0))
 
 
 def test_open_block_is_continued_when_a_recovery_adds_earlier_slots() -> None:

@@ -11,6 +11,7 @@ import torch.distributed as dist
 from reknit._utils.errors import UsageError
 from reknit.config.resolve import resolve
 from reknit.worker.ring.transports.group import GroupTransport
+from reknit.worker.ring.transports.selection import Offer, allows_nccl
 
 CPU_TENSORS = [torch.zeros(1)]
 
@@ -61,3 +62,18 @@ def test_nccl_is_rejected_when_torch_lacks_it(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(dist, "is_nccl_available", lambda: False)
     with pytest.raises(UsageError, match="has no NCCL"):
         GroupTransport(CPU_TENSORS)
+
+
+@pytest.mark.parametrize(
+    ("members", "expected"),
+    [
+        ([("a", "gpu-0", False), ("a", "gpu-1", False)], True),
+        ([("a", "gpu-0", True), ("a", "gpu-0", True)], False),
+        ([("a", "gpu-0", True), ("a", "", True)], False),
+        ([("a", "gpu-0", True), ("b", "gpu-1", True)], True),
+        ([("a", "gpu-0", True), ("b", "gpu-1", False)], False),
+    ],
+)
+def test_auto_needs_separate_gpus_on_one_node_or_a_trusted_network(members, expected) -> None:
+    offers = [Offer(node, True, True, gpu, trusts) for node, gpu, trusts in members]
+    assert allows_nccl(offers) is expected
