@@ -10,6 +10,9 @@ A round with an odd seed has three nodes on loopback addresses instead, which me
 checkpoint directory. Most of its faults kill or preempt the *host*, which is the node that runs the
 control plane, and a new node replaces it.
 
+With `--gpu`, the workers use GPUs with their default kernels, or the CUDA emulator. The numbers in
+the logs and results must then be within 2% of the undisturbed run, whose weights differ.
+
 Rounds start until the time is up. A seed always gives the same faults at the same steps. The exit
 status is 1 if any check fails, in which case the directory is kept.
 """
@@ -77,6 +80,7 @@ NODE_ACTIONS = {
 }
 FINAL_NODE_ACTIONS = ("kill host", "kill main")
 STALL_SECONDS = 180.0
+TOLERANCE = 0.02
 
 
 class Fault(NamedTuple):
@@ -111,6 +115,8 @@ class Round:
         self._rng = rng
         self._job = Job(sandbox, NAME)
         self._job.variables = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
+        if "transport" in variant:
+            self._job.variables["REKNIT_TRANSPORT"] = variant["transport"]
 
     def run(self, workers: int, faults: list[Fault]) -> dict[str, Any]:
         """Train to the end, and describe the output. A wrong exit or a stall is a `WaitFailed`."""
@@ -134,7 +140,7 @@ class Round:
                 self.delivered.append(fault)
         self._expect_exit(0)
         until(lambda: not self._sandbox.alive(), "all processes to exit")
-        return describe(self._directory / "out")
+        return describe(self._directory / "out", is_exact="transport" not in self._variant)
 
     def _launch(self, workers: int) -> None:
         self._size = workers
@@ -271,17 +277,20 @@ def soak(args: argparse.Namespace, directory: Path) -> dict[str, Any]:
     for seed in itertools.count(args.seed):
         rng = random.Random(seed)
         variant = seed % len(VARIANTS)
+        options = VARIANTS[variant] | ({"transport": args.gpu} if args.gpu else {})
         if variant not in references:
             with workspace(directory / f"reference-{variant}") as sandbox:
-                references[variant] = Round(sandbox, VARIANTS[variant], rng).run(1, [])
+                references[variant] = Round(sandbox, options, rng).run(1, [])
         expected = references[variant]
         kind = RoundWithNodes if seed % 2 else Round
         faults = plan_faults(rng, expected["result.json: steps"], args.faults, kind)
         print(f"round with seed {seed}: {VARIANTS[variant]}", file=sys.stderr)
         with workspace(directory / f"round-{seed}") as sandbox:
-            disturbed = kind(sandbox, VARIANTS[variant], rng)
+            disturbed = kind(sandbox, options, rng)
             try:
-                misses += differences(expected, disturbed.run(WORKERS, faults))
+                misses += differences(
+                    expected, disturbed.run(WORKERS, faults), TOLERANCE if args.gpu else 0
+                )
             except WaitFailed as error:
                 misses.append(str(error))
         delivered += disturbed.delivered
@@ -314,6 +323,9 @@ def main() -> int:
         help="seed of the first round; each further round adds 1 (default: a random seed)",
     )
     parser.add_argument("--faults", type=int, default=10, help="faults per round (default: 10)")
+    parser.add_argument(
+        "--gpu", choices=("tcp", "nccl", "auto"), help="use GPUs with this transport"
+    )
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
 
@@ -327,6 +339,8 @@ def main() -> int:
         return 0
     seed = args.seed + report["rounds"] - 1
     replay = f"python bench/soak_trainer.py --minutes 0 --faults {args.faults} --seed {seed}"
+    if args.gpu:
+        replay += f" --gpu {args.gpu}"
     print(f"seed {seed} failed; to reproduce: {replay}", file=sys.stderr)
     return 1
 

@@ -112,7 +112,7 @@ arguments = transformers.TrainingArguments(
     logging_steps=2,
     load_best_model_at_end=True,
     remove_unused_columns=False,
-    use_cpu=True,
+    use_cpu=not options.pop("transport", None),
     disable_tqdm=True,
     report_to="none",
     **options,

@@ -235,7 +235,7 @@ class SlotEffects:
                 counter = (*address[:-1], COUNT_OF_BATCHES)
                 counts = by_address.get((counter, False), {})
                 batches = earlier[counter] if counts else self._effects.read(counter)
-                momentum = self._modules[address[1]].momentum
+                momentum: Any = self._modules[address[1]].momentum
                 merged[address] = False, merge_statistic(before, values, batches, counts, momentum)
             else:
                 merged[address] = False, merger.value(address, before, values)
