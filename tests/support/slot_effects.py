@@ -159,6 +159,11 @@ def moving_average(model: Any, trainer: Any, loss: torch.Tensor) -> None:
     trainer.meter.mean = 0.95 * trainer.meter.mean + 0.05 * loss.item()
 
 
+def average_from_none(model: Any, trainer: Any, loss: torch.Tensor) -> None:
+    mean = trainer.notes.get("mean")
+    trainer.notes["mean"] = loss.item() if mean is None else 0.9 * mean + 0.1 * loss.item()
+
+
 def meter(model: Any, trainer: Any, loss: torch.Tensor) -> None:
     own = trainer.meter
     own.latest = loss.item()

@@ -33,9 +33,8 @@ def start_download(buffer: Buffer, source: torch.Tensor) -> Callable[[int], None
     target = torch.from_numpy(buffer)
     pending: collections.deque[tuple[int, torch.Event]] = collections.deque()
     for part in chunks(buffer.ctypes.data, len(source)):
-        target[part].copy_(source[part], non_blocking=source.is_cuda)
-        if source.is_cuda:
-            pending.append((part.start, current_stream(source.device).record_event()))
+        target[part].copy_(source[part], non_blocking=True)
+        pending.append((part.start, current_stream(source.device).record_event()))
 
     def wait(size: int) -> None:
         while pending and pending[0][0] < size:
@@ -62,4 +61,4 @@ class Upload:
         """Start to copy the chunks within the first ``size`` bytes."""
         while self._pending and self._pending[0].stop <= size:
             part = self._pending.popleft()
-            self.result[part].copy_(self._source[part], non_blocking=self.result.is_cuda)
+            self.result[part].copy_(self._source[part], non_blocking=True)

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 
 from reknit.worker.device.copies import Downloads
+from reknit.worker.device.staging import start_download
 from reknit.worker.ring.gradients.buffers import MergeRules
 from reknit.worker.ring.gradients.step_gradients import StepGradients, StepSummary
 from reknit.worker.ring.tracked import Tracked
@@ -49,6 +50,9 @@ def sum_and_apply(*members: StepGradients) -> list[StepSummary]:
     """Complete a step whose slots the members have computed, in their order."""
     works = [member.prepare_sum(0, []) for member in members]
     terms = [term for work in works for term in work.terms]
+    for term in terms:
+        if term.on_device is not None:
+            start_download(term.buffer, term.on_device)
     for work in works:
         for dtype, start, end, _ in work.shape.sections:
             parts = [(term.slots, term.buffer[start:end]) for term in terms]

@@ -160,6 +160,9 @@ _CACHES = (
     "rope_deltas",
     "temporal_block.conv1d_state",
     "warnings_issued",
+    # What `train()` and a first request for hidden states set up in each process.
+    "_kernels_mode",
+    "_output_capturing_hooks_installed",
     # TRL disables gradient checkpointing for a reference pass, and enables it again.
     "_gradient_checkpointing_func",
     "_require_grads_hook",

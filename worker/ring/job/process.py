@@ -59,6 +59,10 @@ _USE_RESTART_MODE = (
     "restart mode runs any torchrun script: start it without --ring; to train a Trainer of "
     "transformers in ring mode, add --attach"
 )
+_RUN_MODULE = (
+    "if the command trains in another process, as `trl sft` does, run that one, as in "
+    "`-m trl.scripts.sft`"
+)
 _NEEDS_TORCHRUN = re.compile(
     r"torch[./]distributed|distributed training|\b(RANK|LOCAL_RANK|WORLD_SIZE|MASTER_ADDR)\b"
 )
@@ -204,6 +208,8 @@ def _report(error: BaseException | None, context: WorkerContext) -> int:
             # A script may fail while it creates its Trainer.
             has_trainer = "transformers.trainer" in sys.modules and not is_successful_exit(error)
             hint = current_session.restart_mode_hint(has_trainer=has_trainer)
+            if "transformers.trainer" not in sys.modules:
+                hint = f"{_RUN_MODULE}; otherwise, {hint}"
         if is_successful_exit(error):
             error = UsageError(problem, hint=hint)
         elif isinstance(error, Exception) and _needs_torchrun(error):

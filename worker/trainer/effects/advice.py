@@ -17,6 +17,7 @@ import torch
 from reknit._utils.errors import UsageError
 from reknit.worker.process.current_session import restart_mode_hint
 from reknit.worker.state.attributes.descriptions import Address, Description
+from reknit.worker.state.attributes.opaque import is_iterator
 
 from .effects import Effects
 from .merging import Problem, Undefined, are_equal, is_missing, is_opaque, like, to_numbers
@@ -130,6 +131,8 @@ def _describe_update(problem: Problem, observations: Sequence[_Observation]) -> 
     if type(problem.after) in (bool, str):
         return assignment if all(one.from_high == one.from_low for one in touched) else None
     rule = _describe_arithmetic(touched, is_in_each_slot=len(touched) == len(observations))
+    if (rule or "").startswith("decay") and is_missing(problem.before):
+        return None  # The first value may be a sample, or a fraction of one.
     return assignment if rule == "last" else rule
 
 
@@ -166,21 +169,35 @@ def undeclared_error(rules: Mapping[Address, str | None], effects: Effects) -> U
         f"ring mode does not support this Trainer: a micro-batch changes {names} without a merge "
         "rule that fits"
     )
+    if iterators := [name_of(each) for each in rules if is_iterator(effects.advanced.get(each))]:
+        return UsageError(
+            message,
+            hint=f"each worker would advance its own copy of {_join(iterators)}, so put its items "
+            f"into the training data, or {restart_mode_hint()}; only if no loss depends on those "
+            f"items, {_describe_flags(rules, effects)}",
+        )
     if unfit := [name_of(address) for address, rule in rules.items() if rule is None]:
         return UsageError(
             message,
             hint=f"no rule describes the update of {_join(unfit)}; compute such a value in log() "
-            "or in a callback; if an inexact value suffices and no loss reads it, declare it with "
-            f"--merge NAME=last_change; otherwise, {restart_mode_hint()}",
+            "or in a callback, and start a moving average from a number; if an inexact value "
+            f"suffices, {_describe_flags(rules, effects)}; otherwise, {restart_mode_hint()}",
         )
-    flags = dict(_flag(address, rule, effects) for address, rule in rules.items() if rule)
-    text = " ".join(f"--merge {shlex.quote(f'{name}={rule}')}" for name, rule in flags.items())
     return UsageError(
-        message,
-        hint=f"add `{text}` to the same command, which then resumes the run; such a flag asserts "
-        "that no micro-batch's loss reads what an earlier one has written, except for a `count`; "
-        f"otherwise, {restart_mode_hint()}",
+        message, hint=f"{_describe_flags(rules, effects)}; otherwise, {restart_mode_hint()}"
     )
+
+
+def _describe_flags(rules: Mapping[Address, str | None], effects: Effects) -> str:
+    flags = dict(_flag(address, rule or "last_change", effects) for address, rule in rules.items())
+    listed = " ".join(f"--merge {shlex.quote(f'{name}={rule}')}" for name, rule in flags.items())
+    text = (
+        f"add `{listed}` to the same command, which then resumes the run; such a flag asserts "
+        "that no micro-batch's loss reads what an earlier one has written, except for a `count`"
+    )
+    if "cache" in flags.values():
+        text += "; a `cache` has only the changes of its own worker, and is not saved"
+    return text
 
 
 def _flag(address: Address, rule: str, effects: Effects) -> tuple[str, str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import inspect
+import time
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
@@ -44,6 +45,8 @@ class Effects:
     Attributes:
         is_thorough: See `Watch`.
         changes: The live changes that the latest `take` has undone.
+        advanced: The iterators and other opaque values that any `take` has found changed.
+        untraced: Those that `trace` skips, because they fill a cache, or a thread changes them.
     """
 
     def __init__(
@@ -56,7 +59,8 @@ class Effects:
         self._describer = attributes.describer
         self._rules = rules
         self._traces: list[tuple[Address, Any, Trace]] = []
-        self._untraced: set[Address] = set()
+        self.untraced: set[Address] = set()
+        self.advanced: dict[Address, Any] = {}
 
     def trace(self) -> None:
         """Record the opaque values, so that the next `take` notices their changes too."""
@@ -67,19 +71,26 @@ class Effects:
         self._traces = [
             (address, value, Trace(value))
             for address, value in addresses.values()
-            if address not in self._untraced and self._rules.find(address) != "cache"
+            if address not in self.untraced and self._rules.find(address) != "cache"
         ]
 
-    def stop_tracing(self, addresses: Iterable[Address]) -> None:
-        """Stop tracing some values, because they fill a cache, or a thread changes them."""
-        self._untraced.update(addresses)
+    def changed_by_threads(self, addresses: Iterable[Address], seconds: float) -> set[Address]:
+        """Return the opaque values that keep changing while this thread waits."""
+        values = {each: self.advanced[each] for each in addresses if each in self.advanced}
+        if not values:
+            return set()
+        time.sleep(seconds)  # A thread may first refill a queue that the slot has read.
+        traces = {address: Trace(value) for address, value in values.items()}
+        time.sleep(seconds)
+        return {each for each, value in values.items() if Trace(value).differs_from(traces[each])}
 
     def take(self, roots: Collection[str]) -> Effect:
         """Return and undo the changes in some roots, except for those of caches."""
         effect: Effect = {}
         for address, value, trace in self._traces:
             if Trace(value).differs_from(trace):
-                effect[self._describer.describe_address(address)] = False, _NOT_DESCRIBED
+                effect[address] = False, _NOT_DESCRIBED
+                self.advanced[address] = value
         self._traces = []
         self.changes = []
         seen: set[Any] = set()

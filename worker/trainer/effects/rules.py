@@ -58,7 +58,9 @@ class Rules:
             # Dynamic RoPE keeps the frequencies of the longest sequence so far.
             if rope_type := _rope_type(module):
                 return "same" if "dynamic" in rope_type else "cache"
-            if is_recomputed_weight(module, keys[0]):
+            # `train()` selects the kernel of such a layer again after an evaluation.
+            is_kernel = keys[0] == "forward" and hasattr(type(module), "kernel_layer_name")
+            if is_kernel or is_recomputed_weight(module, keys[0]):
                 return "cache"
             if is_norm_layer(module) and keys[0] in _NORMALIZATION_RULES:
                 return _NORMALIZATION_RULES[keys[0]]

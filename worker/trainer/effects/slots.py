@@ -8,6 +8,7 @@ merges them after the commit.
 from __future__ import annotations
 
 import collections
+import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NoReturn, TypeVar
@@ -43,6 +44,7 @@ from .rules import BUFFERS, COUNT_OF_BATCHES, NORMALIZATION, Rules
 
 T = TypeVar("T")
 _MODEL = "model"
+_MIN_IDLE_SECONDS = 1.0
 
 
 class SlotEffects:
@@ -76,6 +78,7 @@ class SlotEffects:
         self._roots = list(self._effects.watches)
         self._data_roots = data_roots
         self._seed = seed
+        self._slot_seconds = 0.0
         self._strides: dict[Address, int] = {}  # What each slot adds to a `count`.
         self._merged_variables: set[Place] = set()
         self._is_model_unchecked = self._was_loaded = False
@@ -132,7 +135,7 @@ class SlotEffects:
         # The gradients have been replaced, or the slot has started with a wrong count.
         strides = dict(self._strides)
         result, effect = self._record(slot, self._repeat(slot))
-        if problems := self._find_problems(slot, effect):
+        if problems := self._find_own_problems(slot, effect):
             self._refuse(problems)
         if unequal := [
             address for address, n in self._strides.items() if strides.get(address) != n
@@ -173,7 +176,9 @@ class SlotEffects:
                 )
 
         self._effects.trace()
+        started = time.monotonic()
         result = compute()
+        self._slot_seconds = time.monotonic() - started
         self._attributes.reserved = skipped = [_MODEL] if self._is_model_unchecked else []
         effect = self._effects.take([root for root in self._roots if root not in skipped])
         offsets = {address: stride * position for address, stride in self._strides.items()}
@@ -200,6 +205,15 @@ class SlotEffects:
         # The statistics of a normalization layer always fit, and reading them waits for the device.
         doubtful = {key: each for key, each in effect.items() if not self._rules.is_statistic(key)}
         return self._merge({slot: doubtful}, [slot])[1]
+
+    def _find_own_problems(self, slot: int, effect: Effect) -> list[Problem]:
+        """Like `_find_problems`, but first remove from the effect what other threads change."""
+        seconds = max(self._slot_seconds, _MIN_IDLE_SECONDS)
+        foreign = self._effects.changed_by_threads(effect, seconds)
+        self._effects.untraced |= foreign
+        for address in foreign:
+            del effect[address]
+        return self._find_problems(slot, effect)
 
     def _merge(
         self, effects: Mapping[int, Effect], slots: Sequence[int]
@@ -253,13 +267,15 @@ class SlotEffects:
         places = {problem.address[:2] for problem in problems}
         foreign = [change for change in self._effects.changes if change.place in places]
         self._is_model_unchecked = False
+        known = set(self._effects.untraced)
         is_foreign = all(change.kind != "overwritten" for change in foreign)
         for slot in slots:
             effect = self._try_again(slot) if is_foreign else None
-            if effect is None or self._find_problems(slot, effect):
-                self._refuse(problems)
+            if effect is None or self._find_own_problems(slot, effect):
+                threaded = self._effects.untraced - known
+                self._refuse([each for each in problems if each.address not in threaded])
         self._effects.redo(foreign)
-        self._effects.stop_tracing(problem.address for problem in problems)
+        self._effects.untraced.update(problem.address for problem in problems)
         self._attributes.poll()
         self._variables.accept()
 

@@ -7,6 +7,8 @@ import itertools
 import logging
 import math
 import os
+import queue
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -111,6 +113,7 @@ def test_declared_rules_give_the_values_of_the_trainers_own_loop(train, case, me
     [
         ("meter", "", "no rule describes the update of trainer.meter.mean"),
         ("late_center", "", "model.center"),
+        ("average_from_none", "", "no rule describes the update of trainer.notes.mean"),
         ("transient_bank", "", "--merge model.bank=append"),
         ("fraction", "trainer.meter=count", "--merge trainer.meter.total=sum"),
         ("flush", "trainer.notes=append", "trainer.notes.pending"),
@@ -240,6 +243,55 @@ def test_objects_of_libraries_that_only_fill_a_cache_need_no_flag(train, tmp_pat
 
     found, expected = (train(case, in_ring=ring, setup=setup)[0] for ring in (True, False))
     assert found[-1] == expected[-1]
+
+
+def test_object_that_another_thread_changes_needs_no_flag(train) -> None:
+    samples, is_over = queue.Queue(), threading.Event()
+    has_sampled = threading.Event()
+
+    def sample():
+        while not is_over.wait(0.001):
+            samples.put(0)
+            has_sampled.set()
+
+    def case(model, trainer, loss):
+        has_sampled.clear()
+        has_sampled.wait()
+
+    thread = threading.Thread(target=sample)
+    thread.start()
+    try:
+        found = train(case, in_ring=True, setup=lambda trainer: vars(trainer).update(q=samples))
+    finally:
+        is_over.set()
+        thread.join()
+    assert found[0][-1] == train("nothing", in_ring=False)[0][-1]
+
+
+def test_pretrained_model_with_hidden_states_and_evaluations_needs_no_flag(tmp_path: Path) -> None:
+    from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
+
+    class Distilling(Trainer):
+        def compute_loss(self, model, inputs, return_outputs=False, **_):
+            outputs = model(**inputs, output_hidden_states=True)
+            loss = outputs.loss + outputs.hidden_states[-1].mean()
+            return (loss, outputs) if return_outputs else loss
+
+    sizes = {"hidden_size": 4, "num_attention_heads": 1, "intermediate_size": 4, "vocab_size": 8}
+    LlamaForCausalLM(LlamaConfig(num_hidden_layers=1, **sizes)).save_pretrained(tmp_path / "base")
+    rows = [{"input_ids": [index % 8, 1], "labels": [0, index % 3]} for index in range(32)]
+    options = {"eval_strategy": "epoch", "prediction_loss_only": True, "save_strategy": "no"}
+
+    def create() -> Any:
+        arguments = TrainingArguments(
+            os.fspath(tmp_path), gradient_accumulation_steps=2, use_cpu=True, **options
+        )
+        model = LlamaForCausalLM.from_pretrained(tmp_path / "base")
+        return Distilling(model, arguments, train_dataset=rows, eval_dataset=rows)
+
+    train_in_ring(found := create())
+    (expected := create()).train()
+    torch.testing.assert_close(found.model.state_dict(), expected.model.state_dict())
 
 
 def test_older_weight_normalization_needs_no_flag(train: Any) -> None:
