@@ -29,6 +29,7 @@ def assert_same_result_after_kill(
     sandbox: Sandbox, source: str, precision: str, **more: Any
 ) -> list[Any]:
     """Compare a ring whose main process is killed with `python`. Return the ring's log history."""
+    source = source.replace("# ATTACH", "torch.use_deterministic_algorithms(True)")
     arguments = json.dumps({precision: True, "logging_steps": 1, **more})
     variables = GPU_VARIABLES | {"ARGUMENTS": arguments}
     # With several visible GPUs, the Trainer would use DataParallel.
@@ -54,7 +55,7 @@ def assert_same_result_after_kill(
 
 @pytest.mark.gpu
 def test_fp16_skips_the_same_steps_when_the_main_process_is_killed(sandbox: Sandbox) -> None:
-    source = script_source("ring_trainer").replace("# ATTACH", OVERFLOWING_SCALER)
+    source = script_source("ring_trainer").replace("# ATTACH", OVERFLOWING_SCALER + "# ATTACH")
     history = assert_same_result_after_kill(sandbox, source, "fp16")
     skipped = [entry["step"] for entry in history if not math.isfinite(entry.get("grad_norm", 0))]
     assert 2 <= len(skipped) <= STEPS // 2, history
@@ -64,5 +65,7 @@ def test_fp16_skips_the_same_steps_when_the_main_process_is_killed(sandbox: Sand
 @pytest.mark.gpu
 def test_bf16_has_the_same_weights_when_the_main_process_is_killed(sandbox: Sandbox) -> None:
     """The forked loader process must not read the global tensor."""
-    source = script_source("ring_trainer").replace("# ATTACH", "ones = torch.ones(2).cuda()")
+    source = script_source("ring_trainer").replace(
+        "# ATTACH", "ones = torch.ones(2).cuda()\n# ATTACH"
+    )
     assert_same_result_after_kill(sandbox, source, "bf16", dataloader_num_workers=1)

@@ -8,6 +8,7 @@ from support.gpu_jobs import GpuJobs, results
 
 SCRIPT = "gpu_traffic"
 MAX_FURTHER_WAITS = 5
+TRANSFER_BYTES = 3 * 2**20  # A worker that starts late receives the state through pinned memory.
 
 
 def costs_in_ring(gpu_jobs: GpuJobs, workers: int, flags: str, options: str = "") -> list[dict]:
@@ -45,7 +46,7 @@ def test_step_stays_within_the_costs_of_ddp(
     for cost in costs_in_ring(gpu_jobs, workers, flags):
         for direction in ("to_host", "to_device"):
             assert cost[direction] / gradient == pytest.approx(int(uses_host), abs=0.01)
-        assert cost["pinned"] <= (2.1 if uses_host else 0.1) * gradient
+        assert cost["pinned"] <= (2.1 if uses_host else 0.01) * gradient + TRANSFER_BYTES
         assert cost["peak"] <= ddp["peak"] + gradient
         assert cost["syncs"] <= ddp["syncs"] + MAX_FURTHER_WAITS
         assert cost["early_syncs"] <= 2 * ddp["syncs"]

@@ -59,7 +59,6 @@ RING = "ring.steps"  # The item that holds what only ring mode needs in order to
 SKETCH_REGIONS = 8
 PIECE_BYTES = 2**20
 
-_PIECES_PER_WAIT = 16
 _ADAM_MOMENTS = "exp_avg", "exp_avg_sq"
 _TRAINED = -1  # In place of the checksum of a parameter in the base that a step has trained.
 _REGION_BYTES = 64
@@ -525,17 +524,16 @@ def _pieces(captured: CapturedState, omitted: Collection[int]) -> Iterator[bytes
         for tensor in (torch.frombuffer(description, dtype=torch.uint8), *tensors)
         for start in range(0, tensor.nbytes, PIECE_BYTES)
     )
-    # An accelerator downloads the next pieces while the previous ones are sent.
+    # An accelerator downloads the next piece while the previous one is sent.
     downloads = Downloads()
-    started: list[torch.Tensor] = []
-    while True:
+    ready = next(pieces)  # The description is in host memory.
+    for piece in pieces:
         downloads.wait()
+        started = downloads.start(piece)
+        yield raw(ready).data
         ready = started
-        started = list(map(downloads.start, itertools.islice(pieces, _PIECES_PER_WAIT)))
-        if not (ready or started):
-            return
-        for piece in ready:
-            yield raw(piece).data
+    downloads.wait()
+    yield raw(ready).data
 
 
 def _is_plain_on_host(weight: torch.Tensor) -> bool:
