@@ -85,11 +85,15 @@ class Walk:
         return not self._queue
 
 
-def named_members(container: Any, max_length: int) -> list[tuple[str | int, Any]]:
+def named_members(
+    container: Any, max_length: int, *, with_enums: bool = False
+) -> list[tuple[str | int, Any]]:
     """Return the members whose keys are equal in all processes, unless a container is too long."""
     if len(container) > max_length:
         return []
     pairs = dict.items(container) if isinstance(container, dict) else enumerate(container)
+    if with_enums:
+        return [(key, member) for key, member in pairs if isinstance(key, str | int)]
     return [(key, member) for key, member in pairs if type(key) in (str, int)]
 
 

@@ -294,7 +294,7 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
         Setting(
             "Transport for the gradient all-reduce: `tcp` uses reknit's own connections, and "
             "`nccl` sends from GPU to GPU. `auto` uses NCCL while each worker has its own GPU, and "
-            "either all are on one node or each node has --trust-network. All give the same sum.",
+            "either all are on one node or each node has --trust-network.",
             modes=RING,
             metavar="tcp|nccl|auto",
             parsed_as=Literal["tcp", "nccl", "auto"],
@@ -304,7 +304,7 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
         GradientDtype,
         Setting(
             "Precision in which gradients are sent and added. `bf16` halves the traffic and "
-            "changes the rounding, which still does not depend on failures.",
+            "changes the rounding.",
             modes=RING,
             metavar="fp32|bf16",
         ),

@@ -33,6 +33,7 @@ from reknit.job.sampling.dataset_content import CHECKSUM_SAMPLE_COUNTS, INDIVIDU
 from reknit.job.sampling.sample_order import IndexedSchedule, SampleSchedule, slot_seed
 from reknit.job.sampling.stream_position import LaneNote
 from reknit.worker.device.generators import seed_all
+from reknit.worker.process.fields import slots_of
 from reknit.worker.process.object_walker import reachable
 from reknit.worker.state.tensors import content_digest
 
@@ -344,7 +345,10 @@ def derive_seed(key: str, seed: int = 0) -> int:
 def find_generators(roots: Mapping[str, Any]) -> list[Any]:
     """Return the generators that ``roots`` refer to, in a deterministic order."""
     visits = reachable(roots, _GENERATOR_DEPTH, lambda value: not _generator_kind(value))
-    return [visit.value for visit in visits if _generator_kind(visit.value)]
+    found = [visit for visit in visits if _generator_kind(visit.value)]
+    # A seed depends on this order, and the runs of 0.7.0 have not seeded those in `__slots__`.
+    found.sort(key=lambda visit: any(slots_of(kind) for kind in map(type, visit.holders)))
+    return [visit.value for visit in found]
 
 
 def _generator_kind(value: Any) -> str | None:

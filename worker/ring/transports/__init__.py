@@ -1,9 +1,9 @@
-"""The implementations of the ordered sum, which all give bitwise identical totals.
+"""The implementations of the ordered sum, whose totals are identical for a fixed order.
 
 A single worker's total stays on its device, and so does that of a ring with a process `group`. Any
 other ring sums on the host: on reduction `servers` if it has enough of them, in `shared` memory if
 it is on one host, and otherwise over its own links (`tcp`). The downloads and the uploads then
-overlap with the sum.
+overlap with the transfers.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from . import shared, tcp
 from .digests import Digest, UploadingDigest, gradient_checksum, start_digest
 from .group import GroupTransport, ProcessGroupUnusable
 from .nccl import listen_only_on_loopback
-from .selection import Offer, allows_nccl
+from .selection import Abilities, allows_nccl
 from .servers import ServerTransport
 
 _HUGE_PAGE_THRESHOLD = 4 << 20
@@ -62,7 +62,7 @@ class Transport:
         self._requires_group = context.transport == "nccl"
         self._group = _create_group(context, tensors)
         self.uses_host = self._group is None
-        self._offer = Offer(
+        self._offer = Abilities(
             context.node,
             is_on_device=self._device != HOST or self._requires_group,
             has_one_sum=has_one_sum,
@@ -152,7 +152,7 @@ class Transport:
             raise
 
     def _negotiate(self, links: RingLinks) -> None:
-        self._offers = links.all_gather(Offer, self._offer)
+        self._offers = links.all_gather(Abilities, self._offer)
         self.uses_host = not (self._requires_group or allows_nccl(self._offers))
         if self._group is not None:
             self._group.abort_unless_for(links)

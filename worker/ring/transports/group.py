@@ -37,6 +37,7 @@ from reknit.worker.device import streams
 from reknit.worker.device.checksums import row_sums
 from reknit.worker.device.copies import Downloads
 from reknit.worker.device.inventory import HOST, has_cuda
+from reknit.worker.device.staging import Upload
 from reknit.worker.ring.gradients.layout import SECTION_DTYPES, Section, SlotSum, Sum
 
 from . import tcp
@@ -274,6 +275,7 @@ class Pipeline:
         self._receives_open_block = work.blocks.is_open(sum(map(len, work.ranges[:rank])))
         self._sends_open_block = work.blocks.is_open(sum(map(len, work.ranges[: rank + 1])))
         self.total = torch.empty(work.shape.gradient_bytes, dtype=torch.uint8, device=device)
+        self._terms = [(one.slots, _on_device(one, len(self.total), device)) for one in work.terms]
         is_divided = self._receives_open_block or self._sends_open_block
         self.open_block = self.total.new_empty(len(self.total) if is_divided else 0)
         self.tick = 0
@@ -324,7 +326,7 @@ class Pipeline:
 
         incoming = total if self._position else None, block if self._receives_open_block else None
         self._received += _checksums(incoming)
-        terms = [(term.slots, _term_view(term, bucket, total.device)) for term in self._work.terms]
+        terms = [(slots, _view(data, bucket)) for slots, data in self._terms]
         outgoing = self._work.blocks.add(*incoming, terms, add)
         for values, buffer in zip(outgoing, (total, block), strict=True):
             if values is not None and buffer is not None and values is not buffer:
@@ -333,10 +335,13 @@ class Pipeline:
             self._sent += _checksums(outgoing)
 
 
-def _term_view(term: SlotSum, bucket: Section, device: torch.device) -> Tensor:
-    """Return a part of a term, which an earlier ring without NCCL may have moved to the host."""
-    data = torch.from_numpy(term.buffer) if term.on_device is None else term.on_device
-    return _view(data, bucket).to(device)
+def _on_device(term: SlotSum, size: int, device: torch.device) -> Tensor:
+    """Return a term's gradients, which an earlier ring without NCCL may have moved to the host."""
+    if term.on_device is None:
+        upload = Upload(term.buffer, size, device)
+        upload.advance(size)
+        term.on_device = upload.result
+    return term.on_device
 
 
 def _view(data: Tensor, bucket: Section) -> Tensor:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 
-class Offer(NamedTuple):
+class Abilities(NamedTuple):
     """What a member states in a negotiation."""
 
     node: str
@@ -16,7 +16,7 @@ class Offer(NamedTuple):
     trusts_network: bool = False
 
 
-def allows_nccl(offers: Sequence[Offer]) -> bool:
+def allows_nccl(offers: Sequence[Abilities]) -> bool:
     """Return whether each member has its own GPU, and NCCL's connections need no protection."""
     gpus = {offer.gpu for offer in offers} - {""}
     is_one_node = len({offer.node for offer in offers}) == 1

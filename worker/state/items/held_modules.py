@@ -279,7 +279,8 @@ def _find_modules(path: str, value: Any) -> Iterator[tuple[str, nn.Module]]:
             yield visit.path, visit.value
         elif visit.depth < _MAX_CONTAINER_DEPTH:
             if issubclass(kind, list | tuple | dict):
-                walk.enter(visit, named_members(visit.value, _MAX_CONTAINER_LENGTH))
+                members = named_members(visit.value, _MAX_CONTAINER_LENGTH, with_enums=True)
+                walk.enter(visit, members)
             elif is_from_script(kind.__module__):  # For example, the keeper of a moving average.
                 walk.enter(visit, fields(visit.value).items())
 

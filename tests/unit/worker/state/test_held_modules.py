@@ -5,6 +5,7 @@ loop.
 from __future__ import annotations
 
 import copy
+import enum
 from types import SimpleNamespace
 from typing import Any
 
@@ -32,6 +33,13 @@ def start(seed: int = 0) -> tuple[SimpleNamespace, HeldModules, list[str]]:
         lambda text: warnings.append(f"differs: {text}"),
     )
     return trainer, held, warnings
+
+
+def test_module_under_the_key_of_an_enum_is_found() -> None:
+    head = nn.Linear(1, 1)
+    trainer = SimpleNamespace(heads={enum.StrEnum("Task", "tagging").tagging: head})
+    held = HeldModules({"trainer": trainer}, {}, print, print)
+    assert held.modules() == {"trainer.heads.tagging": head}
 
 
 def test_only_changed_tensors_are_saved_and_survive_two_restarts() -> None:
