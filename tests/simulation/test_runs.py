@@ -49,6 +49,26 @@ def test_run_completes_when_an_outdated_survivor_reconnects_first(
         lose_log_twice()
 
 
+def test_run_continues_when_its_only_survivor_has_missed_a_term() -> None:
+    history = History(0)
+    history._has_faults = history._is_embedded = False
+    history.command = msgspec.structs.replace(history.command, min_nodes=1, max_nodes=2)
+    outdated, current = history._submit()
+    while 1 not in history.storage.records or outdated.agent is None or current.agent is None:
+        history._round()
+    history._apply("lose log", current)
+    current.offline_until, outdated.offline_until = history.now, history.now + 10_000
+    while 2 not in history.storage.records:
+        history._round()
+    current.kill()
+    history._apply("lose log", outdated)
+    outdated.offline_until = history.now
+
+    assert "skipped a dead term" in history.finish().seen
+    assert outdated.code == 0
+    assert history.storage.records[3].run == history.storage.records[1].run
+
+
 def test_replacement_that_loses_its_claim_waits_for_the_survivors() -> None:
     history = History(0)
     history._has_faults = False

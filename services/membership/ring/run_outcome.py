@@ -164,7 +164,17 @@ def _after_last_step(log_state: RingState) -> JobFinished:
         reason,
         step=log_state.committed,
         state_hash=min(hashes, default=""),
+        main_node=_node_of_running_script(log_state),
     )
+
+
+def _node_of_running_script(log_state: RingState) -> str:
+    """Return the node of the main process, unless its script has ended with the training."""
+    endings = log_state.completions
+    if any(each.ends_script or each.interrupted for each in endings):
+        return ""
+    main = next(each for each in endings if not each.relies_on_main)
+    return log_state.workers[main.worker].node
 
 
 def _has_succeeded_without_ring(log_state: RingState) -> bool:

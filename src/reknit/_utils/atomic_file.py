@@ -22,6 +22,8 @@ import threading
 from pathlib import Path
 from types import TracebackType
 
+# The errors with which a file system reports that it has no hard links.
+NO_LINK_ERRORS = frozenset({errno.EPERM, errno.ENOSYS, errno.EOPNOTSUPP})
 TEMP_SUFFIX = ".tmp"
 PAGE = 4096  # Alignment in bytes that direct I/O requires.
 _MAX_WRITE = 8 * 1024 * 1024
@@ -165,8 +167,8 @@ def rename_unless_exists(draft: Path, path: Path, *, require_links: bool = False
         path.hardlink_to(draft)
     except FileExistsError:
         pass  # Another process created the file first.
-    except OSError:  # The file system does not support hard links.
-        if require_links:
+    except OSError as error:
+        if require_links or error.errno not in NO_LINK_ERRORS:
             raise
         try:
             path.stat()  # `Path.exists` can return False during an outage.

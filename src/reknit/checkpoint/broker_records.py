@@ -41,8 +41,11 @@ _TIMEOUT = 0.5
 class BrokerRecords:
     """The records of one group. Each method may block, or raise `OSError` or a `ReknitError`."""
 
-    def __init__(self, checkpoint_dir: str, job: str, group: str) -> None:
+    def __init__(
+        self, checkpoint_dir: str, job: str, group: str, *, has_rivals: bool = False
+    ) -> None:
         self.group = group
+        self._has_rivals = has_rivals
         self._directory = _directory_of(checkpoint_dir, job)
 
     @classmethod
@@ -73,10 +76,16 @@ class BrokerRecords:
             return None
 
     def claim(self, record: BrokerRecord) -> bool:
-        """Create a record, and return False if another node was first."""
+        """Create a record, and return False if another node was first.
+
+        Without hard links this fails, because two nodes could then win. The launcher's check at
+        its start cannot show that during an outage.
+        """
         path = self._path(record.number, "json")
         with trying_to(f"write {path}", "make the checkpoint directory writable"):
-            write_record(path, msgspec.json.encode(record), overwrite=False)
+            write_record(
+                path, msgspec.json.encode(record), overwrite=False, require_links=self._has_rivals
+            )
         return self._read(record.number) == record
 
     def renew(self, record: BrokerRecord, lease: BrokerLease) -> None:

@@ -58,6 +58,7 @@ from .storage import (
     children,
     exists,
     overwrite_in_place,
+    read_all,
     read_if_exists,
     storage_path,
     trying_to,
@@ -361,9 +362,10 @@ class RunRecords:
 
     def leases(self, since_term: int) -> dict[str, terms.LauncherLease | None]:
         """Return the leases of a term and of later ones. A lease that is being written is None."""
+        paths = [path for term, path in _numbered(self._leases, _LEASE) if term >= since_term]
         leases: dict[str, terms.LauncherLease | None] = {}
-        for term, path in _numbered(self._leases, _LEASE):
-            if term >= since_term and (data := read_if_exists(path)) is not None:
+        for path, data in zip(paths, read_all(paths), strict=True):
+            if data is not None:
                 try:
                     leases[path.name] = decode_stored(data, path, terms.LauncherLease)
                 except msgspec.DecodeError:

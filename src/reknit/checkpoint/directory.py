@@ -124,7 +124,7 @@ def has_manifest(path: StoragePath) -> bool:
 def _revalidate(directory: StoragePath) -> None:
     """Open a directory, so that an NFS client forgets the names that it has cached as missing."""
     if isinstance(directory, Path):
-        with contextlib.suppress(FileNotFoundError):
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
             os.close(os.open(directory, os.O_RDONLY | os.O_DIRECTORY))
 
 
@@ -151,7 +151,8 @@ def list_manifests(
         paths = checkpoint_directories(directory)
         for path in paths:
             try:
-                if exists(path / MANIFEST):
+                # Only a missing name can be stale, and opening each directory would be slow.
+                if exists(path / MANIFEST) or (isinstance(path, Path) and has_manifest(path)):
                     listed.append(_read_entry(path))
             except (CheckpointError, OSError):
                 if path not in optional:
@@ -234,7 +235,9 @@ def was_committed_late(path: StoragePath, manifest: Manifest) -> bool:
     """Return whether the manifest in the directory `path` was written after its term had ended."""
     if manifest.ownership_term is None:
         return False
-    unfinished = read_if_exists(term_end_path(path.parent, manifest.ownership_term))
+    end = term_end_path(path.parent, manifest.ownership_term)
+    _revalidate(end.parent)
+    unfinished = read_if_exists(end)
     return unfinished is not None and is_late(
         path.name, unfinished.decode(errors="replace").split()
     )

@@ -20,12 +20,13 @@ import os
 import secrets
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, TypeAlias, TypeVar
 
 from reknit._utils import log
 from reknit._utils.atomic_file import (
+    NO_LINK_ERRORS,
     make_directory,
     rename_unless_exists,
     sync_directory,
@@ -44,6 +45,8 @@ RETRY_PAUSE = 1.0  # Seconds between two attempts to use a directory that return
 _FIRST_PAUSE = 0.2  # The pauses between requests to an object store double up to the maximum.
 _MAX_PAUSE = 10.0
 _WARN_AFTER = 5.0
+_URGENT_TIMEOUT = 15.0  # The records and the leases of a run have such a limit.
+_CONCURRENT_READS = 32
 
 CHECKPOINT_FAULT_HINT = (
     "set --checkpoint-dir to an object store, or to a lasting directory that all nodes can write; "
@@ -78,8 +81,6 @@ _OUTAGE_ERRORS = frozenset(
         errno.ESHUTDOWN,
     }
 )
-# The errors with which a file system reports that it has no hard links.
-_NO_LINK_ERRORS = frozenset({errno.EPERM, errno.ENOSYS, errno.EOPNOTSUPP})
 # The permitted URL schemes, each with the extra that installs its library.
 _EXTRAS = {"s3": "s3", "s3a": "s3", "gs": "gcs", "gcs": "gcs"}
 _log = log.get("checkpoint")
@@ -120,7 +121,8 @@ class ObjectPath:
                 f"storing checkpoints in {address} requires a library that is not installed",
                 hint=f"pip install 'reknit[{_EXTRAS[scheme]}]'",
             ) from error
-        return cls(address, functools.partial(client_for, address), key, timeout)
+        connect = functools.partial(client_for, address, is_impatient=timeout <= _URGENT_TIMEOUT)
+        return cls(address, connect, key, timeout)
 
     def __str__(self) -> str:
         return self.address
@@ -328,6 +330,14 @@ def read_if_exists(path: StoragePath) -> bytes | None:
         return None
 
 
+def read_all(paths: Sequence[StoragePath]) -> Iterator[bytes | None]:
+    """Call `read_if_exists` for many small files, whose latencies overlap."""
+    for start in range(0, len(paths), _CONCURRENT_READS):
+        batch = paths[start : start + _CONCURRENT_READS]
+        reads = [in_background(functools.partial(read_if_exists, path)) for path in batch]
+        yield from (read.result() for read in reads)
+
+
 def write_record(
     path: StoragePath, data: bytes, *, overwrite: bool, require_links: bool = False
 ) -> None:
@@ -357,7 +367,7 @@ def creates_exclusively(probe: StoragePath) -> bool:
         write_record(probe, b"", overwrite=isinstance(probe, ObjectPath), require_links=True)
         return not isinstance(probe, ObjectPath) or probe.refuses_overwrite()
     except OSError as error:
-        if error.errno in _NO_LINK_ERRORS:
+        if error.errno in NO_LINK_ERRORS:
             return False
         raise
     finally:

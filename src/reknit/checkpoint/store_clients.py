@@ -14,6 +14,7 @@ from reknit._compat.gcsfs_internals import disable_retries
 
 _CONNECT_TIMEOUT = 10
 _READ_TIMEOUT = 60
+_IMPATIENT_TIMEOUT = 8  # No lease expires in this time.
 _CREDENTIAL_CODES = frozenset(
     {
         "ExpiredToken",
@@ -51,25 +52,30 @@ class Failure(enum.Enum):
     OUTAGE = enum.auto()  # This includes timeouts and throttling.
 
 
-def client_for(address: str) -> Any:
-    """Return the fsspec file system for a URL. fsspec caches it until `discard_clients`."""
+def client_for(address: str, *, is_impatient: bool = False) -> Any:
+    """Return the fsspec file system for a URL. fsspec caches it until `discard_clients`.
+
+    An impatient client is for small, urgent requests, which a dead connection must not delay.
+    """
     import fsspec  # noqa: PLC0415 - slow import that only object stores need
 
     is_google = address.startswith(("gs://", "gcs://"))
     options: dict[str, Any] = {}
+    connect_timeout = _IMPATIENT_TIMEOUT if is_impatient else _CONNECT_TIMEOUT
+    read_timeout = _IMPATIENT_TIMEOUT if is_impatient else _READ_TIMEOUT
     if is_google:
         from aiohttp import ClientTimeout  # noqa: PLC0415 - a dependency of gcsfs
 
         options["requests_timeout"] = ClientTimeout(
-            sock_connect=_CONNECT_TIMEOUT, sock_read=_READ_TIMEOUT
+            sock_connect=connect_timeout, sock_read=read_timeout
         )
     elif address.startswith(("s3://", "s3a://")):
         # An explicit argument replaces the user's configured value, so merge the two.
         configured = fsspec.config.conf.get("s3", {}).get("config_kwargs")
         options["config_kwargs"] = {
             **(configured if isinstance(configured, dict) else {}),
-            "connect_timeout": _CONNECT_TIMEOUT,
-            "read_timeout": _READ_TIMEOUT,
+            "connect_timeout": connect_timeout,
+            "read_timeout": read_timeout,
             # botocore modifies this dictionary, so a shared one would change fsspec's cache key.
             "retries": {"max_attempts": 1},
         }

@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import math
-import threading
 import time
 from collections.abc import Awaitable, Callable
 from typing import Literal
@@ -28,15 +26,16 @@ from reknit._utils.errors import (
 from reknit.bus.bus import Bus
 from reknit.checkpoint.broker_records import BrokerRecords
 from reknit.checkpoint.commit import RunRecords
-from reknit.checkpoint.storage import in_background, in_thread, is_outage
+from reknit.checkpoint.storage import in_thread, is_outage
 from reknit.config.child_process_env import BROKER_HOST, PREVIOUS_BROKER_HOST
 from reknit.config.hosts import join, split
 from reknit.config.sockets import free_port
 from reknit.events import JobSubmitted
 from reknit.job.run import failover
-from reknit.job.run.failover import BrokerLease, BrokerRecord, BrokerWatch, Contact, Verdict
+from reknit.job.run.failover import BrokerRecord, BrokerWatch, Contact, Verdict
 
 from . import greeting, rendezvous
+from .broker_leases import LeaseReader, Renewals
 from .broker_lookup import stored_server_name
 from .control_plane import ControlPlane, Notify
 from .rendezvous import RendezvousRole
@@ -45,8 +44,9 @@ _POLL_INTERVAL = 0.2  # While this node has no broker.
 _CHECK_INTERVAL = 5.0  # While it has one.
 _NOTICE_DELAY = 3.0
 _PING_TIMEOUT = 2.0
+_HOSTING_PAUSE = 15.0
+_NEEDS_STORAGE = "no node can take over the control plane until the checkpoint directory works"
 _LOGIN_TIMEOUT = 5.0  # Seconds after which a starting node looks for the broker again.
-_RELEASE_TIMEOUT = 2.0  # This can be short, because a lease that is not released expires.
 
 
 class Failover:
@@ -73,15 +73,17 @@ class Failover:
         self._plane = plane
         self._notify = notify
         self._is_leaving = is_leaving
-        self._records = BrokerRecords(role.checkpoint_dir, role.job, role.group)
-        self._renewals: _Renewals | None = None
-        self._has_failed_to_host = False
+        self._records = self._records_of(role.job, role.group)
+        self._renewals: Renewals | None = None
+        self._may_host_at = 0.0  # A node that has failed to start a broker first lets others try.
         self._problem = ""  # The latest error of the storage or of a login.
 
     @property
     def can_take_over(self) -> bool:
         """Whether this node would replace a broker that stops now."""
-        return bool(self.record) and not (self._has_failed_to_host or self._is_leaving())
+        return (
+            bool(self.record) and time.monotonic() >= self._may_host_at and not self._is_leaving()
+        )
 
     @property
     def missed_end(self) -> str:
@@ -160,11 +162,15 @@ class Failover:
             self._renewals.release(finished_run)
             self._renewals = None
 
+    def _records_of(self, job: str, group: str) -> BrokerRecords:
+        has_rivals = self._spec.max_nodes > 1
+        return BrokerRecords(self._role.checkpoint_dir, job, group, has_rivals=has_rivals)
+
     async def _read_latest(self, server_name: str) -> BrokerRecord | None:
         """Return the latest record if it can be read, and adopt that of the broker in use."""
         if not self.record and (used := greeting.parse_greeting(server_name)):
             # The hosting node may spell the endpoint differently.
-            self._records = BrokerRecords(self._role.checkpoint_dir, used.job, used.group)
+            self._records = self._records_of(used.job, used.group)
         with contextlib.suppress(ReknitError, OSError):
             latest = own = await in_thread(self._records.latest)
             if latest and not self.record and latest.server_name != server_name:
@@ -179,6 +185,10 @@ class Failover:
         """Wait until the latest broker replies, or this node has started the next one."""
         notice_at = time.monotonic() + _NOTICE_DELAY
         contacts: dict[BrokerRecord | None, Contact] = {}
+        reader = LeaseReader(
+            self._records, RunRecords.at(self._role.checkpoint_dir, self._role.job)
+        )
+        has_warned = False
 
         async def probe(record: BrokerRecord) -> None:
             while watch.record == record:
@@ -191,7 +201,7 @@ class Failover:
             while not (bus and bus.connected):
                 try:
                     previous = watch.record
-                    await in_thread(self._read, watch)
+                    await in_thread(reader.update, watch, self._role.secret_tag)
                     record = watch.record
                     if record and record != previous:
                         probes.start(probe(record))
@@ -203,18 +213,15 @@ class Failover:
                     if not (bus or isinstance(error, StoreUnreachable) or is_outage(error)):
                         raise
                     self._problem = str(error)
+                    # A failed start of the broker has its own warning.
+                    if bus and not (has_warned or time.monotonic() < self._may_host_at):
+                        has_warned = True
+                        self._notify(f"{_NEEDS_STORAGE}: {error}", warning=True)
                 if not bus and time.monotonic() > notice_at:
                     notice_at = math.inf
                     output.note(f"waiting, because {self._describe_wait(watch)}")
                 await asyncio.sleep(_POLL_INTERVAL)
         return "connect"
-
-    def _read(self, watch: BrokerWatch) -> None:
-        if watch.is_census_due(time.monotonic()):
-            terms = RunRecords.at(self._role.checkpoint_dir, self._role.job)
-            watch.count_nodes(terms.leases(terms.latest_term()), time.monotonic())
-        record = self._records.latest()
-        watch.observe(record, self._records.lease(record) if record else None, time.monotonic())
 
     async def _apply(self, verdict: Verdict, watch: BrokerWatch) -> bool:
         """Act on a verdict, and return whether the wait is over."""
@@ -249,7 +256,7 @@ class Failover:
     async def _start_broker(self, watch: BrokerWatch) -> bool:
         """Claim the next record and start its broker. Return whether this node now has a broker."""
         role, plane = self._role, self._plane
-        if self._has_failed_to_host:
+        if time.monotonic() < self._may_host_at:
             return False
         # Only the first broker needs the endpoint's port, which a suspended one may still occupy.
         endpoint = None if self.record else role.rendezvous
@@ -268,7 +275,7 @@ class Failover:
         if not await in_thread(self._records.claim, record):
             return False
 
-        self._renewals = _Renewals(self._records, record)
+        self._renewals = Renewals(self._records, record)
         previous = watch.record.node if watch.record else ""
         plane.service_env = {BROKER_HOST: role.node, PREVIOUS_BROKER_HOST: previous}
         try:
@@ -283,8 +290,10 @@ class Failover:
                 plane.try_start_broker("run", role.address, port, credentials, keeps_log=keeps_log)
         except (ReknitError, OSError) as error:
             if self.record:
-                self._has_failed_to_host = True
-                self._notify(f"failed to take over the control plane: {error}", warning=True)
+                if not self._may_host_at:
+                    problem = f"failed to take over the control plane; retrying: {error}"
+                    self._notify(problem, warning=True)
+                self._may_host_at = time.monotonic() + _HOSTING_PAUSE
             raise
         finally:
             if not plane.hosts_broker:
@@ -292,31 +301,3 @@ class Failover:
         if plane.hosts_broker:
             self.record = record
         return plane.hosts_broker or bool(endpoint)
-
-
-class _Renewals:
-    """Renews a lease on a thread, because a start of the broker blocks the event loop."""
-
-    def __init__(self, records: BrokerRecords, record: BrokerRecord) -> None:
-        self._finished_run = ""
-        self._released = threading.Event()
-        self._done = in_background(lambda: self._renew(records, record))
-
-    def release(self, finished_run: str) -> None:
-        self._finished_run = finished_run
-        self._released.set()
-        with contextlib.suppress(TimeoutError):
-            self._done.result(_RELEASE_TIMEOUT)
-
-    def _renew(self, records: BrokerRecords, record: BrokerRecord) -> None:
-        for count in itertools.count():
-            due = time.monotonic() + failover.RENEW_SECONDS
-            is_released = self._released.is_set()
-            lease = BrokerLease(
-                renewals=count, is_released=is_released, finished_run=self._finished_run
-            )
-            with contextlib.suppress(ReknitError, OSError):  # The term's lease reports an outage.
-                records.renew(record, lease)
-            if is_released:
-                return
-            self._released.wait(due - time.monotonic())

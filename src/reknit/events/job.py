@@ -310,6 +310,8 @@ class JobFinished(Event, frozen=True, tag="job.finished"):
     step: int = 0
     # Ring mode: hash of the workers' final state, or empty if it is unknown.
     state_hash: str = ""
+    # Ring mode: the node whose main process still runs the script's code after the loop.
+    main_node: str = ""
     # If the run failed, the worker on which the failure originated.
     root_worker: str = ""
     # Whether the run failed because it had too few nodes for `join_timeout` seconds.

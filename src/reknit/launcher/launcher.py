@@ -71,6 +71,7 @@ from .last_alert import wait_for_failure_alert
 from .outcome import (
     FINISH_TIMEOUT,
     SUCCESSION_REQUEST,
+    await_main_script,
     determine_outcome,
     has_successor,
     responding_peers,
@@ -208,12 +209,19 @@ class Launcher:
             await run.release_lease()
             launch.spec = replace(launch.spec, run=new_run_id())
 
+        return await self._conclude(run)
+
+    async def _conclude(self, run: Participation) -> NodeOutcome:
+        """Wait for the run's outcome after this node's agent has exited, and print it."""
+        console = self._console
         outcome, reason = await determine_outcome(run, self._agent_code)
         if run.hosts_broker and await serve_remaining_nodes(run, console):
             if run.status.finished and run.agent_left and run.agent_left.gave_up:
                 # The agent's failure does not count, because the other nodes have finished the run.
                 self._agent_code = 0
             outcome, reason = await determine_outcome(run, self._agent_code)
+        if outcome == "completed":
+            outcome, reason = await await_main_script(run, console) or (outcome, reason)
         if outcome == "completed" and self._agent_code != RunFailed.exit_code:
             await run.record_completion()
         await summary.update_status_from_storage(run, console)
@@ -225,7 +233,7 @@ class Launcher:
             await wait_for_peers(run, outcome, self._grace)
         result.seconds = time.monotonic() - self._started_at
         if not console.is_quiet or self._stop.fatal_error:
-            await summary.print_summary(run, result, launch.script, console)
+            await summary.print_summary(run, result, self._launch.script, console)
         if outcome == "completed" and run.refusal:
             console.note(f"the job has rejected all workers of this node: {run.refusal}", "red")
         return outcome

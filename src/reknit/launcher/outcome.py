@@ -32,6 +32,7 @@ _FINISH_TIMEOUT_AFTER_SIGNAL = 0.3  # A user or a scheduler is waiting for the e
 _LINGER_SECONDS = 10.0
 _POLL_INTERVAL = 0.25
 _PING_INTERVAL = 60.0  # While this node runs only the control plane.
+_MAX_MISSED_PINGS = 3
 _PATIENT_PING_TIMEOUT = 5.0  # For the pings on which the life of the broker depends.
 
 
@@ -109,6 +110,41 @@ def _has_finished_work(status: Status, node: str) -> bool:
     if not exits or not status.terms:  # Without a ring, there is no step count to compare.
         return any(end and not end.asked_to_leave for end in exits)
     return 0 < status.steps <= status.ring.committed and not status.failures.unsaved_result
+
+
+async def await_main_script(run: Participation, console: Console) -> tuple[NodeOutcome, str] | None:
+    """Wait for a ring's script on the node of its main process, and return any other outcome."""
+    finished = run.status.finished
+    if not finished or (node := finished.main_node) in ("", run.node):
+        return None
+
+    def is_over() -> bool:
+        return node in run.departures or run.stop.requested.is_set()
+
+    missed_pings = 0
+    has_notified = False
+    while missed_pings < _MAX_MISSED_PINGS and not await wait_until(is_over, FINISH_TIMEOUT):
+        is_alive = run.bus.connected and await responding_nodes(
+            run.bus, run.job, [node], timeout=_PATIENT_PING_TIMEOUT
+        )
+        missed_pings = 0 if is_alive else missed_pings + 1
+        if is_alive and not has_notified:
+            has_notified = True
+            console.status("")
+            console.note(f"the training is complete; waiting for the rest of the script on {node}")
+    left = run.departures.get(node)
+    if left and left.done:
+        return None
+    if not left and run.stop.requested.is_set():
+        return "drained", f"the script continues on {node}"
+    # A broker that has stopped may have lost the node's last event.
+    if not left and await run.has_recorded_completion():
+        return None
+    problem = "has failed" if left and left.script_failed else "was lost"
+    return "failed", (
+        f"the main process on {node} {problem} after the last step; the training is complete, so "
+        "the same command with this --job continues with the code after it"
+    )
 
 
 async def serve_remaining_nodes(run: Participation, console: Console) -> bool:

@@ -39,13 +39,20 @@ from reknit.events import (
     subscriptions,
 )
 from reknit.events.job import JOIN_TIMEOUT
-from reknit.job.run.lifecycle import remember
-from reknit.job.run.terms import RENEW_SECONDS, SUPERSEDED, LeaseState, decide_registration
+from reknit.job.run.lifecycle import remember, skip_to_term
+from reknit.job.run.terms import (
+    EXPIRY_SECONDS,
+    RENEW_SECONDS,
+    SUPERSEDED,
+    LeaseState,
+    LeaseWatch,
+    decide_registration,
+)
 from reknit.job.status.model import Status
 
 from .console import Console
 from .submission import JoinedRun
-from .term_lease import TermLease
+from .term_lease import TermLease, read_leases
 
 _RELEASE_TIMEOUT = 2.0  # This can be short, because a lease that is not removed expires.
 _RECORD_TIMEOUT = 15.0
@@ -115,6 +122,7 @@ class Participation:
         self.is_superseded = False  # The latest renewal found that the run has lost its term.
         self.has_agent_joined = False
         self.agent_left: AgentLeft | None = None
+        self.departures: dict[str, AgentLeft] = {}  # What each node's latest agent has reported.
         self.was_removed = False  # The latest drain was deliberate, and needs no replacement.
 
         self._console = console
@@ -207,9 +215,16 @@ class Participation:
             self._memory = remember(self._memory, event)
             if status.finished:
                 self.finished.set()
+        self._track_departures(event)
         if before:
             self._track_own_node(event)
             self._console.on_event(event, self.spec, before, status)
+
+    def _track_departures(self, event: Event) -> None:
+        if isinstance(event, AgentJoined):
+            self.departures.pop(event.node, None)
+        elif isinstance(event, AgentLeft):
+            self.departures[event.node] = event
 
     def _track_own_node(self, event: Event) -> None:
         match event:
@@ -329,6 +344,14 @@ class Participation:
                 f"failed to mark the run as completed, so the same command may resume it: {error}"
             )
 
+    async def has_recorded_completion(self) -> bool:
+        """Return whether another node has recorded that, as far as the directory can be read."""
+        spec, record = self.spec, None
+        with contextlib.suppress(ReknitError, OSError):
+            async with asyncio.timeout(_RECORD_TIMEOUT):
+                record = await in_thread(lambda: RunRecords.of(spec, self.job).latest_of(spec))
+        return record is not None and record.run == spec.run and record.has_succeeded
+
     # --- A lost event log ---
 
     def _on_connection_lost(self) -> None:
@@ -348,6 +371,21 @@ class Participation:
         self._log_has_run.clear()
         self.tasks.start(self._register(self._memory, self.bus.event_log_id))
 
+    async def _wait_for_later_term(self, spec: JobSubmitted) -> bool:
+        """Wait until the log continues the run. Return True if the later term has died instead."""
+        watch = LeaseWatch()
+        timeout = max(spec.join_timeout or JOIN_TIMEOUT, 2 * EXPIRY_SECONDS)
+        deadline = time.monotonic() + timeout
+        while time.monotonic() < deadline:
+            with contextlib.suppress(ReknitError, OSError):
+                _, leases = await in_thread(read_leases, spec.checkpoint_dir, self.job)
+                watch.observe(leases, time.monotonic())
+            if watch.verdict(broker="", awaits_survivors=False) == "free":
+                return True
+            if await wait_for_event(self._log_has_run, RETRY_PAUSE):
+                break
+        return False
+
     async def _register(self, memory: RunRemembered, event_log: str) -> None:
         spec, record = memory.spec, None
         with contextlib.suppress(ReknitError, OSError):
@@ -359,7 +397,8 @@ class Participation:
             self._console.notify(
                 f"waiting for a node with a more recent state of run {spec.run} to reconnect"
             )
-            await wait_for_event(self._log_has_run, spec.join_timeout or JOIN_TIMEOUT)
+            if await self._wait_for_later_term(spec) and record and record.run == spec.run:
+                memory = skip_to_term(memory, record.term)
 
         # A leaving node does not register, so that a resubmitted command can open a new run.
         if self.is_leaving or self.bus.event_log_id != event_log:

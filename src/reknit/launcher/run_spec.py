@@ -17,8 +17,9 @@ from msgspec.structs import replace
 
 from reknit._utils import memfd, output
 from reknit._utils.errors import Unauthorized, UsageError
+from reknit._utils.mounts import caches_files_across_opens
 from reknit._utils.version import VERSION
-from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT, storage_path
+from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT, is_address, storage_path
 from reknit.config import child_process_env
 from reknit.config.child_process_env import (
     AGENT_GATE,
@@ -165,7 +166,15 @@ def failover_directory(settings: Settings) -> str:
 def checked_failover_directory(settings: Settings, job: str, *, has_endpoint: bool) -> str:
     """Like `failover_directory`, but reject a directory in which two nodes could win one claim."""
     directory = failover_directory(settings)
-    if not directory or settings.job.nnodes.maximum == 1 or can_decide_races(directory, job):
+    if not directory or settings.job.nnodes.maximum == 1:
+        return directory
+    if not is_address(directory) and caches_files_across_opens(Path(directory)):
+        raise UsageError(
+            f"{directory} is mounted with nocto, so a node would not see the others' leases, and "
+            "two runs could write the job's checkpoints",
+            hint="mount it without nocto, or set --checkpoint-dir to another directory or a bucket",
+        )
+    if can_decide_races(directory, job):
         return directory
     problem = f"{directory} supports neither hard links nor conditional writes"
     if has_endpoint:

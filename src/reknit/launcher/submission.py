@@ -206,6 +206,7 @@ class Submission:
             has_launcher = run.can_be_rejoined or await has_live_launcher(
                 bus, job, launch.node, run
             )
+        if run.open or run.awaited_node:
             alive = await responding_nodes(bus, job, run.nodes)
         leaving_nodes = await count_leaving_nodes(bus, job, alive)
         # After a requeue with a new secret or version, the names belong to peers that also replace

@@ -25,6 +25,7 @@ from reknit._utils.background_writer import BackgroundWriter
 from reknit._utils.errors import MALFORMED, Unauthorized, UsageError
 from reknit._utils.formats import FIRST_FORMAT, decode_stored
 from reknit.config.text_files import read_text
+from reknit.security.ed25519 import ed25519_key
 
 # The role of a credentials file. The `agent` role also lets the node's workers connect with the
 # worker role.
@@ -138,10 +139,7 @@ class NKey:
     """The Ed25519 keys of a NATS operator, account or user. Only the broker verifies its JWTs."""
 
     def __init__(self, kind: int, seed: bytes) -> None:
-        # Imported lazily, because unsecured clusters do not need it.
-        from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey  # noqa: PLC0415
-
-        self._key = Ed25519PrivateKey.from_private_bytes(seed)
+        self._key = ed25519_key(seed)
         raw = bytes([kind]) + self._key.public_key().public_bytes_raw()
         checksum = binascii.crc_hqx(raw, 0).to_bytes(2, "little")
         self.public = base64.b32encode(raw + checksum).decode()

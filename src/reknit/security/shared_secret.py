@@ -19,6 +19,7 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from reknit._utils.errors import UsageError
+from reknit.security.ed25519 import ed25519_key
 
 from .key_file import ALL_JOBS, BROKER_NAME
 
@@ -86,9 +87,8 @@ def derive_certificate(secret: str, host: str) -> Certificate:
     # A job on the loopback interface does not pay for these imports.
     from cryptography import x509  # noqa: PLC0415
     from cryptography.hazmat.primitives import serialization  # noqa: PLC0415
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey  # noqa: PLC0415
 
-    key = Ed25519PrivateKey.from_private_bytes(bytes.fromhex(derive(secret, host, "certificate")))
+    key = ed25519_key(bytes.fromhex(derive(secret, host, "certificate")))
     name = x509.Name.from_rfc4514_string(f"CN={host},OU={ALL_JOBS}")
     draft = x509.CertificateBuilder(
         issuer_name=name,

@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+import signal
+
+import pytest
+
 from harness.sandbox import Sandbox
+from harness.waiting import until
 from support.ring_jobs import finish, start_ring
+from support.runs.failover_job import FailoverJob
 
 SCRIPT = """
 import time
@@ -46,3 +52,58 @@ def test_run_completes_quietly_when_workers_finish_late(sandbox: Sandbox) -> Non
     progress = [line for line in notices if line.startswith(prefixes)]
     assert len(notices) - len(progress) <= 7, run.shown
     assert "\x1b" not in run.shown
+
+
+SAVING_SCRIPT = """
+import os, pathlib, time
+import torch
+import reknit
+
+node = os.environ["NODE"]
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
+    for step in ring.steps(torch.ones(16, 4), micro_batch=1, slots=4):
+        for batch in step:
+            step.backward(model(batch).mean())
+        optimizer.step()
+if ring.is_main_process:
+    pathlib.Path(f"saving-{node}").touch()
+    while not pathlib.Path("may-save").exists():
+        time.sleep(0.02)
+    if pathlib.Path("is-full").exists():
+        raise OSError("the disk is full")
+    pathlib.Path("result").touch()
+"""
+
+
+@pytest.mark.parametrize("fault", ["none", "kill", "sigterm", "exception"])
+def test_no_node_reports_success_before_the_main_process_has_saved(
+    sandbox: Sandbox, fault: str
+) -> None:
+    job = FailoverJob(sandbox, "ring")
+    job.flags = ["--ring", "--nnodes=2"]
+    sandbox.script("train.py", SAVING_SCRIPT)
+    launchers = {node: job.start(node) for node in "ab"}
+    (marker,) = until(lambda: list(sandbox.directory.glob("saving-*")), "the main process")
+    main = marker.name[-1]
+    other = launchers["b" if main == "a" else "a"]
+    other.until(f"waiting for the rest of the script on {main}")
+
+    if fault == "kill":
+        job.kill_node(main)
+    elif fault == "sigterm":
+        launchers[main].signal(signal.SIGTERM)
+    else:
+        if fault == "exception":
+            sandbox.open("is-full")
+        sandbox.open("may-save")
+    codes = launchers[main].wait(), other.wait()
+    if fault != "none":
+        assert 0 not in codes, job.describe()
+        assert "the same command with this --job continues" in other.shown
+        (sandbox.directory / "is-full").unlink(missing_ok=True)
+        sandbox.open("may-save")
+        codes = tuple(command.wait() for command in [job.start(node) for node in "ab"])
+    assert codes == (0, 0), job.describe()
+    assert (sandbox.directory / "result").exists()

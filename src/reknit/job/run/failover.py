@@ -101,9 +101,14 @@ class BrokerWatch:
         self._waited = now - self._first_read_at
         self.record, self.lease = record, lease
 
-    def is_census_due(self, now: float) -> bool:
-        """Return whether `count_nodes` needs another reading."""
-        return self.record is not None and now >= self._census_due_at
+    def is_census_due(self, now: float, secret_tag: str = "") -> bool:
+        """Return whether `count_nodes` needs another reading of all nodes' leases."""
+        if self.record is None or now < self._census_due_at:
+            return False
+        is_host_alive = self._silence.seconds < EXPIRY_IF_REFUSED
+        return (
+            is_host_alive or self._min_wait_for_host() > 0 or self.record.secret_tag != secret_tag
+        )
 
     def count_nodes(self, leases: Mapping[str, LauncherLease | None], now: float) -> None:
         """Apply a reading of the leases of the latest term. Only renewed ones count."""

@@ -95,7 +95,8 @@ def decide_join(  # noqa: PLR0911 - There is one return for each rule.
     has_new_resume_option = not is_requeued and (command.fresh or command.resume)
 
     if end := run_state.end:
-        if run_state.has_script_failed and end.outcome == "completed":
+        was_main_lost = run_state.awaited_node not in ("", *live_nodes)
+        if (run_state.has_script_failed or was_main_lost) and end.outcome == "completed":
             end = replace(end, outcome="failed", reason="the script failed after the training")
         # A displaced node belongs to the run that has won, even if that run has ended meanwhile.
         # A new run would repeat a completed training, or undo a stop.
@@ -253,7 +254,7 @@ def previous_run(run_state: RunState, record: RunRecord | None) -> RunRecord | N
     previous = RunRecord.of(run_state.spec)
     if run_state.has_script_failed:  # Another node may have recorded a success.
         return previous
-    if run_state.end is not None and run_state.end.outcome == "completed":
+    if run_state.end and run_state.end.outcome == "completed" and not run_state.awaited_node:
         return previous.after_success(left_loop_early=run_state.end.left_loop_early)
     if record is not None and record.has_succeeded:
         return previous.after_success(left_loop_early=record.left_loop_early)

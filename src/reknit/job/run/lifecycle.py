@@ -15,6 +15,7 @@ from reknit.events import (
     CheckpointCommitted,
     CheckpointRequested,
     CheckpointRestored,
+    Continuation,
     ControlPlaneHosted,
     Event,
     HistoryChanged,
@@ -35,6 +36,7 @@ from reknit.events import (
     WorkerDiverged,
     WorldChanged,
 )
+from reknit.events.job import GENERATIONS_PER_LOG
 
 from . import history, retries, sizes
 
@@ -78,6 +80,12 @@ class RunState(Struct, frozen=True):
     def can_be_rejoined(self) -> bool:
         """Whether the run can continue after all launchers have left: a ring that had a node."""
         return self.spec is not None and self.spec.mode == "ring" and bool(self.participants)
+
+    @property
+    def awaited_node(self) -> str:
+        """The node whose script has not ended yet although its ring has, or an empty string."""
+        name = self.end.main_node if self.end else ""
+        return name if name in self.participants and not self.participants[name].done else ""
 
     @property
     def nodes(self) -> tuple[str, ...]:
@@ -305,6 +313,18 @@ def _remember_nodes(summary: RunRemembered, event: Event) -> RunRemembered:
 
 def _exclusion_key(event: NodeQuarantined | NodeJudged) -> tuple[str, str]:
     return event.node, event.cause if isinstance(event, NodeQuarantined) else "verdict"
+
+
+def skip_to_term(memory: RunRemembered, term: int) -> RunRemembered:
+    """Return the memory of a node that has missed the terms up to this one, and their logs."""
+    spec = memory.spec
+    assert spec.term is not None
+    logs = max(spec.generation_base, generation_of(memory)) // GENERATIONS_PER_LOG
+    base = (logs + term - spec.term) * GENERATIONS_PER_LOG
+    first_term = spec.continuation.first_term if spec.continuation else spec.term
+    continuation = Continuation(base, memory.checkpoint, first_term)
+    spec = replace(spec, term=term, continuation=continuation)
+    return replace(memory, spec=spec)
 
 
 def generation_of(summary: RunRemembered) -> int:

@@ -15,7 +15,7 @@ def verdicts(lease: BrokerLease, tag: str, *, has_survivor: bool) -> list[str]:
     """Return the verdicts of a new node in each second after the broker has exited."""
     watch, found = BrokerWatch("", JobSubmitted("r", "train.py")), []
     for now in range(60):
-        if watch.is_census_due(now):
+        if watch.is_census_due(now, tag):
             renewals = now if has_survivor else 0
             peer = LauncherLease(node="b", renewals=renewals, state="disconnected", broker="")
             watch.count_nodes({"b": peer}, now)
