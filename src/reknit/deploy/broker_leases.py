@@ -64,6 +64,11 @@ class LeaseReader:
         self._lease: Future[BrokerLease | None] | None = None
         self._census: Future[dict[str, LauncherLease | None]] | None = None
 
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the latest reading lacks the lease, whose host may have renewed it."""
+        return self._lease is not None
+
     def update(self, watch: BrokerWatch, secret_tag: str) -> None:
         """Apply one reading. This may block, or raise `OSError` or a `ReknitError`."""
         record, lease = self._records.latest(), watch.lease

@@ -205,7 +205,10 @@ class Failover:
                     record = watch.record
                     if record and record != previous:
                         probes.start(probe(record))
-                    verdict = watch.verdict(contacts.get(record, "silent"), self._role.secret_tag)
+                    contact = contacts.get(record, "silent")
+                    if contact == "refused" and reader.is_stalled:
+                        contact = "silent"  # The broker may only be starting, so this waits longer.
+                    verdict = watch.verdict(contact, self._role.secret_tag)
                     if await self._apply(verdict, watch):
                         return verdict
                 except (ReknitError, OSError) as error:

@@ -19,6 +19,7 @@ from reknit.events import AgentLeft
 from reknit.events.job import JOIN_TIMEOUT
 from reknit.job.run.lifecycle import describe_nan_weights
 from reknit.job.run.stopping import NodeOutcome
+from reknit.job.run.terms import LauncherLease
 from reknit.job.status.cluster import GONE
 from reknit.job.status.model import Status
 
@@ -123,10 +124,14 @@ async def await_main_script(run: Participation, console: Console) -> tuple[NodeO
 
     missed_pings = 0
     has_notified = False
+    leases: list[LauncherLease] = []
     while missed_pings < _MAX_MISSED_PINGS and not await wait_until(is_over, FINISH_TIMEOUT):
-        is_alive = run.bus.connected and await responding_nodes(
+        is_alive = run.bus.connected and node in await responding_nodes(
             run.bus, run.job, [node], timeout=_PATIENT_PING_TIMEOUT
         )
+        if not is_alive:  # The broker may have failed instead of that node.
+            previous, leases = leases, await run.leases_of(node)
+            is_alive = bool(leases) and leases != previous
         missed_pings = 0 if is_alive else missed_pings + 1
         if is_alive and not has_notified:
             has_notified = True

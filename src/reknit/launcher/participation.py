@@ -44,6 +44,7 @@ from reknit.job.run.terms import (
     EXPIRY_SECONDS,
     RENEW_SECONDS,
     SUPERSEDED,
+    LauncherLease,
     LeaseState,
     LeaseWatch,
     decide_registration,
@@ -343,6 +344,15 @@ class Participation:
             self._console.warn(
                 f"failed to mark the run as completed, so the same command may resume it: {error}"
             )
+
+    async def leases_of(self, node: str) -> list[LauncherLease]:
+        """Return a node's leases of the latest term, as far as the directory can be read."""
+        with contextlib.suppress(ReknitError, OSError):
+            async with asyncio.timeout(_RECORD_TIMEOUT):
+                if root := self.spec.checkpoint_dir:
+                    _, leases = await in_thread(read_leases, root, self.job)
+                    return [lease for lease in leases.values() if lease and lease.node == node]
+        return []
 
     async def has_recorded_completion(self) -> bool:
         """Return whether another node has recorded that, as far as the directory can be read."""
