@@ -139,7 +139,11 @@ class ControlPlane:
         self.endpoint = msgspec.structs.replace(endpoint, url_file=self._url_file.path)
         if has_moved:
             # A later endpoint may have been saved before the writer runs.
-            state_files.writer.submit(lambda: self.directory.save_endpoint(self.endpoint))
+            state_files.writer.submit(self._try_to_save_endpoint)
+
+    def _try_to_save_endpoint(self) -> None:
+        with contextlib.suppress(UsageError):  # The state directory's alert reports a full disk.
+            self.directory.save_endpoint(self.endpoint)
 
     async def start_or_join(self, *, host: str, port: int) -> None:
         """Start the job's broker, or use it if another launcher on this machine hosts it."""

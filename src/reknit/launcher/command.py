@@ -76,11 +76,13 @@ def _run_without_slurm(
 ) -> int:
     try:
         code, launcher = _launch(settings, command, home, repetitions)
-        while launcher.must_rejoin:
+        while launcher.must_rejoin or launcher.must_repeat:
             # The run has already applied these options. Repeating them would discard its progress.
             for name, value in {"resume": "auto", "rollback_to": None, "skip_steps": ""}.items():
                 settings = settings.with_value(name, value, "default")
-            run = launcher.run.spec.run if launcher.run else ""
+            run = launcher.run.spec.run if launcher.run and launcher.must_rejoin else ""
+            if launcher.must_repeat:
+                output.note("repeating the command, which runs the code after the training")
             code, launcher = _launch(settings, command, home, repetitions, rejoined_run=run)
     except AlreadyCompleted as notice:
         output.warn(str(notice))

@@ -74,6 +74,7 @@ from .outcome import (
     await_main_script,
     determine_outcome,
     has_successor,
+    outcome_without_main,
     responding_peers,
     serve_remaining_nodes,
     wait_for_peers,
@@ -140,6 +141,7 @@ class Launcher:
         self._bus: Bus | None = None
         self._name_lock = contextlib.ExitStack()
         self._broker_failures = 0
+        self._can_replace_main = False
         # An agent that has been spawned, and waits for the configuration of its run.
         self._waiting_agent: AgentCommand | None = None
         self._agent_code: int | None = None
@@ -220,8 +222,10 @@ class Launcher:
                 # The agent's failure does not count, because the other nodes have finished the run.
                 self._agent_code = 0
             outcome, reason = await determine_outcome(run, self._agent_code)
-        if outcome == "completed":
-            outcome, reason = await await_main_script(run, console) or (outcome, reason)
+        if outcome == "completed" and (end := await await_main_script(run, console)) != "succeeded":
+            outcome, reason = outcome_without_main(end)
+            is_saved = run.status.saving.saved_step == run.status.reached_step
+            self._can_replace_main = end == "was lost" and is_saved
         if outcome == "completed" and self._agent_code != RunFailed.exit_code:
             await run.record_completion()
         await summary.update_status_from_storage(run, console)
@@ -280,6 +284,7 @@ class Launcher:
             self._console.notify(f"taking over the control plane from node {previous.node}")
             if self.run:
                 self.run.hosts_broker = True
+                self.run.replaced_host = previous.node
             # Training waits for these two, so the other services must not slow down their start.
             await self._plane.serve(("membership", "shards"))
             self._tasks.start(self._plane.watch(bus, self._record_processes))
@@ -307,6 +312,11 @@ class Launcher:
         """Whether the command must start again, as a new node of the job."""
         # Without a name, the command could not resume the job if it has ended in the meantime.
         return self._is_displaced and self._launch.auto_resume and not self._stop.signal
+
+    @property
+    def must_repeat(self) -> bool:
+        """Whether the command must start again, because the main process's node was lost."""
+        return self._can_replace_main and self._launch.auto_resume and not self._stop.signal
 
     async def _enter_run(self, bus: Bus) -> JoinedRun:
         submission = Submission(

@@ -11,6 +11,7 @@ import asyncio
 import signal
 import time
 from collections.abc import Callable
+from typing import Literal
 
 from reknit._utils.background_tasks import wait_for_event
 from reknit._utils.errors import MISSING_NODES_EXIT_CODE, RunFailed
@@ -25,6 +26,8 @@ from reknit.job.status.model import Status
 
 from .console import Console
 from .participation import Participation, StopCauses
+
+MainScriptEnd = Literal["succeeded", "failed", "was lost", "continues"]
 
 SUCCESSION_REQUEST = b"succession"  # A ping to which only a possible successor replies with data.
 FINISH_TIMEOUT = 5.0  # Seconds to wait for `job.finished` after the agent has exited.
@@ -113,11 +116,11 @@ def _has_finished_work(status: Status, node: str) -> bool:
     return 0 < status.steps <= status.ring.committed and not status.failures.unsaved_result
 
 
-async def await_main_script(run: Participation, console: Console) -> tuple[NodeOutcome, str] | None:
-    """Wait for a ring's script on the node of its main process, and return any other outcome."""
+async def await_main_script(run: Participation, console: Console) -> MainScriptEnd:
+    """Wait until a ring's script has ended on the node of its main process."""
     finished = run.status.finished
     if not finished or (node := finished.main_node) in ("", run.node):
-        return None
+        return "succeeded"
 
     def is_over() -> bool:
         return node in run.departures or run.stop.requested.is_set()
@@ -137,18 +140,23 @@ async def await_main_script(run: Participation, console: Console) -> tuple[NodeO
             has_notified = True
             console.status("")
             console.note(f"the training is complete; waiting for the rest of the script on {node}")
-    left = run.departures.get(node)
-    if left and left.done:
-        return None
-    if not left and run.stop.requested.is_set():
-        return "drained", f"the script continues on {node}"
+    if left := run.departures.get(node):
+        if left.done:
+            return "succeeded"
+        return "failed" if left.script_failed else "was lost"
+    if run.stop.requested.is_set():
+        return "continues"
     # A broker that has stopped may have lost the node's last event.
-    if not left and await run.has_recorded_completion():
-        return None
-    problem = "has failed" if left and left.script_failed else "was lost"
+    return "succeeded" if await run.has_recorded_completion() else "was lost"
+
+
+def outcome_without_main(end: MainScriptEnd) -> tuple[NodeOutcome, str]:
+    """Return the outcome of a completed ring whose script has not succeeded on another node."""
+    if end == "continues":
+        return "drained", "the script continues on the node of the main process"
     return "failed", (
-        f"the main process on {node} {problem} after the last step; the training is complete, so "
-        "the same command with this --job continues with the code after it"
+        f"the main process {end} after the last step; the training is complete, so the same "
+        "command with this --job continues with the code after it"
     )
 
 

@@ -124,6 +124,7 @@ class Participation:
         self.has_agent_joined = False
         self.agent_left: AgentLeft | None = None
         self.departures: dict[str, AgentLeft] = {}  # What each node's latest agent has reported.
+        self.replaced_host = ""  # The node from which this one has taken over the control plane.
         self.was_removed = False  # The latest drain was deliberate, and needs no replacement.
 
         self._console = console
@@ -389,7 +390,13 @@ class Participation:
         while time.monotonic() < deadline:
             with contextlib.suppress(ReknitError, OSError):
                 _, leases = await in_thread(read_leases, spec.checkpoint_dir, self.job)
-                watch.observe(leases, time.monotonic())
+                # That node's lease for its broker has already expired.
+                lost = {
+                    name for name, one in leases.items() if one and one.node == self.replaced_host
+                }
+                watch.observe(
+                    {name: leases[name] for name in leases.keys() - lost}, time.monotonic()
+                )
             if watch.verdict(broker="", awaits_survivors=False) == "free":
                 return True
             if await wait_for_event(self._log_has_run, RETRY_PAUSE):

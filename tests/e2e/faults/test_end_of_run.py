@@ -92,6 +92,9 @@ def test_no_node_reports_success_before_the_main_process_has_saved(
 
     if fault == "kill":
         job.kill_node(main)
+        other.until("repeating the command")
+        sandbox.open("may-save")
+        launchers[main] = job.start(main)
     elif fault == "sigterm":
         launchers[main].signal(signal.SIGTERM)
     else:
@@ -99,7 +102,7 @@ def test_no_node_reports_success_before_the_main_process_has_saved(
             sandbox.open("is-full")
         sandbox.open("may-save")
     codes = launchers[main].wait(), other.wait()
-    if fault != "none":
+    if fault in ("sigterm", "exception"):
         assert 0 not in codes, job.describe()
         assert "the same command with this --job continues" in other.shown
         (sandbox.directory / "is-full").unlink(missing_ok=True)
