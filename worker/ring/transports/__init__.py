@@ -33,7 +33,7 @@ from . import shared, tcp
 from .digests import Digest, UploadingDigest, gradient_checksum, start_digest
 from .group import GroupTransport, ProcessGroupUnusable
 from .nccl import listen_only_on_loopback
-from .selection import Abilities, allows_nccl
+from .selection import Abilities, obstacle_to_nccl
 from .servers import ServerTransport
 
 _HUGE_PAGE_THRESHOLD = 4 << 20
@@ -60,6 +60,8 @@ class Transport:
         tensors = list(parameters)
         self._device = common_device(tensors)
         self._requires_group = context.transport == "nccl"
+        self._is_automatic = context.transport == "auto"
+        self._obstacle: str | None = None  # The latest one that the ring has announced.
         self._group = _create_group(context, tensors)
         self.uses_host = self._group is None
         self._offer = Abilities(
@@ -153,7 +155,13 @@ class Transport:
 
     def _negotiate(self, links: RingLinks) -> None:
         self._offers = links.all_gather(Abilities, self._offer)
-        self.uses_host = not (self._requires_group or allows_nccl(self._offers))
+        obstacle = "" if self._requires_group else obstacle_to_nccl(self._offers)
+        self.uses_host = bool(obstacle)
+        if self._is_automatic and links.size > 1 and obstacle != self._obstacle:
+            self._obstacle = obstacle
+            place = f"in host memory, because {obstacle}" if obstacle else "with NCCL"
+            if links.rank == 0:
+                print_notice(f"the gradients are added {place}")
         if self._group is not None:
             self._group.abort_unless_for(links)
         self._memories = {}
@@ -173,7 +181,7 @@ class Transport:
             print_notice(
                 f"warning: {error}; the ring continues through host memory, which is slower"
             )
-            raise LinkBroken("previous", str(error)) from error
+            raise LinkBroken("previous", "NCCL is unusable") from error
 
     def _sum_on_host(self, links: RingLinks, work: Sum, digest: Digest) -> int:
         if self._servers is not None and self._servers.selected:

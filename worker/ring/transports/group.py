@@ -157,18 +157,17 @@ class GroupTransport:
             self._unexplained_failures += 1
             if self._unexplained_failures < MAX_FAILURES:
                 # The failed peer is unknown, but the error must name a side.
-                raise LinkBroken("previous", f"process group: {reason}") from error
+                raise LinkBroken("previous", f"NCCL: {reason}") from error
             if isinstance(error, NcclUsageError):  # The message depends on NCCL's version.
                 raise ProcessGroupUnusable(
-                    f"failed to use the ring's process group: {reason}",
+                    f"failed to use NCCL: {reason}",
                     hint=(
                         "transport nccl needs one GPU for each worker; run at most one worker for "
                         "each visible GPU, check the NCCL_* variables, or use --transport tcp"
                     ),
                 ) from error
             raise ProcessGroupUnusable(
-                f"the process group failed {MAX_FAILURES} times in a row although the ring is "
-                f"connected: {reason}",
+                f"NCCL failed {MAX_FAILURES} times in a row although the ring is connected: {reason}",
                 hint=(
                     "check for a firewall between the nodes; a process group opens additional "
                     "ports, which --transport tcp does not need"

@@ -16,9 +16,14 @@ class Abilities(NamedTuple):
     trusts_network: bool = False
 
 
-def allows_nccl(offers: Sequence[Abilities]) -> bool:
-    """Return whether each member has its own GPU, and NCCL's connections need no protection."""
-    gpus = {offer.gpu for offer in offers} - {""}
-    is_one_node = len({offer.node for offer in offers}) == 1
-    is_safe = is_one_node or all(offer.trusts_network for offer in offers)
-    return len(gpus) == len(offers) and is_safe
+def obstacle_to_nccl(members: Sequence[Abilities]) -> str:
+    """Return why ``--transport auto`` does not use NCCL, or an empty string if it does."""
+    gpus = {member.gpu for member in members}
+    if "" in gpus:
+        return "a worker cannot use NCCL"
+    if len(gpus) < len(members):
+        return "NCCL needs a separate GPU for each worker"
+    is_one_node = len({member.node for member in members}) == 1
+    if not (is_one_node or all(member.trusts_network for member in members)):
+        return "NCCL does not encrypt, and not every node has --trust-network"
+    return ""

@@ -109,9 +109,7 @@ def test_group_becomes_unusable_after_repeated_failures_with_healthy_links(
             assert "closed by the peer" in str(ring.errors()[1])
             ring.connect()
     for _ in range(group.MAX_FAILURES - 1):
-        assert set(map(str, ring.errors())) == {
-            "link to the previous worker: process group: no response"
-        }
+        assert set(map(str, ring.errors())) == {"link to the previous worker: NCCL: no response"}
     for error in ring.errors():
         assert isinstance(error, ProcessGroupUnusable)
         assert "3 times in a row" in str(error)
@@ -199,4 +197,4 @@ def test_other_ranks_read_the_key_of_rank_zero(
         raise RuntimeError(store.get("0").decode())
 
     monkeypatch.setattr(GlooGroup, "connect", create)
-    assert {error.reason for error in Ring(stack, "abc").errors()} == {"process group: an id"}
+    assert {error.reason for error in Ring(stack, "abc").errors()} == {"NCCL: an id"}

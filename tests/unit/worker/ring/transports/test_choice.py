@@ -11,7 +11,7 @@ import torch.distributed as dist
 from reknit._utils.errors import UsageError
 from reknit.config.resolve import resolve
 from reknit.worker.ring.transports.group import GroupTransport
-from reknit.worker.ring.transports.selection import Abilities, allows_nccl
+from reknit.worker.ring.transports.selection import Abilities, obstacle_to_nccl
 
 CPU_TENSORS = [torch.zeros(1)]
 
@@ -76,4 +76,4 @@ def test_nccl_is_rejected_when_torch_lacks_it(monkeypatch: pytest.MonkeyPatch) -
 )
 def test_auto_needs_separate_gpus_on_one_node_or_a_trusted_network(members, expected) -> None:
     offers = [Abilities(node, True, True, gpu, trusts) for node, gpu, trusts in members]
-    assert allows_nccl(offers) is expected
+    assert (obstacle_to_nccl(offers) == "") is expected
