@@ -167,7 +167,8 @@ class GroupTransport:
                     ),
                 ) from error
             raise ProcessGroupUnusable(
-                f"NCCL failed {MAX_FAILURES} times in a row although the ring is connected: {reason}",
+                f"NCCL failed {MAX_FAILURES} times in a row although the ring is connected: "
+                f"{reason}",
                 hint=(
                     "check for a firewall between the nodes; a process group opens additional "
                     "ports, which --transport tcp does not need"
