@@ -653,8 +653,9 @@ def test_trainer_needs_no_handshake_and_computes_each_batch_once(
 def test_death_in_an_evaluation_repeats_only_the_batches_of_that_worker() -> None:
     for moments in range(1, 30):
         run = Run(0, steps=1, has_trainer=True).after(1, "b", delayed(moments, Worker.kill)).play()
+        killed = [worker.name for worker in run.workers if worker.outcome == "killed"]
         # A peer that has missed the last exchange with that worker computes that round again.
-        repeated = [names for names in run.recomputed if names[0] != "b"]
+        repeated = [names for names in run.recomputed if names[0] not in killed]
         assert len(repeated) <= 1, run.recomputed
 
 

@@ -108,7 +108,7 @@ async def test_role_permissions(broker: Broker, keys: Keys, key: str, role: str)
             f"reknit.{OTHER}.heartbeat.me",
             f"live.reknit.{JOB}.world.changed",
             f"reknit-svc.output-{OTHER}.node",
-            "reknit-svc.monitor.ping",
+            "reknit-svc.monitor.status",
             "$SYS.REQ.ACCOUNT.PING.CONNZ",
         ):
             assert not await may_publish(client, subject), subject
@@ -117,7 +117,7 @@ async def test_role_permissions(broker: Broker, keys: Keys, key: str, role: str)
             f"live.reknit.{OTHER}.>",
             f"reknit.{OTHER}.>",
             f"reknit-svc.run-{OTHER}.*",
-            "reknit-svc.monitor.ping",
+            "reknit-svc.monitor.status",
         )
         for subject in (
             *theirs,

@@ -147,7 +147,7 @@ INVALID_ROUNDS: dict[str, Callable[[Round], Round]] = {
     "partial element": lambda r: replace(r, chunks=[("f8", 12)]),
     "empty term": lambda r: replace(r, terms=[*r.terms, (r.receivers[0], 0)]),
     "wrong order": lambda r: replace(r, terms=[*r.terms, (r.receivers[0], 2)]),
-    "no blocks": lambda r: replace(r, block_size=0),
+    "negative block size": lambda r: replace(r, block_size=-1),
 }
 
 

@@ -268,9 +268,9 @@ class Node:
             preset=self._cluster.preset,
             seed=seed,
             now=self.clock.now,
-            seeds=seeds,
             members=roster or (),
         )
+        self.gossip.join(seeds)
         self._timer = math.inf
         self._flush_gossip()
 
