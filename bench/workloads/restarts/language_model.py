@@ -105,6 +105,8 @@ class AsyncSaver:
 
     def __init__(self):
         self._stager = DefaultStager(StagingOptions(use_shared_memory=False))
+        # In torch 2.11, a stager would free its pinned memory after one save, and fail in the next.
+        self._stager._state_dict_stager.close = lambda: None  # noqa: SLF001
         self._pending = None
 
     def allocate(self, state):
