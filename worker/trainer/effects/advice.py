@@ -173,8 +173,7 @@ def undeclared_error(rules: Mapping[Address, str | None], effects: Effects) -> U
         return UsageError(
             message,
             hint=f"each worker would advance its own copy of {_join(iterators)}, so put its items "
-            f"into the training data, or {restart_mode_hint()}; only if no loss depends on those "
-            f"items, {_describe_flags(rules, effects)}",
+            f"into the training data, advance it in a callback, or {restart_mode_hint()}",
         )
     if unfit := [name_of(address) for address, rule in rules.items() if rule is None]:
         return UsageError(

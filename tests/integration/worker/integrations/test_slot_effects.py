@@ -9,6 +9,7 @@ import math
 import os
 import queue
 import threading
+from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -211,6 +212,9 @@ def test_change_of_an_iterator_or_of_a_librarys_object_is_refused(train, create,
     with pytest.raises(UsageError, match=r"changes trainer\.held") as error:
         train(case, in_ring=True, setup=setup)
     flags = ",".join(printed_flags(error.value.hint))
+    if isinstance(create(), Iterator):
+        assert not flags, "with any rule, a loss that reads the items would give other weights"
+        flags = "trainer.held=cache"
     found = train(case, in_ring=True, setup=setup, merge=flags)[0]
     assert found[-1] == train(case, in_ring=False, setup=setup)[0][-1]
 
