@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import torch
 from msgspec.structs import replace
 
+from reknit._compat.torch_internals import enclose_shape_inference
 from reknit._utils import log
 from reknit._utils.errors import UsageError
 from reknit.checkpoint.description import LOOP_STATE_KEY
@@ -27,6 +28,7 @@ from reknit.worker.process import agent_channel, script_runner, step_counter
 from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints, Wait
 from reknit.worker.state.checkpoints.step_record import CheckpointRecord
 from reknit.worker.state.group import Group
+from reknit.worker.state.items import random_state
 from reknit.worker.state.items.capture import capture, describe_stale, describe_unsaved
 from reknit.worker.state.items.items import Items, OptimizerSteps
 from reknit.worker.state.items.modules import BucketOrders
@@ -83,7 +85,9 @@ class Session:
         self.context = context = worker_context()
         self.group = group = Group(context.host)
         self.socket = agent
-        self.steps = Steps(self._on_device_completed, self._on_step_timed)
+        self.steps = Steps(
+            self._on_device_completed, self._on_step_timed, has_peers=self.group.size > 1
+        )
         self.saving = self.steps.counter.saving  # Counts a block's time as saving.
         self.step_work: float | None = None  # The loops set this before the first step.
         self.restored_step: int | None = None
@@ -184,6 +188,8 @@ class Session:
         """Record that the loops have returned to their saved position."""
         if self.restored_step is None and not self.trainings.is_skipped:
             self.restored_step = self.step
+            if self.step:  # The saved generators already include the draws of that forward pass.
+                enclose_shape_inference(partial(random_state.preserved, self.items.device()))
             self.memory.reuse_files(pinning_device(self.items.parameters()))
             self._report_milestone("restore", self.step, max(0, self.reached_step - self.step))
 
@@ -447,7 +453,7 @@ class Session:
         """Wait until no kernel changes the state anymore, so that it can be captured."""
         with self.saving():
             self.memory.wait_for_copy()
-        self.steps.wait_for_device(has_peers=self.group.size > 1)
+        self.steps.wait_for_device()
 
     def _save(self, locate: Locate, measured: Measurements, plan: SavePlan) -> None:
         """Take the snapshot that a plan contains, if any."""

@@ -37,7 +37,11 @@ class Steps:
     """
 
     def __init__(
-        self, on_completed: Callable[[int], None], on_timed: Callable[[float], None]
+        self,
+        on_completed: Callable[[int], None],
+        on_timed: Callable[[float], None],
+        *,
+        has_peers: bool,
     ) -> None:
         self.launched = 0
         self.counter = StepCounter()  # The agent reads the rank's progress from here.
@@ -49,6 +53,7 @@ class Steps:
         # The ends of the latest timed step and of later completed ones, as events or host times.
         self._ends: collections.deque[Any] = collections.deque()
         self._waits_for_all_streams = True
+        self._other_streams_timeout = _OTHER_STREAMS_TIMEOUT if has_peers else None
         self.reset_timer(0.0)
 
     @property
@@ -113,7 +118,7 @@ class Steps:
             self._events[count - 1].synchronize()
             self._complete(count)
 
-    def wait_for_device(self, *, has_peers: bool) -> None:
+    def wait_for_device(self) -> None:
         """Complete all steps, and wait for all streams, on which the script may update its state.
 
         An ``irecv`` may need the next step of a peer. If the other streams do not become idle, this
@@ -124,8 +129,7 @@ class Steps:
         self.wait()
         wait_for_stream(self.device)
         if self._waits_for_all_streams:
-            timeout = _OTHER_STREAMS_TIMEOUT if has_peers else None
-            self._waits_for_all_streams = wait_for_device(self.device, timeout)
+            self._waits_for_all_streams = wait_for_device(self.device, self._other_streams_timeout)
         self._report_durations()
         self.check_collectives()
 

@@ -139,6 +139,11 @@ def _probe_rng_tracker() -> None:
     _expect("the RNG tracker of DTensor", "run_state_sync" in inspect.signature(tracker).parameters)
 
 
+def _probe_shape_inference() -> None:
+    if "fork_rng" not in inspect.getsource(resolve_name("torch.distributed.pipelining.schedules")):
+        resolve_name("torch.distributed.pipelining:PipelineStage._shape_inference")
+
+
 def _probe_nccl_library() -> None:
     import torch.distributed as dist
 
@@ -402,6 +407,11 @@ Feature(
     "saving the dropout state of cuDNN's recurrent layers",
     "after a resume, nn.LSTM, nn.GRU and nn.RNN draw other dropout masks",
     lambda: resolve_name("torch._C:_functions.CudnnRnnBackward0._saved_dropout_state"),
+)
+Feature(
+    "keeping the generators during the shape inference of a pipeline stage",
+    "after a resume, a stage without input_args draws other dropout masks",
+    _probe_shape_inference,
 )
 RING_MODE = Feature("ring mode", "reknit.join() raises an error", _probe_ring_mode)
 NCCL_TRANSPORT = Feature(

@@ -438,6 +438,23 @@ def cudnn_dropout_state(device: torch.device) -> torch.Tensor | None:
     return getattr(output.grad_fn, "_saved_dropout_state", None)
 
 
+def enclose_shape_inference(enclosure: Callable[[], AbstractContextManager[None]]) -> None:
+    """Run the forward pass from which a pipeline stage infers its shapes in a context.
+
+    This has no effect in the later versions of torch, which preserve the generators themselves.
+    """
+    stage = getattr(sys.modules.get("torch.distributed.pipelining"), "PipelineStage", None)
+    if stage is None or not hasattr(stage, "_shape_inference"):
+        return
+    infer = stage._shape_inference
+
+    def enclosed(*args: Any, **kwargs: Any) -> Any:
+        with enclosure():
+            return infer(*args, **kwargs)
+
+    stage._shape_inference = enclosed
+
+
 # --- Process groups ---
 
 # The backends whose waits the flight recorder shows. `FakeProcessGroup` never waits.

@@ -76,7 +76,9 @@ class StepRecorder:
         self._start = None
         items = self._check.items
         if self._is_recorded(step) and not has_deterministic_kernels(on_cpu=items.device() is None):
-            self._steps.wait()
+            # After a snapshot, only its download is running, which must overlap this step.
+            if step - 1 != self.snapshot_step:
+                self._steps.wait_for_device()
             started = time.monotonic()
             self._start = StepStart(items)
             self._start_seconds = time.monotonic() - started
@@ -91,7 +93,8 @@ class StepRecorder:
         if not self._is_recorded(step):
             return None
 
-        self._steps.wait()
+        # If another stream were still updating the state, the digests would depend on the timing.
+        self._steps.wait_for_device()
         started = time.monotonic()
         if self._steps.device is not None:
             self._idle_since = started
@@ -126,8 +129,8 @@ class StepRecorder:
 
     def record_step_after_stop(self, step: int, group: Group) -> None:
         """Store the digests of the step that has followed a planned stop. This is collective."""
+        self._steps.wait_for_device()
         digests = self._read_step()
-        self._steps.check_collectives()
         group.barrier()  # The step is valid only if all ranks have completed it.
         self._store_after_stop(step, digests)
         group.barrier()

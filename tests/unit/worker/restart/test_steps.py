@@ -25,7 +25,7 @@ class Device:
         self.completed: list[int] = []
         self.durations: list[float] = []
         self.is_idle = False  # Whether the stream seems idle, although its new event is pending.
-        self.steps = Steps(self.completed.append, self.durations.append)
+        self.steps = Steps(self.completed.append, self.durations.append, has_peers=False)
         self.steps.use(torch.device("meta"))
 
     def query(self) -> bool:
@@ -84,7 +84,7 @@ def test_step_on_an_idle_stream_is_timed_once_its_event_has_completed(device: De
     device.is_idle = True
     device.launch(2)
     assert (device.completed, device.durations) == ([1, 2], [])
-    device.steps.wait_for_device(has_peers=False)
+    device.steps.wait_for_device()
     assert device.durations == [0.25]
 
 
@@ -119,7 +119,7 @@ def test_step_time_ignores_steps_that_were_only_launched(device: Device) -> None
 def test_failure_after_the_last_step_is_found_on_the_current_stream(device: Device) -> None:
     device.error_during_wait = "TIMEOUT"
     with pytest.raises(dist.DistBackendError):
-        device.steps.wait_for_device(has_peers=False)
+        device.steps.wait_for_device()
 
 
 def test_allocator_needs_no_statistics(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
