@@ -69,7 +69,8 @@ class NodeOptions(RunOptions, frozen=True, kw_only=True):
     grace: Annotated[
         float,
         Setting(
-            "Seconds that workers have to exit after a stop signal before they are killed.",
+            "Seconds that workers have to exit after a stop signal before they are killed. Workers "
+            "that are stuck in a step lose up to 10 s of them once their snapshot is saved.",
             env="PET_SHUTDOWN_TIMEOUT TORCH_ELASTIC_SHUTDOWN_TIMEOUT",
             flags="--grace --shutdown-timeout",
         ),

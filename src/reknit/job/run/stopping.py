@@ -48,6 +48,8 @@ _SAFETY_FACTOR = 1.25  # A checkpoint may take this much longer than the previou
 _SAVER_STARTUP = 2.0  # Before the saver starts to write.
 _SAVER_DELAY = 5.0  # Lets the ranks notice the stop, which takes a second plus one step.
 _MAX_SAVER_DELAY_FRACTION = 1 / 6  # Of the grace period.
+_EXIT_SECONDS = 10.0  # Without a broker, the agent and the launcher wait for several timeouts.
+_MAX_EXIT_FRACTION = 1 / 3  # Of the grace period.
 _UNKNOWN_DURATION_FRACTION = 0.1  # Of the spare time, for a checkpoint of unknown duration.
 _ACCUMULATION_FRACTION = 1 / 3  # Of the spare time, for completing a gradient accumulation.
 
@@ -79,6 +81,11 @@ def saver_delay(grace: float, checkpoint_seconds: float | None) -> float:
         return early
     # Even if time is short, wait for half the normal delay, so that the ranks can save first.
     return max(early / 2, grace - needed)
+
+
+def exit_margin(grace: float) -> float:
+    """Return the time that a node reserves for its exit, after it has killed stuck workers."""
+    return min(_EXIT_SECONDS, _MAX_EXIT_FRACTION * grace)
 
 
 def pending_checkpoint_timeout(
